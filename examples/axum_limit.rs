@@ -17,20 +17,32 @@ type Error = Box<dyn std::error::Error>;
 async fn main() -> Result<(), Error> {
     let fleet = TestCluster::start(3).await?;
     for node in fleet.iter() {
-        println!("wrk -d 10s http://{}/ &", serve(Limits::attach(node)?).await?);
+        println!(
+            "wrk -d 10s http://{}/ &",
+            serve(Limits::attach(node)?).await?
+        );
     }
     Ok(tokio::signal::ctrl_c().await?)
 }
 
 async fn serve(limits: Limits) -> Result<SocketAddr, Error> {
     let limit = LimitLayer::new(limits, RATE, |request| {
-        request.extensions.get::<ConnectInfo<SocketAddr>>().map(|client| client_key(client.ip()))
+        request
+            .extensions
+            .get::<ConnectInfo<SocketAddr>>()
+            .map(|client| client_key(client.ip()))
     });
-    let app = Router::new().route("/", get(async || "hello\n")).layer(limit);
+    let app = Router::new()
+        .route("/", get(async || "hello\n"))
+        .layer(limit);
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
     tokio::spawn(
-        axum::serve(listener, app.into_make_service_with_connect_info::<SocketAddr>()).into_future(),
+        axum::serve(
+            listener,
+            app.into_make_service_with_connect_info::<SocketAddr>(),
+        )
+        .into_future(),
     );
     Ok(address)
 }
@@ -40,7 +52,10 @@ async fn serve(limits: Limits) -> Result<SocketAddr, Error> {
 mod skip;
 
 #[cfg(test)]
-#[expect(clippy::disallowed_methods, reason = "the test measures a real program")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the test measures a real program"
+)]
 mod tests {
     use std::time::{Duration, Instant};
 
@@ -52,27 +67,45 @@ mod tests {
     use super::*;
 
     async fn ask(app: &mut Router, content_type: &str) -> Response {
-        let request = Request::get("/").header("content-type", content_type).body(Body::empty());
+        let request = Request::get("/")
+            .header("content-type", content_type)
+            .body(Body::empty());
         app.call(request.unwrap()).await.unwrap()
     }
 
     fn numbers(answer: &Response) -> [&str; 3] {
-        ["limit", "remaining", "reset"]
-            .map(|name| answer.headers()[format!("x-ratelimit-{name}")].to_str().unwrap())
+        ["limit", "remaining", "reset"].map(|name| {
+            answer.headers()[format!("x-ratelimit-{name}")]
+                .to_str()
+                .unwrap()
+        })
     }
 
     #[tokio::test]
     async fn stacked_layers_report_the_closest_limit_and_deny_in_the_protocol_of_the_request() {
         let limits = Limits::attach(&Cluster::new(phalanx::Config::default()).unwrap()).unwrap();
-        let layer = |count| LimitLayer::new(limits.clone(), Rate::per_hour(count), |_| Some("ann".into()));
+        let layer = |count| {
+            LimitLayer::new(limits.clone(), Rate::per_hour(count), |_| {
+                Some("ann".into())
+            })
+        };
         let keyless = LimitLayer::new(limits.clone(), Rate::per_hour(0), |_| None);
-        let mut app =
-            Router::new().route("/", get(async || "")).layer(layer(1)).layer(layer(9)).layer(keyless);
+        let mut app = Router::new()
+            .route("/", get(async || ""))
+            .layer(layer(1))
+            .layer(layer(9))
+            .layer(keyless);
         let allowed = ask(&mut app, "text/plain").await;
-        assert_eq!((allowed.status().as_u16(), numbers(&allowed)), (200, ["1", "0", "3600"]));
+        assert_eq!(
+            (allowed.status().as_u16(), numbers(&allowed)),
+            (200, ["1", "0", "3600"])
+        );
         let denied = ask(&mut app, "text/plain").await;
         assert_eq!(denied.status(), 429);
-        assert_eq!(numbers(&denied), ["1", "0", denied.headers()["retry-after"].to_str().unwrap()]);
+        assert_eq!(
+            numbers(&denied),
+            ["1", "0", denied.headers()["retry-after"].to_str().unwrap()]
+        );
         let grpc = ask(&mut app, "application/grpc").await;
         assert_eq!(grpc.status(), 200);
         assert_eq!(grpc.headers()["grpc-status"], "8");
@@ -93,13 +126,18 @@ mod tests {
                 urls.push(format!("http://{}/", serve(limits).await.unwrap()));
             }
             let begun = Instant::now();
-            let runs = urls.iter().map(|url| Command::new("wrk").args(["-t1", "-c8", "-d3s", url]).output());
+            let runs = urls.iter().map(|url| {
+                Command::new("wrk")
+                    .args(["-t1", "-c8", "-d3s", url])
+                    .output()
+            });
             let (mut sent, mut denied) = (0, 0);
             for run in futures_util::future::join_all(runs).await {
                 let text = String::from_utf8(run.unwrap().stdout).unwrap();
                 for line in text.lines().map(str::trim) {
-                    sent +=
-                        line.split_once(" requests in").map_or(0, |(count, _)| count.parse::<u32>().unwrap());
+                    sent += line
+                        .split_once(" requests in")
+                        .map_or(0, |(count, _)| count.parse::<u32>().unwrap());
                     denied += line
                         .strip_prefix("Non-2xx or 3xx responses: ")
                         .map_or(0, |count| count.parse::<u32>().unwrap());
@@ -107,8 +145,10 @@ mod tests {
             }
             // A quarter of the burst may pass without asking, and on a busy host the answers to all 24 connections may be late.
             // Three separate limits would allow 1,200.
-            let (allowed, most) =
-                (f64::from(sent - denied), 100.0 + 25.0 + 24.0 + 100.0 * begun.elapsed().as_secs_f64());
+            let (allowed, most) = (
+                f64::from(sent - denied),
+                100.0 + 25.0 + 24.0 + 100.0 * begun.elapsed().as_secs_f64(),
+            );
             println!("{allowed} of {sent} allowed; at most {most:.0}");
             assert!(denied > 0 && (200.0..=most).contains(&allowed));
         }

@@ -11,7 +11,9 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Router, body::Body, http::StatusCode};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
-use phalanx::{Cluster, Config, Map, NodeId, certs::Authority, lb::limits::client_key, state::WriteOptions};
+use phalanx::{
+    Cluster, Config, Map, NodeId, certs::Authority, lb::limits::client_key, state::WriteOptions,
+};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
@@ -39,16 +41,25 @@ struct Proxy {
 
 async fn start_proxy(config: Config, ban_time: Duration) -> Result<Proxy, Error> {
     let cluster = Cluster::new(config)?;
-    let list = BlockList { bans: cluster.map("bans")?, ban_time };
+    let list = BlockList {
+        bans: cluster.map("bans")?,
+        ban_time,
+    };
     cluster.start().await?;
     cluster.wait_synced(LIMIT).await?; // so that the first request already meets every ban
 
     let upstream = async || "hello\n"; // a real proxy forwards the request here
-    let app = Router::new().fallback(upstream).layer(middleware::from_fn_with_state(list, guard));
+    let app = Router::new()
+        .fallback(upstream)
+        .layer(middleware::from_fn_with_state(list, guard));
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
     tokio::spawn(
-        axum::serve(listener, app.into_make_service_with_connect_info::<SocketAddr>()).into_future(),
+        axum::serve(
+            listener,
+            app.into_make_service_with_connect_info::<SocketAddr>(),
+        )
+        .into_future(),
     );
     Ok(Proxy { cluster, address })
 }
@@ -64,9 +75,13 @@ async fn guard(
         return (StatusCode::FORBIDDEN, format!("banned: {}\n", ban.why)).into_response();
     }
     if request.uri().path() == "/.env" {
-        let ban = Ban { why: "it has probed for secrets".into() };
+        let ban = Ban {
+            why: "it has probed for secrets".into(),
+        };
         // Each node ends the ban by itself, so nobody has to remove it.
-        if let Err(error) = list.bans.insert_with(&client, &ban, WriteOptions::new().with_ttl(list.ban_time))
+        if let Err(error) =
+            list.bans
+                .insert_with(&client, &ban, WriteOptions::new().with_ttl(list.ban_time))
         {
             eprintln!("{client} is not banned: {error}");
         }
@@ -110,13 +125,18 @@ fn config(authority: &Authority, name: &str, seed: Option<&Proxy>) -> Result<Con
     let mut config = Config::with_identity(authority.issue(&NodeId::new(name)?)?);
     config.bind_address = Ipv4Addr::LOCALHOST.into();
     config.bind_port = 0;
-    config.seeds.extend(seed.map(|seed| seed.cluster.local_node().address.to_string()));
+    config
+        .seeds
+        .extend(seed.map(|seed| seed.cluster.local_node().address.to_string()));
     Ok(config)
 }
 
 async fn get(proxy: &Proxy, path: &str) -> Result<StatusCode, Error> {
     let client = Client::builder(TokioExecutor::new()).build_http::<Body>();
-    Ok(client.get(format!("http://{}{path}", proxy.address).parse()?).await?.status())
+    Ok(client
+        .get(format!("http://{}{path}", proxy.address).parse()?)
+        .await?
+        .status())
 }
 
 async fn until_status(proxy: &Proxy, status: StatusCode) -> Result<(), Error> {
@@ -130,6 +150,8 @@ async fn until_status(proxy: &Proxy, status: StatusCode) -> Result<(), Error> {
 mod slow {
     #[tokio::test]
     async fn a_ban_reaches_all_proxies_and_a_later_one_and_then_ends() {
-        super::story(std::time::Duration::from_secs(12)).await.unwrap();
+        super::story(std::time::Duration::from_secs(12))
+            .await
+            .unwrap();
     }
 }

@@ -34,14 +34,23 @@ fn main() -> ExitCode {
 }
 
 fn folder(kind: &str, target: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz").join(kind).join(target)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("fuzz")
+        .join(kind)
+        .join(target)
 }
 
 fn kept(name: &str) -> Vec<Vec<u8>> {
-    let files = fs::read_dir(folder("corpus", name)).into_iter().flatten().flatten();
+    let files = fs::read_dir(folder("corpus", name))
+        .into_iter()
+        .flatten()
+        .flatten();
     let mut paths: Vec<_> = files.map(|file| file.path()).collect();
     paths.sort(); // a seed must mean the same on every file system
-    let mut inputs: Vec<_> = paths.into_iter().filter_map(|path| fs::read(path).ok()).collect();
+    let mut inputs: Vec<_> = paths
+        .into_iter()
+        .filter_map(|path| fs::read(path).ok())
+        .collect();
     inputs.extend(seeds(name));
     inputs
 }
@@ -50,15 +59,20 @@ fn run(options: &[&str]) -> Result<(), String> {
     let (mut seconds, mut seed, mut only) = (60.0, 0, None);
     for option in options.chunks(2) {
         match option {
-            ["--seconds", value] => seconds = value.parse().map_err(|_| format!("no seconds: {value}"))?,
+            ["--seconds", value] => {
+                seconds = value.parse().map_err(|_| format!("no seconds: {value}"))?
+            }
             ["--seed", value] => seed = value.parse().map_err(|_| format!("no seed: {value}"))?,
             ["--target", value] if target(value).is_some() => only = Some(*value),
             other => return Err(format!("unknown: {}\n{HELP}", other.join(" "))),
         }
     }
     let mut mutator = Mutator::new(seed, kept);
-    let targets: Vec<_> =
-        TARGETS.iter().enumerate().filter(|(_, (name, _))| only.is_none_or(|only| only == *name)).collect();
+    let targets: Vec<_> = TARGETS
+        .iter()
+        .enumerate()
+        .filter(|(_, (name, _))| only.is_none_or(|only| only == *name))
+        .collect();
     let whole = Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?;
     let share = whole / u32::try_from(targets.len()).unwrap_or(1);
     let mut all = 0_u64;
@@ -83,7 +97,10 @@ fn run(options: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
-#[expect(clippy::disallowed_methods, reason = "how long a run may last is the operator's affair")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "how long a run may last is the operator's affair"
+)]
 fn now() -> Instant {
     Instant::now()
 }
@@ -118,7 +135,8 @@ fn write_seeds() -> Result<(), String> {
         let folder = folder("corpus", name);
         fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
         for (number, seed) in seeds(name).iter().enumerate() {
-            fs::write(folder.join(format!("seed-{number:02}")), seed).map_err(|error| error.to_string())?;
+            fs::write(folder.join(format!("seed-{number:02}")), seed)
+                .map_err(|error| error.to_string())?;
         }
     }
     Ok(())

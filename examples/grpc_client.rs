@@ -30,7 +30,10 @@ pub(crate) async fn main() -> Result<(), BoxError> {
         let mut client = client.clone();
         let call = async move {
             if line == "watch" {
-                let mut updates = client.watch(HealthCheckRequest::default()).await?.into_inner();
+                let mut updates = client
+                    .watch(HealthCheckRequest::default())
+                    .await?
+                    .into_inner();
                 while updates.message().await?.is_some() {}
             } else {
                 let mut request = tonic::Request::new(HealthCheckRequest::default());
@@ -50,7 +53,9 @@ pub(crate) async fn main() -> Result<(), BoxError> {
 }
 
 /// Takes the place of tonic's `Channel`. A client that is made `with_origin` sends that host to the backends.
-pub(crate) fn channel(pool: &Pool) -> BoxCloneService<Request<Body>, Response<PoolBody<Incoming>>, Status> {
+pub(crate) fn channel(
+    pool: &Pool,
+) -> BoxCloneService<Request<Body>, Response<PoolBody<Incoming>>, Status> {
     let mut connector = HttpConnector::new();
     connector.set_connect_timeout(Some(Duration::from_secs(1)));
     connector.set_nodelay(true);
@@ -63,7 +68,9 @@ pub(crate) fn channel(pool: &Pool) -> BoxCloneService<Request<Body>, Response<Po
         let limit = time_limit(&request).unwrap_or(Duration::MAX);
         let answer = timeout(limit, backends.clone().oneshot(request));
         async move {
-            let answer = answer.await.map_err(|_| Status::deadline_exceeded("no answer in time"))?;
+            let answer = answer
+                .await
+                .map_err(|_| Status::deadline_exceeded("no answer in time"))?;
             // As in all of gRPC, a call whose connection has broken may have arrived.
             answer.map_err(|error| Status::unavailable(error.to_string()))
         }

@@ -73,7 +73,10 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     let fleet = Fleet::attach(&cluster)?;
     let rules = LimitRules::attach(&cluster)?;
     let limit = LimitLayer::by_rules(Limits::attach(&cluster)?, rules.clone(), |head| {
-        Some(format!("edge/remote_address={}", client_key(*head.extensions.get::<IpAddr>()?)))
+        Some(format!(
+            "edge/remote_address={}",
+            client_key(*head.extensions.get::<IpAddr>()?)
+        ))
     });
     cluster.start().await?;
     #[cfg(unix)]
@@ -82,8 +85,15 @@ pub(crate) async fn main() -> Result<(), BoxError> {
         .with_limit_rules(&rules)
         .serve("proxy.sock")
         .await?;
-    let pools = [open_pool(&fleet, "web").await?, open_pool(&fleet, "backup").await?];
-    let proxy = Arc::new(Proxy { pools, limit, is_stopping: watch::Sender::new(false) });
+    let pools = [
+        open_pool(&fleet, "web").await?,
+        open_pool(&fleet, "backup").await?,
+    ];
+    let proxy = Arc::new(Proxy {
+        pools,
+        limit,
+        is_stopping: watch::Sender::new(false),
+    });
 
     #[cfg(unix)]
     let mut terminate = signal(SignalKind::terminate())?;
@@ -112,14 +122,23 @@ async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxEr
     connector.set_connect_timeout(Some(Duration::from_secs(1)));
     connector.set_keepalive(Some(Duration::from_secs(30)));
     connector.set_nodelay(true);
-    let limit = Duration::from_secs(env::var("ANSWER_SECONDS").map_or(Ok(60), |text| text.parse())?);
+    let limit =
+        Duration::from_secs(env::var("ANSWER_SECONDS").map_or(Ok(60), |text| text.parse())?);
     let upstreams = if env::var_os("HTTP2").is_some() {
-        Upstreams::new(pool.client(move |_| Http2Client::new(connector.clone())).answer_within(limit))
+        Upstreams::new(
+            pool.client(move |_| Http2Client::new(connector.clone()))
+                .answer_within(limit),
+        )
     } else {
         let mut http1 = Client::builder(TokioExecutor::new());
         // Shorter than a backend's own limit, or a POST could meet a connection that is closing. It needs the timer.
-        http1.pool_timer(TokioTimer::new()).pool_idle_timeout(Duration::from_secs(4));
-        Upstreams::new(pool.client(move |_| http1.build(connector.clone())).answer_within(limit))
+        http1
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(Duration::from_secs(4));
+        Upstreams::new(
+            pool.client(move |_| http1.build(connector.clone()))
+                .answer_within(limit),
+        )
     };
     Ok((pool, upstreams))
 }
@@ -154,8 +173,11 @@ impl Proxy {
             .layer(self.limit.clone())
             .service_fn(move |request| Arc::clone(&self).forward(request, visitor));
         let mut server = http1::Builder::new();
-        server.timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
-        let connection = server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
+        server
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEAD_MAX);
+        let connection =
+            server.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
         let mut connection = pin!(connection.with_upgrades());
         tokio::select! {
             _ = connection.as_mut() => return,
@@ -172,36 +194,55 @@ impl Proxy {
         visitor: IpAddr,
     ) -> hyper::http::Result<Answer> {
         if request.method() == Method::CONNECT {
-            return Response::builder().status(StatusCode::METHOD_NOT_ALLOWED).body(PoolBody::default());
+            return Response::builder()
+                .status(StatusCode::METHOD_NOT_ALLOWED)
+                .body(PoolBody::default());
         }
         if !has_valid_host(&request) {
-            return Response::builder().status(StatusCode::BAD_REQUEST).body(PoolBody::default());
+            return Response::builder()
+                .status(StatusCode::BAD_REQUEST)
+                .body(PoolBody::default());
         }
         // Any other upgrade, such as to h2c, would let a visitor send requests past this proxy.
-        let upgrade =
-            request.headers().get(UPGRADE).filter(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
+        let upgrade = request
+            .headers()
+            .get(UPGRADE)
+            .filter(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
         let of_visitor = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
         remove_hop_by_hop(request.headers_mut());
         if of_visitor.is_some() {
             add_upgrade(request.headers_mut());
         }
-        request.headers_mut().insert("x-forwarded-for", visitor.to_string().parse()?);
+        request
+            .headers_mut()
+            .insert("x-forwarded-for", visitor.to_string().parse()?);
 
-        let (_, upstreams) = self.pools.iter().find(|(pool, _)| pool.has_working()).unwrap_or(&self.pools[0]);
+        let (_, upstreams) = self
+            .pools
+            .iter()
+            .find(|(pool, _)| pool.has_working())
+            .unwrap_or(&self.pools[0]);
         let mut response = match upstreams.clone().oneshot(request).await {
             Ok(response) => response,
             Err(error) => {
                 eprintln!("{error}");
-                return Response::builder().status(status_of(&error)).body(PoolBody::default());
+                return Response::builder()
+                    .status(status_of(&error))
+                    .body(PoolBody::default());
             }
         };
         remove_hop_by_hop(response.headers_mut());
         *response.version_mut() = hyper::Version::HTTP_11;
-        if let Some((of_visitor, picked)) = of_visitor.zip(response.extensions_mut().remove::<Arc<Picked>>())
+        if let Some((of_visitor, picked)) =
+            of_visitor.zip(response.extensions_mut().remove::<Arc<Picked>>())
         {
             add_upgrade(response.headers_mut());
             let of_backend = hyper::upgrade::on(&mut response);
-            tokio::spawn(tunnel([of_visitor, of_backend], picked, self.is_stopping.subscribe()));
+            tokio::spawn(tunnel(
+                [of_visitor, of_backend],
+                picked,
+                self.is_stopping.subscribe(),
+            ));
         }
         Ok(response)
     }
@@ -210,7 +251,9 @@ impl Proxy {
 /// Relays a `WebSocket`. A drain ends it, and the visitor's script connects again.
 async fn tunnel(ends: [OnUpgrade; 2], picked: Arc<Picked>, mut is_stopping: watch::Receiver<bool>) {
     let [visitor, backend] = ends;
-    let Ok((visitor, backend)) = tokio::try_join!(visitor, backend) else { return };
+    let Ok((visitor, backend)) = tokio::try_join!(visitor, backend) else {
+        return;
+    };
     let [mut visitor, mut backend] = [visitor, backend].map(TokioIo::new);
     tokio::select! {
         _ = tokio::io::copy_bidirectional(&mut visitor, &mut backend) => {}
@@ -226,7 +269,10 @@ struct Progress(Arc<AtomicBool>);
 impl Progress {
     fn follow(self, body: PoolBody<Incoming>) -> Followed {
         self.0.store(true, Relaxed);
-        Followed { body, progress: self }
+        Followed {
+            body,
+            progress: self,
+        }
     }
 
     async fn stalled(&self) {
@@ -276,15 +322,27 @@ fn status_of(error: &BoxError) -> StatusCode {
 /// Whether a request has the one `Host` that RFC 9112, 3.2 demands.
 fn has_valid_host(request: &Request<Incoming>) -> bool {
     let mut hosts = request.headers().get_all(HOST).iter();
-    let Some(host) = hosts.next() else { return request.version() == hyper::Version::HTTP_10 };
+    let Some(host) = hosts.next() else {
+        return request.version() == hyper::Version::HTTP_10;
+    };
     hosts.next().is_none() && Authority::try_from(host.as_bytes()).is_ok()
 }
 
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let lists = headers.get_all(CONNECTION).iter().filter_map(|list| list.to_str().ok());
-    let named: Vec<_> =
-        lists.flat_map(|list| list.split(',')).map(|name| name.trim().to_lowercase()).collect();
-    for name in named.iter().map(String::as_str).filter(|name| *name != "host").chain(HOP_BY_HOP) {
+    let lists = headers
+        .get_all(CONNECTION)
+        .iter()
+        .filter_map(|list| list.to_str().ok());
+    let named: Vec<_> = lists
+        .flat_map(|list| list.split(','))
+        .map(|name| name.trim().to_lowercase())
+        .collect();
+    for name in named
+        .iter()
+        .map(String::as_str)
+        .filter(|name| *name != "host")
+        .chain(HOP_BY_HOP)
+    {
         headers.remove(name);
     }
 }
@@ -297,14 +355,18 @@ fn add_upgrade(headers: &mut HeaderMap) {
 async fn serve_metrics(listener: TcpListener, recorder: PrometheusHandle) {
     loop {
         recorder.run_upkeep(); // or samples would pile up while nobody scrapes
-        let Ok((stream, _)) = timeout(Duration::from_secs(5), accept(&listener)).await else { continue };
+        let Ok((stream, _)) = timeout(Duration::from_secs(5), accept(&listener)).await else {
+            continue;
+        };
         let recorder = recorder.clone();
         let page = hyper::service::service_fn(move |_| {
             let head = Response::builder().header("content-type", "text/plain; version=0.0.4");
             std::future::ready(head.body(recorder.render()))
         });
         tokio::spawn(
-            http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), page),
+            http1::Builder::new()
+                .timer(TokioTimer::new())
+                .serve_connection(TokioIo::new(stream), page),
         );
     }
 }

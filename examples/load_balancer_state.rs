@@ -3,7 +3,10 @@
 //!
 //! Each step is printed once it is observed. The program fails if one takes over 30 s.
 
-#![expect(clippy::disallowed_methods, reason = "a story has a beginning, told on the wall")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "a story has a beginning, told on the wall"
+)]
 
 use std::{
     error::Error,
@@ -38,11 +41,18 @@ struct Balancer {
 }
 
 impl Balancer {
-    async fn start(name: &str, authority: &Authority, seed: Option<&Self>) -> Result<Self, phalanx::Error> {
+    async fn start(
+        name: &str,
+        authority: &Authority,
+        seed: Option<&Self>,
+    ) -> Result<Self, phalanx::Error> {
         let mut config = Config::with_identity(authority.issue(&NodeId::new(name)?)?);
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
-        config.seeds = seed.iter().map(|seed| seed.cluster.local_node().address.to_string()).collect();
+        config.seeds = seed
+            .iter()
+            .map(|seed| seed.cluster.local_node().address.to_string())
+            .collect();
         // Detect failures faster than by default, to keep the example short.
         config.ping_interval = Duration::from_millis(200);
         config.ping_timeout = Duration::from_millis(100);
@@ -87,33 +97,54 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let three = Balancer::start("lb-3", &authority, Some(&one)).await?;
     let all = [&one, &two, &three];
     story
-        .tell("three balancers see one another", || all.iter().all(|lb| lb.cluster.cluster_size() == 3))
+        .tell("three balancers see one another", || {
+            all.iter().all(|lb| lb.cluster.cluster_size() == 3)
+        })
         .await?;
 
-    one.health.report("web-1", Health::unhealthy("connection refused"))?;
+    one.health
+        .report("web-1", Health::unhealthy("connection refused"))?;
     two.health.report("web-1", Health::healthy())?;
     let status = |of| all.iter().all(|lb| lb.health.status("web-1").status == of);
     story
-        .tell("lb-1 cannot reach web-1, lb-2 can: for all of them it is up", || {
-            all.iter().all(|lb| lb.health.status("web-1").opinions.len() == 2)
-                && status(HealthStatus::Healthy)
-        })
+        .tell(
+            "lb-1 cannot reach web-1, lb-2 can: for all of them it is up",
+            || {
+                all.iter()
+                    .all(|lb| lb.health.status("web-1").opinions.len() == 2)
+                    && status(HealthStatus::Healthy)
+            },
+        )
         .await?;
     three.health.report("web-1", Health::unhealthy("timeout"))?;
-    story.tell("lb-3 cannot either: for all it is down", || status(HealthStatus::Unhealthy)).await?;
+    story
+        .tell("lb-3 cannot either: for all it is down", || {
+            status(HealthStatus::Unhealthy)
+        })
+        .await?;
     println!("            because {}", two.health.status("web-1").reason);
 
     two.circuits.open("web-2", 0.7, Duration::from_secs(60))?;
     story
-        .tell("lb-2 sees 70 % of errors from web-2 and opens the circuit: open for all", || {
-            all.iter().all(|lb| lb.circuits.state("web-2") == CircuitState::Open)
-        })
+        .tell(
+            "lb-2 sees 70 % of errors from web-2 and opens the circuit: open for all",
+            || {
+                all.iter()
+                    .all(|lb| lb.circuits.state("web-2") == CircuitState::Open)
+            },
+        )
         .await?;
     two.circuits.half_open("web-2")?;
     story
-        .tell("it half-opens: one of the three may try, and all agree which", || {
-            all.iter().filter(|lb| lb.circuits.may_pass("web-2")).count() == 1
-        })
+        .tell(
+            "it half-opens: one of the three may try, and all agree which",
+            || {
+                all.iter()
+                    .filter(|lb| lb.circuits.may_pass("web-2"))
+                    .count()
+                    == 1
+            },
+        )
         .await?;
 
     for (lb, connections) in all.iter().zip([40, 35, 30]) {
@@ -121,53 +152,88 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     story
         .tell("together they have 105 connections to web-3", || {
-            all.iter().all(|lb| lb.counters.sum("web-3/connections") == 105)
+            all.iter()
+                .all(|lb| lb.counters.sum("web-3/connections") == 105)
         })
         .await?;
 
     let promoted = Arc::new(AtomicUsize::new(0));
     for lb in [&one, &two] {
         let promoted = Arc::clone(&promoted);
-        lb.flows.on_promote(move |_, _| _ = promoted.fetch_add(1, SeqCst));
+        lb.flows
+            .on_promote(move |_, _| _ = promoted.fetch_add(1, SeqCst));
     }
-    let client =
-        |number: u16| FlowKey::tcp(([198, 51, 100, 9], number).into(), ([203, 0, 113, 1], 443).into());
+    let client = |number: u16| {
+        FlowKey::tcp(
+            ([198, 51, 100, 9], number).into(),
+            ([203, 0, 113, 1], 443).into(),
+        )
+    };
     for number in 1..=500 {
-        three.flows.insert(client(number), Flow::new(Some("10.0.0.3:8080".parse()?)));
+        three
+            .flows
+            .insert(client(number), Flow::new(Some("10.0.0.3:8080".parse()?)));
     }
     story
         .tell("lb-3 carries 500 flows; the others know them", || {
-            [&one, &two].iter().all(|lb| lb.flows.stats().shadows == 500)
+            [&one, &two]
+                .iter()
+                .all(|lb| lb.flows.stats().shadows == 500)
         })
         .await?;
 
-    three.drains.start("web-3", Drain::new("web", "alice", "kernel update"))?;
+    three
+        .drains
+        .start("web-3", Drain::new("web", "alice", "kernel update"))?;
     story
-        .tell("alice drains web-3 through lb-3: it drains everywhere", || {
-            all.iter().all(|lb| lb.drains.status("web-3").state == DrainState::Draining)
-        })
+        .tell(
+            "alice drains web-3 through lb-3: it drains everywhere",
+            || {
+                all.iter()
+                    .all(|lb| lb.drains.status("web-3").state == DrainState::Draining)
+            },
+        )
         .await?;
 
     println!("            lb-3 dies");
     drop(three);
     let rest = [&one, &two];
-    story.tell("the others find out", || rest.iter().all(|lb| lb.cluster.cluster_size() == 2)).await?;
     story
-        .tell("each of its flows is carried by one of them, which was told", || {
-            let own: usize = rest.iter().map(|lb| lb.flows.stats().own).sum();
-            own == 500 && promoted.load(SeqCst) == 500
-        })
-        .await?;
-    println!("            lb-1 took {}, lb-2 took {}", one.flows.stats().own, two.flows.stats().own);
-    story
-        .tell("its opinion of web-1 counts no more: one of two is no majority, web-1 is up", || {
-            rest.iter().all(|lb| lb.health.status("web-1").status == HealthStatus::Healthy)
+        .tell("the others find out", || {
+            rest.iter().all(|lb| lb.cluster.cluster_size() == 2)
         })
         .await?;
     story
-        .tell("alice's order stands, though the node it was given through is dead", || {
-            rest.iter().all(|lb| lb.drains.status("web-3").state == DrainState::Draining)
-        })
+        .tell(
+            "each of its flows is carried by one of them, which was told",
+            || {
+                let own: usize = rest.iter().map(|lb| lb.flows.stats().own).sum();
+                own == 500 && promoted.load(SeqCst) == 500
+            },
+        )
+        .await?;
+    println!(
+        "            lb-1 took {}, lb-2 took {}",
+        one.flows.stats().own,
+        two.flows.stats().own
+    );
+    story
+        .tell(
+            "its opinion of web-1 counts no more: one of two is no majority, web-1 is up",
+            || {
+                rest.iter()
+                    .all(|lb| lb.health.status("web-1").status == HealthStatus::Healthy)
+            },
+        )
+        .await?;
+    story
+        .tell(
+            "alice's order stands, though the node it was given through is dead",
+            || {
+                rest.iter()
+                    .all(|lb| lb.drains.status("web-3").state == DrainState::Draining)
+            },
+        )
         .await?;
     end_the_drain(&story, rest).await?;
     for lb in rest {
@@ -182,17 +248,33 @@ async fn end_the_drain(story: &Story, rest: [&Balancer; 2]) -> Result<(), Box<dy
     one.drains.complete("web-3")?;
     two.drains.complete("web-3")?;
     story
-        .tell("lb-3 may only hang, and come back with connections to web-3: the drain waits for it", || {
-            rest.iter().all(|lb| lb.drains.status("web-3").nodes.values().any(|node| node.is_missing))
-        })
+        .tell(
+            "lb-3 may only hang, and come back with connections to web-3: the drain waits for it",
+            || {
+                rest.iter().all(|lb| {
+                    lb.drains
+                        .status("web-3")
+                        .nodes
+                        .values()
+                        .any(|node| node.is_missing)
+                })
+            },
+        )
         .await?;
     println!("            alice knows that it is dead, and has the cluster forget it");
     one.cluster.forget(&NodeId::new("lb-3")?)?;
-    let view = one.drains.wait_drained("web-3", Duration::from_secs(30)).await?;
+    let view = one
+        .drains
+        .wait_drained("web-3", Duration::from_secs(30))
+        .await?;
     story
-        .tell("the two that are left have no connection to web-3 any more: it is drained", || {
-            view.waiting_for.is_empty() && two.drains.status("web-3").state == DrainState::Drained
-        })
+        .tell(
+            "the two that are left have no connection to web-3 any more: it is drained",
+            || {
+                view.waiting_for.is_empty()
+                    && two.drains.status("web-3").state == DrainState::Drained
+            },
+        )
         .await?;
     Ok(())
 }

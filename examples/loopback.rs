@@ -20,8 +20,13 @@ type Error = Box<dyn std::error::Error>;
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    tracing_subscriber::fmt().with_env_filter("phalanx=error").init();
-    let Ok(nodes @ 2..=512) = std::env::args().nth(1).map_or(Ok(64), |nodes| nodes.parse()) else {
+    tracing_subscriber::fmt()
+        .with_env_filter("phalanx=error")
+        .init();
+    let Ok(nodes @ 2..=512) = std::env::args()
+        .nth(1)
+        .map_or(Ok(64), |nodes| nodes.parse())
+    else {
         eprintln!("usage: loopback [NODES], 2 to 512; default 64");
         return ExitCode::from(2);
     };
@@ -39,7 +44,9 @@ async fn run(nodes: usize) -> Result<(), Error> {
     let (clusters, news) = start(nodes).await?;
     let started = begun.elapsed();
     let agreed = until_all_agree(&clusters).await?;
-    println!("{nodes} nodes started in {started:.2?}; all see all {agreed:.2?} after the last start");
+    println!(
+        "{nodes} nodes started in {started:.2?}; all see all {agreed:.2?} after the last start"
+    );
     // Wait for the full mesh, which a long-running cluster would have.
     until_quiet(&clusters).await;
     let mut times = Vec::new();
@@ -48,12 +55,19 @@ async fn run(nodes: usize) -> Result<(), Error> {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     times.sort_unstable();
-    let (median, p90, worst) = (times[BROADCASTS / 2], times[BROADCASTS * 9 / 10], times[BROADCASTS - 1]);
+    let (median, p90, worst) = (
+        times[BROADCASTS / 2],
+        times[BROADCASTS * 9 / 10],
+        times[BROADCASTS - 1],
+    );
     println!(
         "{BROADCASTS} broadcasts reached all {nodes}: median {median:.2?}, p90 {p90:.2?}, worst {worst:.2?}"
     );
     let count = |of: fn(&phalanx::stats::ProtoCounters) -> u64| -> u64 {
-        clusters.iter().map(|cluster| of(&cluster.stats().gossip.counters)).sum()
+        clusters
+            .iter()
+            .map(|cluster| of(&cluster.stats().gossip.counters))
+            .sum()
     };
     println!(
         "hand-offs {}, repeated {}, duplicates {}, suspicions {}",
@@ -62,8 +76,10 @@ async fn run(nodes: usize) -> Result<(), Error> {
         count(|counters| counters.duplicates),
         count(|counters| counters.suspicions),
     );
-    let stops: Vec<_> =
-        clusters.into_iter().map(|cluster| tokio::spawn(async move { cluster.stop().await })).collect();
+    let stops: Vec<_> = clusters
+        .into_iter()
+        .map(|cluster| tokio::spawn(async move { cluster.stop().await }))
+        .collect();
     for stop in stops {
         stop.await??;
     }
@@ -77,14 +93,17 @@ async fn start(nodes: usize) -> Result<(Vec<Cluster>, Receiver<(usize, String, I
     let mut clusters: Vec<Cluster> = Vec::new();
     let mut seeds = Vec::new();
     for number in 0..nodes {
-        let mut config = Config::with_identity(authority.issue(&NodeId::new(format!("node-{number:03}"))?)?);
+        let mut config =
+            Config::with_identity(authority.issue(&NodeId::new(format!("node-{number:03}"))?)?);
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
         config.seeds.clone_from(&seeds);
         let cluster = Cluster::new(config)?;
         let send = send.clone();
         cluster.subscribe(move |event: &ClusterEvent| {
-            if let (EventKind::StateChanged, EventData::State { record, .. }) = (event.kind, &event.data) {
+            if let (EventKind::StateChanged, EventData::State { record, .. }) =
+                (event.kind, &event.data)
+            {
                 let _ = send.send((number, record.key.clone(), Instant::now()));
             }
         });
@@ -99,7 +118,10 @@ async fn start(nodes: usize) -> Result<(Vec<Cluster>, Receiver<(usize, String, I
 
 async fn until_all_agree(clusters: &[Cluster]) -> Result<Duration, Error> {
     let begun = Instant::now();
-    while clusters.iter().any(|cluster| cluster.cluster_size() != clusters.len()) {
+    while clusters
+        .iter()
+        .any(|cluster| cluster.cluster_size() != clusters.len())
+    {
         if begun.elapsed() > LIMIT {
             let sizes: Vec<_> = clusters.iter().map(Cluster::cluster_size).collect();
             return Err(format!("after {LIMIT:?} the nodes see so many alive: {sizes:?}").into());
@@ -114,7 +136,9 @@ async fn until_quiet(clusters: &[Cluster]) {
     let begun = Instant::now();
     let connected = |cluster: &Cluster| {
         let nodes = cluster.all_nodes();
-        nodes.iter().all(|(id, node)| node.rtt.is_some() || *id == cluster.node_id())
+        nodes
+            .iter()
+            .all(|(id, node)| node.rtt.is_some() || *id == cluster.node_id())
     };
     while !clusters.iter().all(connected) && begun.elapsed() < Duration::from_secs(30) {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -134,9 +158,9 @@ fn broadcast(
     from.broadcast("loopback", key.as_str(), &round)?;
     let mut last = begun;
     for heard in 0..nodes {
-        let (_, _, at) = news
-            .recv_timeout(LIMIT)
-            .map_err(|_| format!("broadcast {round} reached {heard} of {nodes} nodes within {LIMIT:?}"))?;
+        let (_, _, at) = news.recv_timeout(LIMIT).map_err(|_| {
+            format!("broadcast {round} reached {heard} of {nodes} nodes within {LIMIT:?}")
+        })?;
         last = last.max(at);
     }
     Ok(last - begun)

@@ -47,7 +47,10 @@ use tracing_subscriber::filter::LevelFilter;
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     // The node's warnings say why it cannot join, and what to do about it.
-    tracing_subscriber::fmt().with_max_level(LevelFilter::WARN).with_writer(io::stderr).init();
+    tracing_subscriber::fmt()
+        .with_max_level(LevelFilter::WARN)
+        .with_writer(io::stderr)
+        .init();
 
     let cluster = Cluster::new(read_config()?)?;
     let sessions: Map<String> = cluster.map("sessions")?;
@@ -67,11 +70,18 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 fn read_config() -> Result<Config, Box<dyn Error>> {
-    let certs = PathBuf::from(env::var_os("CERTS").ok_or("set CERTS to the certificate's directory")?);
+    let certs =
+        PathBuf::from(env::var_os("CERTS").ok_or("set CERTS to the certificate's directory")?);
     let listen = env::var("LISTEN").unwrap_or_default();
-    let listen: SocketAddr = listen.parse().map_err(|_| "set LISTEN to an IP address and a port")?;
+    let listen: SocketAddr = listen
+        .parse()
+        .map_err(|_| "set LISTEN to an IP address and a port")?;
     let seeds = env::var("SEEDS").unwrap_or_default();
-    let tls = TlsOptions::from_files(certs.join("ca.pem"), certs.join("cert.pem"), certs.join("key.pem"));
+    let tls = TlsOptions::from_files(
+        certs.join("ca.pem"),
+        certs.join("cert.pem"),
+        certs.join("key.pem"),
+    );
 
     let mut config = Config::default();
     config.enabled = true;

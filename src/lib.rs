@@ -113,9 +113,9 @@ pub use self::{
 #[cfg(feature = "authority")]
 #[doc(hidden)]
 pub use self::identity::{
-    Authority, Certificate, Inspected, InspectedCertificate, InspectedKey, InspectedList, InspectedRequest,
-    Issued, Issuer, IssuerInfo, RequestPaths, Rotation, Shown, SigningRequest, Standing, Token, TokenInfo,
-    TokenTerms, Validity, Waiting,
+    Authority, Certificate, Inspected, InspectedCertificate, InspectedKey, InspectedList,
+    InspectedRequest, Issued, Issuer, IssuerInfo, RequestPaths, Rotation, Shown, SigningRequest,
+    Standing, Token, TokenInfo, TokenTerms, Validity, Waiting,
 };
 #[doc(hidden)]
 pub use self::{
@@ -123,14 +123,17 @@ pub use self::{
     identity::{Identity, Paths, SignatureScheme, SigningKey},
     net::{ConnectionInfo, NetStats},
     proto::{MemberExplanation, ProtoCounters},
-    statistics::{GossipStats, IdentityStats, ListStats, MembershipStats, ProviderStats, Stats, ZoneStats},
+    statistics::{
+        GossipStats, IdentityStats, ListStats, MembershipStats, ProviderStats, Stats, ZoneStats,
+    },
     types::{
         grants::Grants,
         node::{LastProbe, ProbeOutcome},
         provider::{Applied, StateProvider},
         roles::{MemberRole, ReviewedOrder, Roles, RolesStatus},
         state::{
-            Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value, WriteOptions,
+            Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value,
+            WriteOptions,
         },
     },
 };
@@ -149,8 +152,8 @@ pub mod certs {
     #[cfg(feature = "authority")]
     pub use crate::identity::{
         Authority, Certificate, Inspected, InspectedCertificate, InspectedKey, InspectedList,
-        InspectedRequest, Issued, Issuer, IssuerInfo, RequestPaths, Rotation, Shown, SigningRequest,
-        Standing, Token, TokenInfo, TokenTerms, Validity, Waiting,
+        InspectedRequest, Issued, Issuer, IssuerInfo, RequestPaths, Rotation, Shown,
+        SigningRequest, Standing, Token, TokenInfo, TokenTerms, Validity, Waiting,
     };
     pub use crate::{
         identity::{Identity, Paths, SignatureScheme, SigningKey},
@@ -173,7 +176,8 @@ pub mod state {
         driver::StateStream,
         types::provider::{Applied, StateProvider},
         types::state::{
-            Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value, WriteOptions,
+            Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value,
+            WriteOptions,
         },
     };
 }

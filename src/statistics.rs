@@ -84,7 +84,9 @@ impl ZoneStats {
     ) -> BTreeMap<String, Self> {
         let mut zones: BTreeMap<String, Self> = BTreeMap::new();
         for node in nodes {
-            let zone = zones.entry(node.zone.clone().unwrap_or_default()).or_default();
+            let zone = zones
+                .entry(node.zone.clone().unwrap_or_default())
+                .or_default();
             zone.unreachable = lost.contains(&node.zone);
             match node.status {
                 NodeStatus::Alive => zone.alive_count += 1,
@@ -137,12 +139,20 @@ pub struct ListStats {
 
 impl ListStats {
     pub(crate) fn new(number: String, entries: usize, next_update: Option<SystemTime>) -> Self {
-        Self { number, entries, next_update, stale: false }
+        Self {
+            number,
+            entries,
+            next_update,
+            stale: false,
+        }
     }
 
     /// A copy with `stale` evaluated at `now`.
     pub(crate) fn at(&self, now: SystemTime) -> Self {
-        Self { stale: self.next_update.is_some_and(|next| next < now), ..self.clone() }
+        Self {
+            stale: self.next_update.is_some_and(|next| next < now),
+            ..self.clone()
+        }
     }
 }
 

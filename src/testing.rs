@@ -108,20 +108,29 @@ impl TestCluster {
         nodes: usize,
         configure: impl Fn(usize, Config) -> Config,
     ) -> Result<Self, Error> {
-        let single =
-            Handle::try_current().is_ok_and(|of| of.runtime_flavor() == RuntimeFlavor::CurrentThread);
-        assert!(single, "a test cluster needs a tokio runtime with one thread, as #[tokio::test] makes it");
+        let single = Handle::try_current()
+            .is_ok_and(|of| of.runtime_flavor() == RuntimeFlavor::CurrentThread);
+        assert!(
+            single,
+            "a test cluster needs a tokio runtime with one thread, as #[tokio::test] makes it"
+        );
         let authority = Authority::generate("test")?;
         let network = Network::new(7, Weather::default());
         memory::enter(&network);
         let _versions = TestVersions::enter(); // the nodes keep it
-        let mut cluster = Self { network, nodes: Vec::new(), parts: Mutex::default() };
+        let mut cluster = Self {
+            network,
+            nodes: Vec::new(),
+            parts: Mutex::default(),
+        };
         for number in 0..nodes {
             let config = Config {
                 enabled: true,
                 bind_address: address(number).ip(),
                 bind_port: PORT,
-                seeds: (0..number.min(2)).map(|seed| address(seed).to_string()).collect(),
+                seeds: (0..number.min(2))
+                    .map(|seed| address(seed).to_string())
+                    .collect(),
                 identity: Some(authority.issue(&NodeId::new(format!("n{number}"))?)?),
                 ..Config::default()
             };
@@ -129,7 +138,11 @@ impl TestCluster {
             node.start().await?;
             cluster.nodes.push(node);
         }
-        cluster.until("all see all", |all| all.iter().all(|node| node.cluster_size() == nodes)).await;
+        cluster
+            .until("all see all", |all| {
+                all.iter().all(|node| node.cluster_size() == nodes)
+            })
+            .await;
         // Otherwise chance would decide whether the survivors of an early crash can found the cluster.
         for node in &cluster.nodes {
             let _ = node.wait_synced(SYNC_LIMIT).await;
@@ -154,9 +167,14 @@ impl TestCluster {
     }
 
     fn divide(&self, parts: BTreeMap<usize, u8>) {
-        let running = self.nodes.iter().enumerate().filter(|(_, node)| node.is_running());
+        let running = self
+            .nodes
+            .iter()
+            .enumerate()
+            .filter(|(_, node)| node.is_running());
         for (number, _) in running {
-            self.network.group(address(number), parts.get(&number).copied().unwrap_or(0));
+            self.network
+                .group(address(number), parts.get(&number).copied().unwrap_or(0));
         }
         *lock(&self.parts) = parts;
     }
@@ -165,10 +183,19 @@ impl TestCluster {
     /// that are not listed form one more zone. Replaces the delays of an earlier call, and leaves [`Config::zone`] alone.
     pub fn delay(&self, zones: &[&[usize]], one_way: Duration) {
         let zone = |node: usize| zones.iter().position(|zone| zone.contains(&node));
-        let count = zones.iter().copied().flatten().map(|node| node + 1).fold(self.nodes.len(), usize::max);
+        let count = zones
+            .iter()
+            .copied()
+            .flatten()
+            .map(|node| node + 1)
+            .fold(self.nodes.len(), usize::max);
         let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
         let apart = pairs.filter(|(from, to)| zone(*from) != zone(*to));
-        self.network.set_latencies(apart.map(|(from, to)| ((address(from), address(to)), one_way)).collect());
+        self.network.set_latencies(
+            apart
+                .map(|(from, to)| ((address(from), address(to)), one_way))
+                .collect(),
+        );
     }
 
     /// Limits the rate between zones, which are given as for [`delay`](Self::delay). Replaces the limit of an earlier call.
@@ -180,7 +207,8 @@ impl TestCluster {
         for (zone, nodes) in zones.iter().enumerate() {
             zone_of.extend(nodes.iter().map(|node| (address(*node), zone)));
         }
-        self.network.set_bottleneck(Bottleneck::new(zone_of, bits_per_second, QUEUE));
+        self.network
+            .set_bottleneck(Bottleneck::new(zone_of, bits_per_second, QUEUE));
     }
 
     /// Sets the packet loss, in percent.
@@ -207,7 +235,10 @@ impl TestCluster {
         if config.seeds.is_empty() && self.nodes.len() > 1 {
             // The first node has no seeds, and would found a new cluster without them.
             let others = (0..self.nodes.len()).filter(|other| *other != number);
-            config.seeds = others.take(2).map(|other| address(other).to_string()).collect();
+            config.seeds = others
+                .take(2)
+                .map(|other| address(other).to_string())
+                .collect();
             node.update_config(config)?;
         }
         node.start().await?;
@@ -267,7 +298,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_node_that_starts_after_a_test_cluster_has_a_real_socket() {
         let cluster = TestCluster::start(1).await.unwrap();
-        let config = Config { bind_address: Ipv4Addr::LOCALHOST.into(), bind_port: 0, ..cluster[0].config() };
+        let config = Config {
+            bind_address: Ipv4Addr::LOCALHOST.into(),
+            bind_port: 0,
+            ..cluster[0].config()
+        };
         drop(cluster);
         let node = Cluster::new(config).unwrap();
         let address = node.start().await.unwrap().unwrap().address;
@@ -278,15 +313,28 @@ mod tests {
     async fn a_limited_rate_delays_a_value_only_between_zones() {
         let cluster = TestCluster::start(3).await.unwrap();
         cluster.limit_rate(&[&[2]], 800_000);
-        cluster[0].broadcast("routes", "large", &"x".repeat(200_000)).unwrap();
-        let near = cluster.until("the neighbour has it", |nodes| has(&nodes[1], "large")).await;
-        let far = near + cluster.until("the other zone has it", |nodes| has(&nodes[2], "large")).await;
-        assert!(near.as_millis() < 200 && (2..10).contains(&far.as_secs()), "{near:?}, {far:?}");
+        cluster[0]
+            .broadcast("routes", "large", &"x".repeat(200_000))
+            .unwrap();
+        let near = cluster
+            .until("the neighbour has it", |nodes| has(&nodes[1], "large"))
+            .await;
+        let far = near
+            + cluster
+                .until("the other zone has it", |nodes| has(&nodes[2], "large"))
+                .await;
+        assert!(
+            near.as_millis() < 200 && (2..10).contains(&far.as_secs()),
+            "{near:?}, {far:?}"
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_lone_node_whose_seed_is_missing_starts_unsynced() {
-        let configure = |_, config| Config { seeds: vec![address(9).to_string()], ..config };
+        let configure = |_, config| Config {
+            seeds: vec![address(9).to_string()],
+            ..config
+        };
         let cluster = TestCluster::start_with(1, configure).await.unwrap();
         assert!(!cluster[0].is_synced());
     }
@@ -298,12 +346,18 @@ mod tests {
         cluster.crash(1);
         cluster.restart(1).await.unwrap();
         cluster[0].broadcast("routes", "web", "backend-3").unwrap();
-        cluster.until("it has its neighbour", |nodes| has(&nodes[1], "web")).await;
+        cluster
+            .until("it has its neighbour", |nodes| has(&nodes[1], "web"))
+            .await;
         assert!(!has(&cluster[2], "web"));
         cluster.crash(1);
         cluster.heal();
         cluster.restart(1).await.unwrap();
-        cluster.until("all see all", |nodes| nodes.iter().all(|node| node.cluster_size() == 3)).await;
+        cluster
+            .until("all see all", |nodes| {
+                nodes.iter().all(|node| node.cluster_size() == 3)
+            })
+            .await;
     }
 
     #[tokio::test(start_paused = true)]
@@ -311,15 +365,28 @@ mod tests {
         let cluster = TestCluster::start(3).await.unwrap();
         let [to_one, to_two] = [1, 2].map(|number: usize| cluster[number].node_id());
         let (asks, limit) = (cluster[1].clone(), Duration::from_secs(5));
-        cluster[2].on_message("weight", |_, _| async { Ok("7") }).unwrap();
+        cluster[2]
+            .on_message("weight", |_, _| async { Ok("7") })
+            .unwrap();
         let ask = move |_, _| {
             let (asks, to_two) = (asks.clone(), to_two.clone());
             async move { Ok(asks.request(&to_two, "weight", "", limit).await?) }
         };
         cluster[1].on_message("weight", ask).unwrap();
-        assert_eq!(cluster[0].request(&to_one, "weight", "", limit).await.unwrap(), "7");
-        cluster[1].on_message("never", |_, _| std::future::pending::<Result<&str, _>>()).unwrap();
-        let error = cluster[0].request(&to_one, "never", "", limit).await.unwrap_err();
+        assert_eq!(
+            cluster[0]
+                .request(&to_one, "weight", "", limit)
+                .await
+                .unwrap(),
+            "7"
+        );
+        cluster[1]
+            .on_message("never", |_, _| std::future::pending::<Result<&str, _>>())
+            .unwrap();
+        let error = cluster[0]
+            .request(&to_one, "never", "", limit)
+            .await
+            .unwrap_err();
         assert!(error.to_string().contains("5s"), "{error}");
     }
 
@@ -328,7 +395,11 @@ mod tests {
         let mut cluster = TestCluster::start(3).await.unwrap();
         cluster.crash(0);
         cluster[1].broadcast("routes", "web", "backend-3").unwrap();
-        cluster.until("its death is known", |nodes| nodes[1].is_dead(&nodes[0].node_id())).await;
+        cluster
+            .until("its death is known", |nodes| {
+                nodes[1].is_dead(&nodes[0].node_id())
+            })
+            .await;
         cluster.restart(0).await.unwrap();
         assert!(cluster[0].wait_synced(LIMIT).await.unwrap().peers > 0);
         assert!(has(&cluster[0], "web"));

@@ -46,13 +46,25 @@ impl Links {
     pub(crate) fn new(one_way: Duration) -> Self {
         let chance = Mutex::new(fastrand::Rng::with_seed(1));
         let (taken, cut_off) = (Mutex::default(), Mutex::default());
-        Self { one_way, lost: 0, overtaken: 0, rate: 0, taken, cut_off, chance }
+        Self {
+            one_way,
+            lost: 0,
+            overtaken: 0,
+            rate: 0,
+            taken,
+            cut_off,
+            chance,
+        }
     }
 
     /// A packet's queueing and transmission delay, or `None` if the queue is full.
     fn on_the_line(&self, ends: (u8, u8), bytes: usize) -> Option<Duration> {
-        let size = u32::try_from(bytes).unwrap_or(u32::MAX).saturating_mul(1_000);
-        let Some(micros) = size.checked_div(self.rate) else { return Some(Duration::ZERO) };
+        let size = u32::try_from(bytes)
+            .unwrap_or(u32::MAX)
+            .saturating_mul(1_000);
+        let Some(micros) = size.checked_div(self.rate) else {
+            return Some(Duration::ZERO);
+        };
         let now = Instant::now();
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let line = taken.entry(ends).or_insert(now);
@@ -70,14 +82,20 @@ impl Links {
         let (mut delay, mut is_late) = (Duration::ZERO, false);
         if from != to {
             let mut chance = self.chance.lock().unwrap_or_else(PoisonError::into_inner);
-            if cut_off.is_some_and(|place| [from, to].contains(&place)) || chance.u32(..1_000) < self.lost {
+            if cut_off.is_some_and(|place| [from, to].contains(&place))
+                || chance.u32(..1_000) < self.lost
+            {
                 return;
             }
-            let Some(sending) = self.on_the_line((from, to), packet.len()) else { return };
+            let Some(sending) = self.on_the_line((from, to), packet.len()) else {
+                return;
+            };
             delay = sending + self.one_way;
             is_late = chance.u32(..1_000) < self.overtaken;
         }
-        let _ = way.0.try_send((Instant::now() + delay, is_late, packet.to_vec())); // dropped if full
+        let _ = way
+            .0
+            .try_send((Instant::now() + delay, is_late, packet.to_vec())); // dropped if full
     }
 }
 

@@ -4,7 +4,10 @@
 //! Six nodes run in this process, with all packets passing through a relay. Each step is printed once it is observed.
 //! The program fails if one takes over 30 s.
 
-#![expect(clippy::disallowed_methods, reason = "a story has a beginning, told on the wall")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "a story has a beginning, told on the wall"
+)]
 
 mod links;
 mod relay;
@@ -17,7 +20,8 @@ use std::{
 };
 
 use phalanx::{
-    Cluster, ClusterEvent, ClusterView, Config, EventKind, NodeId, certs::Authority, state::StateType,
+    Cluster, ClusterEvent, ClusterView, Config, EventKind, NodeId, certs::Authority,
+    state::StateType,
 };
 use tokio::net::UdpSocket;
 
@@ -57,7 +61,10 @@ impl Node {
         let events = Arc::new(Mutex::new(Vec::new()));
         let heard = Arc::clone(&events);
         cluster.subscribe(move |event| {
-            heard.lock().unwrap_or_else(PoisonError::into_inner).push(event.clone());
+            heard
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .push(event.clone());
         });
         let served = cluster.start().await?.ok_or("it is enabled")?.address;
         network.attach(served, u8::try_from(zone + 1)?, door);
@@ -65,7 +72,15 @@ impl Node {
         if let Some(seed) = seed {
             cluster.join(&[seed.to_string()]).await?;
         }
-        Ok((Self { name, zone: ZONES[zone], cluster, events }, address))
+        Ok((
+            Self {
+                name,
+                zone: ZONES[zone],
+                cluster,
+                events,
+            },
+            address,
+        ))
     }
 
     fn was_told(&self, kind: EventKind) -> usize {
@@ -74,7 +89,11 @@ impl Node {
     }
 
     fn reads(&self, key: &str) -> Option<String> {
-        self.cluster.get(&StateType::shared("routes"), key)?.value.decode().ok()
+        self.cluster
+            .get(&StateType::shared("routes"), key)?
+            .value
+            .decode()
+            .ok()
     }
 }
 
@@ -91,7 +110,11 @@ impl Story {
             }
             tokio::time::sleep(Duration::from_micros(200)).await;
         }
-        println!("{:6.2} s  ✓ {what}, after {:.1?}", self.0.elapsed().as_secs_f64(), begun.elapsed());
+        println!(
+            "{:6.2} s  ✓ {what}, after {:.1?}",
+            self.0.elapsed().as_secs_f64(),
+            begun.elapsed()
+        );
         Ok(begun.elapsed())
     }
 
@@ -114,51 +137,92 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
     }
     let size = nodes.len();
-    let all_see = |count| nodes.iter().all(|node| node.cluster.cluster_size() == count);
-    story.tell("six nodes in three data centres see one another", || all_see(size)).await?;
+    let all_see = |count| {
+        nodes
+            .iter()
+            .all(|node| node.cluster.cluster_size() == count)
+    };
+    story
+        .tell("six nodes in three data centres see one another", || {
+            all_see(size)
+        })
+        .await?;
 
     let first = &nodes[0];
     let near = |node: &&Node| node.zone == first.zone;
     let route = |key: &str, value: &str| first.cluster.broadcast("routes", key, value).map(drop);
     for node in &nodes[1..] {
-        let rtt = first.cluster.all_nodes().get(&node.cluster.node_id()).and_then(|info| info.rtt);
-        story.note(&format!("{} to {} and back: {:.1?}", first.name, node.name, rtt.unwrap_or_default()));
+        let rtt = first
+            .cluster
+            .all_nodes()
+            .get(&node.cluster.node_id())
+            .and_then(|info| info.rtt);
+        story.note(&format!(
+            "{} to {} and back: {:.1?}",
+            first.name,
+            node.name,
+            rtt.unwrap_or_default()
+        ));
     }
     route("/api", "v1")?;
     let has = |node: &Node, key: &str, value: &str| node.reads(key).as_deref() == Some(value);
     story
         .tell("what fra-1 writes is known in fra", || {
-            nodes.iter().filter(near).all(|node| has(node, "/api", "v1"))
+            nodes
+                .iter()
+                .filter(near)
+                .all(|node| has(node, "/api", "v1"))
         })
         .await?;
-    story.tell("and everywhere", || nodes.iter().all(|node| has(node, "/api", "v1"))).await?;
+    story
+        .tell("and everywhere", || {
+            nodes.iter().all(|node| has(node, "/api", "v1"))
+        })
+        .await?;
 
-    *network.links.cut_off.lock().unwrap_or_else(PoisonError::into_inner) = Some(2);
+    *network
+        .links
+        .cut_off
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner) = Some(2);
     story.note("the links of nyc are cut");
     let (cut, rest): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.zone == "nyc");
     story
         .tell("in fra and sin all know that nyc cannot be reached", || {
-            rest.iter().all(|node| node.was_told(EventKind::ZoneUnreachable) == 1)
+            rest.iter()
+                .all(|node| node.was_told(EventKind::ZoneUnreachable) == 1)
         })
         .await?;
     story
         .tell("in nyc all know that they are cut off", || {
-            cut.iter().all(|node| matches!(node.cluster.view(), ClusterView::Isolated(_)))
+            cut.iter()
+                .all(|node| matches!(node.cluster.view(), ClusterView::Isolated(_)))
         })
         .await?;
     first.cluster.broadcast("routes", "/api", "v2")?;
     cut[0].cluster.broadcast("routes", "/status", "v1")?;
     story.note("both sides go on: fra-1 writes /api, nyc-1 writes /status");
 
-    *network.links.cut_off.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    *network
+        .links
+        .cut_off
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner) = None;
     story.note("the links are mended");
-    story.tell("all six see one another again", || all_see(size)).await?;
+    story
+        .tell("all six see one another again", || all_see(size))
+        .await?;
     story
         .tell("and all have what both sides wrote", || {
-            nodes.iter().all(|node| has(node, "/api", "v2") && has(node, "/status", "v1"))
+            nodes
+                .iter()
+                .all(|node| has(node, "/api", "v2") && has(node, "/status", "v1"))
         })
         .await?;
-    let dead: usize = nodes.iter().map(|node| node.was_told(EventKind::NodeDead)).sum();
+    let dead: usize = nodes
+        .iter()
+        .map(|node| node.was_told(EventKind::NodeDead))
+        .sum();
     if dead > 0 {
         return Err(format!("{dead} times a node was taken for dead that was not").into());
     }

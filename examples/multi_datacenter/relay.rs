@@ -20,12 +20,18 @@ pub(crate) struct Network {
 
 impl Network {
     pub(crate) fn new(links: Links) -> Arc<Self> {
-        Arc::new(Self { links, sites: Mutex::default() })
+        Arc::new(Self {
+            links,
+            sites: Mutex::default(),
+        })
     }
 
     /// Puts a node at a site, where the other nodes reach it through `door`.
     pub(crate) fn attach(self: &Arc<Self>, node: SocketAddr, site: u8, door: UdpSocket) {
-        self.sites.lock().unwrap_or_else(PoisonError::into_inner).insert(node, site);
+        self.sites
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(node, site);
         tokio::spawn(Arc::clone(self).serve(Arc::new(door), node));
     }
 
@@ -36,7 +42,9 @@ impl Network {
         loop {
             let (len, client) = receive(&door, &mut packet).await?;
             // Like a firewall, the relay admits only the nodes' own ports.
-            let Some((from, to)) = self.site_of(client).zip(self.site_of(node)) else { continue };
+            let Some((from, to)) = self.site_of(client).zip(self.site_of(node)) else {
+                continue;
+            };
             if let Entry::Vacant(new) = clients.entry(client) {
                 // The node sees another port on the client's host, as behind a NAT.
                 let back = Arc::new(UdpSocket::bind((client.ip(), 0)).await?);
@@ -47,12 +55,18 @@ impl Network {
                 let way_back = Way::to(move |packet| door.try_send_to(packet, client).map(drop));
                 tokio::spawn(Arc::clone(&self).answer(back, (to, from), way_back));
             }
-            self.links.carry((from, to), &packet[..len], &clients[&client]);
+            self.links
+                .carry((from, to), &packet[..len], &clients[&client]);
         }
     }
 
     /// Passes the node's answers back to one client.
-    async fn answer(self: Arc<Self>, back: Arc<UdpSocket>, sites: (u8, u8), way: Way) -> io::Result<()> {
+    async fn answer(
+        self: Arc<Self>,
+        back: Arc<UdpSocket>,
+        sites: (u8, u8),
+        way: Way,
+    ) -> io::Result<()> {
         let mut packet = vec![0; PACKET_MAX];
         loop {
             let (len, _) = receive(&back, &mut packet).await?;
@@ -61,7 +75,11 @@ impl Network {
     }
 
     fn site_of(&self, node: SocketAddr) -> Option<u8> {
-        self.sites.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
+        self.sites
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&node)
+            .copied()
     }
 }
 

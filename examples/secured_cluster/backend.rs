@@ -41,7 +41,12 @@ impl Backend {
         let state = watch::Sender::new(State::default());
         let mut server = JoinSet::new();
         server.spawn(serve(listener, state.clone()));
-        Ok(Self { name, address, state, server })
+        Ok(Self {
+            name,
+            address,
+            state,
+            server,
+        })
     }
 
     /// Waits until `count` more requests have arrived.
@@ -49,7 +54,9 @@ impl Backend {
         let wanted = self.state.borrow().arrivals.len() + count;
         let mut state = self.state.subscribe();
         let arrived = state.wait_for(|state| state.arrivals.len() >= wanted);
-        timeout(SOON, arrived).await.map_err(|_| format!("{} gets too few requests", self.name))??;
+        timeout(SOON, arrived)
+            .await
+            .map_err(|_| format!("{} gets too few requests", self.name))??;
         Ok(())
     }
 
@@ -74,13 +81,22 @@ impl Backend {
 
     /// Counts the requests that were answered by `time`.
     pub(crate) fn answers_by(&self, time: u64) -> usize {
-        self.state.borrow().answers.iter().filter(|answer| **answer <= time).count()
+        self.state
+            .borrow()
+            .answers
+            .iter()
+            .filter(|answer| **answer <= time)
+            .count()
     }
 
     /// Counts the requests that arrived before `time`, and those that arrived from then on.
     pub(crate) fn requests_around(&self, time: u64) -> (usize, usize) {
         let state = self.state.borrow();
-        let before = state.arrivals.iter().filter(|arrival| **arrival < time).count();
+        let before = state
+            .arrivals
+            .iter()
+            .filter(|arrival| **arrival < time)
+            .count();
         (before, state.arrivals.len() - before)
     }
 }
@@ -93,10 +109,15 @@ async fn serve(listener: TcpListener, state: watch::Sender<State>) {
 }
 
 async fn answer(mut stream: TcpStream, state: watch::Sender<State>) -> Result<(), Fault> {
-    BufReader::new(&mut stream).read_line(&mut String::new()).await?;
+    BufReader::new(&mut stream)
+        .read_line(&mut String::new())
+        .await?;
     state.send_modify(|state| state.arrivals.push(now()));
     sleep(WORK).await;
-    state.subscribe().wait_for(|state| !state.is_stalled).await?;
+    state
+        .subscribe()
+        .wait_for(|state| !state.is_stalled)
+        .await?;
     state.send_modify(|state| state.answers.push(now()));
     stream.write_all(ANSWER.as_bytes()).await?;
     Ok(())

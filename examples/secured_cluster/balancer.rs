@@ -46,7 +46,12 @@ pub(crate) struct Balancer {
 impl Balancer {
     pub(crate) fn attach(cluster: &Cluster, teller: Teller) -> Result<Self, Error> {
         let fleet = Fleet::attach(cluster)?;
-        Ok(Self { fleet, teller, is_stopped: Arc::default(), tasks: JoinSet::new() })
+        Ok(Self {
+            fleet,
+            teller,
+            is_stopped: Arc::default(),
+            tasks: JoinSet::new(),
+        })
     }
 
     /// Carries out a command of the story.
@@ -56,13 +61,17 @@ impl Balancer {
             ["add", name, address] => self.add(name, address)?,
             ["send"] => {
                 let pool = self.fleet.pool(POOL);
-                self.tasks.spawn(send_requests(pool, Arc::clone(&self.is_stopped), self.teller));
+                self.tasks.spawn(send_requests(
+                    pool,
+                    Arc::clone(&self.is_stopped),
+                    self.teller,
+                ));
             }
             ["drain", name] => self.drain(name.into())?,
             ["stop"] => self.is_stopped.store(true, Ordering::Relaxed),
-            _ => self
-                .teller
-                .tell(Note::Refused { error: "use add NAME ADDRESS, send, drain NAME or stop".into() }),
+            _ => self.teller.tell(Note::Refused {
+                error: "use add NAME ADDRESS, send, drain NAME or stop".into(),
+            }),
         }
         Ok(())
     }
@@ -85,7 +94,9 @@ impl Balancer {
                     let confirmations = view.nodes.values().filter(|node| node.done).count();
                     teller.tell(Note::Drained { confirmations });
                 }
-                Err(error) => teller.tell(Note::Refused { error: error.to_string() }),
+                Err(error) => teller.tell(Note::Refused {
+                    error: error.to_string(),
+                }),
             }
         });
         Ok(())
@@ -111,7 +122,9 @@ async fn client(pool: &Pool, is_stopped: &AtomicBool, teller: Teller) -> usize {
     while !is_stopped.load(Ordering::Relaxed) {
         requests += 1;
         if let Err(error) = request(pool).await {
-            teller.tell(Note::Lost { error: error.to_string() });
+            teller.tell(Note::Lost {
+                error: error.to_string(),
+            });
             sleep(PAUSE).await;
         }
     }
@@ -120,8 +133,12 @@ async fn client(pool: &Pool, is_stopped: &AtomicBool, teller: Teller) -> usize {
 
 async fn request(pool: &Pool) -> Result<(), Fault> {
     let picked = pool.pick()?;
-    let mut stream = TcpStream::connect(picked.address()).await.inspect_err(|_| picked.unreachable())?;
-    exchange(&mut stream).await.inspect_err(|_| picked.erred())?;
+    let mut stream = TcpStream::connect(picked.address())
+        .await
+        .inspect_err(|_| picked.unreachable())?;
+    exchange(&mut stream)
+        .await
+        .inspect_err(|_| picked.erred())?;
     picked.succeeded();
     Ok(()) // a drain waits for this request until `picked` is dropped
 }

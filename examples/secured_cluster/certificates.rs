@@ -47,7 +47,10 @@ impl Certificates {
 
     /// An identity and a configuration file for each node. All of them share one list of seeds, the first
     /// two: a node's own address in it does no harm.
-    pub(crate) fn make_nodes(&self, nodes: &[(String, u16)]) -> Result<BTreeMap<String, PathBuf>, Fault> {
+    pub(crate) fn make_nodes(
+        &self,
+        nodes: &[(String, u16)],
+    ) -> Result<BTreeMap<String, PathBuf>, Fault> {
         let ids: Vec<_> = nodes.iter().map(|(id, _)| id.as_str()).collect();
         if ids.contains(&AUTHORITY) {
             return Err(format!(
@@ -57,7 +60,9 @@ impl Certificates {
         }
         self.issue(&ids)?;
         let seeds = seeds(nodes);
-        let config = |(id, port): &(String, u16)| Ok((id.clone(), self.write_config(id, id, *port, &seeds)?));
+        let config = |(id, port): &(String, u16)| {
+            Ok((id.clone(), self.write_config(id, id, *port, &seeds)?))
+        };
         nodes.iter().map(config).collect()
     }
 
@@ -79,13 +84,20 @@ impl Certificates {
     /// both authorities, or it would itself turn away from the cluster before that can refuse it.
     pub(crate) fn make_stranger(&self, id: &str) -> Result<PathBuf, Fault> {
         let other = Authority::generate(self.authority.cluster_name())?;
-        let paths = other.issue(&NodeId::new(id)?)?.write_to(self.dir.join(id))?;
+        let paths = other
+            .issue(&NodeId::new(id)?)?
+            .write_to(self.dir.join(id))?;
         fs::write(paths.ca, [other.ca_pem(), self.authority.ca_pem()].concat())?;
         self.write_config(id, id, 0, "")
     }
 
     /// An impostor: the cluster's own authority has issued its certificate, but it says it were another node.
-    pub(crate) fn make_impostor(&self, id: &str, says: &str, seeds: &str) -> Result<PathBuf, Fault> {
+    pub(crate) fn make_impostor(
+        &self,
+        id: &str,
+        says: &str,
+        seeds: &str,
+    ) -> Result<PathBuf, Fault> {
         self.issue(&[id])?;
         self.write_config(id, says, 0, seeds)
     }
@@ -115,12 +127,17 @@ tls.key = \"{id}/key.pem\"
 
 /// The first two nodes, as a list in TOML.
 pub(crate) fn seeds(nodes: &[(String, u16)]) -> String {
-    let seeds: Vec<_> = nodes.iter().take(2).map(|(_, port)| format!("\"127.0.0.1:{port}\"")).collect();
+    let seeds: Vec<_> = nodes
+        .iter()
+        .take(2)
+        .map(|(_, port)| format!("\"127.0.0.1:{port}\""))
+        .collect();
     seeds.join(", ")
 }
 
 fn write(path: &Path, text: &str) -> Result<(), Fault> {
-    fs::write(path, text).map_err(|error| format!("cannot write {}: {error}", path.display()).into())
+    fs::write(path, text)
+        .map_err(|error| format!("cannot write {}: {error}", path.display()).into())
 }
 
 #[cfg(test)]

@@ -31,8 +31,12 @@ impl Story {
     pub(crate) async fn enrolment(&mut self, certificates: &Certificates) -> Result<(), Fault> {
         self.report.act("A new host enrols");
         let issuer = self.start_issuer(certificates).await?;
-        let token = certificates.authority.create_token(&TokenTerms::for_node(NodeId::new(NEWCOMER)?))?;
-        certificates.authority.write_to(certificates.authority_dir())?;
+        let token = certificates
+            .authority
+            .create_token(&TokenTerms::for_node(NodeId::new(NEWCOMER)?))?;
+        certificates
+            .authority
+            .write_to(certificates.authority_dir())?;
         token.write_to(self.dir.join("lb-new.token"))?;
         let config = self.dir.join("lb-new.toml");
         fs::write(&config, SETTINGS)?;
@@ -42,22 +46,39 @@ impl Story {
         let alive = self.alive.clone();
         let sees_it = |view: String| view.contains(NEWCOMER) && view.contains(ISSUER);
         let joined = self.fleet.until(SOON * 2, |journal| {
-            alive.iter().all(|node| journal.view(node).is_some_and(sees_it)).then(now)
+            alive
+                .iter()
+                .all(|node| journal.view(node).is_some_and(sees_it))
+                .then(now)
         });
         let measured = joined.await.map(|at| span(began, at));
         let text = format!("{NEWCOMER} has only a token: it gets a certificate, and all see it");
-        self.report.check(Check::Enrolled, measured.is_some(), &text, &measured.unwrap_or_default());
+        self.report.check(
+            Check::Enrolled,
+            measured.is_some(),
+            &text,
+            &measured.unwrap_or_default(),
+        );
 
         let began = now();
-        let refusal = token.enrol(self.dir.join("thief")).await.err().map(|error| error.to_string());
-        let is_refused = refusal.as_ref().is_some_and(|words| words.contains("used already"));
+        let refusal = token
+            .enrol(self.dir.join("thief"))
+            .await
+            .err()
+            .map(|error| error.to_string());
+        let is_refused = refusal
+            .as_ref()
+            .is_some_and(|words| words.contains("used already"));
         self.report.check(
             Check::TokenUsed,
             is_refused,
             "a thief shows the same token, and is refused",
             &span(began, now()),
         );
-        self.report.quote("thief", &refusal.unwrap_or_else(|| "got a certificate".into()));
+        self.report.quote(
+            "thief",
+            &refusal.unwrap_or_else(|| "got a certificate".into()),
+        );
         Ok(issuer.stop().await?)
     }
 
@@ -66,19 +87,30 @@ impl Story {
         let (authority, socket) = (&certificates.authority, UdpSocket::bind("127.0.0.1:0")?);
         let address = socket.local_addr()?.to_string();
         let issuer = authority.create_issuer("local", &address, Validity::days(400))?;
-        let members = self.nodes.iter().filter(|(name, _)| self.alive.contains(name));
+        let members = self
+            .nodes
+            .iter()
+            .filter(|(name, _)| self.alive.contains(name));
         let mut config = Config::default();
         config.enabled = true;
         config.bind_address = [127, 0, 0, 1].into();
         config.bind_port = 0;
-        config.seeds = members.take(2).map(|(_, port)| format!("127.0.0.1:{port}")).collect();
-        config.identity = Some(authority.issue(&NodeId::new(ISSUER)?)?.with_crl_pem(&authority.crl_pem())?);
+        config.seeds = members
+            .take(2)
+            .map(|(_, port)| format!("127.0.0.1:{port}"))
+            .collect();
+        config.identity = Some(
+            authority
+                .issue(&NodeId::new(ISSUER)?)?
+                .with_crl_pem(&authority.crl_pem())?,
+        );
         config.state_dir = Some(self.dir.join(ISSUER));
         config.tags.extend([issuer.tag()]);
         let node = Cluster::new(config)?;
         node.start().await?;
         node.serve_issuer(issuer, socket)?;
-        self.report.tell(&format!("an issuer serves at {address}"), "");
+        self.report
+            .tell(&format!("an issuer serves at {address}"), "");
         Ok(node)
     }
 }

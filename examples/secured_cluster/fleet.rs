@@ -56,13 +56,22 @@ pub(crate) struct Mark(usize);
 impl Fleet {
     pub(crate) fn new() -> Self {
         let (told, inbox) = mpsc::channel(1_024);
-        Self { processes: BTreeMap::new(), told, inbox, journal: Journal::default(), node_command }
+        Self {
+            processes: BTreeMap::new(),
+            told,
+            inbox,
+            journal: Journal::default(),
+            node_command,
+        }
     }
 
     /// Starts a node in a process of its own: this program, run anew. When that was.
     pub(crate) fn start(&mut self, name: &str, config: &Path) -> Result<u64, Fault> {
         let mut command = (self.node_command)(config)?;
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true);
         // The story's configuration is its own.
         for (variable, _) in std::env::vars_os() {
             if variable.to_string_lossy().starts_with("PHALANX_") {
@@ -85,12 +94,23 @@ impl Fleet {
             let mut lines = BufReader::new(output).lines();
             while let Ok(Some(text)) = lines.next_line().await {
                 let line = serde_json::from_str(&text);
-                let line = line.unwrap_or_else(|_| Line { at: now(), note: Note::Log { text } });
+                let line = line.unwrap_or_else(|_| Line {
+                    at: now(),
+                    note: Note::Log { text },
+                });
                 if told.send((name.clone(), line)).await.is_err() {
                     return;
                 }
             }
-            let _ = told.send((name, Line { at: now(), note: Note::Gone })).await;
+            let _ = told
+                .send((
+                    name,
+                    Line {
+                        at: now(),
+                        note: Note::Gone,
+                    },
+                ))
+                .await;
         });
         Ok(at)
     }
@@ -98,7 +118,10 @@ impl Fleet {
     /// Writes a command to a node. One that is gone will be missed elsewhere.
     pub(crate) async fn command(&mut self, name: &str, command: &str) {
         if let Some(process) = self.processes.get_mut(name) {
-            let _ = process.input.write_all(format!("{command}\n").as_bytes()).await;
+            let _ = process
+                .input
+                .write_all(format!("{command}\n").as_bytes())
+                .await;
             let _ = process.input.flush().await;
         }
     }
@@ -114,7 +137,9 @@ impl Fleet {
 
     /// Waits until a node's process has ended; whether it ended by itself and said that all was well.
     pub(crate) async fn ended(&mut self, name: &str, limit: Duration) -> bool {
-        let Some(process) = self.processes.get_mut(name) else { return false };
+        let Some(process) = self.processes.get_mut(name) else {
+            return false;
+        };
         match timeout(limit, process.child.wait()).await {
             Ok(Ok(status)) => status.success(),
             _ => false,
@@ -143,7 +168,9 @@ impl Fleet {
 
 fn node_command(config: &Path) -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(["--node", "--control", "--config"]).arg(config);
+    command
+        .args(["--node", "--control", "--config"])
+        .arg(config);
     Ok(command)
 }
 
@@ -186,7 +213,13 @@ impl Journal {
     /// Whom a node sees alive, in words.
     pub(crate) fn view(&self, node: &str) -> Option<String> {
         let (alive, _) = self.views.get(node)?;
-        Some(alive.iter().map(String::as_str).collect::<Vec<_>>().join(" "))
+        Some(
+            alive
+                .iter()
+                .map(String::as_str)
+                .collect::<Vec<_>>()
+                .join(" "),
+        )
     }
 
     /// When each of `nodes` first noted what `test` looks for; `None` while one has not.
@@ -197,7 +230,10 @@ impl Journal {
         test: impl Fn(&Note) -> bool,
     ) -> Option<Vec<u64>> {
         let mut first: BTreeMap<&str, u64> = BTreeMap::new();
-        for entry in self.since(mark).filter(|entry| nodes.contains(&entry.node) && test(&entry.note)) {
+        for entry in self
+            .since(mark)
+            .filter(|entry| nodes.contains(&entry.node) && test(&entry.note))
+        {
             first.entry(&entry.node).or_insert(entry.at);
         }
         (first.len() == nodes.len()).then(|| {

@@ -66,9 +66,9 @@ fn main() -> ExitCode {
             Ok(ExitCode::SUCCESS)
         }
         Task::Story { nodes, certs } => tell_story(nodes, certs),
-        Task::Node { config, control } => {
-            runtime().map(|runtime| runtime.block_on(node::run(&config, control))).map_err(Fault::from)
-        }
+        Task::Node { config, control } => runtime()
+            .map(|runtime| runtime.block_on(node::run(&config, control)))
+            .map_err(Fault::from),
         Task::MakeCerts { dir, cluster, ids } => make_certificates(dir, &cluster, &ids),
     };
     result.unwrap_or_else(|fault| {
@@ -78,7 +78,10 @@ fn main() -> ExitCode {
 }
 
 fn runtime() -> io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
 }
 
 /// For a cluster by hand: certificates, and a configuration file for each node.
@@ -86,22 +89,37 @@ fn make_certificates(dir: PathBuf, cluster: &str, ids: &[String]) -> Result<Exit
     let certificates = Certificates::open(dir, cluster)?;
     let nodes: Vec<_> = ids.iter().cloned().zip(FIRST_PORT..).collect();
     let configs = certificates.make_nodes(&nodes)?;
-    println!("The authority of cluster {cluster:?} is in {}.", certificates.authority_dir().display());
+    println!(
+        "The authority of cluster {cluster:?} is in {}.",
+        certificates.authority_dir().display()
+    );
     println!(
         "Start each node in a terminal of its own, end it with Ctrl-C, and type `help` in one to write state:"
     );
     for config in configs.values() {
-        println!("  cargo run --release --example secured_cluster -- --node --config {}", config.display());
+        println!(
+            "  cargo run --release --example secured_cluster -- --node --config {}",
+            config.display()
+        );
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn tell_story(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, Fault> {
     // Removed when dropped, whatever happens on the way.
-    let temporary = if certs.is_none() { Some(tempfile::tempdir()?) } else { None };
-    let dir = certs.or_else(|| temporary.as_ref().map(|dir| dir.path().to_path_buf())).unwrap_or_default();
+    let temporary = if certs.is_none() {
+        Some(tempfile::tempdir()?)
+    } else {
+        None
+    };
+    let dir = certs
+        .or_else(|| temporary.as_ref().map(|dir| dir.path().to_path_buf()))
+        .unwrap_or_default();
     let report = Report::new(nodes, &dir, temporary.is_none());
-    let ended = watch_over(report.clone(), temporary.as_ref().map(|dir| dir.path().to_path_buf()));
+    let ended = watch_over(
+        report.clone(),
+        temporary.as_ref().map(|dir| dir.path().to_path_buf()),
+    );
     let code = runtime()?.block_on(async {
         // Dropped at the end of this block, and the processes with it.
         let mut story = Story::new(report.clone(), nodes, dir);

@@ -40,12 +40,17 @@ commands:
 
 /// Runs one node until a signal, `leave`, or under control the end of its input.
 pub(crate) async fn run(config: &Path, control: bool) -> ExitCode {
-    let teller = Teller { control, begun: now() };
+    let teller = Teller {
+        control,
+        begun: now(),
+    };
     log(teller);
     match serve(config, teller).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            teller.tell(Note::Failed { error: error.to_string() });
+            teller.tell(Note::Failed {
+                error: error.to_string(),
+            });
             ExitCode::FAILURE
         }
     }
@@ -93,7 +98,12 @@ async fn serve(config: &Path, teller: Teller) -> Result<(), Error> {
 }
 
 /// Does what a line says.
-fn obey(line: &str, cluster: &Cluster, balancer: &mut Option<Balancer>, teller: Teller) -> Result<(), Error> {
+fn obey(
+    line: &str,
+    cluster: &Cluster,
+    balancer: &mut Option<Balancer>,
+    teller: Teller,
+) -> Result<(), Error> {
     if let Some(command) = line.strip_prefix("pool ") {
         // The earlier acts write plain records, so a node has no fleet until it needs one.
         let balancer = match balancer {
@@ -103,24 +113,44 @@ fn obey(line: &str, cluster: &Cluster, balancer: &mut Option<Balancer>, teller: 
         return balancer.obey(command);
     }
     let mut words = line.splitn(4, ' ').map(str::trim);
-    match (words.next().unwrap_or(""), words.next(), words.next(), words.next()) {
+    match (
+        words.next().unwrap_or(""),
+        words.next(),
+        words.next(),
+        words.next(),
+    ) {
         ("broadcast", Some(state_type), Some(key), Some(value)) => {
             // JSON, or a text as it is.
-            let value = serde_json::from_str(value).unwrap_or_else(|_| serde_json::Value::from(value));
+            let value =
+                serde_json::from_str(value).unwrap_or_else(|_| serde_json::Value::from(value));
             let at = now();
-            let state = cluster.broadcast(state_type, key, &value)?.ok_or(Error::NotRunning)?;
-            teller.tell_at(at, Note::Wrote { record: Record::from(&state) });
+            let state = cluster
+                .broadcast(state_type, key, &value)?
+                .ok_or(Error::NotRunning)?;
+            teller.tell_at(
+                at,
+                Note::Wrote {
+                    record: Record::from(&state),
+                },
+            );
         }
         ("members", None, ..) => {
             for id in cluster.all_nodes().keys() {
-                let text = cluster.explain(id).map_or_else(|| id.to_string(), |why| why.to_string());
+                let text = cluster
+                    .explain(id)
+                    .map_or_else(|| id.to_string(), |why| why.to_string());
                 teller.tell(Note::Event { text });
             }
         }
-        ("records", None, ..) => teller.tell(Note::Records { records: records(cluster) }),
+        ("records", None, ..) => teller.tell(Note::Records {
+            records: records(cluster),
+        }),
         ("refused", None, ..) => {
             let refused = cluster.stats().net.refused;
-            let refused = refused.iter().map(|(cause, count)| ((*cause).into(), *count)).collect();
+            let refused = refused
+                .iter()
+                .map(|(cause, count)| ((*cause).into(), *count))
+                .collect();
             teller.tell(Note::Counted { refused });
         }
         ("join", Some(address), None, _) => {
@@ -129,7 +159,9 @@ fn obey(line: &str, cluster: &Cluster, balancer: &mut Option<Balancer>, teller: 
             tokio::spawn(async move {
                 teller.tell(match cluster.join(&addresses).await {
                     Ok(answered) => Note::Joined { answered },
-                    Err(error) => Note::Refused { error: error.to_string() },
+                    Err(error) => Note::Refused {
+                        error: error.to_string(),
+                    },
                 });
             });
         }
@@ -140,11 +172,20 @@ fn obey(line: &str, cluster: &Cluster, balancer: &mut Option<Balancer>, teller: 
 }
 
 fn alive(cluster: &Cluster) -> BTreeSet<String> {
-    cluster.alive_nodes().iter().map(ToString::to_string).collect()
+    cluster
+        .alive_nodes()
+        .iter()
+        .map(ToString::to_string)
+        .collect()
 }
 
 fn records(cluster: &Cluster) -> Vec<Record> {
-    let types = [StateType::HEALTH, StateType::CIRCUIT_BREAKER, StateType::DRAIN, StateType::shared(WEIGHTS)];
+    let types = [
+        StateType::HEALTH,
+        StateType::CIRCUIT_BREAKER,
+        StateType::DRAIN,
+        StateType::shared(WEIGHTS),
+    ];
     let mut records: Vec<_> = types
         .iter()
         .flat_map(|state_type| cluster.states(state_type))
@@ -156,7 +197,9 @@ fn records(cluster: &Cluster) -> Vec<Record> {
 
 fn note(event: &ClusterEvent, cluster: &Cluster) -> Note {
     match (&event.data, &event.node_id) {
-        (EventData::Started { address }, _) => Note::Serves { address: address.to_string() },
+        (EventData::Started { address }, _) => Note::Serves {
+            address: address.to_string(),
+        },
         (EventData::Member { cause, .. }, Some(about)) => Note::Member {
             kind: event.kind.as_str().into(),
             about: about.to_string(),
@@ -164,9 +207,14 @@ fn note(event: &ClusterEvent, cluster: &Cluster) -> Note {
             alive: alive(cluster),
         },
         (EventData::State { record, removed }, _) if event.kind == EventKind::StateChanged => {
-            Note::Record { record: Record::from(&**record), removed: *removed }
+            Note::Record {
+                record: Record::from(&**record),
+                removed: *removed,
+            }
         }
-        _ => Note::Event { text: event.to_string() },
+        _ => Note::Event {
+            text: event.to_string(),
+        },
     }
 }
 
@@ -184,9 +232,14 @@ impl StateProvider for Weights {
 
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
         for state in &states {
-            self.0.tell(Note::Applied { record: Record::from(state) });
+            self.0.tell(Note::Applied {
+                record: Record::from(state),
+            });
         }
-        Applied { applied: states.len(), ..Applied::default() }
+        Applied {
+            applied: states.len(),
+            ..Applied::default()
+        }
     }
 
     fn on_node_failure(&self, node: &NodeId) {
@@ -254,11 +307,22 @@ fn in_words(note: &Note) -> String {
         Note::Serves { address } => format!("serves at {address}"),
         Note::Started { alive } => format!("started; alive: {}", list(alive)),
         Note::Failed { error } => format!("failed: {error}"),
-        Note::Member { kind, about, cause, alive } => {
+        Note::Member {
+            kind,
+            about,
+            cause,
+            alive,
+        } => {
             format!("{kind} {about}: {cause}; alive: {}", list(alive))
         }
-        Note::Record { record, removed: false } => format!("state: {record}"),
-        Note::Record { record, removed: true } => format!("state removed: {record}"),
+        Note::Record {
+            record,
+            removed: false,
+        } => format!("state: {record}"),
+        Note::Record {
+            record,
+            removed: true,
+        } => format!("state removed: {record}"),
         Note::Applied { record } => format!("the provider takes over {record}"),
         Note::Event { text } | Note::Log { text } => text.clone(),
         Note::Wrote { record } => format!("written: {record}"),
@@ -266,7 +330,11 @@ fn in_words(note: &Note) -> String {
         Note::Joined { answered } => format!("{answered} answered"),
         Note::Records { records } => match records.as_slice() {
             [] => "no records".into(),
-            records => records.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"),
+            records => records
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join("\n"),
         },
         Note::Counted { refused } if refused.is_empty() => "no connection was refused".into(),
         Note::Counted { refused } => format!("connections refused: {refused:?}"),
@@ -285,11 +353,19 @@ fn list(ids: &BTreeSet<String>) -> String {
 
 /// What the library logs: to the one who listens, or to the terminal.
 fn log(teller: Teller) {
-    let filter = EnvFilter::try_from_default_env().ok().filter(|_| !teller.control);
+    let filter = EnvFilter::try_from_default_env()
+        .ok()
+        .filter(|_| !teller.control);
     let filter = filter.unwrap_or_else(|| EnvFilter::new("phalanx=warn"));
-    let format = tracing_subscriber::fmt().with_env_filter(filter).with_target(false);
+    let format = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_target(false);
     if teller.control {
-        format.without_time().with_ansi(false).with_writer(move || Log(teller)).init();
+        format
+            .without_time()
+            .with_ansi(false)
+            .with_writer(move || Log(teller))
+            .init();
     } else {
         let colour = report::has_colour(&io::stderr());
         format.with_ansi(colour).with_writer(io::stderr).init();
@@ -301,7 +377,9 @@ struct Log(Teller);
 
 impl Write for Log {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.tell(Note::Log { text: String::from_utf8_lossy(bytes).trim().into() });
+        self.0.tell(Note::Log {
+            text: String::from_utf8_lossy(bytes).trim().into(),
+        });
         Ok(bytes.len())
     }
 

@@ -27,7 +27,12 @@ pub(crate) enum Note {
     /// The node could not be made or started.
     Failed { error: String },
     /// Something happened to a member; who is alive in this node's view since.
-    Member { kind: String, about: String, cause: String, alive: BTreeSet<String> },
+    Member {
+        kind: String,
+        about: String,
+        cause: String,
+        alive: BTreeSet<String>,
+    },
     /// A record of shared state is there, or went.
     Record { record: Record, removed: bool },
     /// The provider took a record over.
@@ -98,7 +103,9 @@ impl std::fmt::Display for Record {
 /// Microseconds since 1970.
 #[expect(clippy::disallowed_methods, reason = "the example's one clock")]
 pub(crate) fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }
 

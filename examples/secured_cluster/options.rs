@@ -22,9 +22,19 @@ usage:
 #[derive(Debug)]
 pub(crate) enum Task {
     Help,
-    Story { nodes: usize, certs: Option<PathBuf> },
-    Node { config: PathBuf, control: bool },
-    MakeCerts { dir: PathBuf, cluster: String, ids: Vec<String> },
+    Story {
+        nodes: usize,
+        certs: Option<PathBuf>,
+    },
+    Node {
+        config: PathBuf,
+        control: bool,
+    },
+    MakeCerts {
+        dir: PathBuf,
+        cluster: String,
+        ids: Vec<String>,
+    },
 }
 
 /// What was written, before it is known whether it belongs together.
@@ -45,7 +55,11 @@ pub(crate) fn parse(arguments: impl Iterator<Item = String>) -> Result<Task, Str
     let mut given = Given::default();
     let mut arguments = arguments;
     while let Some(argument) = arguments.next() {
-        let mut value = || arguments.next().ok_or_else(|| format!("{argument} wants a value"));
+        let mut value = || {
+            arguments
+                .next()
+                .ok_or_else(|| format!("{argument} wants a value"))
+        };
         match argument.as_str() {
             "--help" | "-h" => given.help = true,
             "--node" => given.node = true,
@@ -82,7 +96,11 @@ impl Given {
                 ids,
                 ..
             } if ids.is_empty() => Task::Node { config, control },
-            Self { node: true, config: None, .. } => return Err("--node wants --config FILE".into()),
+            Self {
+                node: true,
+                config: None,
+                ..
+            } => return Err("--node wants --config FILE".into()),
             Self {
                 node: false,
                 control: false,
@@ -97,7 +115,11 @@ impl Given {
                 if ids.is_empty() {
                     return Err("--make-certs wants the ids of the nodes".into());
                 }
-                Task::MakeCerts { dir, cluster: cluster.unwrap_or_else(|| "edge".into()), ids }
+                Task::MakeCerts {
+                    dir,
+                    cluster: cluster.unwrap_or_else(|| "edge".into()),
+                    ids,
+                }
             }
             Self {
                 node: false,
@@ -109,9 +131,19 @@ impl Given {
                 cluster: None,
                 ids,
                 ..
-            } if ids.is_empty() => Task::Story { nodes: nodes.unwrap_or(5), certs },
-            Self { make_certs: None, ids, .. } if !ids.is_empty() => {
-                return Err(format!("{}: the ids of nodes go with --make-certs DIR", ids.join(" ")));
+            } if ids.is_empty() => Task::Story {
+                nodes: nodes.unwrap_or(5),
+                certs,
+            },
+            Self {
+                make_certs: None,
+                ids,
+                ..
+            } if !ids.is_empty() => {
+                return Err(format!(
+                    "{}: the ids of nodes go with --make-certs DIR",
+                    ids.join(" ")
+                ));
             }
             _ => return Err("these arguments do not belong together".into()),
         };

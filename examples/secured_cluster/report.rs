@@ -40,25 +40,67 @@ pub(crate) enum Check {
 
 impl Check {
     const ALL: [(Self, &str); 19] = [
-        (Self::Joined, "every node joins, and all agree on who is alive"),
+        (
+            Self::Joined,
+            "every node joins, and all agree on who is alive",
+        ),
         (Self::Health, "a health record arrives everywhere"),
-        (Self::CircuitBreaker, "a circuit-breaker record arrives everywhere"),
+        (
+            Self::CircuitBreaker,
+            "a circuit-breaker record arrives everywhere",
+        ),
         (Self::Drain, "a drain order arrives everywhere"),
-        (Self::Custom, "a record of a type of the program's own arrives everywhere, at its provider too"),
+        (
+            Self::Custom,
+            "a record of a type of the program's own arrives everywhere, at its provider too",
+        ),
         (Self::Hundred, "each of 100 broadcasts arrives everywhere"),
         (Self::Suspected, "the killed node is suspected"),
-        (Self::Dead, "the rest see the killed node's death, and only its"),
-        (Self::Returned, "the killed node comes back with the same certificate"),
-        (Self::CaughtUp, "it catches up, with what was written while it was away"),
-        (Self::Left, "a node that leaves is seen as left, never as dead"),
-        (Self::Stranger, "a stranger with a certificate of another authority is refused by the members"),
-        (Self::Impostor, "an impostor whose certificate names another node is refused"),
-        (Self::Whole, "the cluster is whole afterwards, and still spreads news"),
-        (Self::Enrolled, "a new host with nothing but a token gets a certificate, and joins"),
+        (
+            Self::Dead,
+            "the rest see the killed node's death, and only its",
+        ),
+        (
+            Self::Returned,
+            "the killed node comes back with the same certificate",
+        ),
+        (
+            Self::CaughtUp,
+            "it catches up, with what was written while it was away",
+        ),
+        (
+            Self::Left,
+            "a node that leaves is seen as left, never as dead",
+        ),
+        (
+            Self::Stranger,
+            "a stranger with a certificate of another authority is refused by the members",
+        ),
+        (
+            Self::Impostor,
+            "an impostor whose certificate names another node is refused",
+        ),
+        (
+            Self::Whole,
+            "the cluster is whole afterwards, and still spreads news",
+        ),
+        (
+            Self::Enrolled,
+            "a new host with nothing but a token gets a certificate, and joins",
+        ),
         (Self::TokenUsed, "the used token is refused"),
-        (Self::Confirmed, "every node confirms a drain, and not before the open requests are answered"),
-        (Self::NoneLate, "no request reaches the drained backend after the confirmation"),
-        (Self::NoneLost, "no request is lost, although the drained backend is shut down"),
+        (
+            Self::Confirmed,
+            "every node confirms a drain, and not before the open requests are answered",
+        ),
+        (
+            Self::NoneLate,
+            "no request reaches the drained backend after the confirmation",
+        ),
+        (
+            Self::NoneLost,
+            "no request is lost, although the drained backend is shut down",
+        ),
     ];
 }
 
@@ -72,14 +114,24 @@ pub(crate) struct Report {
 
 impl Report {
     pub(crate) fn new(nodes: usize, dir: &Path, kept: bool) -> Self {
-        let colour =
-            io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-        let report = Self { begun: now(), colour, seen: Arc::default() };
+        let colour = io::stdout().is_terminal()
+            && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        let report = Self {
+            begun: now(),
+            colour,
+            seen: Arc::default(),
+        };
         let fate = if kept { "kept" } else { "removed at the end" };
         print(&format!(
             "{}: {nodes} processes, mutual TLS over QUIC on 127.0.0.1, default settings\n{}\n\n",
             report.paint("1", "A secured cluster"),
-            report.paint("2", &format!("certificates and configuration in {} ({fate})", dir.display())),
+            report.paint(
+                "2",
+                &format!(
+                    "certificates and configuration in {} ({fate})",
+                    dir.display()
+                )
+            ),
         ));
         report
     }
@@ -97,34 +149,58 @@ impl Report {
     /// Something that has to be seen: it was, or it was not.
     pub(crate) fn check(&self, check: Check, seen: bool, text: &str, measured: &str) {
         if seen {
-            self.seen.lock().unwrap_or_else(PoisonError::into_inner).insert(check);
+            self.seen
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(check);
             self.line(&self.paint("32", "✓"), text, measured);
         } else {
-            self.line(&self.paint("31", "✗"), &format!("not seen: {text}"), measured);
+            self.line(
+                &self.paint("31", "✗"),
+                &format!("not seen: {text}"),
+                measured,
+            );
         }
     }
 
     /// Words that are not this program's: a reason, an error.
     pub(crate) fn quote(&self, who: &str, words: &str) {
         for line in wrapped(words, 96) {
-            print(&format!("{:11}{}\n", "", self.paint("2", &format!("{who:>8} │ {line}"))));
+            print(&format!(
+                "{:11}{}\n",
+                "",
+                self.paint("2", &format!("{who:>8} │ {line}"))
+            ));
         }
     }
 
     fn line(&self, mark: &str, text: &str, measured: &str) {
         let time = now().saturating_sub(self.begun) / 10_000;
         let time = self.paint("2", &format!("{:>3}.{:02} s", time / 100, time % 100));
-        let measured = if measured.is_empty() { String::new() } else { self.paint("36", measured) };
+        let measured = if measured.is_empty() {
+            String::new()
+        } else {
+            self.paint("36", measured)
+        };
         let text = format!("{text:<TEXT$}");
-        print(&format!("{}\n", format!("{time}  {mark} {text}  {measured}").trim_end()));
+        print(&format!(
+            "{}\n",
+            format!("{time}  {mark} {text}  {measured}").trim_end()
+        ));
     }
 
     /// The end: whether everything was seen, and what was not.
     pub(crate) fn verdict(&self, fault: Option<&str>) -> ExitCode {
-        let missing: Vec<_> = Check::ALL.iter().filter(|(check, _)| !self.has_seen(*check)).collect();
+        let missing: Vec<_> = Check::ALL
+            .iter()
+            .filter(|(check, _)| !self.has_seen(*check))
+            .collect();
         let took = span(self.begun, now());
         if let Some(fault) = fault {
-            print(&format!("\n{} {fault}\n", self.paint("31", "the story broke off:")));
+            print(&format!(
+                "\n{} {fault}\n",
+                self.paint("31", "the story broke off:")
+            ));
         }
         if missing.is_empty() && fault.is_none() {
             print(&format!(
@@ -142,11 +218,18 @@ impl Report {
     }
 
     pub(crate) fn has_seen(&self, check: Check) -> bool {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).contains(&check)
+        self.seen
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .contains(&check)
     }
 
     fn paint(&self, code: &str, text: &str) -> String {
-        if self.colour { format!("\u{1b}[{code}m{text}\u{1b}[0m") } else { text.into() }
+        if self.colour {
+            format!("\u{1b}[{code}m{text}\u{1b}[0m")
+        } else {
+            text.into()
+        }
     }
 }
 

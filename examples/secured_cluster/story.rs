@@ -74,7 +74,10 @@ impl Story {
         let certificates = Certificates::open(self.dir.clone(), CLUSTER)?;
         self.configs = certificates.make_nodes(&self.nodes)?;
         self.report.act("The cluster starts");
-        let text = format!("an authority for cluster {CLUSTER:?}, certificates for {} nodes", self.count);
+        let text = format!(
+            "an authority for cluster {CLUSTER:?}, certificates for {} nodes",
+            self.count
+        );
         self.report.tell(&text, &span(begun, now()));
 
         self.join(sockets).await?;
@@ -83,11 +86,12 @@ impl Story {
 
     /// Free ports, held until the nodes take them.
     fn reserve_ports(&mut self) -> Result<Vec<UdpSocket>, Fault> {
-        let free =
-            (FIRST_PORT..FIRST_PORT + 4_000).filter_map(|port| UdpSocket::bind(("127.0.0.1", port)).ok());
+        let free = (FIRST_PORT..FIRST_PORT + 4_000)
+            .filter_map(|port| UdpSocket::bind(("127.0.0.1", port)).ok());
         let sockets: Vec<_> = free.take(self.count).collect();
         for (socket, number) in sockets.iter().zip(1..) {
-            self.nodes.push((format!("lb-{number}"), socket.local_addr()?.port()));
+            self.nodes
+                .push((format!("lb-{number}"), socket.local_addr()?.port()));
         }
         if self.nodes.len() < self.count {
             return Err(format!("no {} free UDP ports from {FIRST_PORT} on", self.count).into());
@@ -104,7 +108,9 @@ impl Story {
                 // The two seeds first: who asks before they listen has to ask again, a second later.
                 let seeds: BTreeSet<_> = names[..2].iter().cloned().collect();
                 let serves = |note: &Note| matches!(note, Note::Serves { .. });
-                self.fleet.until(SOON, |journal| journal.everywhere(mark, &seeds, serves)).await;
+                self.fleet
+                    .until(SOON, |journal| journal.everywhere(mark, &seeds, serves))
+                    .await;
             }
             drop(socket);
             last = self.fleet.start(name, &self.configs[name])?;
@@ -112,19 +118,25 @@ impl Story {
             self.alive.insert(name.clone());
         }
         let (report, alive) = (self.report.clone(), self.alive.clone());
-        let agreed = self.fleet.until(JOIN_MAX, |journal| journal.agreed(&alive)).await;
+        let agreed = self
+            .fleet
+            .until(JOIN_MAX, |journal| journal.agreed(&alive))
+            .await;
         for name in &names {
             let address = self.fleet.journal.first(mark, name, |note| match note {
                 Note::Serves { address } => Some(address.clone()),
                 _ => None,
             });
             match address {
-                Some((at, address)) => report.tell(&format!("{name} serves at {address}"), &span(first, at)),
+                Some((at, address)) => {
+                    report.tell(&format!("{name} serves at {address}"), &span(first, at))
+                }
                 None => self.quote_failure(mark, name),
             }
         }
-        let measured =
-            agreed.map(|at| format!("{} after the last start", span(last, at))).unwrap_or_default();
+        let measured = agreed
+            .map(|at| format!("{} after the last start", span(last, at)))
+            .unwrap_or_default();
         let text = format!("all {} see one another alive", self.count);
         report.check(Check::Joined, agreed.is_some(), &text, &measured);
         if agreed.is_some() {
@@ -132,14 +144,25 @@ impl Story {
         }
         for name in &names {
             let view = self.fleet.journal.view(name);
-            report.quote(name, &format!("sees alive: {}", view.unwrap_or_else(|| "nothing yet".into())));
+            report.quote(
+                name,
+                &format!(
+                    "sees alive: {}",
+                    view.unwrap_or_else(|| "nothing yet".into())
+                ),
+            );
         }
         Err("without a cluster there is nothing to tell".into())
     }
 
     /// What a node said that did not come up.
     pub(crate) fn quote_failure(&self, mark: Mark, name: &str) {
-        for entry in self.fleet.journal.since(mark).filter(|entry| entry.node == name) {
+        for entry in self
+            .fleet
+            .journal
+            .since(mark)
+            .filter(|entry| entry.node == name)
+        {
             if let Note::Failed { error: text } | Note::Log { text } = &entry.note {
                 self.report.quote(name, text);
             }
@@ -177,13 +200,29 @@ impl Story {
             let origin = self.nodes[origin].0.clone();
             let everyone = self.alive.clone();
             let spread = self.broadcast(&origin, record, &everyone).await;
-            self.tell_spread(check, what, &everyone, spread.as_ref().map(|(took, _)| *took));
+            self.tell_spread(
+                check,
+                what,
+                &everyone,
+                spread.as_ref().map(|(took, _)| *took),
+            );
         }
     }
 
-    fn tell_spread(&self, check: Check, what: &str, everyone: &BTreeSet<String>, took: Option<u64>) {
+    fn tell_spread(
+        &self,
+        check: Check,
+        what: &str,
+        everyone: &BTreeSet<String>,
+        took: Option<u64>,
+    ) {
         let measured = took.map(|took| span(0, took)).unwrap_or_default();
-        self.report.check(check, took.is_some(), &format!("{what}; all {} know", everyone.len()), &measured);
+        self.report.check(
+            check,
+            took.is_some(),
+            &format!("{what}; all {} know", everyone.len()),
+            &measured,
+        );
     }
 
     /// Has a node write `TYPE KEY VALUE` and waits until all of `everyone` were told: how long that took in
@@ -196,8 +235,12 @@ impl Story {
         everyone: &BTreeSet<String>,
     ) -> Option<(u64, Record)> {
         let mark = self.fleet.journal.mark();
-        self.fleet.command(origin, &format!("broadcast {record}")).await;
-        self.fleet.until(SOON, |journal| spread(journal, mark, origin, everyone)).await
+        self.fleet
+            .command(origin, &format!("broadcast {record}"))
+            .await;
+        self.fleet
+            .until(SOON, |journal| spread(journal, mark, origin, everyone))
+            .await
     }
 
     async fn hundred(&mut self) {
@@ -206,21 +249,35 @@ impl Story {
         let mut times = Vec::with_capacity(100);
         for number in 0..100 {
             let origin = &names[number % names.len()];
-            match self.broadcast(origin, &format!("{WEIGHTS} pool-b {number}"), &everyone).await {
+            match self
+                .broadcast(origin, &format!("{WEIGHTS} pool-b {number}"), &everyone)
+                .await
+            {
                 Some((took, _)) => times.push(took),
                 None => break,
             }
         }
         times.sort_unstable();
-        let text = format!("{} of 100 broadcasts, one after the other, each known to all", times.len());
+        let text = format!(
+            "{} of 100 broadcasts, one after the other, each known to all",
+            times.len()
+        );
         let measured = match times.as_slice() {
             [.., worst] => {
-                let at = |percent: usize| span(0, times[(times.len() * percent / 100).min(times.len() - 1)]);
-                format!("median {}, p90 {}, worst {}", at(50), at(90), span(0, *worst))
+                let at = |percent: usize| {
+                    span(0, times[(times.len() * percent / 100).min(times.len() - 1)])
+                };
+                format!(
+                    "median {}, p90 {}, worst {}",
+                    at(50),
+                    at(90),
+                    span(0, *worst)
+                )
             }
             [] => String::new(),
         };
-        self.report.check(Check::Hundred, times.len() == 100, &text, &measured);
+        self.report
+            .check(Check::Hundred, times.len() == 100, &text, &measured);
     }
 
     async fn crash_and_return(&mut self) -> Result<(), Fault> {
@@ -228,18 +285,25 @@ impl Story {
         let victim = self.nodes[self.count - 1].0.clone();
         let mark = self.fleet.journal.mark();
         let killed = self.fleet.kill(&victim)?;
-        self.report.tell(&format!("{victim} is killed (SIGKILL)"), "");
+        self.report
+            .tell(&format!("{victim} is killed (SIGKILL)"), "");
         self.fleet.ended(&victim, SOON).await;
         self.alive.remove(&victim);
         let rest = self.alive.clone();
         let origin = self.nodes[0].0.clone();
 
         let mut missed = Vec::new();
-        missed.extend(self.while_away(&origin, &format!("{WEIGHTS} pool-c 50")).await);
+        missed.extend(
+            self.while_away(&origin, &format!("{WEIGHTS} pool-c 50"))
+                .await,
+        );
         self.mourn(mark, killed, &victim, &rest).await;
         missed.extend(
-            self.while_away(&origin, r#"drain backend-9 {"proxy_name":"web","who":"alice","why":"update"}"#)
-                .await,
+            self.while_away(
+                &origin,
+                r#"drain backend-9 {"proxy_name":"web","who":"alice","why":"update"}"#,
+            )
+            .await,
         );
         self.come_back(&victim, &missed).await
     }
@@ -247,7 +311,10 @@ impl Story {
     async fn while_away(&mut self, origin: &str, record: &str) -> Option<Record> {
         let rest = self.alive.clone();
         let (took, record) = self.broadcast(origin, record, &rest).await?;
-        let text = format!("while it is away: {} {} = {}", record.state_type, record.key, record.value);
+        let text = format!(
+            "while it is away: {} {} = {}",
+            record.state_type, record.key, record.value
+        );
         self.report.tell(&text, &span(0, took));
         Some(record)
     }
@@ -260,29 +327,51 @@ impl Story {
         });
         let suspected = suspected.await;
         let (who, measured) = match &suspected {
-            Some((at, who)) => (who.as_str(), format!("{} after the kill", span(killed, *at))),
+            Some((at, who)) => (
+                who.as_str(),
+                format!("{} after the kill", span(killed, *at)),
+            ),
             None => ("anyone", String::new()),
         };
         let text = format!("{victim} is suspected, first by {who}");
-        self.report.check(Check::Suspected, suspected.is_some(), &text, &measured);
+        self.report
+            .check(Check::Suspected, suspected.is_some(), &text, &measured);
 
         let buries = |note: &Note| is_member(note, "node-dead", victim);
-        let dead = self.fleet.until(DEATH_MAX, |journal| journal.everywhere(mark, rest, buries)).await;
+        let dead = self
+            .fleet
+            .until(DEATH_MAX, |journal| journal.everywhere(mark, rest, buries))
+            .await;
         let others = self.fleet.journal.since(mark).any(|entry| {
             matches!(&entry.note, Note::Member { kind, about, .. } if kind == "node-dead" && about != victim)
         });
         let measured = dead.as_ref().map(|times| match times.as_slice() {
             [first, .., last] => {
-                format!("{} to {} after the kill", span(killed, *first), span(killed, *last))
+                format!(
+                    "{} to {} after the kill",
+                    span(killed, *first),
+                    span(killed, *last)
+                )
             }
             _ => String::new(),
         });
         let text = format!("{victim} is dead to all {}, and nobody else is", rest.len());
-        self.report.check(Check::Dead, dead.is_some() && !others, &text, &measured.unwrap_or_default());
-        let cause = self.fleet.journal.since(mark).find_map(|entry| match &entry.note {
-            Note::Member { cause, .. } if buries(&entry.note) => Some((entry.node.clone(), cause.clone())),
-            _ => None,
-        });
+        self.report.check(
+            Check::Dead,
+            dead.is_some() && !others,
+            &text,
+            &measured.unwrap_or_default(),
+        );
+        let cause = self
+            .fleet
+            .journal
+            .since(mark)
+            .find_map(|entry| match &entry.note {
+                Note::Member { cause, .. } if buries(&entry.note) => {
+                    Some((entry.node.clone(), cause.clone()))
+                }
+                _ => None,
+            });
         if let Some((node, cause)) = cause {
             self.report.quote(&node, &cause);
         }
@@ -294,10 +383,19 @@ impl Story {
         let started = self.fleet.start(victim, &self.configs[victim])?;
         self.alive.insert(victim.into());
         let everyone = self.alive.clone();
-        let agreed = self.fleet.until(SOON * 2, |journal| journal.agreed(&everyone)).await;
-        let measured = agreed.map(|at| format!("{} after its start", span(started, at))).unwrap_or_default();
-        let text = format!("{victim} is back with the same certificate; all {} agree", self.count);
-        self.report.check(Check::Returned, agreed.is_some(), &text, &measured);
+        let agreed = self
+            .fleet
+            .until(SOON * 2, |journal| journal.agreed(&everyone))
+            .await;
+        let measured = agreed
+            .map(|at| format!("{} after its start", span(started, at)))
+            .unwrap_or_default();
+        let text = format!(
+            "{victim} is back with the same certificate; all {} agree",
+            self.count
+        );
+        self.report
+            .check(Check::Returned, agreed.is_some(), &text, &measured);
         if agreed.is_none() {
             self.quote_failure(mark, victim);
         }
@@ -309,14 +407,24 @@ impl Story {
                 };
                 journal.first(mark, victim, is_it).map(|(at, ())| at)
             };
-            missed.iter().map(when).try_fold(0, |last, at| at.map(|at| last.max(at)))
+            missed
+                .iter()
+                .map(when)
+                .try_fold(0, |last, at| at.map(|at| last.max(at)))
         });
         let told = told.await.filter(|_| missed.len() == 2);
         let equal = self.equal_records().await;
-        let measured = told.map(|at| format!("{} after its start", span(started, at))).unwrap_or_default();
+        let measured = told
+            .map(|at| format!("{} after its start", span(started, at)))
+            .unwrap_or_default();
         let count = equal.unwrap_or_default();
         let text = format!("{victim} has what it missed; all hold the same {count} records");
-        self.report.check(Check::CaughtUp, told.is_some() && equal.is_some(), &text, &measured);
+        self.report.check(
+            Check::CaughtUp,
+            told.is_some() && equal.is_some(),
+            &text,
+            &measured,
+        );
         Ok(())
     }
 
@@ -357,11 +465,18 @@ impl Story {
         let began = now();
         self.fleet.command(&leaver, "leave").await;
         let is_leave = |note: &Note| is_member(note, "node-leave", &leaver);
-        let left = self.fleet.until(SOON, |journal| journal.everywhere(mark, &rest, is_leave)).await;
+        let left = self
+            .fleet
+            .until(SOON, |journal| journal.everywhere(mark, &rest, is_leave))
+            .await;
         let well = self.fleet.ended(&leaver, SOON).await;
         let ended = now();
         let is_death = |note: &Note| is_member(note, "node-dead", &leaver);
-        let mourned = self.fleet.journal.since(mark).any(|entry| is_death(&entry.note));
+        let mourned = self
+            .fleet
+            .journal
+            .since(mark)
+            .any(|entry| is_death(&entry.note));
         let last = left.as_ref().and_then(|times| times.last());
         let measured = last.map(|at| span(began, *at)).unwrap_or_default();
         let text = format!(
@@ -369,7 +484,12 @@ impl Story {
             rest.len(),
             span(began, ended)
         );
-        self.report.check(Check::Left, left.is_some() && well && !mourned, &text, &measured);
+        self.report.check(
+            Check::Left,
+            left.is_some() && well && !mourned,
+            &text,
+            &measured,
+        );
     }
 
     /// Everybody goes home.
@@ -382,21 +502,38 @@ impl Story {
         for name in self.alive.clone() {
             well &= self.fleet.ended(&name, SOON).await;
         }
-        let how = if well { "gracefully" } else { "but not all gracefully" };
-        self.report.tell(&format!("the last {} leave, {how}", self.alive.len()), &span(began, now()));
+        let how = if well {
+            "gracefully"
+        } else {
+            "but not all gracefully"
+        };
+        self.report.tell(
+            &format!("the last {} leave, {how}", self.alive.len()),
+            &span(began, now()),
+        );
     }
 }
 
 /// Whether everybody knows what `origin` wrote since the mark: see [`Story::broadcast`].
-fn spread(journal: &Journal, mark: Mark, origin: &str, everyone: &BTreeSet<String>) -> Option<(u64, Record)> {
+fn spread(
+    journal: &Journal,
+    mark: Mark,
+    origin: &str,
+    everyone: &BTreeSet<String>,
+) -> Option<(u64, Record)> {
     let (began, written) = journal.first(mark, origin, |note| match note {
         Note::Wrote { record } => Some(record.clone()),
         _ => None,
     })?;
-    let told = |note: &Note| matches!(note, Note::Record { record, removed: false } if *record == written);
+    let told =
+        |note: &Note| matches!(note, Note::Record { record, removed: false } if *record == written);
     let times = journal.everywhere(mark, everyone, told)?;
     if written.state_type == WEIGHTS {
-        let others: BTreeSet<_> = everyone.iter().filter(|name| *name != origin).cloned().collect();
+        let others: BTreeSet<_> = everyone
+            .iter()
+            .filter(|name| *name != origin)
+            .cloned()
+            .collect();
         let applied = |note: &Note| matches!(note, Note::Applied { record } if *record == written);
         journal.everywhere(mark, &others, applied)?;
     }

@@ -33,8 +33,12 @@ impl Story {
         let mut web_1 = self.add_backend(BACKENDS[0]).await?;
         let web_2 = self.add_backend(BACKENDS[1]).await?;
         let web_3 = self.add_backend(BACKENDS[2]).await?;
-        self.command_all("pool send", |note| matches!(note, Note::Sends)).await?;
-        let text = format!("all {} nodes send requests through the pool {POOL}", self.alive.len());
+        self.command_all("pool send", |note| matches!(note, Note::Sends))
+            .await?;
+        let text = format!(
+            "all {} nodes send requests through the pool {POOL}",
+            self.alive.len()
+        );
         self.report.tell(&text, "");
         web_2.wait_for_requests(stage).await?;
 
@@ -42,10 +46,12 @@ impl Story {
         // web-1 listens for one more stage, so that it would count a late request.
         web_2.wait_for_requests(stage).await?;
         web_1.shut_down().await;
-        self.report.tell("web-1 is shut down, and the traffic goes on", "");
+        self.report
+            .tell("web-1 is shut down, and the traffic goes on", "");
         web_2.wait_for_requests(stage).await?;
 
-        self.command_all("pool stop", |note| matches!(note, Note::Sent { .. })).await?;
+        self.command_all("pool stop", |note| matches!(note, Note::Sent { .. }))
+            .await?;
         let counts = self.count_requests(mark, [&web_1, &web_2, &web_3], confirmed);
         self.judge(mark, &counts);
         Ok(counts)
@@ -54,19 +60,35 @@ impl Story {
     /// Starts a backend in this process, and has lb-1 list it.
     async fn add_backend(&mut self, name: &'static str) -> Result<Backend, Fault> {
         let backend = Backend::start(name).await?;
-        self.fleet.command("lb-1", &format!("pool add {name} {}", backend.address)).await;
-        self.report
-            .tell(&format!("{name} serves at {}; lb-1 lists it in the pool {POOL}", backend.address), "");
+        self.fleet
+            .command("lb-1", &format!("pool add {name} {}", backend.address))
+            .await;
+        self.report.tell(
+            &format!(
+                "{name} serves at {}; lb-1 lists it in the pool {POOL}",
+                backend.address
+            ),
+            "",
+        );
         Ok(backend)
     }
 
     /// Gives a command to every node, and waits until each has replied.
-    async fn command_all(&mut self, command: &str, is_reply: fn(&Note) -> bool) -> Result<(), Fault> {
+    async fn command_all(
+        &mut self,
+        command: &str,
+        is_reply: fn(&Note) -> bool,
+    ) -> Result<(), Fault> {
         let mark = self.fleet.journal.mark();
         for name in &self.alive {
             self.fleet.command(name, command).await;
         }
-        let replied = self.fleet.until(SOON, |journal| journal.everywhere(mark, &self.alive, is_reply)).await;
+        let replied = self
+            .fleet
+            .until(SOON, |journal| {
+                journal.everywhere(mark, &self.alive, is_reply)
+            })
+            .await;
         replied.ok_or_else(|| format!("a node has not replied to `{command}`"))?;
         Ok(())
     }
@@ -79,14 +101,24 @@ impl Story {
         let mark = self.fleet.journal.mark();
         let ordered = now();
         self.fleet.command("lb-1", "pool drain web-1").await;
-        let known = self.fleet.until(SOON, |journal| journal.everywhere(mark, &self.alive, is_order)).await;
+        let known = self
+            .fleet
+            .until(SOON, |journal| {
+                journal.everywhere(mark, &self.alive, is_order)
+            })
+            .await;
         known.ok_or("the order to drain web-1 has not reached every node")?;
         let open = web_1.open_requests();
         let text = format!("lb-1 drains web-1; all know; requests still open there: {open}");
         self.report.tell(&text, &span(ordered, now()));
 
         web_1.resume();
-        let outcome = self.fleet.until(SOON * 2, |journal| journal.first(mark, "lb-1", drain_outcome)).await;
+        let outcome = self
+            .fleet
+            .until(SOON * 2, |journal| {
+                journal.first(mark, "lb-1", drain_outcome)
+            })
+            .await;
         let (confirmed, outcome) = outcome.ok_or("the drain of web-1 is not confirmed")?;
         let confirmations = outcome?;
         let (arrived, _) = web_1.requests_around(confirmed);
@@ -94,14 +126,20 @@ impl Story {
         let is_seen = has_waited && confirmations == self.alive.len();
         let text = format!("web-1 has answered them, and {confirmations} nodes confirm the drain");
         let measured = format!("{} after the order", span(ordered, confirmed));
-        self.report.check(Check::Confirmed, is_seen, &text, &measured);
+        self.report
+            .check(Check::Confirmed, is_seen, &text, &measured);
         Ok(confirmed)
     }
 
     /// Prints each backend's requests, and adds up those of backends and balancers.
     fn count_requests(&self, mark: Mark, backends: [&Backend; 3], confirmed: u64) -> Counts {
         let (_, late) = backends[0].requests_around(confirmed);
-        let mut counts = Counts { sent: 0, arrived: 0, late, lost: 0 };
+        let mut counts = Counts {
+            sent: 0,
+            arrived: 0,
+            late,
+            lost: 0,
+        };
         for backend in backends {
             let (before, after) = backend.requests_around(confirmed);
             let text = format!(
@@ -122,12 +160,23 @@ impl Story {
     }
 
     fn judge(&self, mark: Mark, counts: &Counts) {
-        let Counts { sent, arrived, late, lost } = *counts;
+        let Counts {
+            sent,
+            arrived,
+            late,
+            lost,
+        } = *counts;
         let text = "no request reached web-1 after the confirmation";
-        self.report.check(Check::NoneLate, late == 0, text, &format!("{late} late"));
+        self.report
+            .check(Check::NoneLate, late == 0, text, &format!("{late} late"));
         let measured = format!("{sent} sent, {arrived} arrived, {lost} lost");
         let is_seen = lost == 0 && arrived == sent;
-        self.report.check(Check::NoneLost, is_seen, "no request was lost, and none was repeated", &measured);
+        self.report.check(
+            Check::NoneLost,
+            is_seen,
+            "no request was lost, and none was repeated",
+            &measured,
+        );
         for entry in self.fleet.journal.since(mark) {
             if let Note::Lost { error } = &entry.note {
                 self.report.quote(&entry.node, error);
@@ -187,7 +236,10 @@ mod tests {
     /// The test harness takes no `--node`, so each node is another run of the test above.
     fn this_test_as_a_node(config: &Path) -> io::Result<Command> {
         let mut command = Command::new(env::current_exe()?);
-        command.args(["--quiet", "a_drained_backend_is_shut_down_and_no_request_is_lost"]);
+        command.args([
+            "--quiet",
+            "a_drained_backend_is_shut_down_and_no_request_is_lost",
+        ]);
         command.env(NODE_CONFIG, config);
         Ok(command)
     }

@@ -37,9 +37,13 @@ impl Story {
         let mark = self.fleet.journal.mark();
         self.fleet.start(STRANGER, &config)?;
         let started = |note: &Note| matches!(note, Note::Started { .. }).then_some(());
-        self.fleet.until(SOON, |journal| journal.first(mark, STRANGER, started)).await;
+        self.fleet
+            .until(SOON, |journal| journal.first(mark, STRANGER, started))
+            .await;
         let began = now();
-        self.fleet.command(STRANGER, &format!("join 127.0.0.1:{port}")).await;
+        self.fleet
+            .command(STRANGER, &format!("join 127.0.0.1:{port}"))
+            .await;
         let joined = self.fleet.until(SOON * 2, |journal| {
             journal.first(mark, STRANGER, |note| match note {
                 Note::Joined { answered } => Some(*answered),
@@ -50,16 +54,29 @@ impl Story {
         let refused = self.new_refusals(before).await;
         let by_member = self.log(mark, &member);
         let measured = joined.map(|(at, _)| span(began, at)).unwrap_or_default();
-        let seen =
-            joined.is_some_and(|(_, answered)| answered == 0) && !refused.is_empty() && by_member.is_some();
-        let text = format!("{STRANGER}, certified by another authority, dials {member} and is refused");
+        let seen = joined.is_some_and(|(_, answered)| answered == 0)
+            && !refused.is_empty()
+            && by_member.is_some();
+        let text =
+            format!("{STRANGER}, certified by another authority, dials {member} and is refused");
         self.report.check(Check::Stranger, seen, &text, &measured);
-        self.report.quote(STRANGER, &self.log(mark, STRANGER).unwrap_or_else(|| "said nothing".into()));
-        self.report.quote(&member, &by_member.unwrap_or_else(|| "said nothing".into()));
-        let counts: Vec<_> = refused.iter().map(|(cause, count)| format!("{cause} × {count}")).collect();
+        self.report.quote(
+            STRANGER,
+            &self
+                .log(mark, STRANGER)
+                .unwrap_or_else(|| "said nothing".into()),
+        );
+        self.report
+            .quote(&member, &by_member.unwrap_or_else(|| "said nothing".into()));
+        let counts: Vec<_> = refused
+            .iter()
+            .map(|(cause, count)| format!("{cause} × {count}"))
+            .collect();
         if !counts.is_empty() {
-            self.report
-                .quote("counters", &format!("connections refused by the members: {}", counts.join(", ")));
+            self.report.quote(
+                "counters",
+                &format!("connections refused by the members: {}", counts.join(", ")),
+            );
         }
         self.fleet.kill(STRANGER)?;
         self.fleet.ended(STRANGER, SOON).await;
@@ -80,8 +97,14 @@ impl Story {
         });
         let failed = failed.await;
         let well = self.fleet.ended(IMPOSTOR, SOON).await;
-        let seen = !well && failed.as_ref().is_some_and(|(_, error)| error.contains("certificate names"));
-        let measured = failed.as_ref().map(|(at, _)| span(began, *at)).unwrap_or_default();
+        let seen = !well
+            && failed
+                .as_ref()
+                .is_some_and(|(_, error)| error.contains("certificate names"));
+        let measured = failed
+            .as_ref()
+            .map(|(at, _)| span(began, *at))
+            .unwrap_or_default();
         let text = format!("{IMPOSTOR} calls itself {member}; its own library refuses to start");
         self.report.check(Check::Impostor, seen, &text, &measured);
         if let Some((_, error)) = failed {
@@ -94,12 +117,18 @@ impl Story {
     async fn whole(&mut self) {
         self.report.act("The cluster afterwards");
         let everyone = self.alive.clone();
-        let agreed = self.fleet.until(SOON, |journal| journal.agreed(&everyone)).await;
+        let agreed = self
+            .fleet
+            .until(SOON, |journal| journal.agreed(&everyone))
+            .await;
         let origin = self.nodes[0].0.clone();
-        let spread = self.broadcast(&origin, &format!("{WEIGHTS} pool-a 100"), &everyone).await;
+        let spread = self
+            .broadcast(&origin, &format!("{WEIGHTS} pool-a 100"), &everyone)
+            .await;
         let equal = self.equal_records().await;
         let victim = &self.nodes[self.nodes.len() - 1].0;
-        let is_death = |note: &Note| matches!(note, Note::Member { kind, .. } if kind == "node-dead");
+        let is_death =
+            |note: &Note| matches!(note, Note::Member { kind, .. } if kind == "node-dead");
         let journal = &self.fleet.journal;
         let falsely = journal.since(self.back).any(|entry| is_death(&entry.note))
             || journal
@@ -112,7 +141,10 @@ impl Story {
             }
             _ => false,
         });
-        let measured = spread.as_ref().map(|(took, _)| span(0, *took)).unwrap_or_default();
+        let measured = spread
+            .as_ref()
+            .map(|(took, _)| span(0, *took))
+            .unwrap_or_default();
         let wrong: Vec<_> = [
             (agreed.is_none(), "the members do not agree on who is alive"),
             (spread.is_none(), "a broadcast does not reach all"),
@@ -123,8 +155,12 @@ impl Story {
         .into_iter()
         .filter_map(|(wrong, words)| wrong.then_some(words))
         .collect();
-        let text = format!("all {} agree, no intruder came in, and news still spreads", everyone.len());
-        self.report.check(Check::Whole, wrong.is_empty(), &text, &measured);
+        let text = format!(
+            "all {} agree, no intruder came in, and news still spreads",
+            everyone.len()
+        );
+        self.report
+            .check(Check::Whole, wrong.is_empty(), &text, &measured);
         for words in wrong {
             self.report.quote("why", words);
         }
@@ -146,7 +182,9 @@ impl Story {
             self.fleet.command(name, "refused").await;
         }
         let counted = |note: &Note| matches!(note, Note::Counted { .. });
-        self.fleet.until(SOON, |journal| journal.everywhere(mark, &everyone, counted)).await;
+        self.fleet
+            .until(SOON, |journal| journal.everywhere(mark, &everyone, counted))
+            .await;
         let mut sum = BTreeMap::new();
         for entry in self.fleet.journal.since(mark) {
             if let Note::Counted { refused } = &entry.note {

@@ -64,8 +64,15 @@ impl Cluster {
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(example())?;
     /// # Ok::<(), phalanx::Error>(())
     /// ```
-    pub async fn send(&self, to: &NodeId, channel: &str, message: impl Into<Bytes>) -> Result<(), Error> {
-        self.deliver(to, channel, false, message.into(), SEND_MAX).await.map(drop)
+    pub async fn send(
+        &self,
+        to: &NodeId,
+        channel: &str,
+        message: impl Into<Bytes>,
+    ) -> Result<(), Error> {
+        self.deliver(to, channel, false, message.into(), SEND_MAX)
+            .await
+            .map(drop)
     }
 
     /// Sends a message and waits up to `limit` for the handler's answer.
@@ -251,9 +258,16 @@ impl Cluster {
         if message.len() > limits::DIRECT_LEN_MAX {
             let what = "length of a direct message in bytes";
             let size = message.len();
-            return Err(Error::TooLarge { what, size, limit: limits::DIRECT_LEN_MAX });
+            return Err(Error::TooLarge {
+                what,
+                size,
+                limit: limits::DIRECT_LEN_MAX,
+            });
         }
-        let head = direct::Head { channel: channel.into(), wants_answer };
+        let head = direct::Head {
+            channel: channel.into(),
+            wants_answer,
+        };
         self.driver().deliver(to, head, message, limit).await
     }
 }
@@ -262,5 +276,7 @@ fn check_channel(name: &str) -> Result<(), Error> {
     if direct::is_channel(name) {
         return Ok(());
     }
-    Err(Error::InvalidChannel { name: shown::beginning(name, limits::CHANNEL_LEN_MAX) })
+    Err(Error::InvalidChannel {
+        name: shown::beginning(name, limits::CHANNEL_LEN_MAX),
+    })
 }

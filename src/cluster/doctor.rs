@@ -11,8 +11,8 @@ use std::{
 use crate::{
     Config, ConfigFault, Error, Identity, NodeId,
     config::{
-        Advertise, Checked, Host, SEEDS_FILE_LEN_MAX, Seed, add_unreported, is_loopback, read_bounded,
-        seeds_in,
+        Advertise, Checked, Host, SEEDS_FILE_LEN_MAX, Seed, add_unreported, is_loopback,
+        read_bounded, seeds_in,
     },
     identity::{Phase, examine},
     net::reachability,
@@ -70,8 +70,17 @@ impl Diagnosis {
         };
         let is_readable = faults.is_empty();
         let config = config.with_default_files();
-        let (mut more, Checked { identity, enrolment, mut warnings, advertise, seeds, .. }) =
-            config.examine();
+        let (
+            mut more,
+            Checked {
+                identity,
+                enrolment,
+                mut warnings,
+                advertise,
+                seeds,
+                ..
+            },
+        ) = config.examine();
         if !is_readable {
             more.retain(|fault| fault.value != "none"); // a missing key may be the misspelt one
         }
@@ -91,18 +100,29 @@ impl Diagnosis {
         if let Some(pending) = &enrolment {
             let (key, value) = config.token_setting();
             faults.extend(
-                trial::refusal_of_token(&pending.newcomer).map(|error| as_fault(key, &value, &error)),
+                trial::refusal_of_token(&pending.newcomer)
+                    .map(|error| as_fault(key, &value, &error)),
             );
         }
         if enrolment.is_some() {
             warnings.push(
-                "the node has no valid certificate yet, and enrols with its token when it starts".into(),
+                "the node has no valid certificate yet, and enrols with its token when it starts"
+                    .into(),
             );
-        } else if identity.is_none() && config.enabled && faults.iter().all(|fault| !is_of_token(fault)) {
+        } else if identity.is_none()
+            && config.enabled
+            && faults.iter().all(|fault| !is_of_token(fault))
+        {
             add_faults_in_files(&config, &mut faults);
         }
         if let Some(identity) = &identity {
-            let cert = config.tls.cert.as_deref().unwrap_or(Path::new("none")).display().to_string();
+            let cert = config
+                .tls
+                .cert
+                .as_deref()
+                .unwrap_or(Path::new("none"))
+                .display()
+                .to_string();
             // An enrolled node renews an expired certificate when it starts.
             let now = if identity.is_enrolled() {
                 clock::wall_now().min(identity.not_after())
@@ -112,7 +132,11 @@ impl Diagnosis {
             let refusal = identity.check_usable(config.tls.policy(), now).err();
             // A revoked node enrols again when it starts.
             #[cfg(feature = "authority")]
-            let refusal = if identity.is_revoked(now) && config.has_valid_token() { None } else { refusal };
+            let refusal = if identity.is_revoked(now) && config.has_valid_token() {
+                None
+            } else {
+                refusal
+            };
             faults.extend(refusal.map(|error| as_fault("tls.cert", &cert, &error)));
             warnings.extend(expiry_warnings(identity));
             if identity.is_enrolled()
@@ -126,19 +150,42 @@ impl Diagnosis {
             }
         }
         if config.enabled {
-            faults.extend(unbindable(SocketAddr::new(config.bind_address, config.bind_port)));
+            faults.extend(unbindable(SocketAddr::new(
+                config.bind_address,
+                config.bind_port,
+            )));
             warnings.extend(out_of_reach(&config));
-            warnings.extend(advertise.and_then(|advertise| advertised_loopback(&config, advertise, seeds)));
+            warnings.extend(
+                advertise.and_then(|advertise| advertised_loopback(&config, advertise, seeds)),
+            );
         }
         let node_id = identity.as_ref().and_then(Identity::node_id);
-        let cluster = identity.as_ref().map(|identity| identity.cluster_name().to_owned());
+        let cluster = identity
+            .as_ref()
+            .map(|identity| identity.cluster_name().to_owned());
         let not_after = identity.as_ref().map(Identity::not_after);
-        Self { faults, warnings, node_id, cluster, not_after }
+        Self {
+            faults,
+            warnings,
+            node_id,
+            cluster,
+            not_after,
+        }
     }
 
     fn unreadable(path: &Path, error: &Error) -> Self {
-        let faults = vec![as_fault("configuration", &path.display().to_string(), error)];
-        Self { faults, warnings: Vec::new(), node_id: None, cluster: None, not_after: None }
+        let faults = vec![as_fault(
+            "configuration",
+            &path.display().to_string(),
+            error,
+        )];
+        Self {
+            faults,
+            warnings: Vec::new(),
+            node_id: None,
+            cluster: None,
+            not_after: None,
+        }
     }
 }
 
@@ -149,12 +196,16 @@ fn add_faults_in_files(config: &Config, faults: &mut Vec<ConfigFault>) {
     let rule = config.name_rule();
     let files: [(&str, &Option<PathBuf>, Look<'_>); 4] = [
         ("tls.ca", &tls.ca, &examine::fault_in_ca),
-        ("tls.cert", &tls.cert, &|path| examine::fault_in_certificate(path, rule.as_ref())),
+        ("tls.cert", &tls.cert, &|path| {
+            examine::fault_in_certificate(path, rule.as_ref())
+        }),
         ("tls.key", &tls.key, &examine::fault_in_key),
         ("tls.crl", &tls.crl, &examine::fault_in_lists),
     ];
     for (key, path, look) in files {
-        let Some(path) = path.as_deref() else { continue };
+        let Some(path) = path.as_deref() else {
+            continue;
+        };
         if faults.iter().any(|fault| fault.key == key) {
             continue;
         }
@@ -173,7 +224,8 @@ fn add_findings_of_issuers(
     let Some(cert) = &config.tls.cert else { return };
     let roles = Contacts::beside(cert).check_roles(config.roles).err();
     faults.extend(roles.map(|error| as_fault("roles", "\"off\"", &error)));
-    let Some(refusal) = trial::refusal_of_certificate(identity, cert, &config.new_token_remedy()) else {
+    let Some(refusal) = trial::refusal_of_certificate(identity, cert, &config.new_token_remedy())
+    else {
         return;
     };
     if identity.not_after() < clock::wall_now() && !config.has_valid_token() {
@@ -186,7 +238,10 @@ fn add_findings_of_issuers(
 /// The expiry warnings that a running node would give.
 fn expiry_warnings(identity: &Identity) -> Vec<String> {
     let now = clock::wall_now();
-    let due = identity.endings().iter().filter(|ending| ending.term.phase(now).0 != Phase::Good);
+    let due = identity
+        .endings()
+        .iter()
+        .filter(|ending| ending.term.phase(now).0 != Phase::Good);
     due.map(|ending| ending.explain(identity, now)).collect()
 }
 
@@ -198,7 +253,10 @@ fn is_of_token(fault: &ConfigFault) -> bool {
 /// Warns if an enrolled node could not replace its certificate's file.
 fn unrenewable(cert: &Path) -> Option<String> {
     let error = try_writing(&cert.with_file_name("doctor.new")).err()?;
-    Some(format!("tls.cert = {}: the node cannot save its renewals there ({error})", shown::path(cert)))
+    Some(format!(
+        "tls.cert = {}: the node cannot save its renewals there ({error})",
+        shown::path(cert)
+    ))
 }
 
 /// Warns if the state directory exists but is not writable.
@@ -238,13 +296,21 @@ fn unbindable(address: SocketAddr) -> Option<ConfigFault> {
             address.port().to_string(),
             "stop the process that uses it, which may be this node, or use another port",
         ),
-        std::io::ErrorKind::PermissionDenied => {
-            ("bind-port", address.port().to_string(), "take a port above 1023, or give the process the right")
-        }
-        std::io::ErrorKind::AddrNotAvailable => {
-            ("bind-address", address.ip().to_string(), "take an address that this machine has")
-        }
-        _ => ("bind-address", address.ip().to_string(), "check address and port"),
+        std::io::ErrorKind::PermissionDenied => (
+            "bind-port",
+            address.port().to_string(),
+            "take a port above 1023, or give the process the right",
+        ),
+        std::io::ErrorKind::AddrNotAvailable => (
+            "bind-address",
+            address.ip().to_string(),
+            "take an address that this machine has",
+        ),
+        _ => (
+            "bind-address",
+            address.ip().to_string(),
+            "check address and port",
+        ),
     };
     let fault = format!("cannot listen on {address}: {source}");
     Some(ConfigFault::new(key, value, fault, remedy))
@@ -262,15 +328,24 @@ fn out_of_reach(config: &Config) -> Vec<String> {
     }
     drop(told);
     let end = clock::monotonic() + SEEDS_LOOK;
-    let next = || found.recv_timeout(end.saturating_duration_since(clock::monotonic())).ok();
+    let next = || {
+        found
+            .recv_timeout(end.saturating_duration_since(clock::monotonic()))
+            .ok()
+    };
     std::iter::from_fn(next).flatten().collect()
 }
 
 /// Warns of a seed if each of its addresses has a lasting obstacle. A closed port is none.
 fn seed_out_of_reach(seed: &str, bound: IpAddr) -> Option<String> {
     let addresses = seed.to_socket_addrs().ok()?;
-    let obstacles: Vec<_> = addresses.map(|to| reachability::obstacle_now(bound, to)).collect();
-    if obstacles.iter().any(|obstacle| obstacle.as_ref().is_none_or(|obstacle| obstacle.is_absence)) {
+    let obstacles: Vec<_> = addresses
+        .map(|to| reachability::obstacle_now(bound, to))
+        .collect();
+    if obstacles
+        .iter()
+        .any(|obstacle| obstacle.as_ref().is_none_or(|obstacle| obstacle.is_absence))
+    {
         return None;
     }
     let last = obstacles.last()?.as_ref()?;
@@ -291,14 +366,22 @@ fn advertised_loopback(config: &Config, advertise: Advertise, seeds: Vec<Seed>) 
     thread::spawn(move || {
         let (ip, is_deliberate) = match &advertise.host {
             Host::Ip(ip) => (Some(*ip), true),
-            Host::Name(name) => (Advertise::best_of(ips_of(name), bound, None), name == "localhost"),
+            Host::Name(name) => (
+                Advertise::best_of(ips_of(name), bound, None),
+                name == "localhost",
+            ),
         };
         let is_one_host = || is_deliberate && !has_seeds_file && seeds.iter().all(is_loopback_seed);
         sender.send(ip.filter(|ip| is_loopback(*ip) && !is_one_host()))
     });
-    let setting = format!("advertise-address = {}", shown::quoted(config.advertise_address.as_deref()?));
+    let setting = format!(
+        "advertise-address = {}",
+        shown::quoted(config.advertise_address.as_deref()?)
+    );
     let Ok(loopback) = found.recv_timeout(SEEDS_LOOK) else {
-        return Some(format!("{setting}: it was not checked, since DNS does not answer"));
+        return Some(format!(
+            "{setting}: it was not checked, since DNS does not answer"
+        ));
     };
     Some(format!(
         "{setting}: other hosts cannot reach the loopback {}, so the node advertises a detected address to them; remove \
@@ -320,13 +403,22 @@ fn is_loopback_seed(seed: &Seed) -> bool {
 }
 
 fn ips_of(name: &str) -> impl Iterator<Item = IpAddr> {
-    (name, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip())
+    (name, 0)
+        .to_socket_addrs()
+        .into_iter()
+        .flatten()
+        .map(|address| address.ip())
 }
 
 /// Converts an error into a fault of `key`.
 fn as_fault(key: &str, value: &str, error: &Error) -> ConfigFault {
     let (fault, remedy) = match error {
-        Error::Identity { what, fault, remedy, .. } => (format!("{what}: {fault}"), remedy.clone()),
+        Error::Identity {
+            what,
+            fault,
+            remedy,
+            ..
+        } => (format!("{what}: {fault}"), remedy.clone()),
         Error::File { source, remedy, .. } => (source.to_string(), remedy.clone()),
         other => (other.to_string(), "correct it".into()),
     };
@@ -345,6 +437,10 @@ mod tests {
         std::os::unix::fs::symlink(&target, dir.path().join("doctor.new")).unwrap();
         assert_eq!(unwritable(dir.path()), None);
         assert_eq!(std::fs::read_to_string(&target).unwrap(), "kept");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "nothing else is left");
+        assert_eq!(
+            std::fs::read_dir(dir.path()).unwrap().count(),
+            2,
+            "nothing else is left"
+        );
     }
 }

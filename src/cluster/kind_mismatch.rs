@@ -10,7 +10,9 @@ use crate::{Error, StateType};
 impl Cluster {
     /// The type that this node's provider or map of that name has.
     pub(crate) fn declared_type(&self, name: &str) -> Option<StateType> {
-        self.driver().provided_type(name).or_else(|| self.0.maps.named(name))
+        self.driver()
+            .provided_type(name)
+            .or_else(|| self.0.maps.named(name))
     }
 
     /// Refuses a type that differs from a provider's or a map's only in its kind.
@@ -23,7 +25,9 @@ impl Cluster {
 
     /// Refuses a call about a record that exists, but only under the other kind.
     pub(super) fn check_kind_of_record(&self, of: &StateType, key: &str) -> Result<(), Error> {
-        let Some(other) = self.read(|core| core.other_kind(of)) else { return Ok(()) };
+        let Some(other) = self.read(|core| core.other_kind(of)) else {
+            return Ok(());
+        };
         if self.get(&other, key).is_some() {
             return Err(other.missed());
         }
@@ -33,7 +37,9 @@ impl Cluster {
 
     /// Logs that a call has missed the records of `other`, if there is such a type.
     pub(super) fn warn_of_kind(&self, other: Option<StateType>) {
-        let Some(other) = other.filter(|other| !other.is_reserved()) else { return };
+        let Some(other) = other.filter(|other| !other.is_reserved()) else {
+            return;
+        };
         let times = lock(&self.0.wrong_kinds).note(other.clone(), clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(

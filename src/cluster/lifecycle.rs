@@ -29,7 +29,11 @@ impl Cluster {
     /// ```
     pub fn new(config: Config) -> Result<Self, Error> {
         let driver = Driver::new(config)?;
-        Ok(Self(Arc::new(Handle { driver, maps: OpenMaps::default(), wrong_kinds: Mutex::default() })))
+        Ok(Self(Arc::new(Handle {
+            driver,
+            maps: OpenMaps::default(),
+            wrong_kinds: Mutex::default(),
+        })))
     }
 
     /// Binds the socket and joins through the seeds. Returns once a peer is connected, all seeds have failed, or 2 s
@@ -149,7 +153,12 @@ impl Cluster {
             match Seed::parse(address) {
                 Ok(seed) => seeds.push(seed),
                 Err((fault, remedy)) => {
-                    faults.push(ConfigFault::new("address", shown::quoted(address), fault, remedy));
+                    faults.push(ConfigFault::new(
+                        "address",
+                        shown::quoted(address),
+                        fault,
+                        remedy,
+                    ));
                 }
             }
         }
@@ -194,7 +203,10 @@ impl Cluster {
     /// # }
     /// ```
     #[cfg(unix)]
-    pub async fn take_over(&self, socket: impl Into<std::path::PathBuf>) -> Result<Option<Started>, Error> {
+    pub async fn take_over(
+        &self,
+        socket: impl Into<std::path::PathBuf>,
+    ) -> Result<Option<Started>, Error> {
         self.driver().upgrade(socket.into()).await
     }
 

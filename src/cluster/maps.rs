@@ -56,7 +56,9 @@ impl Cluster {
     fn check_map(&self, of: &StateType) -> Result<(), Error> {
         check_type(of)?;
         if of.is_reserved() {
-            return Err(Error::ReservedName { name: of.to_string() });
+            return Err(Error::ReservedName {
+                name: of.to_string(),
+            });
         }
         self.check_kind(of)
     }

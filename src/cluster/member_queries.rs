@@ -19,14 +19,19 @@ impl Cluster {
     /// Returns the nodes believed alive, this one included. Suspected ones are not among them.
     #[must_use]
     pub fn alive_nodes(&self) -> BTreeSet<NodeId> {
-        self.members().alive().map(|member| member.node_id.clone()).collect()
+        self.members()
+            .alive()
+            .map(|member| member.node_id.clone())
+            .collect()
     }
 
     /// Returns the alive nodes in one [zone](crate::Config::zone).
     #[must_use]
     pub fn alive_nodes_in(&self, zone: &str) -> BTreeSet<NodeId> {
         let members = self.members();
-        let there = members.alive().filter(|member| member.zone.as_deref() == Some(zone));
+        let there = members
+            .alive()
+            .filter(|member| member.zone.as_deref() == Some(zone));
         there.map(|member| member.node_id.clone()).collect()
     }
 
@@ -51,10 +56,16 @@ impl Cluster {
     /// Returns whether a node has been declared dead. A node that left is not dead.
     #[must_use]
     pub fn is_dead(&self, node: &NodeId) -> bool {
-        self.read(|protocol| protocol.node(node).is_some_and(|node| node.status == NodeStatus::Dead))
+        self.read(|protocol| {
+            protocol
+                .node(node)
+                .is_some_and(|node| node.status == NodeStatus::Dead)
+        })
     }
 
     fn has_status(&self, node: &NodeId, status: NodeStatus) -> bool {
-        self.members().get(node).is_some_and(|member| member.status == status)
+        self.members()
+            .get(node)
+            .is_some_and(|member| member.status == status)
     }
 }

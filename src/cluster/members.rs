@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::Cluster;
-use crate::{ClusterEvent, Error, EventStream, Membership, NodeId, NodeInfo, Subscription, wire::limits};
+use crate::{
+    ClusterEvent, Error, EventStream, Membership, NodeId, NodeInfo, Subscription, wire::limits,
+};
 
 /// # Members and events
 ///
@@ -59,7 +61,10 @@ impl Cluster {
     /// subscription.unsubscribe();
     /// # Ok::<(), phalanx::Error>(())
     /// ```
-    pub fn subscribe(&self, callback: impl Fn(&ClusterEvent) + Send + Sync + 'static) -> Subscription {
+    pub fn subscribe(
+        &self,
+        callback: impl Fn(&ClusterEvent) + Send + Sync + 'static,
+    ) -> Subscription {
         self.driver().subscribe(Box::new(callback))
     }
 
@@ -98,6 +103,8 @@ impl Cluster {
     /// - [`Error::Forbidden`] if roles are enforced and this node is not an operator.
     /// - [`Error::NotRunning`] if the node is not running.
     pub fn forget(&self, node: &NodeId) -> Result<(), Error> {
-        self.driver().command(|protocol, now| protocol.order_forget(node, now)).ok_or(Error::NotRunning)?
+        self.driver()
+            .command(|protocol, now| protocol.order_forget(node, now))
+            .ok_or(Error::NotRunning)?
     }
 }

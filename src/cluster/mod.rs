@@ -103,5 +103,8 @@ fn check_type(state_type: &StateType) -> Result<(), Error> {
     } else {
         return Ok(());
     };
-    Err(Error::InvalidStateType { name: shown::beginning(name, limits::TYPE_LEN_MAX), fault })
+    Err(Error::InvalidStateType {
+        name: shown::beginning(name, limits::TYPE_LEN_MAX),
+        fault,
+    })
 }

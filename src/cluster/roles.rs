@@ -19,7 +19,9 @@ impl Cluster {
     /// # }
     /// ```
     pub fn roles(&self) -> Result<RolesStatus, Error> {
-        self.driver().command(crate::driver::Core::survey_roles).ok_or(Error::NotRunning)
+        self.driver()
+            .command(crate::driver::Core::survey_roles)
+            .ok_or(Error::NotRunning)
     }
 
     /// Checks whether roles let this node write a type, without writing. The check succeeds if the node is not running.
@@ -35,7 +37,9 @@ impl Cluster {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn check_grant(&self, state_type: &StateType) -> Result<(), Error> {
-        self.driver().command(|protocol, now| protocol.check_grant(state_type, now)).unwrap_or(Ok(()))
+        self.driver()
+            .command(|protocol, now| protocol.check_grant(state_type, now))
+            .unwrap_or(Ok(()))
     }
 
     /// Takes a peer's [disputed](RolesStatus::disputed) orders, writes them again in this node's name, and returns
@@ -55,12 +59,16 @@ impl Cluster {
     /// # }
     /// ```
     pub fn adopt_orders(&self, from: &NodeId) -> Result<usize, Error> {
-        self.driver().command(|protocol, now| protocol.adopt_from(from, now)).ok_or(Error::NotRunning)?
+        self.driver()
+            .command(|protocol, now| protocol.adopt_from(from, now))
+            .ok_or(Error::NotRunning)?
     }
 
     /// The node and the certificate's serial number that signed the record or tombstone under a key.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn signer_of(&self, state_type: &StateType, key: &str) -> Option<(NodeId, String)> {
-        self.driver().command(|protocol, now| protocol.certificate_of(state_type, key, now)).flatten()
+        self.driver()
+            .command(|protocol, now| protocol.certificate_of(state_type, key, now))
+            .flatten()
     }
 }

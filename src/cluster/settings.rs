@@ -121,7 +121,11 @@ impl Cluster {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     #[cfg(feature = "authority")]
-    pub fn serve_issuer(&self, issuer: crate::Issuer, socket: std::net::UdpSocket) -> Result<(), Error> {
+    pub fn serve_issuer(
+        &self,
+        issuer: crate::Issuer,
+        socket: std::net::UdpSocket,
+    ) -> Result<(), Error> {
         self.driver().serve_issuer(issuer, socket)
     }
 

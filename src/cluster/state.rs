@@ -158,8 +158,12 @@ impl Cluster {
         limit: Duration,
     ) -> Result<Spread, Error> {
         let (state_type, key, value) = self.checked(state_type.into(), key.into(), value)?;
-        self.write_checked(&state_type, &key, value, Options::default())?.ok_or(Error::NotRunning)?;
-        self.driver().holders(&state_type, &key, limit).await.map(Spread::from)
+        self.write_checked(&state_type, &key, value, Options::default())?
+            .ok_or(Error::NotRunning)?;
+        self.driver()
+            .holders(&state_type, &key, limit)
+            .await
+            .map(Spread::from)
     }
 
     /// Asks every alive node that shares the type whether it stores the record under `key`, until all do or `limit` is
@@ -276,11 +280,17 @@ impl Cluster {
             if record.source_node != node_id {
                 let key = record.key.clone();
                 let source_node = record.source_node.clone();
-                return Err(Error::ForeignSource { index, key, source_node, node_id });
+                return Err(Error::ForeignSource {
+                    index,
+                    key,
+                    source_node,
+                    node_id,
+                });
             }
             if !record.deleted {
                 self.check_kind(&record.state_type)?;
-                self.driver().check_for_table(&record.state_type, &record.key, &record.value)?;
+                self.driver()
+                    .check_for_table(&record.state_type, &record.key, &record.value)?;
             }
         }
         Ok(())
@@ -312,7 +322,9 @@ impl Cluster {
         self.check_grant(&state_type)?;
         self.check_kind_of_record(&state_type, key)?;
         let remove = |key: &str| {
-            self.driver().command(|protocol, now| protocol.remove_or_defer(&state_type, key, now)).flatten()
+            self.driver()
+                .command(|protocol, now| protocol.remove_or_defer(&state_type, key, now))
+                .flatten()
         };
         let removed = remove(key);
         if removed.is_some() || state_type != StateType::DRAIN {
@@ -332,7 +344,8 @@ impl Cluster {
     /// Returns the current record under `key`. For a per-node type, that is this node's record.
     #[must_use]
     pub fn get(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
-        let (record, missed) = self.read(|core| (core.get(state_type, key), core.other_kind(state_type)));
+        let (record, missed) =
+            self.read(|core| (core.get(state_type, key), core.other_kind(state_type)));
         self.warn_of_kind(missed);
         record
     }
@@ -441,7 +454,10 @@ impl Cluster {
     }
 
     /// Removes a type's provider, and returns whether there was one. A call that is in progress still completes.
-    #[expect(clippy::must_use_candidate, reason = "most callers do not ask whether there was one")]
+    #[expect(
+        clippy::must_use_candidate,
+        reason = "most callers do not ask whether there was one"
+    )]
     pub fn unregister_provider(&self, state_type: &StateType) -> bool {
         self.driver().unregister_provider(state_type)
     }
@@ -495,7 +511,10 @@ impl Cluster {
     fn check_key(&self, state_type: &StateType, key: &str) -> Result<(), Error> {
         check_type(state_type)?;
         if let Some(switch) = self.driver().switch_off(state_type) {
-            return Err(Error::TypeDisabled { state_type: state_type.to_string(), key: switch });
+            return Err(Error::TypeDisabled {
+                state_type: state_type.to_string(),
+                key: switch,
+            });
         }
         limits::check_key(key)
     }

@@ -52,7 +52,10 @@ impl Seed {
         }
         if let Some((_, place)) = text.split_once("://") {
             let place = place.split('/').next().unwrap_or(place);
-            return Err(("it is a URL".into(), format!("write it as {}", shown::bare(place))));
+            return Err((
+                "it is a URL".into(),
+                format!("write it as {}", shown::bare(place)),
+            ));
         }
         if let Some((first, rest)) = text.split_once([',', ';', ' '])
             && first.contains(':')
@@ -75,17 +78,32 @@ impl Seed {
         }
         let (host, port) = match text.rsplit_once(':') {
             Some(parts) if !text.ends_with(']') => parts,
-            _ => return Err(("it has no port".into(), format!("write it as {}:7946", shown::bare(text)))),
+            _ => {
+                return Err((
+                    "it has no port".into(),
+                    format!("write it as {}:7946", shown::bare(text)),
+                ));
+            }
         };
         let is_plain = port.bytes().all(|byte| byte.is_ascii_digit()); // `parse` takes a sign too
-        let Some(port) = port.parse::<u16>().ok().filter(|port| *port > 0 && is_plain) else {
+        let Some(port) = port
+            .parse::<u16>()
+            .ok()
+            .filter(|port| *port > 0 && is_plain)
+        else {
             let fault = format!("{} is not a port", shown::quoted(port));
             return Err((fault, "use a port from 1 to 65535".into()));
         };
-        if let Some(inner) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-            let (ip, scope) = inner.split_once('%').ok_or_else(|| (not_ipv6(inner), remedy()))?;
-            let plain =
-                !scope.is_empty() && scope.len() < 16 && scope.bytes().all(|byte| byte.is_ascii_graphic());
+        if let Some(inner) = host
+            .strip_prefix('[')
+            .and_then(|rest| rest.strip_suffix(']'))
+        {
+            let (ip, scope) = inner
+                .split_once('%')
+                .ok_or_else(|| (not_ipv6(inner), remedy()))?;
+            let plain = !scope.is_empty()
+                && scope.len() < 16
+                && scope.bytes().all(|byte| byte.is_ascii_graphic());
             return match ip.parse::<Ipv6Addr>() {
                 Ok(_) if plain => Ok(Self::Host(inner.into(), port)),
                 _ => Err((not_ipv6(inner), remedy())),
@@ -99,14 +117,17 @@ impl Seed {
 
     #[cfg(not(feature = "srv"))]
     fn parse_service(_: &str) -> Result<Self, (String, String)> {
-        let remedy = "build with the feature `srv`, or use host:port, which takes all addresses of the name";
-        Err(("service records are not looked up in this build".into(), remedy.into()))
+        let remedy =
+            "build with the feature `srv`, or use host:port, which takes all addresses of the name";
+        Err((
+            "service records are not looked up in this build".into(),
+            remedy.into(),
+        ))
     }
 
     #[cfg(feature = "srv")]
     fn parse_service(text: &str) -> Result<Self, (String, String)> {
-        let remedy =
-            "write it as dns+srv://_phalanx._udp.example.com, or dns+srv://ip:port/… to ask one name server";
+        let remedy = "write it as dns+srv://_phalanx._udp.example.com, or dns+srv://ip:port/… to ask one name server";
         let refuse = |fault| Err((fault, remedy.into()));
         let Some(place) = text.strip_prefix("//") else {
             return refuse("after dns+srv: two slashes are missing".into());
@@ -119,12 +140,18 @@ impl Seed {
                     (Some(server), name)
                 }
                 Err(_) => {
-                    return refuse(format!("{} is not the address of a name server", shown::quoted(server)));
+                    return refuse(format!(
+                        "{} is not the address of a name server",
+                        shown::quoted(server)
+                    ));
                 }
             },
         };
         match fault_in_host(name) {
-            None => Ok(Self::Service { name: name.into(), server }),
+            None => Ok(Self::Service {
+                name: name.into(),
+                server,
+            }),
             Some(fault) => refuse(fault),
         }
     }
@@ -140,12 +167,21 @@ fn fault_in_host(host: &str) -> Option<String> {
         return Some("it has no host".into());
     }
     if name.len() > 253 {
-        return Some(format!("the host name has {} characters, more than 253", name.len()));
+        return Some(format!(
+            "the host name has {} characters, more than 253",
+            name.len()
+        ));
     }
-    if let Some(wrong) = name.chars().find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))) {
+    if let Some(wrong) = name
+        .chars()
+        .find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')))
+    {
         return Some(format!("{wrong:?} is not allowed in a host name"));
     }
-    if name.split('.').any(|label| label.is_empty() || label.len() > 63) {
+    if name
+        .split('.')
+        .any(|label| label.is_empty() || label.len() > 63)
+    {
         return Some("a part of the host name is empty or longer than 63 characters".into());
     }
     // A numeric last label means an IP address (RFC 3696 §2), and a valid one would have parsed.
@@ -161,23 +197,34 @@ impl Advertise {
     pub(crate) fn parse(text: &str) -> Result<Self, (String, String)> {
         if let Ok(ip) = text.parse() {
             check_target(ip, None)?;
-            return Ok(Self { host: Host::Ip(ip), port: None });
+            return Ok(Self {
+                host: Host::Ip(ip),
+                port: None,
+            });
         }
         if text.contains(':') {
             return match Seed::parse(text)? {
-                Seed::Host(name, port) => Ok(Self { host: Host::Name(name), port: Some(port) }),
-                Seed::Address(address) => {
-                    Ok(Self { host: Host::Ip(address.ip()), port: Some(address.port()) })
-                }
+                Seed::Host(name, port) => Ok(Self {
+                    host: Host::Name(name),
+                    port: Some(port),
+                }),
+                Seed::Address(address) => Ok(Self {
+                    host: Host::Ip(address.ip()),
+                    port: Some(address.port()),
+                }),
                 #[cfg(feature = "srv")]
-                Seed::Service { .. } => {
-                    Err(("service records name many nodes".into(), "use ip:port or host:port".into()))
-                }
+                Seed::Service { .. } => Err((
+                    "service records name many nodes".into(),
+                    "use ip:port or host:port".into(),
+                )),
             };
         }
         let remedy = "use ip:port or host:port, or leave the port out for the bound one";
         match fault_in_host(text) {
-            None => Ok(Self { host: Host::Name(text.into()), port: None }),
+            None => Ok(Self {
+                host: Host::Name(text.into()),
+                port: None,
+            }),
             Some(fault) => Err((fault, remedy.into())),
         }
     }
@@ -194,7 +241,13 @@ impl Advertise {
             let is_not_received = is_other_family && bound != Ipv6Addr::UNSPECIFIED;
             let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
             let is_other_scope = is_loopback(*ip) != is_loopback(bound);
-            (is_not_received, is_link_local, is_other_scope, Some(*ip) != current, is_other_family)
+            (
+                is_not_received,
+                is_link_local,
+                is_other_scope,
+                Some(*ip) != current,
+                is_other_family,
+            )
         })
     }
 
@@ -210,10 +263,18 @@ fn check_target(ip: IpAddr, port: Option<u16>) -> Result<(), (String, String)> {
         ip if ip.is_unspecified() => "unspecified",
         ip if ip.is_multicast() => "multicast",
         IpAddr::V4(Ipv4Addr::BROADCAST) => "the broadcast address",
-        _ if port == Some(0) => return Err(("0 is not a port".into(), "use a port from 1 to 65535".into())),
+        _ if port == Some(0) => {
+            return Err((
+                "0 is not a port".into(),
+                "use a port from 1 to 65535".into(),
+            ));
+        }
         _ => return Ok(()),
     };
-    Err((format!("{ip} is {kind}: no node can be reached there"), "use an address of one host".into()))
+    Err((
+        format!("{ip} is {kind}: no node can be reached there"),
+        "use an address of one host".into(),
+    ))
 }
 
 pub(crate) fn is_loopback(ip: IpAddr) -> bool {
@@ -231,7 +292,11 @@ mod tests {
             ("[::1]:1", "[::1]:1"),
             ("[fe80::1%3]:65535", "[fe80::1%3]:65535"),
         ] {
-            assert_eq!(Seed::parse(text), Ok(Seed::Address(address.parse().unwrap())), "{text}");
+            assert_eq!(
+                Seed::parse(text),
+                Ok(Seed::Address(address.parse().unwrap())),
+                "{text}"
+            );
         }
         for (text, host, port) in [
             ("lb-1:7946", "lb-1", 7946),
@@ -240,7 +305,11 @@ mod tests {
             ("[fe80::1%eth0]:7946", "fe80::1%eth0", 7946),
             ("1.2.3.x4:7", "1.2.3.x4", 7),
         ] {
-            assert_eq!(Seed::parse(text), Ok(Seed::Host(host.into(), port)), "{text}");
+            assert_eq!(
+                Seed::parse(text),
+                Ok(Seed::Host(host.into(), port)),
+                "{text}"
+            );
         }
     }
 
@@ -310,18 +379,33 @@ mod tests {
         };
         for (text, seed) in [
             ("dns+srv://_phalanx._udp.example.com", service(None)),
-            ("dns+srv://127.0.0.1:8600/_phalanx._udp.example.com", service(Some("127.0.0.1:8600"))),
-            ("dns+srv://[::1]:53/_phalanx._udp.example.com", service(Some("[::1]:53"))),
+            (
+                "dns+srv://127.0.0.1:8600/_phalanx._udp.example.com",
+                service(Some("127.0.0.1:8600")),
+            ),
+            (
+                "dns+srv://[::1]:53/_phalanx._udp.example.com",
+                service(Some("[::1]:53")),
+            ),
         ] {
             assert_eq!(Seed::parse(text), Ok(seed), "{text}");
         }
         for (text, reason) in [
             ("dns+srv:_phalanx._udp.example.com", "two slashes"),
             ("dns+srv://", "no host"),
-            ("dns+srv://_phalanx._udp.example.com:7946", "':' is not allowed"),
+            (
+                "dns+srv://_phalanx._udp.example.com:7946",
+                "':' is not allowed",
+            ),
             ("dns+srv://_phalanx..example.com", "a part of the host name"),
-            ("dns+srv://ns.example.com:53/_phalanx._udp.example.com", "not the address of a name server"),
-            ("dns+srv://0.0.0.0:53/_phalanx._udp.example.com", "unspecified"),
+            (
+                "dns+srv://ns.example.com:53/_phalanx._udp.example.com",
+                "not the address of a name server",
+            ),
+            (
+                "dns+srv://0.0.0.0:53/_phalanx._udp.example.com",
+                "unspecified",
+            ),
             ("dns+srv://127.0.0.1:53/", "no host"),
         ] {
             let (fault, _) = Seed::parse(text).unwrap_err();
@@ -350,7 +434,9 @@ mod tests {
             ("[2001:db8::1]:1", "[2001:db8::1]:1"),
         ] {
             let advertise = Advertise::parse(text).unwrap();
-            let Host::Ip(ip) = advertise.host else { panic!("{text} is an address") };
+            let Host::Ip(ip) = advertise.host else {
+                panic!("{text} is an address")
+            };
             assert_eq!(advertise.at(ip, bound), address.parse().unwrap());
         }
         for (text, port) in [("lb-1.example", 7_000), ("lb-1:7946", 7_946)] {

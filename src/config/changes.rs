@@ -32,7 +32,9 @@ impl Config {
     pub(crate) fn changes_to(&self, new: &Self) -> Vec<ConfigChange> {
         let pairs = keys::written(self).into_iter().zip(keys::written(new));
         let changed = pairs.filter(|((_, old), (_, new))| old != new);
-        changed.map(|((key, old), (_, new))| ConfigChange::new(key, old, new)).collect()
+        changed
+            .map(|((key, old), (_, new))| ConfigChange::new(key, old, new))
+            .collect()
     }
 }
 
@@ -69,7 +71,10 @@ mod tests {
                 "suspicion-mult: 3 to 4",
             ]
         );
-        let fixed: Vec<_> = changes.iter().filter(|change| change.needs_restart()).collect();
+        let fixed: Vec<_> = changes
+            .iter()
+            .filter(|change| change.needs_restart())
+            .collect();
         assert_eq!(fixed.len(), 1, "{fixed:?}");
         assert_eq!(fixed[0].key, "zone");
     }

@@ -49,7 +49,9 @@ impl Config {
         self.find_faults(&mut faults);
         let (identity, enrolment) = match self.pending_enrolment() {
             // A program that is not configured needs no certificate files.
-            Ok(None) if self.enabled || self.identity.is_some() => (self.find_identity(&mut faults), None),
+            Ok(None) if self.enabled || self.identity.is_some() => {
+                (self.find_identity(&mut faults), None)
+            }
             Ok(enrolment) => (None, enrolment),
             Err(error) => {
                 let (key, value) = self.token_setting();
@@ -62,7 +64,18 @@ impl Config {
         let seeds = self.parsed_seeds();
         let advertise = self.parsed_advertise();
         let warnings = self.warnings(identity.as_ref());
-        (faults.0, Checked { node_id, identity, enrolment, zone, seeds, advertise, warnings })
+        (
+            faults.0,
+            Checked {
+                node_id,
+                identity,
+                enrolment,
+                zone,
+                seeds,
+                advertise,
+                warnings,
+            },
+        )
     }
 
     /// The faults that can be found without reading a file.
@@ -91,7 +104,10 @@ impl Config {
     }
 
     fn parsed_seeds(&self) -> Vec<Seed> {
-        self.seeds.iter().filter_map(|seed| Seed::parse(seed).ok()).collect()
+        self.seeds
+            .iter()
+            .filter_map(|seed| Seed::parse(seed).ok())
+            .collect()
     }
 
     fn parsed_advertise(&self) -> Option<Advertise> {

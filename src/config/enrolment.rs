@@ -27,7 +27,9 @@ pub(crate) struct PendingEnrolment {
 impl Config {
     /// Sets the default files of a node that enrols, or has enrolled, without naming any: those in `state-dir/tls`.
     pub(crate) fn with_default_files(mut self) -> Self {
-        let names_none = [&self.tls.ca, &self.tls.cert, &self.tls.key].into_iter().all(Option::is_none);
+        let names_none = [&self.tls.ca, &self.tls.cert, &self.tls.key]
+            .into_iter()
+            .all(Option::is_none);
         if let Some(dir) = self.state_dir.as_ref().map(|dir| dir.join("tls"))
             && names_none
             && self.identity.is_none()
@@ -63,7 +65,8 @@ impl Config {
 
     #[cfg(feature = "authority")]
     pub(crate) fn has_valid_token(&self) -> bool {
-        self.read_token().is_ok_and(|token| clock::wall_now() < token.info().not_after)
+        self.read_token()
+            .is_ok_and(|token| clock::wall_now() < token.info().not_after)
     }
 
     /// Says how a node whose certificate is of no use gets another.
@@ -72,7 +75,9 @@ impl Config {
         let place = match (&self.token, &self.token_file) {
             (None, Some(path)) => format!("put it into {}", crate::util::shown::path(path)),
             (Some(_), _) => format!("restart the node with it in {VARIABLE}"),
-            (None, None) => "restart the node with its file as tls.token-file or --token-file".into(),
+            (None, None) => {
+                "restart the node with its file as tls.token-file or --token-file".into()
+            }
         };
         format!("make a new token with phalanx token, and {place}")
     }
@@ -83,7 +88,9 @@ impl Config {
         if !self.enabled || self.identity.is_some() || !self.has_token() {
             return Ok(None);
         }
-        let Some(files) = self.tls.files() else { return Ok(None) };
+        let Some(files) = self.tls.files() else {
+            return Ok(None);
+        };
         let now = clock::wall_now();
         if !needs_token(&files.cert, now) {
             return Ok(None);
@@ -91,7 +98,11 @@ impl Config {
         let token = self.read_token()?;
         let zone = token.info().zone.clone();
         let newcomer = Arc::new(Newcomer::new(token, files, now)?);
-        Ok(Some(PendingEnrolment { node_id: newcomer.node_id(), zone, newcomer }))
+        Ok(Some(PendingEnrolment {
+            node_id: newcomer.node_id(),
+            zone,
+            newcomer,
+        }))
     }
 
     #[cfg(not(feature = "authority"))]
@@ -101,6 +112,11 @@ impl Config {
         }
         let fault = "this program cannot enrol".into();
         let remedy = "build it with the feature `authority`".into();
-        Err(Error::Identity { what: "token".into(), fault, remedy, source: None })
+        Err(Error::Identity {
+            what: "token".into(),
+            fault,
+            remedy,
+            source: None,
+        })
     }
 }

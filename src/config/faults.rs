@@ -9,8 +9,12 @@ use crate::{ConfigFault, Error};
 pub(crate) fn add_unreported(faults: &mut Vec<ConfigFault>, more: Vec<ConfigFault>) {
     for fault in more {
         let names = [fault.key.clone(), keys::variable(&fault.key)];
-        let is_same = |other: &ConfigFault| other.value == fault.value && other.fault == fault.fault;
-        if !faults.iter().any(|other| names.contains(&other.key) && is_same(other)) {
+        let is_same =
+            |other: &ConfigFault| other.value == fault.value && other.fault == fault.fault;
+        if !faults
+            .iter()
+            .any(|other| names.contains(&other.key) && is_same(other))
+        {
             faults.push(fault);
         }
     }
@@ -33,9 +37,21 @@ impl FaultList {
     /// Adds an error from loading a file as a fault of `key`.
     pub(super) fn add_error(&mut self, key: &str, value: impl Display, error: &Error) {
         match error {
-            Error::Identity { what, fault, remedy, source } => {
-                let cause = source.as_ref().map_or_else(String::new, |source| format!(" ({source})"));
-                self.add(key, value, format!("{what}: {fault}{cause}"), remedy.as_str());
+            Error::Identity {
+                what,
+                fault,
+                remedy,
+                source,
+            } => {
+                let cause = source
+                    .as_ref()
+                    .map_or_else(String::new, |source| format!(" ({source})"));
+                self.add(
+                    key,
+                    value,
+                    format!("{what}: {fault}{cause}"),
+                    remedy.as_str(),
+                );
             }
             Error::File { source, remedy, .. } => {
                 self.add(key, value, source.to_string(), remedy.as_str());

@@ -10,9 +10,10 @@ pub(super) fn fault_in_file(path: &Path) -> Option<(String, &'static str)> {
         Ok(metadata) if metadata.is_file() => None,
         Ok(metadata) if metadata.is_dir() => Some(("it is a directory".into(), "name a file")),
         Ok(_) => Some(("it is not a regular file".into(), "name a regular file")),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            Some(("there is no such file".into(), "check the path; in a file it is relative to that file"))
-        }
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Some((
+            "there is no such file".into(),
+            "check the path; in a file it is relative to that file",
+        )),
         Err(error) => Some((error.to_string(), "check the path and its permissions")),
     }
 }
@@ -28,10 +29,15 @@ pub(crate) fn read_bounded(path: &Path, max: u64) -> Result<Vec<u8>, Error> {
     // The read is bounded too, since the file may grow after its length is checked.
     let length = file.metadata().map_or(0, |metadata| metadata.len());
     if length <= max {
-        file.take(max + 1).read_to_end(&mut bytes).map_err(|source| fail(source, "try again"))?;
+        file.take(max + 1)
+            .read_to_end(&mut bytes)
+            .map_err(|source| fail(source, "try again"))?;
     }
     if length > max || bytes.len() as u64 > max {
-        let fault = format!("it has {} bytes, more than {max}", length.max(bytes.len() as u64));
+        let fault = format!(
+            "it has {} bytes, more than {max}",
+            length.max(bytes.len() as u64)
+        );
         return Err(fail(std::io::Error::other(fault), "name the right file"));
     }
     Ok(bytes)

@@ -23,48 +23,144 @@ pub(super) type FaultAndRemedy = (String, &'static str);
 const KEYS: [(&str, ConfigField); 45] = [
     ("enabled", ConfigField::Flag(|config| &mut config.enabled)),
     ("node-id", ConfigField::Text(|config| &mut config.node_id)),
-    ("bind-address", ConfigField::Address(|config| &mut config.bind_address)),
-    ("bind-port", ConfigField::Port(|config| &mut config.bind_port)),
+    (
+        "bind-address",
+        ConfigField::Address(|config| &mut config.bind_address),
+    ),
+    (
+        "bind-port",
+        ConfigField::Port(|config| &mut config.bind_port),
+    ),
     (PROFILE, ConfigField::Profile),
     ("seeds", ConfigField::List(|config| &mut config.seeds)),
-    ("seeds-file", ConfigField::File(|config| &mut config.seeds_file)),
-    ("state-dir", ConfigField::File(|config| &mut config.state_dir)),
-    ("persist-state", ConfigField::Flag(|config| &mut config.persist_state)),
-    ("gossip-interval-ms", ConfigField::Millis(|config| &mut config.gossip_interval)),
-    ("gossip-fanout", ConfigField::Size(|config| &mut config.gossip_fanout)),
-    ("push-pull-interval-ms", ConfigField::Millis(|config| &mut config.push_pull_interval)),
-    ("max-batch-size", ConfigField::Size(|config| &mut config.max_batch_size)),
+    (
+        "seeds-file",
+        ConfigField::File(|config| &mut config.seeds_file),
+    ),
+    (
+        "state-dir",
+        ConfigField::File(|config| &mut config.state_dir),
+    ),
+    (
+        "persist-state",
+        ConfigField::Flag(|config| &mut config.persist_state),
+    ),
+    (
+        "gossip-interval-ms",
+        ConfigField::Millis(|config| &mut config.gossip_interval),
+    ),
+    (
+        "gossip-fanout",
+        ConfigField::Size(|config| &mut config.gossip_fanout),
+    ),
+    (
+        "push-pull-interval-ms",
+        ConfigField::Millis(|config| &mut config.push_pull_interval),
+    ),
+    (
+        "max-batch-size",
+        ConfigField::Size(|config| &mut config.max_batch_size),
+    ),
     ("zone", ConfigField::Optional(|config| &mut config.zone)),
     ("tags", ConfigField::Tags(|config| &mut config.tags)),
-    ("advertise-address", ConfigField::Optional(|config| &mut config.advertise_address)),
-    ("ping-interval-ms", ConfigField::Millis(|config| &mut config.ping_interval)),
-    ("ping-timeout-ms", ConfigField::Millis(|config| &mut config.ping_timeout)),
-    ("ping-req-count", ConfigField::Size(|config| &mut config.ping_req_count)),
-    ("suspicion-mult", ConfigField::Count(|config| &mut config.suspicion_mult)),
-    ("fast-detection", ConfigField::Flag(|config| &mut config.fast_detection)),
-    ("port-probes", ConfigField::Flag(|config| &mut config.port_probes)),
-    ("sync-health", ConfigField::Flag(|config| &mut config.sync_health)),
-    ("sync-circuit-breaker", ConfigField::Flag(|config| &mut config.sync_circuit_breaker)),
-    ("sync-drain", ConfigField::Flag(|config| &mut config.sync_drain)),
-    ("sync-conntrack", ConfigField::Flag(|config| &mut config.sync_conntrack)),
+    (
+        "advertise-address",
+        ConfigField::Optional(|config| &mut config.advertise_address),
+    ),
+    (
+        "ping-interval-ms",
+        ConfigField::Millis(|config| &mut config.ping_interval),
+    ),
+    (
+        "ping-timeout-ms",
+        ConfigField::Millis(|config| &mut config.ping_timeout),
+    ),
+    (
+        "ping-req-count",
+        ConfigField::Size(|config| &mut config.ping_req_count),
+    ),
+    (
+        "suspicion-mult",
+        ConfigField::Count(|config| &mut config.suspicion_mult),
+    ),
+    (
+        "fast-detection",
+        ConfigField::Flag(|config| &mut config.fast_detection),
+    ),
+    (
+        "port-probes",
+        ConfigField::Flag(|config| &mut config.port_probes),
+    ),
+    (
+        "sync-health",
+        ConfigField::Flag(|config| &mut config.sync_health),
+    ),
+    (
+        "sync-circuit-breaker",
+        ConfigField::Flag(|config| &mut config.sync_circuit_breaker),
+    ),
+    (
+        "sync-drain",
+        ConfigField::Flag(|config| &mut config.sync_drain),
+    ),
+    (
+        "sync-conntrack",
+        ConfigField::Flag(|config| &mut config.sync_conntrack),
+    ),
     ("sign", ConfigField::Sign(|config| &mut config.sign)),
-    ("sign-types", ConfigField::List(|config| &mut config.sign_types)),
+    (
+        "sign-types",
+        ConfigField::List(|config| &mut config.sign_types),
+    ),
     ("roles", ConfigField::Roles),
-    ("guard-types", ConfigField::List(|config| &mut config.guard_types)),
+    (
+        "guard-types",
+        ConfigField::List(|config| &mut config.guard_types),
+    ),
     ("tls.ca", ConfigField::File(|config| &mut config.tls.ca)),
     ("tls.cert", ConfigField::File(|config| &mut config.tls.cert)),
     ("tls.key", ConfigField::File(|config| &mut config.tls.key)),
     ("tls.crl", ConfigField::File(|config| &mut config.tls.crl)),
-    ("tls.crl-required", ConfigField::Flag(|config| &mut config.tls.crl_required)),
-    ("tls.shared-certificate", ConfigField::Flag(|config| &mut config.tls.shared_certificate)),
-    ("tls.watch", ConfigField::Flag(|config| &mut config.tls.watch)),
-    ("tls.watch-interval-ms", ConfigField::Millis(|config| &mut config.tls.watch_interval)),
-    ("tls.token-file", ConfigField::File(|config| &mut config.token_file)),
-    ("tls.names", ConfigField::Optional(|config| &mut config.names)),
-    ("dead-node-reclaim-ms", ConfigField::Millis(|config| &mut config.dead_node_reclaim)),
-    ("tombstone-ttl-ms", ConfigField::Millis(|config| &mut config.tombstone_ttl)),
-    ("max-connections", ConfigField::Size(|config| &mut config.max_connections)),
-    ("kept-connections", ConfigField::Size(|config| &mut config.kept_connections)),
+    (
+        "tls.crl-required",
+        ConfigField::Flag(|config| &mut config.tls.crl_required),
+    ),
+    (
+        "tls.shared-certificate",
+        ConfigField::Flag(|config| &mut config.tls.shared_certificate),
+    ),
+    (
+        "tls.watch",
+        ConfigField::Flag(|config| &mut config.tls.watch),
+    ),
+    (
+        "tls.watch-interval-ms",
+        ConfigField::Millis(|config| &mut config.tls.watch_interval),
+    ),
+    (
+        "tls.token-file",
+        ConfigField::File(|config| &mut config.token_file),
+    ),
+    (
+        "tls.names",
+        ConfigField::Optional(|config| &mut config.names),
+    ),
+    (
+        "dead-node-reclaim-ms",
+        ConfigField::Millis(|config| &mut config.dead_node_reclaim),
+    ),
+    (
+        "tombstone-ttl-ms",
+        ConfigField::Millis(|config| &mut config.tombstone_ttl),
+    ),
+    (
+        "max-connections",
+        ConfigField::Size(|config| &mut config.max_connections),
+    ),
+    (
+        "kept-connections",
+        ConfigField::Size(|config| &mut config.kept_connections),
+    ),
     ("identity", ConfigField::Code),
 ];
 
@@ -106,22 +202,31 @@ pub(super) enum Given {
 
 /// The environment variable of a key.
 pub(super) fn variable(key: &str) -> String {
-    format!("PHALANX_{}", key.to_ascii_uppercase().replace(['-', '.'], "_"))
+    format!(
+        "PHALANX_{}",
+        key.to_ascii_uppercase().replace(['-', '.'], "_")
+    )
 }
 
 pub(super) fn slot(name: &str) -> Option<ConfigField> {
-    KEYS.iter().find(|(key, _)| *key == name).map(|(_, slot)| *slot)
+    KEYS.iter()
+        .find(|(key, _)| *key == name)
+        .map(|(_, slot)| *slot)
 }
 
 /// Every key that a file may set, with its value in `config`.
 pub(super) fn written(config: &Config) -> Vec<(&'static str, String)> {
     let mut config = config.clone();
-    KEYS.iter().filter_map(|(key, slot)| Some((*key, slot.written(&mut config)?))).collect()
+    KEYS.iter()
+        .filter_map(|(key, slot)| Some((*key, slot.written(&mut config)?)))
+        .collect()
 }
 
 /// The keys that a file may set.
 pub(super) fn file_keys() -> impl Iterator<Item = &'static str> {
-    KEYS.iter().filter(|(_, slot)| !matches!(slot, ConfigField::Code)).map(|(key, _)| *key)
+    KEYS.iter()
+        .filter(|(_, slot)| !matches!(slot, ConfigField::Code))
+        .map(|(key, _)| *key)
 }
 
 fn toml(value: impl Into<toml::Value>) -> String {
@@ -148,8 +253,9 @@ impl ConfigField {
             (Self::Text(field), Given::Text(text)) => *field(config) = text,
             (Self::Optional(field), Given::Text(text)) => *field(config) = Some(text),
             (Self::Address(field), Given::Text(text)) => {
-                *field(config) =
-                    text.parse().map_err(|_| ("it is not an IP address".to_owned(), self.remedy()))?;
+                *field(config) = text
+                    .parse()
+                    .map_err(|_| ("it is not an IP address".to_owned(), self.remedy()))?;
             }
             (Self::Sign(field), Given::Text(text)) => {
                 *field(config) = match text.as_str() {
@@ -181,14 +287,18 @@ impl ConfigField {
                     "write it to a file, and name that file",
                 ));
             }
-            (Self::File(field), Given::Text(text)) => *field(config) = Some(located(&text, directory)),
+            (Self::File(field), Given::Text(text)) => {
+                *field(config) = Some(located(&text, directory))
+            }
             (Self::Profile, Given::Text(text)) => match text.as_str() {
                 "local" => Profile::Local.put_into(config),
                 "lan" => Profile::Lan.put_into(config),
                 "wan" => Profile::Wan.put_into(config),
                 _ => return Err(("there is no such profile".into(), self.remedy())),
             },
-            (Self::Code, _) => return Err(("it cannot be written in a file".into(), self.remedy())),
+            (Self::Code, _) => {
+                return Err(("it cannot be written in a file".into(), self.remedy()));
+            }
             (_, given) => return Err((format!("it is {}", given.kind()), self.remedy())),
         }
         Ok(())
@@ -196,7 +306,10 @@ impl ConfigField {
 
     /// Whether the key accepts only values of a particular syntax.
     pub(super) const fn has_syntax(self) -> bool {
-        !matches!(self, Self::Text(_) | Self::Optional(_) | Self::Tags(_) | Self::File(_) | Self::Code)
+        !matches!(
+            self,
+            Self::Text(_) | Self::Optional(_) | Self::Tags(_) | Self::File(_) | Self::Code
+        )
     }
 
     fn refusal_of_key(self) -> FaultAndRemedy {
@@ -205,7 +318,10 @@ impl ConfigField {
                 "it is a private key, not the path of one".into(),
                 "write it to a file that only its owner may read, and name that file",
             ),
-            _ => ("it holds a private key".into(), "remove it: the value may be logged or sent to peers"),
+            _ => (
+                "it holds a private key".into(),
+                "remove it: the value may be logged or sent to peers",
+            ),
         }
     }
 
@@ -226,18 +342,26 @@ impl ConfigField {
             Self::Millis(field) => field(config).as_millis().to_string(),
             Self::List(field) => toml(field(config).clone()),
             Self::Tags(field) => {
-                let tags = field(config).iter().map(|(name, value)| (name.clone(), value.as_str().into()));
+                let tags = field(config)
+                    .iter()
+                    .map(|(name, value)| (name.clone(), value.as_str().into()));
                 toml(tags.collect::<toml::Table>())
             }
-            Self::File(field) => {
-                optional(field(config).as_ref().map(|path| toml(path.display().to_string())))
-            }
+            Self::File(field) => optional(
+                field(config)
+                    .as_ref()
+                    .map(|path| toml(path.display().to_string())),
+            ),
             Self::Code => return None,
         })
     }
 
     fn fit<T: TryFrom<i128>>(self, number: i128) -> Result<T, FaultAndRemedy> {
-        let fault = if number < 0 { "it is negative" } else { "it is too large" };
+        let fault = if number < 0 {
+            "it is negative"
+        } else {
+            "it is too large"
+        };
         T::try_from(number).map_err(|_| (fault.to_owned(), self.remedy()))
     }
 
@@ -267,19 +391,25 @@ impl Given {
             DeValue::Boolean(flag) => Self::Flag(*flag),
             DeValue::String(text) => Self::Text(text.to_string()),
             // A number that overflows is too large for every key.
-            DeValue::Integer(number) => {
-                Self::Number(i128::from_str_radix(number.as_str(), number.radix()).unwrap_or(i128::MAX))
-            }
+            DeValue::Integer(number) => Self::Number(
+                i128::from_str_radix(number.as_str(), number.radix()).unwrap_or(i128::MAX),
+            ),
             DeValue::Array(list) => list
                 .iter()
                 .map(|item| text(item.get_ref()))
                 .collect::<Option<_>>()
-                .map_or(Self::Other("a list that holds more than strings"), Self::List),
+                .map_or(
+                    Self::Other("a list that holds more than strings"),
+                    Self::List,
+                ),
             DeValue::Table(table) => table
                 .iter()
                 .map(|(key, value)| Some((key.get_ref().to_string(), text(value.get_ref())?)))
                 .collect::<Option<_>>()
-                .map_or(Self::Other("a table that holds more than strings"), Self::Tags),
+                .map_or(
+                    Self::Other("a table that holds more than strings"),
+                    Self::Tags,
+                ),
             DeValue::Float(_) => Self::Other("a number with a fraction"),
             DeValue::Datetime(_) => Self::Other("a date"),
         }
@@ -291,10 +421,17 @@ impl Given {
             return Err(slot.refusal_of_key()); // before an error can quote part of it
         }
         // JSON lists are accepted too.
-        let list = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
-        let list =
-            list.filter(|list| list.is_empty() || list.trim_start().starts_with(['"', '\''])).unwrap_or(text);
-        let parts = || list.split(',').map(unquoted).filter(|part| !part.is_empty());
+        let list = text
+            .strip_prefix('[')
+            .and_then(|text| text.strip_suffix(']'));
+        let list = list
+            .filter(|list| list.is_empty() || list.trim_start().starts_with(['"', '\'']))
+            .unwrap_or(text);
+        let parts = || {
+            list.split(',')
+                .map(unquoted)
+                .filter(|part| !part.is_empty())
+        };
         Ok(match slot {
             ConfigField::Flag(_) => match text {
                 "true" => Self::Flag(true),
@@ -302,19 +439,23 @@ impl Given {
                 _ => return Err(("it is neither true nor false".into(), slot.remedy())),
             },
             ConfigField::Millis(_) if duration(text).is_some() => Self::Text(text.to_owned()),
-            ConfigField::Port(_) | ConfigField::Count(_) | ConfigField::Size(_) | ConfigField::Millis(_) => {
-                match text.parse() {
-                    Ok(number) => Self::Number(number),
-                    Err(_) => return Err(("it is not a whole number".into(), slot.remedy())),
-                }
-            }
+            ConfigField::Port(_)
+            | ConfigField::Count(_)
+            | ConfigField::Size(_)
+            | ConfigField::Millis(_) => match text.parse() {
+                Ok(number) => Self::Number(number),
+                Err(_) => return Err(("it is not a whole number".into(), slot.remedy())),
+            },
             ConfigField::List(_) => Self::List(parts().map(str::to_owned).collect()),
             ConfigField::Tags(_) => {
                 let mut tags = BTreeMap::new();
                 for part in parts() {
                     let pair = part.split_once('=');
                     let (key, value) = pair.ok_or_else(|| {
-                        (format!("{} has no =", shown::quoted(part)), "use rack=r1,model=x")
+                        (
+                            format!("{} has no =", shown::quoted(part)),
+                            "use rack=r1,model=x",
+                        )
                     })?;
                     tags.insert(unquoted(key).to_owned(), unquoted(value).to_owned());
                 }
@@ -335,7 +476,9 @@ impl Given {
         match self {
             Self::Text(text) => shown::is_key(text),
             Self::List(list) => list.iter().any(|text| shown::is_key(text)),
-            Self::Tags(tags) => tags.iter().any(|(key, value)| shown::is_key(key) || shown::is_key(value)),
+            Self::Tags(tags) => tags
+                .iter()
+                .any(|(key, value)| shown::is_key(key) || shown::is_key(value)),
             Self::Path(path) => shown::is_key(&path.to_string_lossy()),
             Self::Flag(_) | Self::Number(_) | Self::Other(_) => false,
         }
@@ -345,7 +488,9 @@ impl Given {
     fn trimmed(self) -> Self {
         match self {
             Self::Text(text) => Self::Text(text.trim().to_owned()),
-            Self::List(list) => Self::List(list.iter().map(|text| text.trim().to_owned()).collect()),
+            Self::List(list) => {
+                Self::List(list.iter().map(|text| text.trim().to_owned()).collect())
+            }
             given => given,
         }
     }
@@ -375,7 +520,10 @@ pub(super) fn unquoted(text: &str) -> &str {
 
 /// Resolves a path. `~` is the home directory, unless the literal path exists.
 #[must_use]
-#[cfg_attr(not(all(feature = "control", unix)), allow(unreachable_pub, reason = "`control` exports it"))]
+#[cfg_attr(
+    not(all(feature = "control", unix)),
+    allow(unreachable_pub, reason = "`control` exports it")
+)]
 pub fn located(text: &str, directory: Option<&Path>) -> PathBuf {
     let path = directory.map_or_else(|| text.into(), |directory| directory.join(text));
     match text.strip_prefix('~') {

@@ -44,7 +44,15 @@ impl Config {
     pub fn from_toml(text: &str) -> Result<Self, Error> {
         let mut faults = FaultList::default();
         let mut config = Self::default();
-        read_toml(&Source { text, path: None, profile: None }, &mut config, &mut faults);
+        read_toml(
+            &Source {
+                text,
+                path: None,
+                profile: None,
+            },
+            &mut config,
+            &mut faults,
+        );
         config.unless_faulty(faults)
     }
 
@@ -113,11 +121,18 @@ impl Config {
         let mut faults = FaultList::default();
         let mut config = Self::default();
         // The profile is applied before the file's keys, even if a variable names it.
-        let (profile, variables): (Vec<_>, Vec<_>) =
-            variables.into_iter().partition(|(name, _)| *name == *variable(PROFILE));
-        let is_set = profile.iter().any(|(_, value)| !unquoted(&value.to_string_lossy()).is_empty());
+        let (profile, variables): (Vec<_>, Vec<_>) = variables
+            .into_iter()
+            .partition(|(name, _)| *name == *variable(PROFILE));
+        let is_set = profile
+            .iter()
+            .any(|(_, value)| !unquoted(&value.to_string_lossy()).is_empty());
         read_variables(profile, &mut config, &mut faults);
-        let source = Source { text, path: Some(path), profile: is_set.then_some(config.profile) };
+        let source = Source {
+            text,
+            path: Some(path),
+            profile: is_set.then_some(config.profile),
+        };
         read_toml(&source, &mut config, &mut faults);
         read_variables(variables, &mut config, &mut faults);
         Ok((config, faults.0))
@@ -150,10 +165,16 @@ fn read_toml(source: &Source<'_>, config: &mut Config, faults: &mut FaultList) {
         add_syntax_faults(source, &errors, faults);
         return; // the recovered document is only a guess
     }
-    match document.get_ref().get("cluster").map(|value| (value.get_ref(), value.span())) {
+    match document
+        .get_ref()
+        .get("cluster")
+        .map(|value| (value.get_ref(), value.span()))
+    {
         Some((DeValue::Table(table), _)) => {
             read_table(source, "", table, config, faults);
-            config.remarks.extend(misplaced::remarks(source, document.get_ref(), table));
+            config
+                .remarks
+                .extend(misplaced::remarks(source, document.get_ref(), table));
         }
         Some((other, span)) => {
             let fault = not_a_table(other, &source.place(span.start));
@@ -161,7 +182,9 @@ fn read_toml(source: &Source<'_>, config: &mut Config, faults: &mut FaultList) {
             faults.add("cluster", line, fault, "put the settings under [cluster]");
         }
         None => {
-            let place = source.path.map_or_else(String::new, |path| format!(" in {}", shown::path(path)));
+            let place = source
+                .path
+                .map_or_else(String::new, |path| format!(" in {}", shown::path(path)));
             let fault = format!("there is no such table{place}");
             faults.add(
                 "[cluster]",
@@ -194,7 +217,10 @@ fn add_syntax_faults(source: &Source<'_>, errors: &[toml::de::Error], faults: &m
         let (line, remedy) = if may_be_key || source.may_be_header(at) {
             (shown::HIDDEN.into(), "correct the line".into())
         } else {
-            (shown::quoted(line), syntax::remedy(line, syntax::SyntaxFault::of(error)))
+            (
+                shown::quoted(line),
+                syntax::remedy(line, syntax::SyntaxFault::of(error)),
+            )
         };
         faults.add(place.as_str(), line, fault, remedy);
         reported.push(place);
@@ -218,8 +244,14 @@ fn read_table(
         match (slot(&name), value.get_ref()) {
             (Some(slot), value) => {
                 if let Err((fault, remedy)) = slot.put(config, Given::from_toml(value), directory) {
-                    let (fault, remedy) = misplaced::in_tags(slot, value).unwrap_or((fault, remedy.into()));
-                    faults.add(name, shown_toml(value), format!("{fault} ({})", source.place(at)), remedy);
+                    let (fault, remedy) =
+                        misplaced::in_tags(slot, value).unwrap_or((fault, remedy.into()));
+                    faults.add(
+                        name,
+                        shown_toml(value),
+                        format!("{fault} ({})", source.place(at)),
+                        remedy,
+                    );
                 } else if let (ConfigField::Profile, Some(profile)) = (slot, source.profile) {
                     profile.put_into(config);
                 }
@@ -229,11 +261,17 @@ fn read_table(
             }
             (None, value) if name == "tls" => {
                 let fault = not_a_table(value, &source.place(at));
-                faults.add(name, shown_toml(value), fault, "set tls.ca, tls.cert and tls.key");
+                faults.add(
+                    name,
+                    shown_toml(value),
+                    fault,
+                    "set tls.ca, tls.cert and tls.key",
+                );
             }
             (None, value) => {
                 let fault = format!("there is no such key ({})", source.place(at));
-                let remedy = misplaced::remedy(&name).unwrap_or_else(|| meant(nearest(&name, &all_keys())));
+                let remedy =
+                    misplaced::remedy(&name).unwrap_or_else(|| meant(nearest(&name, &all_keys())));
                 faults.add(shown_key(&name), shown_toml(value), fault, remedy);
             }
         }
@@ -257,7 +295,10 @@ fn read_variables(
     config: &mut Config,
     faults: &mut FaultList,
 ) {
-    let mut variables: Vec<_> = variables.into_iter().filter(|(name, _)| is_ours(name)).collect();
+    let mut variables: Vec<_> = variables
+        .into_iter()
+        .filter(|(name, _)| is_ours(name))
+        .collect();
     variables.cold_sort(); // the environment has no order of its own
     variables.cold_sort_by_key(|(name, _)| *name != *variable(PROFILE));
     let mut set = Vec::new();
@@ -267,20 +308,32 @@ fn read_variables(
         let name = name.to_string_lossy();
         let text = value.to_string_lossy();
         if name == enrolment::VARIABLE {
-            config.token =
-                if text.is_empty() { None } else { Some(value.as_encoded_bytes().to_vec().into()) };
+            config.token = if text.is_empty() {
+                None
+            } else {
+                Some(value.as_encoded_bytes().to_vec().into())
+            };
             continue;
         }
         let Some(key) = file_keys().find(|key| variable(key) == name) else {
             // The value is never shown: it may be a secret.
             let near = nearest(name.trim_start_matches("PHALANX_"), &all_keys()).map(variable);
             if is_misspelt(&name, &text) {
-                faults.add(shown_key(&name), "…", "there is no such variable", meant(near.as_deref()));
+                faults.add(
+                    shown_key(&name),
+                    "…",
+                    "there is no such variable",
+                    meant(near.as_deref()),
+                );
             } else if is_of_kubernetes(&name, &text) {
                 of_kubernetes.push(shown_key(&name));
             } else {
-                let remedy = near.map_or_else(String::new, |near| format!("; did you mean {near}?"));
-                config.remarks.push(format!("{}: no setting has this variable{remedy}", shown_key(&name)));
+                let remedy =
+                    near.map_or_else(String::new, |near| format!("; did you mean {near}?"));
+                config.remarks.push(format!(
+                    "{}: no setting has this variable{remedy}",
+                    shown_key(&name)
+                ));
             }
             continue;
         };
@@ -300,7 +353,10 @@ fn read_variables(
         }
     }
     if !empty.is_empty() {
-        config.remarks.push(format!("{}: an empty variable sets nothing", empty.join(", ")));
+        config.remarks.push(format!(
+            "{}: an empty variable sets nothing",
+            empty.join(", ")
+        ));
     }
     if !of_kubernetes.is_empty() {
         let names = of_kubernetes.join(", ");
@@ -309,7 +365,13 @@ fn read_variables(
         ));
     }
     // An out-of-range value is reported under its variable, which is what the user must change.
-    for ConfigFault { key, value, fault, remedy } in config.faults() {
+    for ConfigFault {
+        key,
+        value,
+        fault,
+        remedy,
+    } in config.faults()
+    {
         if let Some((_, name)) = set.iter().find(|(set, _)| *set == key) {
             faults.add(name.as_str(), value, fault, remedy);
         }
@@ -323,24 +385,39 @@ fn is_ours(name: &OsStr) -> bool {
 
 /// Whether a variable is a misspelt setting: its name is close to one, and its value has that setting's syntax.
 fn is_misspelt(name: &str, value: &str) -> bool {
-    let letters: Vec<char> = name.trim_start_matches("PHALANX_").chars().take(48).collect();
-    let is_near =
-        |key: &&str| distance(&letters, variable(key).trim_start_matches("PHALANX_")) <= letters.len() / 4;
+    let letters: Vec<char> = name
+        .trim_start_matches("PHALANX_")
+        .chars()
+        .take(48)
+        .collect();
+    let is_near = |key: &&str| {
+        distance(&letters, variable(key).trim_start_matches("PHALANX_")) <= letters.len() / 4
+    };
     let near = file_keys().find(is_near).and_then(slot);
-    let Some(slot) = near.filter(|slot| slot.has_syntax()) else { return false };
+    let Some(slot) = near.filter(|slot| slot.has_syntax()) else {
+        return false;
+    };
     let mut config = Config::default();
-    let Ok(given) = Given::from_text(unquoted(value), slot) else { return false };
+    let Ok(given) = Given::from_text(unquoted(value), slot) else {
+        return false;
+    };
     let put = slot.put(&mut config, given, None);
     put.is_ok() && config.faults_of_values().is_empty()
 }
 
 /// Whether Kubernetes sets this variable for a service: `PHALANX_SERVICE_HOST`, `PHALANX_PORT_9946_TCP_ADDR`.
 fn is_of_kubernetes(name: &str, value: &str) -> bool {
-    let is_port = |end: &str| ["_TCP", "_UDP", "_SCTP"].iter().any(|protocol| end.contains(protocol));
+    let is_port = |end: &str| {
+        ["_TCP", "_UDP", "_SCTP"]
+            .iter()
+            .any(|protocol| end.contains(protocol))
+    };
     name.ends_with("_SERVICE_HOST")
         || name.contains("_SERVICE_PORT")
         || name.ends_with("_PORT") && value.contains("://")
-        || name.split_once("_PORT_").is_some_and(|(_, end)| is_port(end))
+        || name
+            .split_once("_PORT_")
+            .is_some_and(|(_, end)| is_port(end))
 }
 
 fn shown_toml(value: &DeValue<'_>) -> String {
@@ -358,12 +435,20 @@ fn shown_toml(value: &DeValue<'_>) -> String {
 /// Formats a key, quoted and escaped unless it is plain.
 fn shown_key(key: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    if key.len() <= 64 && key.bytes().all(plain) { key.into() } else { shown::quoted(key) }
+    if key.len() <= 64 && key.bytes().all(plain) {
+        key.into()
+    } else {
+        shown::quoted(key)
+    }
 }
 
 fn not_a_table(value: &DeValue<'_>, place: &str) -> String {
     let noun = value.type_str();
-    let article = if noun.starts_with(['a', 'e', 'i', 'o', 'u']) { "an" } else { "a" };
+    let article = if noun.starts_with(['a', 'e', 'i', 'o', 'u']) {
+        "an"
+    } else {
+        "a"
+    };
     format!("it is {article} {noun}, not a table ({place})")
 }
 

@@ -4,11 +4,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serializer};
 
-pub(super) fn serialize<S: Serializer>(interval: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+pub(super) fn serialize<S: Serializer>(
+    interval: &Duration,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     // TOML and JSON readers take 64 bits; longer is refused by `check` anyway.
     serializer.serialize_u64(u64::try_from(interval.as_millis()).unwrap_or(i64::MAX.unsigned_abs()))
 }
 
-pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Duration, D::Error> {
     u64::deserialize(deserializer).map(Duration::from_millis)
 }

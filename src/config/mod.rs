@@ -82,7 +82,10 @@ use crate::{Identity, Roles, util::shown};
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
 #[non_exhaustive]
-#[expect(clippy::struct_excessive_bools, reason = "each is a switch of its own, named in files")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each is a switch of its own, named in files"
+)]
 pub struct Config {
     /// Whether the node runs. Default: `false`, so that an unconfigured program opens no socket; `start` then returns
     /// `None`.
@@ -369,7 +372,8 @@ impl fmt::Debug for Config {
         for (key, value) in keys::written(self) {
             text.field(key, &format_args!("{}", shown::whole(value)));
         }
-        text.field("identity", &self.identity).finish_non_exhaustive()
+        text.field("identity", &self.identity)
+            .finish_non_exhaustive()
     }
 }
 
@@ -392,7 +396,11 @@ impl Config {
     /// ```
     #[must_use]
     pub fn with_identity(identity: Identity) -> Self {
-        Self { enabled: true, identity: Some(identity), ..Self::default() }
+        Self {
+            enabled: true,
+            identity: Some(identity),
+            ..Self::default()
+        }
     }
 
     pub(crate) fn bound(&self) -> SocketAddr {

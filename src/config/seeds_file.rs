@@ -21,12 +21,13 @@ pub(crate) fn seeds_in(bytes: &[u8]) -> Vec<Result<Seed, String>> {
             }
             seeds.push(match Seed::parse(part) {
                 Ok(seed) => Ok(seed),
-                Err(_) if may_be_key => {
-                    Err(format!("line {number}: it is not an address, and may be a part of a key"))
-                }
-                Err((fault, remedy)) => {
-                    Err(format!("line {number}, {}: {fault}; {remedy}", shown::quoted(part)))
-                }
+                Err(_) if may_be_key => Err(format!(
+                    "line {number}: it is not an address, and may be a part of a key"
+                )),
+                Err((fault, remedy)) => Err(format!(
+                    "line {number}, {}: {fault}; {remedy}",
+                    shown::quoted(part)
+                )),
             });
         }
     }
@@ -54,9 +55,15 @@ mod tests {
 
     #[test]
     fn seeds_are_read_however_the_file_was_written() {
-        let wanted: Vec<_> =
-            ["a:1", "b:2", "[::1]:3"].iter().map(|seed| Ok(Seed::parse(seed).unwrap())).collect();
-        let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
+        let wanted: Vec<_> = ["a:1", "b:2", "[::1]:3"]
+            .iter()
+            .map(|seed| Ok(Seed::parse(seed).unwrap()))
+            .collect();
+        let utf16 = |text: &str| {
+            text.encode_utf16()
+                .flat_map(u16::to_le_bytes)
+                .collect::<Vec<u8>>()
+        };
         for text in [
             "a:1\nb:2\n[::1]:3\n",
             "\u{feff}a:1\r\nb:2\r\n\u{feff}[::1]:3",
@@ -66,7 +73,11 @@ mod tests {
             "- a:1\n- \"b:2\"\n- '[::1]:3'\n",
         ] {
             assert_eq!(seeds_in(text.as_bytes()), wanted, "{text:?}");
-            assert_eq!(seeds_in(&utf16(&format!("\u{feff}{text}"))), wanted, "{text:?} in UTF-16");
+            assert_eq!(
+                seeds_in(&utf16(&format!("\u{feff}{text}"))),
+                wanted,
+                "{text:?} in UTF-16"
+            );
         }
         assert_eq!(seeds_in(b""), []);
     }
@@ -76,12 +87,18 @@ mod tests {
         let [Err(fault), Ok(_)] = &seeds_in(b"\n127.0.0.1:1796l\n127.0.0.1:17961\n")[..] else {
             panic!("one fault and one seed")
         };
-        assert_eq!(fault, "line 2, \"127.0.0.1:1796l\": \"1796l\" is not a port; use a port from 1 to 65535");
+        assert_eq!(
+            fault,
+            "line 2, \"127.0.0.1:1796l\": \"1796l\" is not a port; use a port from 1 to 65535"
+        );
     }
 
     #[test]
     fn a_key_in_der_or_as_a_text_dump_is_not_quoted() {
-        for key in ["0w\x02\x01\x01\x04 5e:c4:e7", "Private-Key: (256 bit)\npriv:\n    5e:c4:e7"] {
+        for key in [
+            "0w\x02\x01\x01\x04 5e:c4:e7",
+            "Private-Key: (256 bit)\npriv:\n    5e:c4:e7",
+        ] {
             assert!(!format!("{:?}", seeds_in(key.as_bytes())).contains("5e:c4"));
         }
     }

@@ -35,10 +35,17 @@ const OTHER_NAMES: [(&str, &str); 28] = [
 /// The key closest to `name`, if any is close.
 pub(super) fn nearest<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
     // No key has 48 characters, and the edit distance of a long name is costly.
-    let name: String =
-        name.chars().take(48).collect::<String>().to_ascii_lowercase().replace(['_', '.', ' '], "-");
+    let name: String = name
+        .chars()
+        .take(48)
+        .collect::<String>()
+        .to_ascii_lowercase()
+        .replace(['_', '.', ' '], "-");
     let is_about_file = name.ends_with("-file") || name.ends_with("-path");
-    let name = ["-file", "-path"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
+    let name = ["-file", "-path"]
+        .iter()
+        .find_map(|end| name.strip_suffix(end))
+        .unwrap_or(&name);
     let key = keys
         .iter()
         .copied()
@@ -46,7 +53,11 @@ pub(super) fn nearest<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
         .or_else(|| by_other_name(name, keys))
         .or_else(|| by_words(name, keys))
         .or_else(|| by_spelling(name, keys))?;
-    Some(if key == "seeds" && is_about_file { "seeds-file" } else { key })
+    Some(if key == "seeds" && is_about_file {
+        "seeds-file"
+    } else {
+        key
+    })
 }
 
 /// A key with dashes in place of its dots.
@@ -57,20 +68,31 @@ fn plain(key: &str) -> String {
 /// The key that other systems call `name`.
 fn by_other_name<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
     let bare = name.strip_prefix("tls-").unwrap_or(name);
-    let (_, key) = OTHER_NAMES.iter().find(|(other, _)| *other == name || *other == bare)?;
+    let (_, key) = OTHER_NAMES
+        .iter()
+        .find(|(other, _)| *other == name || *other == bare)?;
     keys.iter().copied().find(|known| known == key)
 }
 
 /// The key that has all words of `name`, and the fewest others.
 fn by_words<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
-    let has_all = |key: &&str| name.split('-').all(|word| plain(key).split('-').any(|other| other == word));
-    keys.iter().copied().filter(has_all).min_by_key(|key| plain(key).split('-').count())
+    let has_all = |key: &&str| {
+        name.split('-')
+            .all(|word| plain(key).split('-').any(|other| other == word))
+    };
+    keys.iter()
+        .copied()
+        .filter(has_all)
+        .min_by_key(|key| plain(key).split('-').count())
 }
 
 /// The key that the fewest edits make of `name`, if they change at most a third of it.
 fn by_spelling<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
     let letters: Vec<char> = name.chars().collect();
-    let near = keys.iter().copied().map(|key| (distance(&letters, &plain(key)), key));
+    let near = keys
+        .iter()
+        .copied()
+        .map(|key| (distance(&letters, &plain(key)), key));
     let (edits, key) = near.min_by_key(|(edits, _)| *edits)?;
     (edits <= letters.len() / 3).then_some(key)
 }
@@ -94,7 +116,11 @@ mod tests {
         assert_eq!(distance(&chars(""), "abc"), 3);
         assert_eq!(distance(&chars("abc"), ""), 3);
         assert_eq!(distance(&chars("zone"), "zone"), 0);
-        assert_eq!(distance(&chars("ca"), "abc"), 3, "a swapped pair is not edited again");
+        assert_eq!(
+            distance(&chars("ca"), "abc"),
+            3,
+            "a swapped pair is not edited again"
+        );
     }
 
     #[test]

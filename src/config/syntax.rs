@@ -24,30 +24,52 @@ impl Source<'_> {
     }
 
     pub(super) fn line(&self, at: usize) -> &str {
-        self.text.lines().nth(line_at(self.text.as_bytes(), at) - 1).unwrap_or("").trim()
+        self.text
+            .lines()
+            .nth(line_at(self.text.as_bytes(), at) - 1)
+            .unwrap_or("")
+            .trim()
     }
 
     /// Whether a line may have the value of a check's header, which can be a secret: its table has `headers` up to there.
     pub(super) fn may_be_header(&self, at: usize) -> bool {
-        let lines = self.text.lines().take(line_at(self.text.as_bytes(), at)).map(str::trim);
+        let lines = self
+            .text
+            .lines()
+            .take(line_at(self.text.as_bytes(), at))
+            .map(str::trim);
         let lines = lines.filter(|line| !line.starts_with('#'));
-        lines.fold(false, |above, line| line.contains("headers") || above && !line.starts_with('['))
+        lines.fold(false, |above, line| {
+            line.contains("headers") || above && !line.starts_with('[')
+        })
     }
 }
 
 pub(super) fn line_at(text: &[u8], at: usize) -> usize {
-    text[..at.min(text.len())].split(|byte| *byte == b'\n').count()
+    text[..at.min(text.len())]
+        .split(|byte| *byte == b'\n')
+        .count()
 }
 
 /// The fault and remedy for a text that is recognisably in another format.
 pub(super) fn other_format(text: &str) -> Option<(&'static str, &'static str)> {
-    const AS_TOML: &str = "write it as [cluster], and below it a line for each setting: zone = \"fra\"";
-    let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+    const AS_TOML: &str =
+        "write it as [cluster], and below it a line for each setting: zone = \"fra\"";
+    let mut lines = text
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
     let first = lines.next()?;
-    let is_base64 =
-        |line: &str| line.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(&byte));
-    let is_pair =
-        |line: &str| line.ends_with(':') || line.split_once(": ").is_some_and(|(key, _)| !key.contains('='));
+    let is_base64 = |line: &str| {
+        line.bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(&byte))
+    };
+    let is_pair = |line: &str| {
+        line.ends_with(':')
+            || line
+                .split_once(": ")
+                .is_some_and(|(key, _)| !key.contains('='))
+    };
     if text.contains("-----BEGIN ") && !text.contains("[cluster") {
         return Some((
             "it is PEM, not TOML",
@@ -79,18 +101,25 @@ pub(super) enum SyntaxFault {
 impl SyntaxFault {
     /// Reads the parser's message, since its errors have no kinds.
     pub(super) fn of(error: &toml::de::Error) -> Self {
-        if error.message().contains("duplicate key") { Self::DuplicateKey } else { Self::Other }
+        if error.message().contains("duplicate key") {
+            Self::DuplicateKey
+        } else {
+            Self::Other
+        }
     }
 }
 
 /// The remedy for a line with a syntax error.
 pub(super) fn remedy(line: &str, fault: SyntaxFault) -> String {
-    const INVISIBLE: [char; 6] = ['\u{feff}', '\u{a0}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{2060}'];
+    const INVISIBLE: [char; 6] = [
+        '\u{feff}', '\u{a0}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{2060}',
+    ];
     const CURLY: [char; 9] = ['“', '”', '„', '‟', '«', '»', '‘', '’', '´'];
 
     let uncommented = line.split(" #").next().unwrap_or(line).trim();
-    let (key, value) =
-        uncommented.split_once('=').map_or((uncommented, ""), |(key, value)| (key.trim(), value.trim()));
+    let (key, value) = uncommented
+        .split_once('=')
+        .map_or((uncommented, ""), |(key, value)| (key.trim(), value.trim()));
     let fixed = if uncommented.contains('\r') {
         "save it with line ends of Unix or Windows: each line ends in CR alone"
     } else if line.contains(CURLY) {
@@ -105,7 +134,9 @@ pub(super) fn remedy(line: &str, fault: SyntaxFault) -> String {
         "leave out what follows the value"
     } else if value.contains('\\') {
         "write a value with \\ in single quotes: 'C:\\certs\\ca.pem'"
-    } else if ["true", "false", "yes", "no", "on", "off"].iter().any(|word| value.eq_ignore_ascii_case(word))
+    } else if ["true", "false", "yes", "no", "on", "off"]
+        .iter()
+        .any(|word| value.eq_ignore_ascii_case(word))
     {
         "write true or false, in lower case"
     } else if key.ends_with("-ms") && crate::util::human::duration(value).is_none() {
@@ -113,7 +144,11 @@ pub(super) fn remedy(line: &str, fault: SyntaxFault) -> String {
     } else if value.starts_with('[') && !value.contains(['"', '\'']) {
         "put each item in quotes: [\"lb-1:7946\", \"lb-2:7946\"]"
     } else if !value.is_empty() && !value.contains(['"', '\'', '[', '{']) {
-        return format!("put the value in quotes: {} = \"{}\"", shown::bare(key), shown::bare(value));
+        return format!(
+            "put the value in quotes: {} = \"{}\"",
+            shown::bare(key),
+            shown::bare(value)
+        );
     } else {
         "correct the line"
     };

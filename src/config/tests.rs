@@ -36,7 +36,10 @@ fn the_defaults_are_free_of_faults() {
 
 #[test]
 fn a_config_survives_toml_and_json() {
-    let mut config = Config { enabled: true, ..Config::default() };
+    let mut config = Config {
+        enabled: true,
+        ..Config::default()
+    };
     config.node_id = "lb-1".into();
     config.bind_address = "::1".parse().unwrap();
     config.seeds = vec!["a:1".into(), "[::1]:2".into()];
@@ -57,6 +60,8 @@ fn a_config_survives_toml_and_json() {
 
 #[test]
 fn serde_refuses_unknown_fields() {
-    let error = serde_json::from_str::<Config>(r#"{"bind-prot": 1}"#).unwrap_err().to_string();
+    let error = serde_json::from_str::<Config>(r#"{"bind-prot": 1}"#)
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("bind-prot"), "{error}");
 }

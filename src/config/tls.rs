@@ -66,7 +66,16 @@ pub struct TlsConfig {
 
 impl fmt::Debug for TlsConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { ca, cert, key, crl, crl_required, shared_certificate, watch, watch_interval } = self;
+        let Self {
+            ca,
+            cert,
+            key,
+            crl,
+            crl_required,
+            shared_certificate,
+            watch,
+            watch_interval,
+        } = self;
         let path = |path: &Option<PathBuf>| path.as_deref().map(shown::path); // the value may be a pasted key
         f.debug_struct("TlsConfig")
             .field("ca", &path(ca))
@@ -99,11 +108,21 @@ impl Default for TlsConfig {
 impl TlsConfig {
     /// The identity's files, if all three required ones are set.
     pub(crate) fn files(&self) -> Option<FilePaths> {
-        let Self { ca, cert, key, crl, .. } = self.clone();
-        Some(FilePaths { ca: ca?, cert: cert?, key: key?, crl })
+        let Self {
+            ca, cert, key, crl, ..
+        } = self.clone();
+        Some(FilePaths {
+            ca: ca?,
+            cert: cert?,
+            key: key?,
+            crl,
+        })
     }
 
     pub(crate) fn policy(&self) -> Policy {
-        Policy { shared_certificate: self.shared_certificate, crl_required: self.crl_required }
+        Policy {
+            shared_certificate: self.shared_certificate,
+            crl_required: self.crl_required,
+        }
     }
 }

@@ -28,7 +28,11 @@ pub struct TlsOptions {
 impl TlsOptions {
     /// Names the trust roots, the node's certificate and its key. A node that has a [`Config::identity`] needs no
     /// files, and starts from `TlsOptions::default()`.
-    pub fn from_files(ca: impl Into<PathBuf>, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+    pub fn from_files(
+        ca: impl Into<PathBuf>,
+        cert: impl Into<PathBuf>,
+        key: impl Into<PathBuf>,
+    ) -> Self {
         TlsConfig {
             ca: Some(ca.into()),
             cert: Some(cert.into()),
@@ -78,7 +82,11 @@ impl TlsOptions {
 
 impl From<TlsConfig> for TlsOptions {
     fn from(base: TlsConfig) -> Self {
-        Self { base, token_file: None, names: None }
+        Self {
+            base,
+            token_file: None,
+            names: None,
+        }
     }
 }
 
@@ -88,7 +96,11 @@ impl Config {
     /// # Examples
     /// See [`TlsOptions`].
     pub fn set_tls(&mut self, options: TlsOptions) {
-        let TlsOptions { base, token_file, names } = options;
+        let TlsOptions {
+            base,
+            token_file,
+            names,
+        } = options;
         self.tls = base;
         self.token_file = token_file;
         self.names = names;
@@ -106,13 +118,30 @@ mod tests {
             .with_crl("crl")
             .with_token_file("token")
             .with_names("*.lb");
-        config.set_tls(files.require_crl().allow_shared_certificate().watch_every(watch_interval));
+        config.set_tls(
+            files
+                .require_crl()
+                .allow_shared_certificate()
+                .watch_every(watch_interval),
+        );
         let [ca, cert, key, crl] = ["ca", "cert", "key", "crl"].map(|name| Some(name.into()));
-        assert_eq!((&config.token_file, &config.names), (&Some("token".into()), &Some("*.lb".into())));
+        assert_eq!(
+            (&config.token_file, &config.names),
+            (&Some("token".into()), &Some("*.lb".into()))
+        );
         let (crl_required, shared_certificate, watch) = (true, true, true);
         assert_eq!(
             config.tls,
-            TlsConfig { ca, cert, key, crl, crl_required, shared_certificate, watch, watch_interval }
+            TlsConfig {
+                ca,
+                cert,
+                key,
+                crl,
+                crl_required,
+                shared_certificate,
+                watch,
+                watch_interval
+            }
         );
     }
 }

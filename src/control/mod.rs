@@ -82,7 +82,11 @@ pub async fn serve(
     path: impl AsRef<Path>,
 ) -> Result<Serving, Error> {
     let control = Control::new(cluster);
-    let control = if let Some(fleet) = fleet { control.with_fleet(fleet) } else { control };
+    let control = if let Some(fleet) = fleet {
+        control.with_fleet(fleet)
+    } else {
+        control
+    };
     control.serve(path).await
 }
 
@@ -126,7 +130,9 @@ pub struct Control {
 
 impl fmt::Debug for Control {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Control").field("cluster", &self.cluster).finish_non_exhaustive()
+        f.debug_struct("Control")
+            .field("cluster", &self.cluster)
+            .finish_non_exhaustive()
     }
 }
 
@@ -245,7 +251,9 @@ impl Control {
             pools: PoolCache::default(),
             applying: Semaphore::new(1),
         };
-        let service = Service { shared: Arc::new(shared) };
+        let service = Service {
+            shared: Arc::new(shared),
+        };
         let serving = service.clone();
         let task = tokio::spawn(async move {
             tokio::join!(
@@ -255,7 +263,10 @@ impl Control {
                 socket.serve(&serving)
             );
         });
-        Serving { service, task: Some(task) }
+        Serving {
+            service,
+            task: Some(task),
+        }
     }
 }
 
@@ -275,7 +286,10 @@ impl Reloaded {
     /// Creates a result from the applied and the deferred changes.
     #[must_use]
     pub fn new(changes: Vec<String>, needs_restart: Vec<String>) -> Self {
-        Self { changes, needs_restart }
+        Self {
+            changes,
+            needs_restart,
+        }
     }
 }
 
@@ -312,7 +326,9 @@ impl Drop for Serving {
 
 impl fmt::Debug for Serving {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Serving").field("socket", &self.service.shared.socket).finish_non_exhaustive()
+        f.debug_struct("Serving")
+            .field("socket", &self.service.shared.socket)
+            .finish_non_exhaustive()
     }
 }
 
@@ -335,7 +351,13 @@ struct Shared {
 impl Service {
     /// Returns once the socket closes.
     async fn stopped(&self) {
-        let _ = self.shared.control.end.subscribe().wait_for(|ended| *ended).await; // `self` has the sender
+        let _ = self
+            .shared
+            .control
+            .end
+            .subscribe()
+            .wait_for(|ended| *ended)
+            .await; // `self` has the sender
     }
 
     fn cluster(&self) -> &Cluster {
@@ -361,7 +383,9 @@ impl Service {
     /// Whether this node has had the whole list, and is not cut off in a minority. The survivor of two nodes counts as
     /// isolated, but nobody else could keep its list.
     fn has_whole_list(&self) -> bool {
-        let Ok(fleet) = self.fleet() else { return false };
+        let Ok(fleet) = self.fleet() else {
+            return false;
+        };
         fleet.is_current() || (fleet.has_synced() && !fleet.is_frozen() && self.reaches_half())
     }
 
@@ -382,7 +406,10 @@ impl Service {
     /// The cluster's name, from the certificate.
     #[must_use]
     pub fn cluster_name(&self) -> Option<String> {
-        self.cluster().driver().identity().map(|identity| identity.cluster_name().to_owned())
+        self.cluster()
+            .driver()
+            .identity()
+            .map(|identity| identity.cluster_name().to_owned())
     }
 
     /// Replication latency per writer.
@@ -411,7 +438,9 @@ impl Service {
 
     /// All backends, with the open connections at each balancer.
     pub async fn backends(&self) -> BackendList {
-        status::backend_rows::all(self, None).await.unwrap_or_default()
+        status::backend_rows::all(self, None)
+            .await
+            .unwrap_or_default()
     }
 
     /// The balancers of all agents, as their records describe them. Asks no other node.
@@ -425,8 +454,12 @@ impl Service {
     /// The backends that a stopped roll has left drained. Asks no other node.
     #[must_use]
     pub fn left_by_rolls(&self) -> Vec<String> {
-        let Ok(fleet) = self.fleet() else { return Vec::new() };
-        handlers::roll::left_drained(self.cluster(), fleet).into_keys().collect()
+        let Ok(fleet) = self.fleet() else {
+            return Vec::new();
+        };
+        handlers::roll::left_drained(self.cluster(), fleet)
+            .into_keys()
+            .collect()
     }
 
     /// The balancers of all nodes.

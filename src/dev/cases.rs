@@ -8,7 +8,9 @@ pub(crate) fn all() -> bool {
 /// Configures a property test of `count` cases, or an eighth in a plain run. `PROPTEST_CASES` overrides it.
 #[cfg(test)]
 pub(crate) fn proptest(count: u32) -> proptest::prelude::ProptestConfig {
-    let asked_for = std::env::var("PROPTEST_CASES").ok().and_then(|count| count.parse().ok());
+    let asked_for = std::env::var("PROPTEST_CASES")
+        .ok()
+        .and_then(|count| count.parse().ok());
     let count = asked_for.unwrap_or(if all() { count } else { count / 8 });
     proptest::prelude::ProptestConfig::with_cases(count)
 }

@@ -21,12 +21,17 @@ impl CoreClock {
 
     pub(crate) fn now(self) -> Now {
         let micros = u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX);
-        Now { time: Time::from_micros(micros), wall_ms: proto::time::wall_ms(wall_now()) }
+        Now {
+            time: Time::from_micros(micros),
+            wall_ms: proto::time::wall_ms(wall_now()),
+        }
     }
 
     /// Converts the core's time to an `Instant`; `None` on overflow.
     pub(crate) fn instant(self, time: Time) -> Option<Instant> {
-        self.start.checked_add(time.since(Time::ZERO))?.checked_sub(Time::ZERO.since(time))
+        self.start
+            .checked_add(time.since(Time::ZERO))?
+            .checked_sub(Time::ZERO.since(time))
     }
 }
 
@@ -52,6 +57,9 @@ mod tests {
         tokio::time::advance(Duration::from_secs(3)).await;
         assert_eq!(clock.now().time, Time::ZERO + Duration::from_secs(3));
         let later = Time::ZERO + Duration::from_secs(5);
-        assert_eq!(clock.instant(later).unwrap() - monotonic(), Duration::from_secs(2));
+        assert_eq!(
+            clock.instant(later).unwrap() - monotonic(),
+            Duration::from_secs(2)
+        );
     }
 }

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use super::{
     Driver, StateStream, Subscription,
-    delivery::{arrival_times::ArrivalTimes, bounded_queue::FEED_LEN_MAX, change_queue::ChangeReader},
+    delivery::{
+        arrival_times::ArrivalTimes, bounded_queue::FEED_LEN_MAX, change_queue::ChangeReader,
+    },
 };
 use crate::{ClusterEvent, StateType};
 

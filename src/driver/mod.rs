@@ -51,13 +51,14 @@ pub(crate) use self::delivery::direct::Work;
 pub(crate) use self::delivery::operator_writes::for_operator;
 use self::{
     delivery::{
-        arrival_times::ArrivalTimes, direct::Channels, providers::Providers, vanished_records::LastSeen,
-        watchers::Watchers,
+        arrival_times::ArrivalTimes, direct::Channels, providers::Providers,
+        vanished_records::LastSeen, watchers::Watchers,
     },
     discovery::{first_round::SeedSources, known_peers::KnownPeers},
     identity::{file_polling::PolledFiles, reload::Renewals},
     lifecycle::{
-        background::BackgroundTasks, reconfigure::Setup, stages::Lifecycle, transitions::Transitions,
+        background::BackgroundTasks, reconfigure::Setup, stages::Lifecycle,
+        transitions::Transitions,
     },
     running::Running,
 };
@@ -91,7 +92,8 @@ pub(crate) use crate::proto::{
     store::{MapBatch, SendLane, is_worth_prolonging},
 };
 use crate::{
-    ClusterEvent, Config, Error, Identity, Membership, NodeId, NodeInfo, NodeStatus, StateType, Status,
+    ClusterEvent, Config, Error, Identity, Membership, NodeId, NodeInfo, NodeStatus, StateType,
+    Status,
     identity::Policy,
     proto::{self, Now, Protocol, store::lamport::Lamport},
     types::error::OneLine,
@@ -178,7 +180,9 @@ impl Driver {
         #[cfg(feature = "testing")]
         let test_versions = test_versions::TestVersions::current();
         #[cfg(feature = "testing")]
-        let versions = test_versions.as_ref().map_or(versions, |shared| shared.clock());
+        let versions = test_versions
+            .as_ref()
+            .map_or(versions, |shared| shared.clock());
         Ok(Arc::new(Self {
             off: RwLock::new(lifecycle::reconfigure::switched_off(&config)),
             sources: Mutex::default(),
@@ -303,7 +307,8 @@ impl Driver {
     }
 
     pub(crate) fn next_version(&self) -> u64 {
-        self.versions.tick_for_program(proto::time::wall_ms(clock::wall_now()))
+        self.versions
+            .tick_for_program(proto::time::wall_ms(clock::wall_now()))
     }
 
     pub(crate) fn set_tags(&self, tags: BTreeMap<String, String>) {

@@ -4,11 +4,16 @@ use std::{fmt, net::SocketAddr, time::SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeId, NodeInfo, NodeStatus, identity, net::ConnectionInfo, proto::MemberExplanation};
+use crate::{
+    NodeId, NodeInfo, NodeStatus, identity, net::ConnectionInfo, proto::MemberExplanation,
+};
 
 /// The result of [`Cluster::start`](crate::Cluster::start).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::exhaustive_structs, reason = "an id and an address are all there is")]
+#[expect(
+    clippy::exhaustive_structs,
+    reason = "an id and an address are all there is"
+)]
 pub struct Started {
     /// The node's id.
     pub node_id: NodeId,
@@ -81,26 +86,51 @@ impl fmt::Display for Explanation {
             write!(f, "; final check in {left:.1?}")?;
         }
         if let Some(seen) = member.sees_this_node_at {
-            write!(f, "\n  sees this node at {seen}, which is not the advertised address")?;
+            write!(
+                f,
+                "\n  sees this node at {seen}, which is not the advertised address"
+            )?;
         }
         match &self.connection {
             Some(link) => {
                 let who = if link.dialled { "dialled" } else { "accepted" };
-                write!(f, "\n  connected to {} ({who}), round trip {:.1?}", link.remote, link.rtt)?;
-                write!(f, ", {} of {} packets lost", link.packets_lost, link.packets_sent)?;
-                write!(f, ", certificate until {}", identity::written(link.certificate_end))?;
+                write!(
+                    f,
+                    "\n  connected to {} ({who}), round trip {:.1?}",
+                    link.remote, link.rtt
+                )?;
+                write!(
+                    f,
+                    ", {} of {} packets lost",
+                    link.packets_lost, link.packets_sent
+                )?;
+                write!(
+                    f,
+                    ", certificate until {}",
+                    identity::written(link.certificate_end)
+                )?;
                 if node.status == NodeStatus::Dead {
                     // A crashed process does not close its connections.
-                    write!(f, "\n  dead and connected: the connection has not timed out yet")?;
+                    write!(
+                        f,
+                        "\n  dead and connected: the connection has not timed out yet"
+                    )?;
                 }
             }
             None => write!(f, "\n  not connected")?,
         }
         if let Some(helper) = &node.reached_through {
-            write!(f, "\n  reached only through {helper}: records arrive, direct messages do not")?;
+            write!(
+                f,
+                "\n  reached only through {helper}: records arrive, direct messages do not"
+            )?;
         }
         if let Some(close) = &self.last_close {
-            let who = if close.by_peer { "the peer" } else { "this node" };
+            let who = if close.by_peer {
+                "the peer"
+            } else {
+                "this node"
+            };
             let at = identity::written(close.at);
             write!(
                 f,

@@ -144,7 +144,8 @@ impl Running {
     }
 
     pub(super) fn advertised(&self) -> SocketAddr {
-        self.read_core(|protocol| protocol.local_node().address).unwrap_or(self.bound)
+        self.read_core(|protocol| protocol.local_node().address)
+            .unwrap_or(self.bound)
     }
 
     /// Spawns a task that is aborted when the run ends.
@@ -177,7 +178,10 @@ impl Running {
 
     /// Like `step`, for the application's commands, which are also refused during a hand-over.
     pub(super) fn command<R>(&self, command: impl FnOnce(&mut Protocol, Now) -> R) -> Option<R> {
-        self.step_if(|core| !core.is_sealed, |core, now| command(&mut core.protocol, now))
+        self.step_if(
+            |core| !core.is_sealed,
+            |core, now| command(&mut core.protocol, now),
+        )
     }
 
     /// Passes one input to the core and performs its outputs. `None` once the run has ended.
@@ -222,9 +226,14 @@ impl Running {
         &self,
         fits: impl Fn(&BTreeMap<String, String>) -> bool,
     ) -> Option<Vec<(NodeId, Presence, Instant)>> {
-        let presences = self.read_core(|protocol| protocol.presences(fits))?.into_iter();
+        let presences = self
+            .read_core(|protocol| protocol.presences(fits))?
+            .into_iter();
         let since = |(id, presence): (NodeId, Presence)| {
-            let since = self.clock.instant(presence.since).unwrap_or_else(clock::monotonic);
+            let since = self
+                .clock
+                .instant(presence.since)
+                .unwrap_or_else(clock::monotonic);
             (id, presence, since)
         };
         Some(presences.map(since).collect())
@@ -242,8 +251,11 @@ impl Running {
         let confirm = |core: &mut Core, now| {
             core.last_ticket += 1;
             core.tickets.insert(core.last_ticket, send);
-            core.protocol.confirm(state_type, key, limit, core.last_ticket, now);
-            core.protocol.last_write(state_type, key).is_some_and(|last| last.deleted)
+            core.protocol
+                .confirm(state_type, key, limit, core.last_ticket, now);
+            core.protocol
+                .last_write(state_type, key)
+                .is_some_and(|last| last.deleted)
         };
         let is_removal = self.step_if(|_| true, confirm)?;
         Some((receive, is_removal))
@@ -274,10 +286,14 @@ impl Running {
     #[cfg(feature = "metrics")]
     pub(super) fn queues(&self) -> Vec<(&'static str, usize, usize)> {
         let mut slot = self.core.lock();
-        let Some(core) = slot.as_mut() else { return Vec::new() };
+        let Some(core) = slot.as_mut() else {
+            return Vec::new();
+        };
         let longest = std::mem::take(&mut core.longest);
         let own = core.protocol.queues().into_iter().zip(longest);
-        own.map(|((name, length), most)| (name, length, most)).chain(core.transport.queues()).collect()
+        own.map(|((name, length), most)| (name, length, most))
+            .chain(core.transport.queues())
+            .collect()
     }
 
     /// Passes a peer's message or frame to the core. Returns the number of records in it.
@@ -288,7 +304,12 @@ impl Running {
     pub(super) fn take(&self, way: &'static str, input: impl FnOnce(&mut Protocol, Now)) -> u64 {
         #[cfg(feature = "metrics")]
         let mut took = Duration::ZERO;
-        let receive = |Core { protocol, is_receiving, .. }: &mut Core, now| {
+        let receive = |Core {
+                           protocol,
+                           is_receiving,
+                           ..
+                       }: &mut Core,
+                       now| {
             *is_receiving = true;
             #[cfg(feature = "metrics")]
             let begun = clock::monotonic();
@@ -311,7 +332,10 @@ impl Core {
     fn now(&mut self, clock: CoreClock) -> Now {
         let now = clock.now();
         self.latest = self.latest.max(now.time);
-        Now { time: self.latest, wall_ms: now.wall_ms }
+        Now {
+            time: self.latest,
+            wall_ms: now.wall_ms,
+        }
     }
 
     #[cfg(feature = "metrics")]

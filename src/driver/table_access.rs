@@ -63,19 +63,29 @@ impl Driver {
 
     /// Drops the puts of this node's registers that the store no longer has, and the removals of those that it has again.
     pub(crate) fn drop_undone_echoes(&self, changes: &mut Vec<(StateChange, u64)>) {
-        let is_own =
-            |record: &&SyncableState| record.source_node == self.node_id && record.state_type.is_per_node();
-        if !changes.iter().any(|(change, _)| change.record().as_ref().is_some_and(is_own)) {
+        let is_own = |record: &&SyncableState| {
+            record.source_node == self.node_id && record.state_type.is_per_node()
+        };
+        if !changes
+            .iter()
+            .any(|(change, _)| change.record().as_ref().is_some_and(is_own))
+        {
             return;
         }
         let mut retain = |is_stored: &dyn Fn(&SyncableState) -> bool| {
             changes.retain(|(change, _)| {
                 let is_put = matches!(change, StateChange::Put { .. });
-                change.record().filter(is_own).is_none_or(|record| is_stored(record) == is_put)
+                change
+                    .record()
+                    .filter(is_own)
+                    .is_none_or(|record| is_stored(record) == is_put)
             });
         };
         let read = self.read_core(|core| {
-            retain(&|it| core.as_store().is_live(&it.state_type, &it.key, &it.source_node))
+            retain(&|it| {
+                core.as_store()
+                    .is_live(&it.state_type, &it.key, &it.source_node)
+            })
         });
         if read.is_none() {
             retain(&|_| false);
@@ -100,7 +110,10 @@ impl Driver {
             while let Some(first) = page {
                 let (records, next) = protocol.states_from(of, first);
                 for record in records.into_iter().filter(|record| record.key == key) {
-                    if protocol.node(&record.source_node).is_some_and(|node| node.reached_through.is_some()) {
+                    if protocol
+                        .node(&record.source_node)
+                        .is_some_and(|node| node.reached_through.is_some())
+                    {
                         found.indirect.insert(record.source_node.clone());
                     }
                     found.values.insert(record.source_node, record.value);
@@ -153,7 +166,10 @@ impl Driver {
     }
 
     /// Runs `edit` under the core's lock, so that no peer's record comes between its reads and its writes.
-    pub(crate) fn edit_records<R>(&self, edit: impl FnOnce(&mut RecordEditor<'_>) -> R) -> Option<R> {
+    pub(crate) fn edit_records<R>(
+        &self,
+        edit: impl FnOnce(&mut RecordEditor<'_>) -> R,
+    ) -> Option<R> {
         self.command(|protocol, now| edit(&mut RecordEditor { protocol, now }))
     }
 }
@@ -189,8 +205,13 @@ impl RecordEditor<'_> {
         options: Options,
     ) -> Result<Option<SyncableState>, Error> {
         match version {
-            Some(version) => self.protocol.write_at((of, key), (version, value), options, self.now),
-            None => self.protocol.broadcast(of, key, value, options, self.now).map(Some),
+            Some(version) => self
+                .protocol
+                .write_at((of, key), (version, value), options, self.now),
+            None => self
+                .protocol
+                .broadcast(of, key, value, options, self.now)
+                .map(Some),
         }
     }
 

@@ -13,8 +13,13 @@ impl Driver {
     /// Reserves types for one table.
     pub(crate) fn attach(&self, types: &[StateType], check: RecordCheck) -> Result<(), Error> {
         let mut tables = lock(&self.tables);
-        if let Some(state_type) = types.iter().find(|state_type| tables.contains_key(state_type)) {
-            return Err(Error::TableAttached { state_type: state_type.to_string() });
+        if let Some(state_type) = types
+            .iter()
+            .find(|state_type| tables.contains_key(state_type))
+        {
+            return Err(Error::TableAttached {
+                state_type: state_type.to_string(),
+            });
         }
         for state_type in types {
             tables.insert(state_type.clone(), check);
@@ -28,7 +33,12 @@ impl Driver {
 
     /// Refuses a value that a table attached to this node could not read. Without a table, or with a provider of its
     /// own, the program decides on the format.
-    pub(crate) fn check_for_table(&self, of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
+    pub(crate) fn check_for_table(
+        &self,
+        of: &StateType,
+        key: &str,
+        value: &Value,
+    ) -> Result<(), Error> {
         let check = lock(&self.tables).get(of).copied();
         match check {
             Some(check) if !self.has_provider(of) => check(of, key, value),

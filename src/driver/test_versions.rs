@@ -26,7 +26,11 @@ impl TestVersions {
     /// Makes the clock for the nodes that this thread creates while it is on a network in memory.
     pub(crate) fn enter() -> Arc<Self> {
         let advanced = Mutex::new(clock::monotonic());
-        let versions = Arc::new(Self { clock: Lamport::default(), runtime: Handle::current(), advanced });
+        let versions = Arc::new(Self {
+            clock: Lamport::default(),
+            runtime: Handle::current(),
+            advanced,
+        });
         CURRENT.set(Arc::downgrade(&versions));
         versions
     }

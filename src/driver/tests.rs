@@ -42,7 +42,10 @@ struct World {
 fn world(weather: Weather) -> World {
     let network = Network::new(7, weather);
     memory::enter(&network);
-    World { network, authority: Authority::generate("edge").unwrap() }
+    World {
+        network,
+        authority: Authority::generate("edge").unwrap(),
+    }
 }
 
 impl World {
@@ -56,7 +59,10 @@ impl World {
             enabled: true,
             bind_address: address(at).ip(),
             bind_port: PORT,
-            seeds: seeds.iter().map(|seed| address(*seed).to_string()).collect(),
+            seeds: seeds
+                .iter()
+                .map(|seed| address(*seed).to_string())
+                .collect(),
             identity: Some(self.authority.issue(&id(name)).unwrap()),
             ..Config::default()
         }
@@ -67,8 +73,12 @@ impl World {
         for number in 1..=size {
             fleet.push(self.node(number).await);
         }
-        until("all see all", || fleet.iter().all(|node: &Cluster| node.cluster_size() == usize::from(size)))
-            .await;
+        until("all see all", || {
+            fleet
+                .iter()
+                .all(|node: &Cluster| node.cluster_size() == usize::from(size))
+        })
+        .await;
         fleet
     }
 }
@@ -83,14 +93,20 @@ pub(super) async fn started(config: Config) -> Cluster {
 pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) -> Duration {
     let begun: Instant = clock::monotonic();
     while !condition() {
-        assert!(begun.elapsed() < Duration::from_secs(600), "condition not met in time: {what}");
+        assert!(
+            begun.elapsed() < Duration::from_secs(600),
+            "condition not met in time: {what}"
+        );
         sleep(Duration::from_millis(2)).await;
     }
     begun.elapsed()
 }
 
 fn holds(cluster: &Cluster, node: &str, status: NodeStatus) -> bool {
-    cluster.all_nodes().get(&id(node)).is_some_and(|node| node.status == status)
+    cluster
+        .all_nodes()
+        .get(&id(node))
+        .is_some_and(|node| node.status == status)
 }
 
 #[tokio::test(start_paused = true)]
@@ -98,21 +114,37 @@ async fn nodes_form_share_lose_one_and_take_it_back() {
     let world = world(Weather::default());
     let fleet = world.fleet(4).await;
     fleet[0].broadcast("routes", "x", "there").unwrap();
-    let arrives =
-        until("it is everywhere", || fleet.iter().all(|node| node.get(&"routes".into(), "x").is_some()))
-            .await;
+    let arrives = until("it is everywhere", || {
+        fleet
+            .iter()
+            .all(|node| node.get(&"routes".into(), "x").is_some())
+    })
+    .await;
     assert!(arrives < Duration::from_millis(100), "{arrives:?}");
     world.network.group(address(4), 1);
-    let dies =
-        until("it is dead", || fleet[..3].iter().all(|node| holds(node, "n4", NodeStatus::Dead))).await;
+    let dies = until("it is dead", || {
+        fleet[..3]
+            .iter()
+            .all(|node| holds(node, "n4", NodeStatus::Dead))
+    })
+    .await;
     // By default a suspect has three seconds at least, with four members.
     assert!((3..30).contains(&dies.as_secs()), "{dies:?}");
     fleet[1].broadcast("routes", "y", "there").unwrap();
     world.network.group(address(4), 0);
-    until("it is back", || fleet.iter().all(|node| node.cluster_size() == 4)).await;
-    until("it has what it missed", || fleet[3].get(&"routes".into(), "y").is_some()).await;
+    until("it is back", || {
+        fleet.iter().all(|node| node.cluster_size() == 4)
+    })
+    .await;
+    until("it has what it missed", || {
+        fleet[3].get(&"routes".into(), "y").is_some()
+    })
+    .await;
     fleet[2].stop().await.unwrap();
-    until("it has left", || fleet[0].all_nodes()[&id("n3")].status == NodeStatus::Left).await;
+    until("it has left", || {
+        fleet[0].all_nodes()[&id("n3")].status == NodeStatus::Left
+    })
+    .await;
     assert!(holds(&fleet[1], "n3", NodeStatus::Left) || !fleet[1].is_dead(&id("n3")));
 }
 
@@ -121,11 +153,18 @@ async fn a_second_process_that_copies_its_address_too_does_not_take_a_living_nod
     let world = world(Weather::default());
     let fleet = world.fleet(3).await;
     let copied = Some(address(2).to_string());
-    let twin = Config { advertise_address: copied, ..world.config("n2", 9, &[1, 3]) };
+    let twin = Config {
+        advertise_address: copied,
+        ..world.config("n2", 9, &[1, 3])
+    };
     let error = Cluster::new(twin).unwrap().start().await.unwrap_err();
     assert!(matches!(error, Error::DuplicateNodeId { .. }), "{error}");
     let epoch = fleet[1].local_node().epoch;
-    assert!(fleet.iter().all(|node| node.cluster_size() == 3 && node.all_nodes()[&id("n2")].epoch == epoch));
+    assert!(
+        fleet
+            .iter()
+            .all(|node| node.cluster_size() == 3 && node.all_nodes()[&id("n2")].epoch == epoch)
+    );
 }
 
 /// A host whose clock was set back must not begin with an epoch that its peers have seen.
@@ -137,7 +176,10 @@ async fn an_epoch_lies_beyond_the_one_that_is_remembered_unless_no_peer_would_le
     assert!(next(now + 48 * 3_600_000) < now + 60_000);
     assert!((now + 3_600_001..now + 3_602_000).contains(&next(now + 3_600_000)));
     crate::util::sync::lock(&node.driver().settings).last_epoch = now + 48 * 3_600_000;
-    assert!(next(0) < now + 60_000, "an earlier run of this handle had a wrong clock");
+    assert!(
+        next(0) < now + 60_000,
+        "an earlier run of this handle had a wrong clock"
+    );
 }
 
 /// Two runs in one epoch would reuse dots, and lose a write.
@@ -158,9 +200,14 @@ fn fold(stream: &mut StateStream, seen: &mut BTreeMap<String, SyncableState>, mo
         match change.expect("the cluster stands") {
             StateChange::Put { new, old } => {
                 let held = seen.insert(new.key.clone(), new);
-                assert!(old.is_none() || old == held, "{old:?} was told to be replaced, {held:?} is held");
+                assert!(
+                    old.is_none() || old == held,
+                    "{old:?} was told to be replaced, {held:?} is held"
+                );
             }
-            StateChange::Removed { old } | StateChange::Expired { old } => _ = seen.remove(&old.key),
+            StateChange::Removed { old } | StateChange::Expired { old } => {
+                _ = seen.remove(&old.key)
+            }
             lagged @ StateChange::Lagged { .. } => panic!("{lagged:?}"),
         }
     }
@@ -174,21 +221,38 @@ async fn a_watch_of_many_records_holds_no_more_than_a_page_of_them() {
         node.broadcast("routes", key.to_string(), &key).unwrap();
     }
     let mut stream = node.watch(&"routes".into());
-    let told = std::iter::from_fn(|| stream.next().now_or_never().map(|change| (change, stream.waiting())));
+    let told = std::iter::from_fn(|| {
+        stream
+            .next()
+            .now_or_never()
+            .map(|change| (change, stream.waiting()))
+    });
     let waiting: Vec<_> = told.map(|(_, waiting)| waiting).collect();
     assert_eq!(waiting.len(), 5_000);
-    assert!(waiting.iter().all(|waiting| *waiting < 512), "{:?}", waiting.iter().max());
+    assert!(
+        waiting.iter().all(|waiting| *waiting < 512),
+        "{:?}",
+        waiting.iter().max()
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn paused_time_stands_while_a_handler_works_on_its_thread() {
     let fleet = world(Weather::default()).fleet(2).await;
-    fleet[1].on_message("echo", |_, bytes| async move { Ok(bytes) }).unwrap();
+    fleet[1]
+        .on_message("echo", |_, bytes| async move { Ok(bytes) })
+        .unwrap();
     for _ in 0..20 {
         let begun = clock::monotonic();
-        let answer = fleet[0].request(&id("n2"), "echo", "x", Duration::from_secs(1)).await;
+        let answer = fleet[0]
+            .request(&id("n2"), "echo", "x", Duration::from_secs(1))
+            .await;
         assert_eq!(answer.unwrap(), "x");
-        assert!(begun.elapsed() < Duration::from_millis(100), "{:?}", begun.elapsed());
+        assert!(
+            begun.elapsed() < Duration::from_millis(100),
+            "{:?}",
+            begun.elapsed()
+        );
     }
 }
 
@@ -202,15 +266,34 @@ async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
     // All seeds of a file are dialled, and a silent one delays the outcome for longer than a start waits.
     let dir = tempfile::tempdir().unwrap();
     let list = dir.path().join("seeds");
-    std::fs::write(&list, [1, 2, 99].map(|number| address(number).to_string()).join("\n")).unwrap();
+    std::fs::write(
+        &list,
+        [1, 2, 99]
+            .map(|number| address(number).to_string())
+            .join("\n"),
+    )
+    .unwrap();
     drop(x);
-    let again = Config { seeds_file: Some(list), ..world.config("x", 5, &[]) };
+    let again = Config {
+        seeds_file: Some(list),
+        ..world.config("x", 5, &[])
+    };
     let _x = started(again).await;
     for seeds in [&[1][..], &[1, 99]] {
         let begun = clock::monotonic();
-        let error = Cluster::new(world.config("x", 4, seeds)).unwrap().start().await.unwrap_err();
-        assert!(matches!(&error, Error::DuplicateNodeId { incumbent, .. } if incumbent == "10.0.0.1:7946"));
-        assert_eq!(begun.elapsed() < Duration::from_secs(1), seeds.len() == 1, "a silent one is waited for");
+        let error = Cluster::new(world.config("x", 4, seeds))
+            .unwrap()
+            .start()
+            .await
+            .unwrap_err();
+        assert!(
+            matches!(&error, Error::DuplicateNodeId { incumbent, .. } if incumbent == "10.0.0.1:7946")
+        );
+        assert_eq!(
+            begun.elapsed() < Duration::from_secs(1),
+            seeds.len() == 1,
+            "a silent one is waited for"
+        );
     }
 }
 
@@ -229,7 +312,9 @@ impl SigningKey for Busy {
         if let Some(meanwhile) = lock(&self.meanwhile).take() {
             meanwhile();
         }
-        let signer = self.key.choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
+        let signer = self
+            .key
+            .choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
         Ok(signer.ok_or("no P-256 key")?.sign(message)?)
     }
 }
@@ -237,21 +322,41 @@ impl SigningKey for Busy {
 #[tokio::test(start_paused = true)]
 async fn changes_during_a_start_apply_after_it() {
     let world = world(Weather::default());
-    let (issued, dir) = (world.authority.issue(&id("a")).unwrap(), tempfile::tempdir().unwrap());
+    let (issued, dir) = (
+        world.authority.issue(&id("a")).unwrap(),
+        tempfile::tempdir().unwrap(),
+    );
     let files = issued.write_to(dir.path()).unwrap();
     let [ca, cert] = [files.ca, files.cert].map(|path| std::fs::read(path).unwrap());
     let secret = issued.secret().unwrap().clone_key();
-    let key = crate::identity::provider().key_provider.load_private_key(secret).unwrap();
-    let busy = Arc::new(Busy { key, meanwhile: Mutex::default() });
+    let key = crate::identity::provider()
+        .key_provider
+        .load_private_key(secret)
+        .unwrap();
+    let busy = Arc::new(Busy {
+        key,
+        meanwhile: Mutex::default(),
+    });
     let identity = Identity::from_signing_key(&ca, &cert, Arc::clone(&busy) as _).unwrap();
-    let cluster = Cluster::new(Config { identity: Some(identity), ..world.config("a", 1, &[]) }).unwrap();
-    let (changed, renewed) =
-        (cluster.clone(), world.authority.issue_for(&id("a"), Validity::days(7)).unwrap());
+    let cluster = Cluster::new(Config {
+        identity: Some(identity),
+        ..world.config("a", 1, &[])
+    })
+    .unwrap();
+    let (changed, renewed) = (
+        cluster.clone(),
+        world
+            .authority
+            .issue_for(&id("a"), Validity::days(7))
+            .unwrap(),
+    );
     let end = renewed.not_after();
     *lock(&busy.meanwhile) = Some(Box::new(move || {
         let (done, changing) = std::sync::mpsc::channel::<()>();
         std::thread::spawn(move || {
-            changed.set_tags(BTreeMap::from([("role".into(), "edge".into())])).unwrap();
+            changed
+                .set_tags(BTreeMap::from([("role".into(), "edge".into())]))
+                .unwrap();
             changed.set_sync(&StateType::HEALTH, false).unwrap();
             changed.reload_identity(renewed).unwrap();
             drop(done);
@@ -260,9 +365,15 @@ async fn changes_during_a_start_apply_after_it() {
         let _ = changing.recv_timeout(Duration::from_millis(200));
     }));
     cluster.start().await.unwrap();
-    until("it has its tags", || cluster.local_node().tags.contains_key("role")).await;
+    until("it has its tags", || {
+        cluster.local_node().tags.contains_key("role")
+    })
+    .await;
     until("it does not share the type", || {
-        matches!(cluster.broadcast(StateType::HEALTH, "x", &1), Err(Error::TypeDisabled { .. }))
+        matches!(
+            cluster.broadcast(StateType::HEALTH, "x", &1),
+            Err(Error::TypeDisabled { .. })
+        )
     })
     .await;
     until("it has its certificate", || {
@@ -275,35 +386,66 @@ async fn changes_during_a_start_apply_after_it() {
 #[tokio::test(start_paused = true)]
 async fn a_start_that_nobody_looks_at_any_more_holds_up_no_stop() {
     let (world, dir) = (world(Weather::default()), tempfile::tempdir().unwrap());
-    let config = Config { state_dir: Some(dir.path().into()), ..world.config("a", 1, &[9]) };
+    let config = Config {
+        state_dir: Some(dir.path().into()),
+        ..world.config("a", 1, &[9])
+    };
     let cluster = Cluster::new(config).unwrap();
     let mut saved = Box::pin(cluster.start());
-    assert!(saved.as_mut().now_or_never().is_none(), "it reads the state file, and waits for its seed");
+    assert!(
+        saved.as_mut().now_or_never().is_none(),
+        "it reads the state file, and waits for its seed"
+    );
     cluster.stop().await.unwrap(); // paused time runs ahead of the thread that reads the file: no limit would hold
     assert!(cluster.start().await.unwrap().is_some());
     assert!(matches!(saved.await, Err(Error::StoppedWhileStarting)));
-    assert!(cluster.is_running(), "the start that was given up takes nothing from the next one");
+    assert!(
+        cluster.is_running(),
+        "the start that was given up takes nothing from the next one"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_does_not_start_in_another_zone_than_its_certificate_pins() {
     let world = world(Weather::default());
-    let config = Config { zone: Some("fra".into()), ..world.config("a", 1, &[]) };
+    let config = Config {
+        zone: Some("fra".into()),
+        ..world.config("a", 1, &[])
+    };
     let cluster = started(config.clone()).await;
     world.authority.pin_zone(&id("a"), Some("fra")).unwrap();
-    cluster.reload_identity(world.authority.issue(&id("a")).unwrap()).unwrap();
+    cluster
+        .reload_identity(world.authority.issue(&id("a")).unwrap())
+        .unwrap();
     cluster.stop().await.unwrap();
-    cluster.update_config(Config { zone: Some("ams".into()), ..config }).unwrap();
+    cluster
+        .update_config(Config {
+            zone: Some("ams".into()),
+            ..config
+        })
+        .unwrap();
     let error = cluster.start().await.unwrap_err().to_string();
-    assert!(error.contains("it is for zone \"fra\", and the node's zone is \"ams\""), "{error}");
+    assert!(
+        error.contains("it is for zone \"fra\", and the node's zone is \"ams\""),
+        "{error}"
+    );
 }
 
 #[cfg(unix)]
 #[tokio::test(start_paused = true)]
 async fn take_over_does_not_replace_a_file_that_is_not_a_socket() {
-    let (world, file) = (world(Weather::default()), tempfile::NamedTempFile::new().unwrap());
-    let taken = Cluster::new(world.config("a", 1, &[])).unwrap().take_over(file.path()).await;
-    assert!(matches!(taken, Err(Error::System { .. })) && file.path().is_file(), "{taken:?}");
+    let (world, file) = (
+        world(Weather::default()),
+        tempfile::NamedTempFile::new().unwrap(),
+    );
+    let taken = Cluster::new(world.config("a", 1, &[]))
+        .unwrap()
+        .take_over(file.path())
+        .await;
+    assert!(
+        matches!(taken, Err(Error::System { .. })) && file.path().is_file(),
+        "{taken:?}"
+    );
 }
 
 #[cfg(feature = "metrics")]
@@ -316,8 +458,13 @@ mod recorded {
     fn gauge(recorder: &PrometheusRecorder, node: &Cluster, series: &str) -> usize {
         node.report_metrics();
         let page = recorder.handle().render();
-        let value = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix("} "));
-        value.unwrap_or_else(|| panic!("{series} is missing: {page}")).parse().unwrap()
+        let value = page
+            .lines()
+            .find_map(|line| line.strip_prefix(series)?.strip_prefix("} "));
+        value
+            .unwrap_or_else(|| panic!("{series} is missing: {page}"))
+            .parse()
+            .unwrap()
     }
 
     #[tokio::test(start_paused = true)]
@@ -329,7 +476,10 @@ mod recorded {
         let isolated = || gauge(&recorder, &fleet[0], r#"phalanx_isolated{node_id="n1""#);
         assert_eq!(isolated(), 0);
         world.network.group(address(1), 1);
-        until("it is cut off", || fleet[0].view() != ClusterView::Connected).await;
+        until("it is cut off", || {
+            fleet[0].view() != ClusterView::Connected
+        })
+        .await;
         assert_eq!(isolated(), 1);
         world.network.group(address(1), 0);
         until("it is back", || fleet[0].view() == ClusterView::Connected).await;
@@ -348,7 +498,8 @@ mod recorded {
                 let recorder = &recorder;
                 move |node: &Cluster, queue: &str| {
                     let node_id = node.node_id();
-                    let series = format!(r#"phalanx_queue_{what}{{node_id="{node_id}",queue="{queue}""#);
+                    let series =
+                        format!(r#"phalanx_queue_{what}{{node_id="{node_id}",queue="{queue}""#);
                     gauge(recorder, node, &series)
                 }
             });
@@ -360,7 +511,9 @@ mod recorded {
                     fleet[0].send(&id("n2"), "news", "hello").await.unwrap();
                 }
             }
-            while events.next().now_or_never().is_some() || changes.next().now_or_never().is_some() {}
+            while events.next().now_or_never().is_some() || changes.next().now_or_never().is_some()
+            {
+            }
             for queue in ["events to a subscriber", "changes to a watcher"] {
                 assert_eq!(length(&fleet[0], queue), 0, "{queue}");
                 assert!(longest(&fleet[0], queue) >= 50, "{queue}");
@@ -378,13 +531,19 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn on_a_lossy_network_nobody_is_taken_for_dead_and_everything_arrives() {
-        let weather =
-            Weather { loss: 0.03, duplication: 0.02, jitter: Duration::from_millis(2), ..Weather::default() };
+        let weather = Weather {
+            loss: 0.03,
+            duplication: 0.02,
+            jitter: Duration::from_millis(2),
+            ..Weather::default()
+        };
         let world = world(weather);
         let fleet = world.fleet(5).await;
         for round in 0..40_u32 {
             let writer = &fleet[round as usize % 5];
-            writer.broadcast("routes", format!("k{}", round % 7), &round).unwrap();
+            writer
+                .broadcast("routes", format!("k{}", round % 7), &round)
+                .unwrap();
             sleep(Duration::from_millis(500)).await;
         }
         let newest = |node: &Cluster| {
@@ -396,9 +555,15 @@ mod slow {
             records.sort();
             records
         };
-        until("all hold the same", || fleet.iter().all(|node| newest(node) == newest(&fleet[0]))).await;
+        until("all hold the same", || {
+            fleet.iter().all(|node| newest(node) == newest(&fleet[0]))
+        })
+        .await;
         assert_eq!(newest(&fleet[0]).len(), 7);
-        let deaths: u64 = fleet.iter().map(|node| node.stats().gossip.counters.deaths).sum();
+        let deaths: u64 = fleet
+            .iter()
+            .map(|node| node.stats().gossip.counters.deaths)
+            .sum();
         assert_eq!(deaths, 0);
     }
 
@@ -425,7 +590,10 @@ mod slow {
                 fold(&mut stream, &mut seen, rng.usize(..120));
             }
             fold(&mut stream, &mut seen, usize::MAX);
-            let there = node.states(&of).into_iter().map(|record| (record.key.clone(), record));
+            let there = node
+                .states(&of)
+                .into_iter()
+                .map(|record| (record.key.clone(), record));
             assert_eq!(seen, there.collect(), "sim seed {sim_seed}");
         }
     }

@@ -62,19 +62,27 @@ impl RunHost {
         if run.has_retired() {
             return 0;
         }
-        let taken = run.take(way, |protocol, now| verified.lend(protocol, |protocol| input(protocol, now)));
+        let taken = run.take(way, |protocol, now| {
+            verified.lend(protocol, |protocol| input(protocol, now))
+        });
         run.turn.yield_if_over().await;
         taken
     }
 }
 
 /// Verifies the signatures of a packet's new records, up to the first forgery, without the core's lock.
-pub(super) async fn verify_unlocked(run: &Running, from: &NodeId, packet: &Bytes) -> VerifiedSignatures {
+pub(super) async fn verify_unlocked(
+    run: &Running,
+    from: &NodeId,
+    packet: &Bytes,
+) -> VerifiedSignatures {
     let mut verified = VerifiedSignatures::default();
     if run.signs_nothing {
         return verified;
     }
-    let Some(records) = SignedRecords::find(packet) else { return verified };
+    let Some(records) = SignedRecords::find(packet) else {
+        return verified;
+    };
     let checks = run.step(|protocol, now| records.select(protocol, from, now));
     for check in checks.unwrap_or_default() {
         run.turn.yield_if_over().await;
@@ -95,7 +103,9 @@ impl TransportHost for RunHost {
 
     fn introduce(&self, peer: Option<&NodeId>) -> Introduction {
         // The transport briefly outlives its run. No peer admits this introduction.
-        let Some(run) = self.run() else { return bare_introduction("", NodeId::random(), 0) };
+        let Some(run) = self.run() else {
+            return bare_introduction("", NodeId::random(), 0);
+        };
         // A stopping node's socket closes before a peer can act on the fallback.
         run.read_core(|protocol| protocol.introduction(peer))
             .unwrap_or_else(|| bare_introduction(&run.cluster, run.node_id.clone(), run.epoch))
@@ -104,10 +114,16 @@ impl TransportHost for RunHost {
     fn judge(&self, peer: &Introduction) -> Judgement {
         let Some(run) = self.run() else {
             // Not `LEFT`: a peer that has just accepted our dial would conclude that the node is gone.
-            return Judgement::Refuse(CloseCode::RESTARTING, "another process has this node".into());
+            return Judgement::Refuse(
+                CloseCode::RESTARTING,
+                "another process has this node".into(),
+            );
         };
         if run.read_core(Protocol::has_signed_claim) == Some(false) {
-            return Judgement::Refuse(CloseCode::RESTARTING, "this node waits for its signing key".into());
+            return Judgement::Refuse(
+                CloseCode::RESTARTING,
+                "this node waits for its signing key".into(),
+            );
         }
         let now = run.clock.now();
         run.read_core(|protocol| protocol.judge(peer, now))
@@ -200,7 +216,8 @@ impl TransportHost for RunHost {
     fn frame<'a>(&'a self, peer: &'a NodeId, stream: StreamId, bytes: Bytes) -> HostWork<'a, ()> {
         Box::pin(async move {
             let event = StreamEvent::Frame(bytes.clone());
-            let input = |protocol: &mut Protocol, now| protocol.handle_stream(peer, stream, event, now);
+            let input =
+                |protocol: &mut Protocol, now| protocol.handle_stream(peer, stream, event, now);
             self.receive("exchange", peer, &bytes, input).await;
         })
     }
@@ -214,18 +231,24 @@ impl TransportHost for RunHost {
     fn stream(&self, peer: &NodeId, stream: StreamId, event: StreamEvent) {
         if let Some(run) = self.run() {
             run.give_way(); // each frame that is sent has the core build the next
-            run.take("exchange", |protocol, now| protocol.handle_stream(peer, stream, event, now));
+            run.take("exchange", |protocol, now| {
+                protocol.handle_stream(peer, stream, event, now)
+            });
         }
     }
 
     fn direct(&self, peer: &NodeId, head: &[u8], size: usize) -> Result<Taker, Reply> {
-        let Some(driver) = self.run().and_then(|run| run.driver()) else { return Err(direct::no_handler()) };
+        let Some(driver) = self.run().and_then(|run| run.driver()) else {
+            return Err(direct::no_handler());
+        };
         driver.channels.offer(peer, head, size)
     }
 
     fn stream_id(&self) -> StreamId {
         // Without a run the id is never used.
-        let Some(run) = self.run() else { return StreamId(0) };
+        let Some(run) = self.run() else {
+            return StreamId(0);
+        };
         StreamId(run.last_stream.fetch_add(2, Relaxed) + 2)
     }
 

@@ -29,7 +29,13 @@ impl Driver {
         let run = self.run().ok_or(Error::NotRunning)?;
         let mut synced = run.synced();
         drop(run); // do not keep it alive while waiting
-        let waiting = async move { synced.wait_for(Option::is_some).await.ok().and_then(|peers| *peers) };
+        let waiting = async move {
+            synced
+                .wait_for(Option::is_some)
+                .await
+                .ok()
+                .and_then(|peers| *peers)
+        };
         match self.within(limit, waiting).await? {
             Some(Some(peers)) => Ok(Synced { peers }),
             Some(None) => Err(Error::NotRunning),
@@ -57,10 +63,15 @@ impl Driver {
         let shared = Arc::clone(&slot);
         let waiting = poll_fn(move |cx| {
             let mut slot = lock(&shared);
-            let Some(waiting) = slot.as_mut() else { return Poll::Pending };
+            let Some(waiting) = slot.as_mut() else {
+                return Poll::Pending;
+            };
             waiting.as_mut().poll(cx)
         });
-        let mut task = AbortOnDrop(run.runtime.spawn(async move { timeout(limit, waiting).await.ok() }));
+        let mut task = AbortOnDrop(
+            run.runtime
+                .spawn(async move { timeout(limit, waiting).await.ok() }),
+        );
         drop(run);
         let result = tokio::select! {
             biased;
@@ -74,11 +85,15 @@ impl Driver {
 
     /// A timer for a caller that may be on any executor. It runs on the node's runtime, or else on the caller's; without
     /// either it never ends.
-    pub(crate) fn expiry(driver: Option<&Self>, limit: Duration) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn expiry(
+        driver: Option<&Self>,
+        limit: Duration,
+    ) -> impl Future<Output = ()> + use<> {
         let of_node = driver.and_then(Self::run).map(|run| run.runtime.clone());
         async move {
             if let Some(runtime) = of_node.or_else(|| Handle::try_current().ok()) {
-                let mut timer = AbortOnDrop(runtime.spawn(boxed(async move { sleep(limit).await })));
+                let mut timer =
+                    AbortOnDrop(runtime.spawn(boxed(async move { sleep(limit).await })));
                 if (&mut timer.0).await.is_ok() {
                     return;
                 }
@@ -93,7 +108,9 @@ impl Driver {
         &self,
         task: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, Error> {
-        let Some(runtime) = self.run().map(|run| run.runtime.clone()) else { return Ok(task.await) };
+        let Some(runtime) = self.run().map(|run| run.runtime.clone()) else {
+            return Ok(task.await);
+        };
         runtime.spawn(task).await.map_err(|_| Error::NotRunning)
     }
 

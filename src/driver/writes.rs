@@ -27,19 +27,25 @@ impl Driver {
     /// Writes a batch. All records are validated before the first is stored.
     pub(crate) fn broadcast_many(&self, states: Vec<SyncableState>) -> Result<usize, Error> {
         if states.len() <= BATCH_LEN {
-            return self.command(|protocol, now| protocol.broadcast_many(states, now)).unwrap_or(Ok(0));
+            return self
+                .command(|protocol, now| protocol.broadcast_many(states, now))
+                .unwrap_or(Ok(0));
         }
         // A million records under one lock would stall probes for seconds, and the node would be declared dead.
         let samples = one_of_each_type(&states);
         for slice in states.chunks(BATCH_LEN).chain([&samples[..]]) {
-            self.step_of_batch(|protocol, now| protocol.check_many(slice, now)).unwrap_or(Ok(()))?;
+            self.step_of_batch(|protocol, now| protocol.check_many(slice, now))
+                .unwrap_or(Ok(()))?;
         }
-        self.read_core(|protocol| protocol.refuse_many(&samples)).unwrap_or(Ok(()))?;
+        self.read_core(|protocol| protocol.refuse_many(&samples))
+            .unwrap_or(Ok(()))?;
         let mut states = states.into_iter();
         let mut accepted = 0;
         while states.len() > 0 {
             let slice = states.by_ref().take(SLICE_LEN).collect();
-            accepted += self.step_of_batch(|protocol, now| protocol.take_many(slice, now)).unwrap_or(0);
+            accepted += self
+                .step_of_batch(|protocol, now| protocol.take_many(slice, now))
+                .unwrap_or(0);
         }
         Ok(accepted)
     }
@@ -52,7 +58,10 @@ impl Driver {
     }
 
     pub(super) fn offer(&self, records: Vec<SyncableState>) -> Option<Result<usize, Error>> {
-        if records.first().is_some_and(|record| self.switch_off(&record.state_type).is_some()) {
+        if records
+            .first()
+            .is_some_and(|record| self.switch_off(&record.state_type).is_some())
+        {
             return Some(Ok(0)); // the type is not shared
         }
         self.step_of_batch(|protocol, now| protocol.broadcast_many(records, now))
@@ -71,7 +80,11 @@ impl Driver {
         }
         // Only a node with the tombstone is known to lack the record.
         let Spread { reached, missing } = holders.into();
-        Ok(Holders { lacking: reached, silent: missing, ..Holders::default() })
+        Ok(Holders {
+            lacking: reached,
+            silent: missing,
+            ..Holders::default()
+        })
     }
 
     /// Asks which nodes store the record or the tombstone under `key`. Also returns whether it is a tombstone.
@@ -82,7 +95,9 @@ impl Driver {
         limit: Duration,
     ) -> Result<(Holders, bool), Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
-        let (holders, is_removal) = run.confirm(state_type, key, limit).ok_or(Error::NotRunning)?;
+        let (holders, is_removal) = run
+            .confirm(state_type, key, limit)
+            .ok_or(Error::NotRunning)?;
         let run_id = run.run_id;
         drop(run); // do not keep it alive while waiting
         tokio::select! {
@@ -111,13 +126,20 @@ impl Driver {
         let counted = Arc::clone(&taken);
         let mut waiting = self.run().ok_or(Error::NotRunning)?.waiting();
         let flushing = async move {
-            let types: Vec<_> = samples.into_iter().map(|record| record.state_type).collect();
+            let types: Vec<_> = samples
+                .into_iter()
+                .map(|record| record.state_type)
+                .collect();
             let mut unwritten = states.into_iter();
             let mut written = 0;
             while unwritten.len() > 0 {
                 waiting.borrow_and_update();
-                let write = |protocol: &mut Protocol, now| write_slice(protocol, &mut unwritten, now);
-                let result = driver.upgrade().ok_or(Error::NotRunning)?.step_of_batch(write);
+                let write =
+                    |protocol: &mut Protocol, now| write_slice(protocol, &mut unwritten, now);
+                let result = driver
+                    .upgrade()
+                    .ok_or(Error::NotRunning)?
+                    .step_of_batch(write);
                 match result.ok_or(Error::NotRunning)? {
                     Ok((accepted, last)) => {
                         counted.fetch_add(accepted, SeqCst);
@@ -132,21 +154,37 @@ impl Driver {
                     Err(error) => return Err(error),
                 }
             }
-            waiting.wait_for(|oldest| *oldest > written).await.map(drop).map_err(|_| Error::NotRunning)?;
+            waiting
+                .wait_for(|oldest| *oldest > written)
+                .await
+                .map(drop)
+                .map_err(|_| Error::NotRunning)?;
             // With a key in a device, records of signed types go from the outbox to the key's queue.
             let last = |protocol: &Protocol| types.iter().find_map(|of| protocol.last_to_sign(of));
-            let last = driver.upgrade().and_then(|driver| driver.read_core(last)).flatten();
+            let last = driver
+                .upgrade()
+                .and_then(|driver| driver.read_core(last))
+                .flatten();
             let oldest = || driver.upgrade()?.read_core(Protocol::oldest_to_sign);
-            while oldest().ok_or(Error::NotRunning)?.zip(last).is_some_and(|(oldest, last)| oldest <= last) {
+            while oldest()
+                .ok_or(Error::NotRunning)?
+                .zip(last)
+                .is_some_and(|(oldest, last)| oldest <= last)
+            {
                 waiting.changed().await.map_err(|_| Error::NotRunning)?;
             }
             Ok(counted.load(SeqCst))
         };
         self.within(limit, flushing).await?.unwrap_or_else(|| {
             let taken = taken.load(SeqCst);
-            let remedy =
-                format!("{taken} were taken and are on their way; write more slowly, or wait longer");
-            Err(Error::Timeout { what: format!("the flush of {count} records"), limit, remedy })
+            let remedy = format!(
+                "{taken} were taken and are on their way; write more slowly, or wait longer"
+            );
+            Err(Error::Timeout {
+                what: format!("the flush of {count} records"),
+                limit,
+                remedy,
+            })
         })
     }
 }

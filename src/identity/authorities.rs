@@ -83,17 +83,26 @@ pub(super) struct ValidPath {
 impl Authorities {
     /// Sorts the certificates of a CA file into roots and intermediates.
     pub(super) fn new(certificates: &[CertificateDer<'static>]) -> Result<Self, String> {
-        let facts = certificates.iter().map(x509::facts).collect::<Result<Vec<_>, _>>()?;
-        let mut authorities =
-            Self { anchors: Vec::new(), roots: Vec::new(), limits: Vec::new(), below: Vec::new() };
-        let is_below: Vec<_> = (0..facts.len()).map(|at| is_below_a_root(at, &facts)).collect();
+        let facts = certificates
+            .iter()
+            .map(x509::facts)
+            .collect::<Result<Vec<_>, _>>()?;
+        let mut authorities = Self {
+            anchors: Vec::new(),
+            roots: Vec::new(),
+            limits: Vec::new(),
+            below: Vec::new(),
+        };
+        let is_below: Vec<_> = (0..facts.len())
+            .map(|at| is_below_a_root(at, &facts))
+            .collect();
         for ((certificate, facts), is_below) in certificates.iter().zip(facts).zip(is_below) {
             if is_below {
                 // Not an anchor, so that its root's expiry, revocations and constraints apply to it.
                 authorities.below.push(certificate.clone());
             } else {
-                let anchor =
-                    webpki::anchor_from_trusted_cert(certificate).map_err(|error| error.to_string())?;
+                let anchor = webpki::anchor_from_trusted_cert(certificate)
+                    .map_err(|error| error.to_string())?;
                 let mut anchor = anchor.to_owned();
                 authorities.limits.push(UriLimits::take_from(&mut anchor));
                 authorities.anchors.push(anchor);
@@ -122,9 +131,13 @@ impl Authorities {
         &'a self,
         sent: &'a [CertificateDer<'_>],
     ) -> Vec<CertificateDer<'a>> {
-        let here = self.below.iter().filter(|here| !sent.iter().any(|sent| sent[..] == here[..]));
+        let here = self
+            .below
+            .iter()
+            .filter(|here| !sent.iter().any(|sent| sent[..] == here[..]));
         let sent = sent.iter().map(|sent| CertificateDer::from(&sent[..]));
-        sent.chain(here.map(|here| CertificateDer::from(&here[..]))).collect()
+        sent.chain(here.map(|here| CertificateDer::from(&here[..])))
+            .collect()
     }
 
     /// Checks a path that webpki has accepted.
@@ -133,12 +146,17 @@ impl Authorities {
         path: &VerifiedPath<'_>,
         rules: &PathRules<'_>,
     ) -> Result<ValidPath, webpki::Error> {
-        let index = self.anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
+        let index = self
+            .anchors
+            .iter()
+            .position(|anchor| std::ptr::eq(anchor, path.anchor()));
         let index = index.ok_or(webpki::Error::UnknownIssuer)?;
         let root = &self.roots[index];
         let limits = &self.limits[index];
         let mut issuers = path.intermediate_certificates();
-        if !limits.allow(&path.end_entity().der()) || !issuers.all(|issuer| limits.allow(&issuer.der())) {
+        if !limits.allow(&path.end_entity().der())
+            || !issuers.all(|issuer| limits.allow(&issuer.der()))
+        {
             return Err(webpki::Error::NameConstraintViolation);
         }
         let read = |der: &CertificateDer<'_>| x509::facts(der).map_err(|_| webpki::Error::BadDer);
@@ -147,7 +165,13 @@ impl Authorities {
             on_path.push(read(&issuer.der())?);
         }
         // Other nodes may have accepted such a path, so a signature under it is unknown, not forged.
-        let fault = |error| if rules.now.is_some() { error } else { webpki::Error::UnknownIssuer };
+        let fault = |error| {
+            if rules.now.is_some() {
+                error
+            } else {
+                webpki::Error::UnknownIssuer
+            }
+        };
         let issuers = on_path[1..].iter().chain([root]);
         for (at, (certificate, issuer)) in on_path.iter().zip(issuers).enumerate() {
             check_revoked(certificate, issuer, at > 0, rules)?;
@@ -160,12 +184,18 @@ impl Authorities {
             }
         }
         if let Some(enrolled) = on_path[0].marks.enrolled()
-            && rules.lists.iter().any(|list| list.revokes_enrolled(enrolled) && list.is_by(root))
+            && rules
+                .lists
+                .iter()
+                .any(|list| list.revokes_enrolled(enrolled) && list.is_by(root))
         {
             return Err(webpki::Error::CertRevoked);
         }
         // Self-issued certificates do not count (RFC 5280 §6.1.4 (l)).
-        let steps = on_path[1..].iter().filter(|issuer| issuer.subject != issuer.issuer).count();
+        let steps = on_path[1..]
+            .iter()
+            .filter(|issuer| issuer.subject != issuer.issuer)
+            .count();
         if root.path_len.is_some_and(|most| steps > most as usize) {
             return Err(fault(webpki::Error::PathLenConstraintViolated));
         }
@@ -178,18 +208,32 @@ impl Authorities {
                 return Err(webpki::Error::CertExpired { time, not_after });
             }
         }
-        let end = on_path.iter().map(|facts| facts.not_after).fold(root.not_after, SystemTime::min);
+        let end = on_path
+            .iter()
+            .map(|facts| facts.not_after)
+            .fold(root.not_after, SystemTime::min);
         // Expiry does not matter for claims, so any path will do.
         let is_longest = end == on_path[0].not_after || rules.now.is_none();
         let grants = grants_of_path(&on_path, root);
-        Ok(ValidPath { leaf: on_path.swap_remove(0), end, is_longest, grants })
+        Ok(ValidPath {
+            leaf: on_path.swap_remove(0),
+            end,
+            is_longest,
+            grants,
+        })
     }
 }
 
 fn grants_of_path(path: &[Facts], anchor: &Facts) -> Grants {
     // An intermediate needs the grant even where it acts as a root, or nodes that have its root would decide otherwise.
-    let most = if anchor.subject == anchor.issuer { Grants::operator() } else { anchor.grants.clone() };
-    path.iter().fold(most, |grants, certificate| grants.intersection(&certificate.grants))
+    let most = if anchor.subject == anchor.issuer {
+        Grants::operator()
+    } else {
+        anchor.grants.clone()
+    };
+    path.iter().fold(most, |grants, certificate| {
+        grants.intersection(&certificate.grants)
+    })
 }
 
 /// Applies every list of the issuer, whatever distribution points the list and the certificate name.
@@ -200,7 +244,11 @@ fn check_revoked(
     rules: &PathRules<'_>,
 ) -> Result<(), webpki::Error> {
     let mut has_list = false;
-    for list in rules.lists.iter().filter(|list| list.is_about(is_authority) && list.is_by(issuer)) {
+    for list in rules
+        .lists
+        .iter()
+        .filter(|list| list.is_about(is_authority) && list.is_by(issuer))
+    {
         if list.revokes(certificate) {
             return Err(webpki::Error::CertRevoked);
         }
@@ -217,12 +265,15 @@ pub(super) fn as_sent(
     mut chain: Vec<CertificateDer<'static>>,
     known: &[CertificateDer<'static>],
 ) -> Vec<CertificateDer<'static>> {
-    let is_root = |der: &CertificateDer<'_>| x509::facts(der).is_ok_and(|facts| has_issued(&facts, &facts));
+    let is_root =
+        |der: &CertificateDer<'_>| x509::facts(der).is_ok_and(|facts| has_issued(&facts, &facts));
     let leaf = chain.remove(0);
     chain.retain(|certificate| !is_root(certificate));
     chain.insert(0, leaf);
     for _ in 0..CHAIN_MAX {
-        let Some(issuer) = missing_issuer(&chain, known) else { break };
+        let Some(issuer) = missing_issuer(&chain, known) else {
+            break;
+        };
         let len = encoded_len(&chain) + encoded_len(std::slice::from_ref(issuer));
         if chain.len() == CHAIN_MAX || len > CHAIN_LEN_MAX {
             break;
@@ -237,20 +288,29 @@ fn missing_issuer<'a>(
     chain: &[CertificateDer<'static>],
     known: &'a [CertificateDer<'static>],
 ) -> Option<&'a CertificateDer<'static>> {
-    let sent: Vec<_> = chain.iter().filter_map(|certificate| x509::facts(certificate).ok()).collect();
-    let has_issuer = |certificate: &Facts| sent.iter().any(|issuer| has_issued(issuer, certificate));
+    let sent: Vec<_> = chain
+        .iter()
+        .filter_map(|certificate| x509::facts(certificate).ok())
+        .collect();
+    let has_issuer =
+        |certificate: &Facts| sent.iter().any(|issuer| has_issued(issuer, certificate));
     let now = clock::wall_now();
     let mut candidates = Vec::new();
     for der in known {
-        let Ok(issuer) = x509::facts(der) else { continue };
-        let is_needed = sent.iter().any(|below| has_issued(&issuer, below) && !has_issuer(below));
+        let Ok(issuer) = x509::facts(der) else {
+            continue;
+        };
+        let is_needed = sent
+            .iter()
+            .any(|below| has_issued(&issuer, below) && !has_issuer(below));
         if is_needed && !has_issued(&issuer, &issuer) {
             candidates.push((der, issuer));
         }
     }
     // The CA file may still list an intermediate next to its renewal.
-    let (best, _) =
-        candidates.into_iter().max_by_key(|(_, facts)| (facts.not_before <= now, facts.not_after))?;
+    let (best, _) = candidates
+        .into_iter()
+        .max_by_key(|(_, facts)| (facts.not_before <= now, facts.not_after))?;
     Some(best)
 }
 
@@ -276,7 +336,8 @@ fn is_below_a_root(at: usize, all: &[Facts]) -> bool {
 
 /// Whether `issuer` signed a certificate, by name and by signature.
 pub(super) fn has_issued(issuer: &Facts, certificate: &Facts) -> bool {
-    issuer.subject == certificate.issuer && is_signed_by(&certificate.signed, &certificate.signature, issuer)
+    issuer.subject == certificate.issuer
+        && is_signed_by(&certificate.signed, &certificate.signature, issuer)
 }
 
 /// The length of a chain's wire form.
@@ -290,7 +351,11 @@ pub(super) fn roots(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'static
     for (at, root) in pem::certificates(pem, what)?.into_iter().enumerate() {
         if let Err(text) = check_authority(&root) {
             let text = format!("certificate {} in it: {text}", at + 1);
-            return Err(fault(what, text, "list the authorities' certificates, and nothing else"));
+            return Err(fault(
+                what,
+                text,
+                "list the authorities' certificates, and nothing else",
+            ));
         }
         if !roots.contains(&root) {
             roots.push(root);

@@ -26,7 +26,10 @@ impl FilePaths {
     /// Whether each can be replaced without harm to another.
     #[cfg(feature = "authority")]
     pub(crate) fn are_distinct(&self) -> bool {
-        let all: Vec<_> = [&self.ca, &self.cert, &self.key].into_iter().chain(&self.crl).collect();
+        let all: Vec<_> = [&self.ca, &self.cert, &self.key]
+            .into_iter()
+            .chain(&self.crl)
+            .collect();
         (1..all.len()).all(|at| !all[..at].contains(&all[at]))
     }
 }
@@ -54,7 +57,12 @@ impl<'a> Files<'a> {
     /// A keyed hash of the contents, which detects changes without revealing the key.
     pub(crate) fn fingerprint(&self, secret: (u64, u64)) -> u128 {
         let mut hasher = SipHasher13::new_with_keys(secret.0, secret.1);
-        for part in [&self.ca, &self.cert, &*self.key, self.crl.as_ref().unwrap_or(&Vec::new())] {
+        for part in [
+            &self.ca,
+            &self.cert,
+            &*self.key,
+            self.crl.as_ref().unwrap_or(&Vec::new()),
+        ] {
             hasher.write(&(part.len() as u64).to_be_bytes());
             hasher.write(part);
         }

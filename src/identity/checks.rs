@@ -3,8 +3,8 @@
 use std::time::SystemTime;
 
 use super::{
-    ALLOW_ISSUERS, Identity, ListInForce, Policy, RejectionKind, Role, Trust, constraints, crl, file::fault,
-    x509,
+    ALLOW_ISSUERS, Identity, ListInForce, Policy, RejectionKind, Role, Trust, constraints, crl,
+    file::fault, x509,
 };
 use crate::Error;
 
@@ -35,11 +35,15 @@ impl Identity {
         let what = || format!("certificate of {}", self.own.name);
         let clock = x509::written(now);
         if let Some(ended) = self.own.endings.iter().find(|ending| ending.term.end < now) {
-            let text = format!("it expired at {}; the clock says {clock}", x509::written(ended.term.end));
+            let text = format!(
+                "it expired at {}; the clock says {clock}",
+                x509::written(ended.term.end)
+            );
             return Err(match ended.authority() {
                 None => fault(what(), text, "issue a new one, or set the clock"),
                 Some(name) => {
-                    let remedy = "name a CA file and a certificate of another one, or set the clock";
+                    let remedy =
+                        "name a CA file and a certificate of another one, or set the clock";
                     fault(format!("certificate authority {name}"), text, remedy)
                 }
             });
@@ -49,7 +53,11 @@ impl Identity {
             let text = format!("it is valid from {since} on; the clock says {clock}");
             return Err(fault(what(), text, "set the clock, or issue a new one"));
         }
-        if self.roots.iter().all(|root| x509::facts(root).is_ok_and(|facts| facts.not_after < now)) {
+        if self
+            .roots
+            .iter()
+            .all(|root| x509::facts(root).is_ok_and(|facts| facts.not_after < now))
+        {
             return Err(fault(
                 "CA file",
                 "all its certificates have expired",
@@ -58,12 +66,19 @@ impl Identity {
         }
         if policy.crl_required && self.crls.is_empty() {
             let remedy = "name the authority's list as tls.crl, or leave tls.crl-required off";
-            return Err(fault("revocation list", "tls.crl-required is on, and there is none", remedy));
+            return Err(fault(
+                "revocation list",
+                "tls.crl-required is on, and there is none",
+                remedy,
+            ));
         }
         let trust = Trust::new(self, policy)?;
         for role in [Role::Dialled, Role::Dialler] {
             if let Err(rejection) = trust.judge(self.chain(), role, x509::unix_time(now)) {
-                let text = format!("peers that trust the same CA file would refuse it: {}", rejection.reason);
+                let text = format!(
+                    "peers that trust the same CA file would refuse it: {}",
+                    rejection.reason
+                );
                 return Err(fault(what(), text, self.remedy_for(rejection.kind)));
             }
         }
@@ -78,7 +93,9 @@ impl Identity {
             RejectionKind::NoList if self.is_enrolled() => {
                 "put a list from phalanx crl publish --with-issuers into tls.crl, or turn tls.crl-required off"
             }
-            RejectionKind::NoList => "add its issuer's list to tls.crl, or turn tls.crl-required off",
+            RejectionKind::NoList => {
+                "add its issuer's list to tls.crl, or turn tls.crl-required off"
+            }
             RejectionKind::UnknownIssuer => return self.remedy_for_unknown_issuer(),
             RejectionKind::Malformed if self.is_enrolled() => ALLOW_ISSUERS,
             RejectionKind::Purpose => {
@@ -96,8 +113,14 @@ impl Identity {
 
     /// Names the authority at which the chain breaks off.
     fn remedy_for_unknown_issuer(&self) -> String {
-        let last = self.own.chain.last().and_then(|last| x509::facts(last).ok());
-        let missing = last.map(|last| x509::name(&last.issuer)).unwrap_or_default();
+        let last = self
+            .own
+            .chain
+            .last()
+            .and_then(|last| x509::facts(last).ok());
+        let missing = last
+            .map(|last| x509::name(&last.issuer))
+            .unwrap_or_default();
         format!(
             "the certificate of {missing:?} is missing: if that is an intermediate authority, append it to tls.cert; if it is \
              a root, add it to tls.ca"
@@ -110,8 +133,14 @@ impl Identity {
             Some(pinned) if zone != Some(pinned) => {
                 let said = zone.map_or_else(|| "none".into(), |zone| format!("{zone:?}"));
                 let text = format!("it is for zone {pinned:?}, and the node's zone is {said}");
-                let remedy = format!("set zone = {pinned:?}, or issue a certificate for the node's own zone");
-                Err(fault(format!("certificate of {}", self.own.name), text, remedy))
+                let remedy = format!(
+                    "set zone = {pinned:?}, or issue a certificate for the node's own zone"
+                );
+                Err(fault(
+                    format!("certificate of {}", self.own.name),
+                    text,
+                    remedy,
+                ))
             }
             _ => Ok(()),
         }
@@ -126,12 +155,23 @@ impl Identity {
     pub(super) fn check_same_node(&self, current: &Self) -> Result<(), Error> {
         if self.own.rule != current.own.rule {
             let remedy = "load it with the rule that the node runs with, or restart the node";
-            return Err(fault("new certificate", "it was read by another tls.names", remedy));
+            return Err(fault(
+                "new certificate",
+                "it was read by another tls.names",
+                remedy,
+            ));
         }
         if self.own.name.is_same_node(&current.own.name) {
             return Ok(());
         }
-        let text = format!("it names {}, but this node runs as {}", self.own.name, current.own.name);
-        Err(fault("new certificate", text, "issue one for this node; the old one stays in use"))
+        let text = format!(
+            "it names {}, but this node runs as {}",
+            self.own.name, current.own.name
+        );
+        Err(fault(
+            "new certificate",
+            text,
+            "issue one for this node; the old one stays in use",
+        ))
     }
 }

@@ -37,12 +37,16 @@ impl UriLimits {
         if self.permitted.is_empty() && self.excluded.is_empty() {
             return true;
         }
-        let Ok((uris, has_unreadable_name)) = x509::uris(der) else { return false };
+        let Ok((uris, has_unreadable_name)) = x509::uris(der) else {
+            return false;
+        };
         !has_unreadable_name && uris.iter().all(|uri| self.allow_uri(uri))
     }
 
     fn allow_uri(&self, uri: &str) -> bool {
-        let Some(host) = host_of(uri) else { return false };
+        let Some(host) = host_of(uri) else {
+            return false;
+        };
         let is_in = |hosts: &[String]| hosts.iter().any(|limit| is_within(host, limit));
         (self.permitted.is_empty() || is_in(&self.permitted)) && !is_in(&self.excluded)
     }
@@ -60,7 +64,11 @@ fn split(mut constraints: &[u8]) -> Option<(UriLimits, Vec<u8>)> {
             let (_, base, after) = element(subtrees)?;
             match element(base)? {
                 (URI, host, []) => {
-                    let hosts = if list == EXCLUDED { &mut limits.excluded } else { &mut limits.permitted };
+                    let hosts = if list == EXCLUDED {
+                        &mut limits.excluded
+                    } else {
+                        &mut limits.permitted
+                    };
                     hosts.push(str::from_utf8(host).ok()?.to_ascii_lowercase());
                 }
                 _ => kept.extend(&subtrees[..subtrees.len() - after.len()]),
@@ -81,7 +89,12 @@ fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
         0..=0x7f => (usize::from(length), rest),
         0x81..=0x83 => {
             let (bytes, rest) = rest.split_at_checked(usize::from(length & 0x7f))?;
-            (bytes.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)), rest)
+            (
+                bytes
+                    .iter()
+                    .fold(0, |length, byte| length << 8 | usize::from(*byte)),
+                rest,
+            )
         }
         _ => return None,
     };
@@ -97,7 +110,11 @@ fn host_of(uri: &str) -> Option<&str> {
 
 fn is_within(host: &str, limit: &str) -> bool {
     let host = host.to_ascii_lowercase();
-    if limit.starts_with('.') { host.ends_with(limit) } else { host == limit }
+    if limit.starts_with('.') {
+        host.ends_with(limit)
+    } else {
+        host == limit
+    }
 }
 
 /// Explains a name constraint violation, given the intermediates and the anchors' `limits`.
@@ -106,8 +123,13 @@ pub(super) fn explain(
     issuers: &[CertificateDer<'_>],
     limits: &[UriLimits],
 ) -> String {
-    let refuses = |limits: &&UriLimits| name.is_some_and(|name| !limits.allow_uri(&name.to_string()));
-    if let Some(UriLimits { permitted, excluded }) = limits.iter().find(refuses) {
+    let refuses =
+        |limits: &&UriLimits| name.is_some_and(|name| !limits.allow_uri(&name.to_string()));
+    if let Some(UriLimits {
+        permitted,
+        excluded,
+    }) = limits.iter().find(refuses)
+    {
         let cluster = name.map_or("", |name| &name.cluster);
         return if permitted.is_empty() {
             format!("its authority may certify no URIs of {excluded:?} (name constraints)")
@@ -128,13 +150,22 @@ pub(super) fn explain(
 }
 
 fn has_limits_on_uris(issuer: &CertificateDer<'_>) -> bool {
-    let Ok(issuer) = x509::parse(issuer) else { return false };
+    let Ok(issuer) = x509::parse(issuer) else {
+        return false;
+    };
     issuer.extensions().iter().any(|extension| {
         let ParsedExtension::NameConstraints(constraints) = extension.parsed_extension() else {
             return false;
         };
-        let subtrees = [&constraints.permitted_subtrees, &constraints.excluded_subtrees];
-        subtrees.into_iter().flatten().flatten().any(|subtree| matches!(subtree.base, GeneralName::URI(_)))
+        let subtrees = [
+            &constraints.permitted_subtrees,
+            &constraints.excluded_subtrees,
+        ];
+        subtrees
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|subtree| matches!(subtree.base, GeneralName::URI(_)))
     })
 }
 
@@ -146,13 +177,20 @@ mod tests {
     fn a_host_is_within_itself_and_below_a_dot() {
         let limits = |permitted: &[&str], excluded: &[&str]| {
             let owned = |hosts: &[&str]| hosts.iter().map(ToString::to_string).collect();
-            UriLimits { permitted: owned(permitted), excluded: owned(excluded) }
+            UriLimits {
+                permitted: owned(permitted),
+                excluded: owned(excluded),
+            }
         };
         for (limits, uri, allowed) in [
             (limits(&["edge"], &[]), "spiffe://edge/node/a", true),
             (limits(&["edge"], &[]), "spiffe://Edge/node/a", true),
             (limits(&["edge"], &[]), "spiffe://x.edge/node/a", false),
-            (limits(&[".example.com"], &[]), "https://user@a.example.com:1/?x#y", true),
+            (
+                limits(&[".example.com"], &[]),
+                "https://user@a.example.com:1/?x#y",
+                true,
+            ),
             (limits(&[".example.com"], &[]), "https://example.com", false),
             (limits(&[], &["edge"]), "spiffe://edge/node/a", false),
             (limits(&[], &["edge"]), "spiffe://core/node/a", true),
@@ -169,7 +207,10 @@ mod tests {
         let edge = wrapped(0x30, &wrapped(URI, b"edge"));
         let both = wrapped(0xa0, &[long.as_slice(), &edge].concat());
         let (limits, others) = split(&both).unwrap();
-        assert_eq!((limits.permitted, others), (vec!["edge".to_owned()], wrapped(0xa0, &long)));
+        assert_eq!(
+            (limits.permitted, others),
+            (vec!["edge".to_owned()], wrapped(0xa0, &long))
+        );
         for cut in 1..both.len() {
             assert!(split(&both[..cut]).is_none(), "{cut}");
         }

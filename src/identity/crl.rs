@@ -60,18 +60,27 @@ impl RevocationList {
         signers: &[Facts],
         what: &str,
     ) -> Result<Arc<Self>, Error> {
-        let facts = x509::list_facts(der)
-            .map_err(|text| fault(what, text, "name the authority's complete list of nodes' certificates"))?;
+        let facts = x509::list_facts(der).map_err(|text| {
+            fault(
+                what,
+                text,
+                "name the authority's complete list of nodes' certificates",
+            )
+        })?;
         let list = Self::new(Bytes::copy_from_slice(der), &facts);
         if list.signer(signers).is_none() {
             let has_its_name = |signer: &Facts| x509::is_same_name(&signer.subject, &facts.issuer);
-            let has_its_key = |signer: &Facts| signer.key_id.is_some() && signer.key_id == facts.key_id;
+            let has_its_key =
+                |signer: &Facts| signer.key_id.is_some() && signer.key_id == facts.key_id;
             if signers.iter().any(has_its_name) && !is_accepted(&facts.algorithm) {
                 let text = format!("it is signed with {}", algorithm(&facts.algorithm));
                 let remedy = "have the authority sign it with SHA-256 (for RSA-PSS, with a salt of 32 bytes)";
                 return Err(fault(what, text, remedy));
             }
-            if signers.iter().any(|signer| has_its_name(signer) && has_its_key(signer)) {
+            if signers
+                .iter()
+                .any(|signer| has_its_name(signer) && has_its_key(signer))
+            {
                 let text = "it was changed since its authority signed it";
                 return Err(fault(what, text, "fetch the authority's list again"));
             }
@@ -126,7 +135,11 @@ impl RevocationList {
 
     /// Whether the list's scope covers CA certificates, or else node certificates.
     pub(super) fn is_about(&self, authorities: bool) -> bool {
-        if authorities { self.scope.authorities } else { self.scope.nodes }
+        if authorities {
+            self.scope.authorities
+        } else {
+            self.scope.nodes
+        }
     }
 
     pub(super) fn revokes(&self, certificate: &Facts) -> bool {
@@ -135,8 +148,12 @@ impl RevocationList {
 
     /// Whether the list revokes a node by its id, or with all nodes of its token.
     pub(super) fn revokes_enrolled(&self, enrolled: Enrolled<'_>) -> bool {
-        self.revoked.get(&entry_of_node(enrolled.node)).is_some_and(|at| enrolled.since <= *at)
-            || self.revoked.contains_key(&entry_of_nodes_of(enrolled.token))
+        self.revoked
+            .get(&entry_of_node(enrolled.node))
+            .is_some_and(|at| enrolled.since <= *at)
+            || self
+                .revoked
+                .contains_key(&entry_of_nodes_of(enrolled.token))
     }
 
     /// The index of the list's issuer in `signers`.
@@ -180,7 +197,10 @@ pub(super) fn merge(
 ) -> Result<Vec<Arc<RevocationList>>, Error> {
     let mut fresh: Vec<Arc<RevocationList>> = Vec::new();
     for list in added {
-        match fresh.iter_mut().find(|other| other.is_edition_of(&list, signers)) {
+        match fresh
+            .iter_mut()
+            .find(|other| other.is_edition_of(&list, signers))
+        {
             Some(other) if other.age < list.age => *other = list,
             Some(_) => {}
             None => fresh.push(list),
@@ -188,8 +208,13 @@ pub(super) fn merge(
     }
     let mut kept = known.to_vec();
     for list in fresh {
-        match kept.iter_mut().find(|other| other.is_edition_of(&list, signers)) {
-            Some(other) if other.age > list.age => return Err(older(what, &list.number, &other.number)),
+        match kept
+            .iter_mut()
+            .find(|other| other.is_edition_of(&list, signers))
+        {
+            Some(other) if other.age > list.age => {
+                return Err(older(what, &list.number, &other.number));
+            }
             Some(other) => *other = list,
             None => kept.push(list),
         }
@@ -200,7 +225,9 @@ pub(super) fn merge(
 /// Refuses `new` if it has an older list than `current`, of the same authority and scope.
 pub(super) fn refuse_older(new: &[ListInForce], current: &[ListInForce]) -> Result<(), Error> {
     for new in new {
-        let newer = current.iter().find(|current| current.part == new.part && current.age > new.age);
+        let newer = current
+            .iter()
+            .find(|current| current.part == new.part && current.age > new.age);
         if let Some(current) = newer {
             return Err(older("revocation list", &new.number, &current.number));
         }
@@ -210,7 +237,11 @@ pub(super) fn refuse_older(new: &[ListInForce], current: &[ListInForce]) -> Resu
 
 fn older(what: &str, new: &str, known: &str) -> Error {
     let text = format!("its number {new} is older than {known}, which is in force");
-    fault(what, text, "fetch the authority's newest list; the newer one stays in force")
+    fault(
+        what,
+        text,
+        "fetch the authority's newest list; the newer one stays in force",
+    )
 }
 
 /// An id for an authority, derived from its name and key so that all nodes agree on it.
@@ -252,8 +283,10 @@ impl ListInForce {
         let issuer = issuer_id(signer);
         let mut scope = SipHasher13::new();
         scope.write(&list.scope.point);
-        let is_readable =
-            || BorrowedCertRevocationList::from_der(&list.der).is_ok_and(|list| list.to_owned().is_ok());
+        let is_readable = || {
+            BorrowedCertRevocationList::from_der(&list.der)
+                .is_ok_and(|list| list.to_owned().is_ok())
+        };
         Some(Self {
             issuer,
             part: issuer & !PART | scope.finish() & PART,

@@ -31,7 +31,10 @@ pub(crate) fn digest(bytes: &[u8]) -> Bytes {
     static SHA_256: OnceLock<&'static dyn Hash> = OnceLock::new();
     let hash = SHA_256.get_or_init(|| {
         let suites = provider();
-        let suites = suites.cipher_suites.iter().filter_map(SupportedCipherSuite::tls13);
+        let suites = suites
+            .cipher_suites
+            .iter()
+            .filter_map(SupportedCipherSuite::tls13);
         let mut hashes = suites.map(|suite| suite.common.hash_provider);
         // RFC 8446 §9.1 demands it of every implementation.
         hashes
@@ -43,7 +46,11 @@ pub(crate) fn digest(bytes: &[u8]) -> Bytes {
 
 pub(super) fn is_signed_by(message: &[u8], signature: &[u8], signer: &Facts) -> bool {
     let mut algorithms = provider().signature_verification_algorithms.all.iter();
-    algorithms.any(|algorithm| algorithm.verify_signature(&signer.key, message, signature).is_ok())
+    algorithms.any(|algorithm| {
+        algorithm
+            .verify_signature(&signer.key, message, signature)
+            .is_ok()
+    })
 }
 
 /// Whether the provider supports a signature algorithm, given in DER with its parameters.
@@ -55,17 +62,40 @@ pub(super) fn is_accepted(algorithm: &[u8]) -> bool {
 /// Describes an unsupported signature algorithm, by name if it is a common one.
 pub(super) fn algorithm(identifier: &[u8]) -> String {
     const NAMES: [(&[u8], &str); 6] = [
-        (&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a], "RSA-PSS with an unusual salt or hash"),
-        (&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x05], "SHA-1 and RSA"),
-        (&[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x01], "SHA-1 and ECDSA"),
-        (&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x04], "MD5 and RSA"),
-        (&[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x01], "SHA-224 and ECDSA"),
-        (&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0e], "SHA-224 and RSA"),
+        (
+            &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a],
+            "RSA-PSS with an unusual salt or hash",
+        ),
+        (
+            &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x05],
+            "SHA-1 and RSA",
+        ),
+        (
+            &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x01],
+            "SHA-1 and ECDSA",
+        ),
+        (
+            &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x04],
+            "MD5 and RSA",
+        ),
+        (
+            &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x01],
+            "SHA-224 and ECDSA",
+        ),
+        (
+            &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0e],
+            "SHA-224 and RSA",
+        ),
     ];
-    let found = NAMES.iter().find(|(oid, _)| identifier.windows(oid.len()).any(|part| part == *oid));
+    let found = NAMES
+        .iter()
+        .find(|(oid, _)| identifier.windows(oid.len()).any(|part| part == *oid));
     let name = match found {
         Some((_, name)) => (*name).to_owned(),
-        None => format!("the algorithm {}", x509::hex(&identifier[..identifier.len().min(32)])),
+        None => format!(
+            "the algorithm {}",
+            x509::hex(&identifier[..identifier.len().min(32)])
+        ),
     };
     format!("{name}, which is not accepted")
 }

@@ -69,7 +69,12 @@ impl Drop for KeyTurn {
 
 impl Device {
     pub(super) fn new(scheme: (SignatureScheme, SignatureAlgorithm), key: Arc<SignFn>) -> Self {
-        Self { scheme, key, queue: Arc::default(), worker: Arc::default() }
+        Self {
+            scheme,
+            key,
+            queue: Arc::default(),
+            worker: Arc::default(),
+        }
     }
 
     pub(super) fn scheme(&self) -> SignatureScheme {
@@ -122,14 +127,21 @@ impl Device {
         }
         queue.last_number += 1;
         let number = queue.last_number;
-        queue.jobs.push_back(Job { number, usage, message, answer: Box::new(answer) });
+        queue.jobs.push_back(Job {
+            number,
+            usage,
+            message,
+            answer: Box::new(answer),
+        });
         let _ = worker.waker.try_send(()); // one pending wake-up is enough
         Ok(number)
     }
 
     /// Ends the signing thread, so that the program may fork. The next signature starts a new one.
     pub(super) fn stop_thread(&self) {
-        let Some(Worker { waker, thread }) = lock(&self.worker).take() else { return };
+        let Some(Worker { waker, thread }) = lock(&self.worker).take() else {
+            return;
+        };
         drop(waker);
         let _ = thread.join(); // or a fork could inherit the queue locked
     }
@@ -148,13 +160,17 @@ impl Device {
 
 impl fmt::Debug for Device {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Device").field("scheme", &self.scheme.0).finish_non_exhaustive()
+        f.debug_struct("Device")
+            .field("scheme", &self.scheme.0)
+            .finish_non_exhaustive()
     }
 }
 
 impl TlsKey for Device {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        offered.contains(&self.scheme.0).then(|| Box::new(self.clone()) as _)
+        offered
+            .contains(&self.scheme.0)
+            .then(|| Box::new(self.clone()) as _)
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
@@ -164,7 +180,8 @@ impl TlsKey for Device {
 
 impl Signer for Device {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
-        Self::sign(self, message).map_err(|fault| rustls::Error::General(format!("the signing key: {fault}")))
+        Self::sign(self, message)
+            .map_err(|fault| rustls::Error::General(format!("the signing key: {fault}")))
     }
 
     fn scheme(&self) -> SignatureScheme {
@@ -200,11 +217,13 @@ impl Queue {
     }
 
     fn handshakes(&self) -> usize {
-        self.waiting(KeyUse::Handshake) + usize::from(self.is_busy && self.latest == Some(KeyUse::Handshake))
+        self.waiting(KeyUse::Handshake)
+            + usize::from(self.is_busy && self.latest == Some(KeyUse::Handshake))
     }
 
     fn time_for(&self, signatures: usize) -> Duration {
-        self.pace.saturating_mul(u32::try_from(signatures).unwrap_or(u32::MAX))
+        self.pace
+            .saturating_mul(u32::try_from(signatures).unwrap_or(u32::MAX))
     }
 
     /// Whether one more handshake would time out, given that claims and records take some of the time.
@@ -221,7 +240,11 @@ impl Queue {
             KeyUse::Record => 3,
             KeyUse::Claim => 4,
         };
-        let (at, _) = self.jobs.iter().enumerate().min_by_key(|(_, job)| rank(job))?;
+        let (at, _) = self
+            .jobs
+            .iter()
+            .enumerate()
+            .min_by_key(|(_, job)| rank(job))?;
         let job = self.jobs.remove(at)?;
         let overtakes = job.usage != KeyUse::Record && self.waiting(KeyUse::Record) > 0;
         self.overtaken = if overtakes { self.overtaken + 1 } else { 0 };
@@ -233,7 +256,10 @@ impl Queue {
 
 fn serve(key: &SignFn, queue: &Mutex<Queue>, woken: &Receiver<()>) {
     while woken.recv().is_ok() {
-        for Job { message, answer, .. } in std::iter::from_fn(|| lock(queue).next()) {
+        for Job {
+            message, answer, ..
+        } in std::iter::from_fn(|| lock(queue).next())
+        {
             let begun = clock::monotonic();
             let signed = catch_unwind(AssertUnwindSafe(|| key(&message)));
             {
@@ -241,7 +267,9 @@ fn serve(key: &SignFn, queue: &Mutex<Queue>, woken: &Receiver<()>) {
                 queue.pace = begun.elapsed();
                 queue.is_busy = false;
             }
-            guarded("a log subscriber", || answer(signed.unwrap_or_else(|_| Err("it panicked".into()))));
+            guarded("a log subscriber", || {
+                answer(signed.unwrap_or_else(|_| Err("it panicked".into())))
+            });
         }
     }
 }
@@ -251,12 +279,20 @@ mod tests {
     use super::{KeyUse::*, *};
 
     fn job(usage: KeyUse) -> Job {
-        Job { number: 0, usage, message: Vec::new(), answer: Box::new(drop) }
+        Job {
+            number: 0,
+            usage,
+            message: Vec::new(),
+            answer: Box::new(drop),
+        }
     }
 
     /// The order of signatures if each use asks again as soon as it is served.
     fn order<const N: usize>(uses: &[KeyUse]) -> [KeyUse; N] {
-        let mut queue = Queue { jobs: uses.iter().copied().map(job).collect(), ..Queue::default() };
+        let mut queue = Queue {
+            jobs: uses.iter().copied().map(job).collect(),
+            ..Queue::default()
+        };
         std::array::from_fn(|_| {
             let usage = queue.next().unwrap().usage;
             queue.jobs.push_back(job(usage));
@@ -266,10 +302,15 @@ mod tests {
 
     #[test]
     fn claims_go_first_and_no_use_of_the_key_starves_another() {
-        assert_eq!(order(&[Record, Handshake, Claim]), [Claim, Handshake, Claim, Handshake, Claim, Record]);
+        assert_eq!(
+            order(&[Record, Handshake, Claim]),
+            [Claim, Handshake, Claim, Handshake, Claim, Record]
+        );
         assert_eq!(
             order(&[Record, Handshake]),
-            [Handshake, Handshake, Handshake, Handshake, Record, Handshake]
+            [
+                Handshake, Handshake, Handshake, Handshake, Record, Handshake
+            ]
         );
     }
 
@@ -283,6 +324,11 @@ mod tests {
             assert_eq!(turns.len(), expected, "at {pace} ms");
         }
         lock(&device.queue).jobs.extend([Handshake; 5].map(job));
-        assert!(device.sign(b"m").unwrap_err().contains("too many handshakes"));
+        assert!(
+            device
+                .sign(b"m")
+                .unwrap_err()
+                .contains("too many handshakes")
+        );
     }
 }

@@ -24,7 +24,10 @@ pub(crate) fn left_out(paths: &FilePaths) -> Vec<String> {
     let mut warnings = Vec::new();
     for (at, (key, path, _)) in files.iter().enumerate() {
         let Some(path) = *path else { continue };
-        if files[..at].iter().any(|(_, earlier, _)| *earlier == Some(path)) {
+        if files[..at]
+            .iter()
+            .any(|(_, earlier, _)| *earlier == Some(path))
+        {
             continue;
         }
         let settings = files.iter().filter(|(_, other, _)| *other == Some(path));
@@ -32,19 +35,25 @@ pub(crate) fn left_out(paths: &FilePaths) -> Vec<String> {
         // Read errors were reported when the file was loaded.
         let text = Zeroizing::new(file::read(path, "file", CRL_LEN_MAX).unwrap_or_default());
         for (line, what) in pem::others(&text, &wanted) {
-            warnings.push(format!("{key} = {}: {what} in line {line} is not read there", shown::path(path)));
+            warnings.push(format!(
+                "{key} = {}: {what} in line {line} is not read there",
+                shown::path(path)
+            ));
         }
     }
     warnings
 }
 
 pub(crate) fn fault_in_ca(path: &Path) -> Option<Error> {
-    file::read(path, "CA file", PEM_LEN_MAX).and_then(|text| roots(&text, &named("CA file", path))).err()
+    file::read(path, "CA file", PEM_LEN_MAX)
+        .and_then(|text| roots(&text, &named("CA file", path)))
+        .err()
 }
 
 pub(crate) fn fault_in_certificate(path: &Path, rule: Option<&NameRule>) -> Option<Error> {
     let what = named("certificate", path);
-    let chain = file::read(path, "certificate", PEM_LEN_MAX).and_then(|text| pem::certificates(&text, &what));
+    let chain = file::read(path, "certificate", PEM_LEN_MAX)
+        .and_then(|text| pem::certificates(&text, &what));
     let chain = match chain {
         Ok(chain) => chain,
         Err(error) => return Some(error),
@@ -77,10 +86,12 @@ fn explain_missing_name(
 ) -> Error {
     let is_authority =
         |certificate: &CertificateDer<'_>| x509::facts(certificate).is_ok_and(|facts| facts.is_ca);
-    match chain.iter().position(|certificate| !is_authority(certificate)) {
+    match chain
+        .iter()
+        .position(|certificate| !is_authority(certificate))
+    {
         Some(0) if rule.is_some() => {
-            let remedy =
-                "issue it with one name that has the node's id in place of the *, or correct tls.names";
+            let remedy = "issue it with one name that has the node's id in place of the *, or correct tls.names";
             fault(what, text, remedy)
         }
         Some(0) => {
@@ -95,23 +106,32 @@ fn explain_missing_name(
             );
             fault(what, text, "put the node's own first, then its issuer's")
         }
-        None => fault(what, "it is an authority's certificate", "name the one that was issued to the node"),
+        None => fault(
+            what,
+            "it is an authority's certificate",
+            "name the one that was issued to the node",
+        ),
     }
 }
 
 pub(crate) fn fault_in_key(path: &Path) -> Option<Error> {
     let what = named("private key", path);
-    let keys =
-        file::read_secret(path, "private key", PEM_LEN_MAX).and_then(|text| pem::private_keys(&text, &what));
+    let keys = file::read_secret(path, "private key", PEM_LEN_MAX)
+        .and_then(|text| pem::private_keys(&text, &what));
     let key = match keys {
         Ok((key, _)) => key,
         Err(error) => return Some(error),
     };
     let error = provider().key_provider.load_private_key(key).err()?;
-    Some(fault(what, format!("it cannot be used ({error})"), "use a key for ECDSA on P-256"))
+    Some(fault(
+        what,
+        format!("it cannot be used ({error})"),
+        "use a key for ECDSA on P-256",
+    ))
 }
 
 pub(crate) fn fault_in_lists(path: &Path) -> Option<Error> {
     let text = file::read(path, "revocation list", CRL_LEN_MAX);
-    text.and_then(|text| pem::revocation_lists(&text, &named("revocation list", path))).err()
+    text.and_then(|text| pem::revocation_lists(&text, &named("revocation list", path)))
+        .err()
 }

@@ -24,8 +24,17 @@ pub(super) const PEM_LEN_MAX: u64 = 1 << 20;
 pub(super) const CRL_LEN_MAX: u64 = 16 << 20;
 
 /// An error about the certificate, key or list labelled `what`.
-pub(crate) fn fault(what: impl Into<String>, fault: impl Into<String>, remedy: impl Into<String>) -> Error {
-    Error::Identity { what: what.into(), fault: fault.into(), remedy: remedy.into(), source: None }
+pub(crate) fn fault(
+    what: impl Into<String>,
+    fault: impl Into<String>,
+    remedy: impl Into<String>,
+) -> Error {
+    Error::Identity {
+        what: what.into(),
+        fault: fault.into(),
+        remedy: remedy.into(),
+        source: None,
+    }
 }
 
 /// The contents of a public file.
@@ -35,7 +44,11 @@ pub(super) fn read(path: &Path, what: &str, len_max: u64) -> Result<Vec<u8>, Err
 }
 
 /// The contents of a file that only its owner may read, wiped when they are dropped.
-pub(super) fn read_secret(path: &Path, what: &str, len_max: u64) -> Result<Zeroizing<Vec<u8>>, Error> {
+pub(super) fn read_secret(
+    path: &Path,
+    what: &str,
+    len_max: u64,
+) -> Result<Zeroizing<Vec<u8>>, Error> {
     let (file, metadata) = open(path, what)?;
     // The mode of the opened file, not of the path: a symbolic link is followed, its target counts.
     refuse_open_mode(path, what, &metadata)?;
@@ -58,7 +71,9 @@ fn open(path: &Path, what: &str) -> Result<(File, Metadata), Error> {
     // Non-blocking, and checked again: a FIFO swapped in meanwhile would wait for its writer.
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::custom_flags(&mut options, libc::O_NONBLOCK);
-    let file = options.open(path).map_err(|source| unreadable(path, source))?;
+    let file = options
+        .open(path)
+        .map_err(|source| unreadable(path, source))?;
     let metadata = file.metadata().map_err(|source| unreadable(path, source))?;
     refuse_irregular(path, what, &metadata)?;
     Ok((file, metadata))
@@ -71,7 +86,9 @@ fn read_open(
     len_max: u64,
     mut bytes: Vec<u8>,
 ) -> Result<Vec<u8>, Error> {
-    file.take(len_max + 1).read_to_end(&mut bytes).map_err(|source| unreadable(path, source))?;
+    file.take(len_max + 1)
+        .read_to_end(&mut bytes)
+        .map_err(|source| unreadable(path, source))?;
     if bytes.len() as u64 > len_max {
         let fault_text = format!("it has more than {len_max} bytes");
         return Err(fault(named(what, path), fault_text, "name the right file"));
@@ -83,13 +100,19 @@ fn refuse_irregular(path: &Path, what: &str, metadata: &Metadata) -> Result<(), 
     if metadata.is_file() {
         return Ok(());
     }
-    let kind = if metadata.is_dir() { "it is a directory" } else { "it is not a regular file" };
+    let kind = if metadata.is_dir() {
+        "it is a directory"
+    } else {
+        "it is not a regular file"
+    };
     Err(fault(named(what, path), kind, "name a PEM file"))
 }
 
 fn unreadable(path: &Path, source: io::Error) -> Error {
     let remedy = match source.kind() {
-        io::ErrorKind::NotFound => "check the path; relative paths are relative to the configuration file",
+        io::ErrorKind::NotFound => {
+            "check the path; relative paths are relative to the configuration file"
+        }
         #[cfg(unix)]
         io::ErrorKind::PermissionDenied => key_permissions::remedy_for_unreadable(path),
         #[cfg(not(unix))]
@@ -105,7 +128,11 @@ fn refuse_open_mode(path: &Path, what: &str, metadata: &Metadata) -> Result<(), 
 
     match mode_fault(metadata.mode(), metadata.uid()) {
         None => Ok(()),
-        Some(text) => Err(fault(named(what, path), text, key_permissions::remedy(path, metadata.uid()))),
+        Some(text) => Err(fault(
+            named(what, path),
+            text,
+            key_permissions::remedy(path, metadata.uid()),
+        )),
     }
 }
 
@@ -122,7 +149,8 @@ fn refuse_open_mode(_: &Path, _: &str, _: &Metadata) -> Result<(), Error> {
 #[cfg(unix)]
 fn mode_fault(mode: u32, uid: u32) -> Option<String> {
     let allowed = if uid == 0 { 0o740 } else { 0o700 };
-    (mode & 0o777 & !allowed != 0).then(|| format!("other users have access (mode {:04o})", mode & 0o777))
+    (mode & 0o777 & !allowed != 0)
+        .then(|| format!("other users have access (mode {:04o})", mode & 0o777))
 }
 
 /// A file to be written.
@@ -151,7 +179,9 @@ pub(super) fn write_all(dir: &Path, drafts: &[Draft<'_>]) -> Result<Vec<PathBuf>
         staged.push(stage(path, draft).map_err(|source| unwritable(path, source))?);
     }
     for (path, replacement) in paths.iter().zip(staged) {
-        replacement.publish().map_err(|source| unfinished(path, source))?;
+        replacement
+            .publish()
+            .map_err(|source| unfinished(path, source))?;
         step();
     }
     files::sync(dir).map_err(|source| unfinished(dir, source))?;
@@ -161,11 +191,30 @@ pub(super) fn write_all(dir: &Path, drafts: &[Draft<'_>]) -> Result<Vec<PathBuf>
 /// Writes one file, like `write_all`.
 #[cfg(feature = "authority")]
 pub(super) fn write(path: &Path, what: &str, bytes: Vec<u8>, secret: bool) -> Result<(), Error> {
-    let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
-        return Err(fault(named(what, path), "it is not a file name", "name a file"));
+    let (Some(dir), Some(name)) = (
+        path.parent(),
+        path.file_name().and_then(|name| name.to_str()),
+    ) else {
+        return Err(fault(
+            named(what, path),
+            "it is not a file name",
+            "name a file",
+        ));
     };
-    let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-    write_all(dir, &[Draft { name, bytes, secret }]).map(drop)
+    let dir = if dir.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        dir
+    };
+    write_all(
+        dir,
+        &[Draft {
+            name,
+            bytes,
+            secret,
+        }],
+    )
+    .map(drop)
 }
 
 fn prepare(dir: &Path) -> Result<(), Error> {
@@ -174,24 +223,35 @@ fn prepare(dir: &Path) -> Result<(), Error> {
     {
         use std::os::unix::fs::MetadataExt;
 
-        let mode = fs::metadata(dir).map_err(|source| unwritable(dir, source))?.mode();
+        let mode = fs::metadata(dir)
+            .map_err(|source| unwritable(dir, source))?
+            .mode();
         // With the sticky bit, as in /tmp, nobody else can replace what we put there.
         if mode & 0o002 != 0 && mode & 0o1000 == 0 {
-            let text = format!("anyone may replace the files in it (mode {:04o})", mode & 0o7777);
-            return Err(fault(named("directory", dir), text, format!("run: chmod o-w {}", dir.display())));
+            let text = format!(
+                "anyone may replace the files in it (mode {:04o})",
+                mode & 0o7777
+            );
+            return Err(fault(
+                named("directory", dir),
+                text,
+                format!("run: chmod o-w {}", dir.display()),
+            ));
         }
     }
     Ok(())
 }
 
 fn unwritable(path: &Path, source: io::Error) -> Error {
-    let remedy = "check the directory, its owner and the free space; existing files were left as they were";
+    let remedy =
+        "check the directory, its owner and the free space; existing files were left as they were";
     Error::file("write", path, source, remedy)
 }
 
 /// The error once the renaming has begun.
 fn unfinished(path: &Path, source: io::Error) -> Error {
-    let remedy = "check the directory, its owner and the free space; some files may have been replaced";
+    let remedy =
+        "check the directory, its owner and the free space; some files may have been replaced";
     Error::file("write", path, source, remedy)
 }
 
@@ -264,8 +324,13 @@ mod tests {
         fs::write(&key, "x").unwrap();
         symlink(&key, &link).unwrap();
         fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
-        let error = read_secret(&link, "private key", 10).unwrap_err().to_string();
-        assert!(error.contains("mode 0644") && error.contains("run: chmod 600"), "{error}");
+        let error = read_secret(&link, "private key", 10)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("mode 0644") && error.contains("run: chmod 600"),
+            "{error}"
+        );
         fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
         assert_eq!(**read_secret(&link, "private key", 10).unwrap(), *b"x");
     }
@@ -274,7 +339,13 @@ mod tests {
     fn an_irregular_file_is_refused_without_waiting() {
         let dir = tempfile::tempdir().unwrap();
         let fifo = dir.path().join("fifo");
-        assert!(std::process::Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+        assert!(
+            std::process::Command::new("mkfifo")
+                .arg(&fifo)
+                .status()
+                .unwrap()
+                .success()
+        );
         for (path, says) in [
             (fifo.as_path(), "it is not a regular file"),
             (dir.path(), "it is a directory"),
@@ -286,7 +357,9 @@ mod tests {
             assert!(error.contains(&path.display().to_string()), "{error}");
         }
         fs::write(dir.path().join("long"), "12345678901").unwrap();
-        let error = read(&dir.path().join("long"), "certificate", 10).unwrap_err().to_string();
+        let error = read(&dir.path().join("long"), "certificate", 10)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("more than 10 bytes"), "{error}");
     }
 
@@ -295,12 +368,24 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let below = dir.path().join("a/b");
         for bytes in ["old", "new"] {
-            let draft = |name, secret| Draft { name, bytes: bytes.into(), secret };
-            let paths = write_all(&below, &[draft("ca.pem", false), draft("key.pem", true)]).unwrap();
+            let draft = |name, secret| Draft {
+                name,
+                bytes: bytes.into(),
+                secret,
+            };
+            let paths =
+                write_all(&below, &[draft("ca.pem", false), draft("key.pem", true)]).unwrap();
             assert_eq!(fs::read_to_string(&paths[1]).unwrap(), bytes);
-            assert_eq!(fs::metadata(&paths[1]).unwrap().permissions().mode() & 0o777, 0o600);
+            assert_eq!(
+                fs::metadata(&paths[1]).unwrap().permissions().mode() & 0o777,
+                0o600
+            );
             assert_eq!(fs::read_dir(&below).unwrap().count(), 2);
-            assert_eq!(files::tests::SYNCED.take().last(), Some(&below), "after the last rename");
+            assert_eq!(
+                files::tests::SYNCED.take().last(),
+                Some(&below),
+                "after the last rename"
+            );
         }
     }
 
@@ -309,10 +394,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("ca.pem"), "old").unwrap();
         fs::create_dir(dir.path().join("key.pem")).unwrap(); // a rename over a directory fails
-        let draft = |name| Draft { name, bytes: b"new".to_vec(), secret: true };
-        let error = write_all(dir.path(), &[draft("key.pem"), draft("ca.pem")]).unwrap_err().to_string();
+        let draft = |name| Draft {
+            name,
+            bytes: b"new".to_vec(),
+            secret: true,
+        };
+        let error = write_all(dir.path(), &[draft("key.pem"), draft("ca.pem")])
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("cannot write"), "{error}");
-        assert_eq!(fs::read_to_string(dir.path().join("ca.pem")).unwrap(), "old");
+        assert_eq!(
+            fs::read_to_string(dir.path().join("ca.pem")).unwrap(),
+            "old"
+        );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 
@@ -320,10 +414,22 @@ mod tests {
     fn a_write_that_fails_halfway_does_not_claim_that_nothing_changed() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("key.pem")).unwrap(); // a rename over a directory fails
-        let draft = |name| Draft { name, bytes: b"new".to_vec(), secret: true };
-        let error = write_all(dir.path(), &[draft("ca.pem"), draft("key.pem")]).unwrap_err().to_string();
-        assert_eq!(fs::read_to_string(dir.path().join("ca.pem")).unwrap(), "new");
-        assert!(error.contains("some files may have been replaced"), "{error}");
+        let draft = |name| Draft {
+            name,
+            bytes: b"new".to_vec(),
+            secret: true,
+        };
+        let error = write_all(dir.path(), &[draft("ca.pem"), draft("key.pem")])
+            .unwrap_err()
+            .to_string();
+        assert_eq!(
+            fs::read_to_string(dir.path().join("ca.pem")).unwrap(),
+            "new"
+        );
+        assert!(
+            error.contains("some files may have been replaced"),
+            "{error}"
+        );
     }
 
     #[test]
@@ -331,7 +437,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).unwrap();
         let error = write_all(dir.path(), &[]).unwrap_err().to_string();
-        assert!(error.contains("mode 0777") && error.contains("chmod o-w"), "{error}");
+        assert!(
+            error.contains("mode 0777") && error.contains("chmod o-w"),
+            "{error}"
+        );
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o1777)).unwrap();
         assert!(write_all(dir.path(), &[]).is_ok());
     }

@@ -17,13 +17,20 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    fn new(identity: &Identity, policy: Policy, shown: &Arc<NewAuthorities>) -> Result<Arc<Self>, Error> {
+    fn new(
+        identity: &Identity,
+        policy: Policy,
+        shown: &Arc<NewAuthorities>,
+    ) -> Result<Arc<Self>, Error> {
         Ok(Arc::new(Self {
             identity: identity.clone(),
             trust: Trust::reporting_to(identity, policy, Arc::clone(shown))?,
             signer: Signer::new(identity),
             // The key was matched with the certificate when the identity was created.
-            certified: Arc::new(CertifiedKey::new(identity.chain().to_vec(), Arc::clone(identity.signing()))),
+            certified: Arc::new(CertifiedKey::new(
+                identity.chain().to_vec(),
+                Arc::clone(identity.signing()),
+            )),
         }))
     }
 }
@@ -39,7 +46,10 @@ impl InForce {
     pub(crate) fn new(identity: &Identity, policy: Policy) -> Result<Self, Error> {
         let shown = Arc::default();
         let credentials = ArcSwap::new(Credentials::new(identity, policy, &shown)?);
-        Ok(Self { credentials: Arc::new(credentials), shown })
+        Ok(Self {
+            credentials: Arc::new(credentials),
+            shown,
+        })
     }
 
     /// Intermediates that peers presented and the current identity lacks.

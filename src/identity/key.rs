@@ -89,23 +89,38 @@ impl Key {
     pub(super) fn of_bytes(key: PrivateKeyDer<'static>, what: &str) -> Result<Self, Error> {
         let secret = Secret(key);
         // The provider takes its copy by value; it wipes its own.
-        let signing = provider().key_provider.load_private_key(secret.0.clone_key());
+        let signing = provider()
+            .key_provider
+            .load_private_key(secret.0.clone_key());
         let signing = signing.map_err(|source| Error::Identity {
             what: what.into(),
             fault: format!("it cannot be used ({source})"),
-            remedy: "use a key for ECDSA (P-256, P-384), Ed25519 or RSA of at least 2048 bits".into(),
+            remedy: "use a key for ECDSA (P-256, P-384), Ed25519 or RSA of at least 2048 bits"
+                .into(),
             source: Some(source.into()),
         })?;
-        Ok(Self { secret: Some(Arc::new(secret)), signing, device: None })
+        Ok(Self {
+            secret: Some(Arc::new(secret)),
+            signing,
+            device: None,
+        })
     }
 
     pub(super) fn of_device(key: Arc<dyn SigningKey>) -> Result<Self, Error> {
         let scheme = catch_unwind(AssertUnwindSafe(|| key.scheme())).map_err(|_| {
-            fault("signing key", "it panics when asked for its scheme", "fix its implementation")
+            fault(
+                "signing key",
+                "it panics when asked for its scheme",
+                "fix its implementation",
+            )
         })?;
         let sign = move |message: &[u8]| key.sign(message).map_err(|error| error.to_string());
         let device = Device::new(scheme.of_tls(), Arc::new(sign));
-        Ok(Self { secret: None, signing: Arc::new(device.clone()), device: Some(device) })
+        Ok(Self {
+            secret: None,
+            signing: Arc::new(device.clone()),
+            device: Some(device),
+        })
     }
 
     pub(super) fn signing(&self) -> &Arc<dyn TlsKey> {

@@ -34,7 +34,9 @@ pub(super) fn remedy_for_unreadable(path: &Path) -> &'static str {
 
 fn is_mounted_read_only(path: &Path) -> bool {
     // Secrets are links into a directory that is replaced as a whole.
-    let Ok(path) = fs::canonicalize(path) else { return false };
+    let Ok(path) = fs::canonicalize(path) else {
+        return false;
+    };
     // Only Linux has this file, which covers containers.
     fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_read_only_in(&mounts, &path))
 }
@@ -45,7 +47,9 @@ fn is_read_only_in(mounts: &str, path: &Path) -> bool {
     let mut is_read_only = false;
     for line in mounts.lines() {
         let fields: Vec<_> = line.split(' ').collect();
-        let (Some(point), Some(options), Some(of_all)) = (fields.get(4), fields.get(5), fields.last()) else {
+        let (Some(point), Some(options), Some(of_all)) =
+            (fields.get(4), fields.get(5), fields.last())
+        else {
             continue;
         };
         let point = unescaped(point);
@@ -53,7 +57,10 @@ fn is_read_only_in(mounts: &str, path: &Path) -> bool {
         // A later mount hides an earlier one at the same point.
         if path.starts_with(&point) && depth >= deepest {
             deepest = depth;
-            is_read_only = options.split(',').chain(of_all.split(',')).any(|option| option == "ro");
+            is_read_only = options
+                .split(',')
+                .chain(of_all.split(','))
+                .any(|option| option == "ro");
         }
     }
     is_read_only
@@ -61,10 +68,17 @@ fn is_read_only_in(mounts: &str, path: &Path) -> bool {
 
 /// Decodes the octal escapes of mountinfo, such as `\040` for a space.
 fn unescaped(text: &str) -> PathBuf {
-    [(r"\040", " "), (r"\011", "\t"), (r"\012", "\n"), (r"\134", "\\")]
-        .iter()
-        .fold(text.to_owned(), |text, (code, character)| text.replace(code, character))
-        .into()
+    [
+        (r"\040", " "),
+        (r"\011", "\t"),
+        (r"\012", "\n"),
+        (r"\134", "\\"),
+    ]
+    .iter()
+    .fold(text.to_owned(), |text, (code, character)| {
+        text.replace(code, character)
+    })
+    .into()
 }
 
 #[cfg(test)]
@@ -89,7 +103,11 @@ mod tests {
             ("/certs/..2026_12_22/tls.key", true),
             ("/with blank/key.pem", true),
         ] {
-            assert_eq!(is_read_only_in(mounts, Path::new(path)), read_only, "{path}");
+            assert_eq!(
+                is_read_only_in(mounts, Path::new(path)),
+                read_only,
+                "{path}"
+            );
         }
         assert!(!is_read_only_in("", Path::new("/key.pem")));
     }

@@ -34,7 +34,13 @@ impl Identity {
         key: impl AsRef<Path>,
     ) -> Result<Self, Error> {
         let [ca, cert, key] = [ca.as_ref(), cert.as_ref(), key.as_ref()].map(Path::to_path_buf);
-        Files::read(&FilePaths { ca, cert, key, crl: None })?.load(None)
+        Files::read(&FilePaths {
+            ca,
+            cert,
+            key,
+            crl: None,
+        })?
+        .load(None)
     }
 
     /// Reads an identity from three PEM texts, which have the contents of the files of [`Identity::from_pem_files`].
@@ -65,7 +71,8 @@ impl Identity {
     /// assert!(error.to_string().contains("its first label has no *"));
     /// ```
     pub fn from_pem_named(ca: &[u8], cert: &[u8], key: &[u8], names: &str) -> Result<Self, Error> {
-        let rule = NameRule::parse(names).map_err(|(text, remedy)| fault("tls.names", text, remedy))?;
+        let rule =
+            NameRule::parse(names).map_err(|(text, remedy)| fault("tls.names", text, remedy))?;
         Self::assemble(ca, cert, key, Some(&rule), &Labels::of_texts())
     }
 
@@ -119,8 +126,15 @@ impl Identity {
     /// # }
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn from_signing_key(ca: &[u8], cert: &[u8], key: Arc<dyn SigningKey>) -> Result<Self, Error> {
-        let labels = Labels { key: "signing key".into(), ..Labels::of_texts() };
+    pub fn from_signing_key(
+        ca: &[u8],
+        cert: &[u8],
+        key: Arc<dyn SigningKey>,
+    ) -> Result<Self, Error> {
+        let labels = Labels {
+            key: "signing key".into(),
+            ..Labels::of_texts()
+        };
         let roots = roots(ca, &labels.ca)?;
         let chain = pem::certificates(cert, &labels.cert)?;
         let identity = Self::from_key(roots, chain, Key::of_device(key)?, None, &labels)?;
@@ -141,7 +155,13 @@ impl Identity {
         let chain = pem::certificates(cert, &labels.cert)?;
         let (key, other) = pem::private_keys(key, &labels.key)?;
         let with = |key| {
-            Self::from_key(roots.clone(), chain.clone(), Key::of_bytes(key, &labels.key)?, rule, labels)
+            Self::from_key(
+                roots.clone(),
+                chain.clone(),
+                Key::of_bytes(key, &labels.key)?,
+                rule,
+                labels,
+            )
         };
         match (with(key), other) {
             // An interrupted `write_to` leaves two keys, one of which matches.
@@ -157,8 +177,19 @@ impl Identity {
         rule: Option<&NameRule>,
         labels: &Labels,
     ) -> Result<Self, Error> {
-        let own = Own::new(authorities::as_sent(chain, &roots), key, &roots, rule, labels)?;
-        Ok(Self { own: Arc::new(own), roots: roots.into(), crls: Arc::new([]), shown: Arc::new([]) })
+        let own = Own::new(
+            authorities::as_sent(chain, &roots),
+            key,
+            &roots,
+            rule,
+            labels,
+        )?;
+        Ok(Self {
+            own: Arc::new(own),
+            roots: roots.into(),
+            crls: Arc::new([]),
+            shown: Arc::new([]),
+        })
     }
 }
 
@@ -177,7 +208,11 @@ impl Own {
             facts.push(x509::facts(certificate).map_err(text)?);
         }
         if let Some(weakness) = &facts[0].weakness {
-            return Err(fault(&labels.cert, format!("its key is {weakness}"), "issue a new one"));
+            return Err(fault(
+                &labels.cert,
+                format!("its key is {weakness}"),
+                "issue a new one",
+            ));
         }
         let count = chain.len();
         let len = authorities::encoded_len(&chain);
@@ -186,16 +221,31 @@ impl Own {
                 "its chain has {count} certificates and {len} bytes without the root; at most {CHAIN_MAX} and {CHAIN_LEN_MAX} \
                  may be sent"
             );
-            return Err(fault(&labels.cert, text, "leave out what peers do not need"));
+            return Err(fault(
+                &labels.cert,
+                text,
+                "leave out what peers do not need",
+            ));
         }
         match key.secret() {
             Some(_) => check_pair(&chain, &key, labels)?,
             None => signer::check_signs_for(key.signing(), &chain[0], &labels.key)?,
         }
-        let not_before = facts.iter().map(|facts| facts.not_before).max().unwrap_or(SystemTime::UNIX_EPOCH);
-        let known: Vec<_> = roots.iter().filter_map(|root| x509::facts(root).ok()).collect();
+        let not_before = facts
+            .iter()
+            .map(|facts| facts.not_before)
+            .max()
+            .unwrap_or(SystemTime::UNIX_EPOCH);
+        let known: Vec<_> = roots
+            .iter()
+            .filter_map(|root| x509::facts(root).ok())
+            .collect();
         let endings = validity::endings(&validity::path(&facts, &known, authorities::has_issued));
-        let not_after = endings.iter().map(|ending| ending.term.end).min().unwrap_or(SystemTime::UNIX_EPOCH);
+        let not_after = endings
+            .iter()
+            .map(|ending| ending.term.end)
+            .min()
+            .unwrap_or(SystemTime::UNIX_EPOCH);
         Ok(Self {
             serial: facts[0].serial.clone(),
             chain,

@@ -42,8 +42,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 #[cfg(feature = "authority")]
 pub use self::authority::{
-    Authority, Certificate, Inspected, InspectedCertificate, InspectedKey, InspectedList, InspectedRequest,
-    Issued, RequestPaths, Rotation, Shown, SigningRequest, Standing, Validity, Waiting,
+    Authority, Certificate, Inspected, InspectedCertificate, InspectedKey, InspectedList,
+    InspectedRequest, Issued, RequestPaths, Rotation, Shown, SigningRequest, Standing, Validity,
+    Waiting,
 };
 #[cfg(feature = "authority")]
 pub use self::enrolment::{
@@ -254,7 +255,10 @@ impl fmt::Debug for Identity {
         f.debug_struct("Identity")
             .field("name", &format_args!("{}", self.own.name))
             .field("serial", &format_args!("{}", self.own.serial))
-            .field("not_after", &format_args!("{}", x509::written(self.own.not_after)))
+            .field(
+                "not_after",
+                &format_args!("{}", x509::written(self.own.not_after)),
+            )
             .field("roots", &self.roots.len())
             .field("crls", &self.crls.len())
             .finish_non_exhaustive()
@@ -292,7 +296,11 @@ struct Labels {
 
 impl Labels {
     fn of_texts() -> Self {
-        Self { ca: "CA file".into(), cert: "certificate".into(), key: "private key".into() }
+        Self {
+            ca: "CA file".into(),
+            cert: "certificate".into(),
+            key: "private key".into(),
+        }
     }
 }
 

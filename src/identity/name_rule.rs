@@ -23,7 +23,11 @@ const LISTED_MAX: usize = 3;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NameRule {
     /// `<before>*<after>.<domain>`. The first label is the id, and the domain is the cluster's name.
-    Dns { before: String, after: String, domain: String },
+    Dns {
+        before: String,
+        after: String,
+        domain: String,
+    },
     /// `spiffe://<domain><path>/<id>`. The trust domain is the cluster's name.
     Spiffe { domain: String, path: String },
 }
@@ -43,21 +47,40 @@ impl NameRule {
     }
 
     fn parse_spiffe(rest: &str) -> Result<Self, &'static str> {
-        let rest = rest.strip_suffix("/*").or(rest.strip_suffix('/')).unwrap_or(rest);
+        let rest = rest
+            .strip_suffix("/*")
+            .or(rest.strip_suffix('/'))
+            .unwrap_or(rest);
         let (domain, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        if path.split('/').skip(1).any(|segment| NodeId::new(segment).is_err()) {
-            return Err("a segment of its path is empty, or has other characters than A-Z a-z 0-9 . _ -");
+        if path
+            .split('/')
+            .skip(1)
+            .any(|segment| NodeId::new(segment).is_err())
+        {
+            return Err(
+                "a segment of its path is empty, or has other characters than A-Z a-z 0-9 . _ -",
+            );
         }
-        Ok(Self::Spiffe { domain: domain.into(), path: path.into() })
+        Ok(Self::Spiffe {
+            domain: domain.into(),
+            path: path.into(),
+        })
     }
 
     fn parse_dns(pattern: &str) -> Result<Self, &'static str> {
-        let (label, domain) = pattern.trim_end_matches('.').split_once('.').ok_or("it has no domain")?;
+        let (label, domain) = pattern
+            .trim_end_matches('.')
+            .split_once('.')
+            .ok_or("it has no domain")?;
         let (before, after) = label.split_once('*').ok_or("its first label has no *")?;
         if NodeId::new(format!("{before}x{after}")).is_err() {
             return Err("its first label may have one *, and otherwise only a-z 0-9 _ -");
         }
-        Ok(Self::Dns { before: before.into(), after: after.into(), domain: domain.into() })
+        Ok(Self::Dns {
+            before: before.into(),
+            after: after.into(),
+            domain: domain.into(),
+        })
     }
 
     fn cluster(&self) -> &str {
@@ -66,8 +89,13 @@ impl NameRule {
     }
 
     /// The node that a certificate names: by the rule if there is one, else by phalanx's own URI. `Err` is one line.
-    pub(crate) fn name_in(rule: Option<&Self>, der: &CertificateDer<'_>) -> Result<SpiffeName, String> {
-        let Some(rule) = rule else { return SpiffeName::from_certificate(der) };
+    pub(crate) fn name_in(
+        rule: Option<&Self>,
+        der: &CertificateDer<'_>,
+    ) -> Result<SpiffeName, String> {
+        let Some(rule) = rule else {
+            return SpiffeName::from_certificate(der);
+        };
         let names = match rule {
             Self::Dns { .. } => dns_names(der)?,
             Self::Spiffe { .. } => vec![x509::only_uri(der)?],
@@ -75,13 +103,26 @@ impl NameRule {
         let mut nodes: Vec<_> = names.iter().filter_map(|name| rule.node_of(name)).collect();
         nodes.cold_sort();
         nodes.dedup();
-        let listed = || names.iter().take(LISTED_MAX).map(|name| shown::quoted(name)).collect::<Vec<_>>();
+        let listed = || {
+            names
+                .iter()
+                .take(LISTED_MAX)
+                .map(|name| shown::quoted(name))
+                .collect::<Vec<_>>()
+        };
         match nodes.as_slice() {
-            [Named(node)] => {
-                Ok(SpiffeName { cluster: rule.cluster().into(), zone: None, node: node.clone() })
+            [Named(node)] => Ok(SpiffeName {
+                cluster: rule.cluster().into(),
+                zone: None,
+                node: node.clone(),
+            }),
+            [] if names.is_empty() => {
+                Err(format!("it has no DNS name, and tls.names asks for {rule}"))
             }
-            [] if names.is_empty() => Err(format!("it has no DNS name, and tls.names asks for {rule}")),
-            [] => Err(format!("it names {}, which is outside of tls.names = {rule}", listed().join(", "))),
+            [] => Err(format!(
+                "it names {}, which is outside of tls.names = {rule}",
+                listed().join(", ")
+            )),
             _ => Err(format!(
                 "{} of its names fit tls.names = {rule}, so it names no single node",
                 nodes.len()
@@ -92,16 +133,25 @@ impl NameRule {
     /// `None` if the name is outside the rule.
     fn node_of(&self, name: &str) -> Option<Named> {
         let id = match self {
-            Self::Dns { before, after, domain } => {
+            Self::Dns {
+                before,
+                after,
+                domain,
+            } => {
                 let (label, _) = name.split_once('.').filter(|(_, rest)| rest == domain)?;
-                match label.strip_prefix(before.as_str())?.strip_suffix(after.as_str())? {
+                match label
+                    .strip_prefix(before.as_str())?
+                    .strip_suffix(after.as_str())?
+                {
                     "" => return None,
                     "*" => return Some(Named(None)),
                     _ => label,
                 }
             }
             Self::Spiffe { domain, path } => {
-                let rest = name.strip_prefix("spiffe://")?.strip_prefix(domain.as_str())?;
+                let rest = name
+                    .strip_prefix("spiffe://")?
+                    .strip_prefix(domain.as_str())?;
                 match rest.strip_prefix(path.as_str())? {
                     "" if !path.is_empty() => return Some(Named(None)),
                     rest => rest.strip_prefix('/')?,
@@ -120,7 +170,11 @@ struct Named(Option<NodeId>);
 impl fmt::Display for NameRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Dns { before, after, domain } => write!(f, "\"{before}*{after}.{domain}\""),
+            Self::Dns {
+                before,
+                after,
+                domain,
+            } => write!(f, "\"{before}*{after}.{domain}\""),
             Self::Spiffe { domain, path } => write!(f, "\"spiffe://{domain}{path}/*\""),
         }
     }
@@ -130,7 +184,10 @@ impl fmt::Display for NameRule {
 fn dns_names(der: &CertificateDer<'_>) -> Result<Vec<String>, String> {
     let certificate = EndEntityCert::try_from(der)
         .map_err(|error| format!("it is not a readable certificate ({error})"))?;
-    Ok(certificate.valid_dns_names().map(str::to_ascii_lowercase).collect())
+    Ok(certificate
+        .valid_dns_names()
+        .map(str::to_ascii_lowercase)
+        .collect())
 }
 
 #[cfg(test)]
@@ -145,21 +202,57 @@ mod tests {
             ("*.LB.example.com.", "edge-1.lb.example.com", "edge-1"),
             ("*.lb.example.com", "*.lb.example.com", shared),
             ("*.lb.example.com", "edge-1.staging.lb.example.com", outside),
-            ("*.lb.example.com", "edge-1.lb.example.com.evil.org", outside),
+            (
+                "*.lb.example.com",
+                "edge-1.lb.example.com.evil.org",
+                outside,
+            ),
             ("*.lb.example.com", "edge-1.xlb.example.com", outside),
             ("*.lb.example.com", "lb.example.com", outside),
             ("lb-*.example.com", "lb-7.example.com", "lb-7"),
             ("lb-*.example.com", "lb-.example.com", outside),
             ("lb-*.example.com", "*.example.com", outside),
             ("*-prod.example.com", "db-staging.example.com", outside),
-            ("spiffe://td/ns/edge/sa", "spiffe://td/ns/edge/sa/lb-1", "lb-1"),
-            ("spiffe://td/ns/edge/sa/", "spiffe://td/ns/edge/sa/lb-1", "lb-1"),
-            ("spiffe://td/ns/edge/sa/*", "spiffe://td/ns/edge/sa/lb-1", "lb-1"),
-            ("spiffe://td/ns/edge/sa/lb", "spiffe://td/ns/edge/sa/lb", shared),
-            ("spiffe://td/ns/edge/sa/lb", "spiffe://td/ns/edge/sa/lb-1", outside),
-            ("spiffe://td/ns/edge", "spiffe://td/ns/edge/sa/lb-1", outside),
-            ("spiffe://td/ns/edge/sa", "spiffe://td/ns/edge/sa/..", outside),
-            ("spiffe://td/ns/edge/sa", "spiffe://td/ns/staging/sa/lb-1", outside),
+            (
+                "spiffe://td/ns/edge/sa",
+                "spiffe://td/ns/edge/sa/lb-1",
+                "lb-1",
+            ),
+            (
+                "spiffe://td/ns/edge/sa/",
+                "spiffe://td/ns/edge/sa/lb-1",
+                "lb-1",
+            ),
+            (
+                "spiffe://td/ns/edge/sa/*",
+                "spiffe://td/ns/edge/sa/lb-1",
+                "lb-1",
+            ),
+            (
+                "spiffe://td/ns/edge/sa/lb",
+                "spiffe://td/ns/edge/sa/lb",
+                shared,
+            ),
+            (
+                "spiffe://td/ns/edge/sa/lb",
+                "spiffe://td/ns/edge/sa/lb-1",
+                outside,
+            ),
+            (
+                "spiffe://td/ns/edge",
+                "spiffe://td/ns/edge/sa/lb-1",
+                outside,
+            ),
+            (
+                "spiffe://td/ns/edge/sa",
+                "spiffe://td/ns/edge/sa/..",
+                outside,
+            ),
+            (
+                "spiffe://td/ns/edge/sa",
+                "spiffe://td/ns/staging/sa/lb-1",
+                outside,
+            ),
             ("spiffe://td", "spiffe://td.evil/lb-1", outside),
             ("spiffe://td", "spiffe://td", outside),
         ] {

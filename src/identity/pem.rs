@@ -110,7 +110,13 @@ const REQUESTS: Wanted = Wanted {
 #[cfg(feature = "authority")]
 const ANYTHING: Wanted = Wanted {
     lacks: "nothing in it can be shown, it holds",
-    kinds: &[Kind::Certificate, Kind::Trusted, Kind::List, Kind::Request, Kind::Key],
+    kinds: &[
+        Kind::Certificate,
+        Kind::Trusted,
+        Kind::List,
+        Kind::Request,
+        Kind::Key,
+    ],
     unreadable: &[],
     remedy: "name a file with a certificate, revocation list, signing request or unencrypted key",
     command: "openssl x509",
@@ -121,7 +127,13 @@ const ANYTHING: Wanted = Wanted {
 pub(super) fn certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
     let items = read(pem, what, &CERTIFICATES)?.into_iter();
     Ok(items
-        .filter_map(|item| if let Item::X509Certificate(der) = item { Some(der) } else { None })
+        .filter_map(|item| {
+            if let Item::X509Certificate(der) = item {
+                Some(der)
+            } else {
+                None
+            }
+        })
         .collect())
 }
 
@@ -129,7 +141,9 @@ pub(super) fn certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<
 #[cfg(feature = "authority")]
 pub(super) fn may_hold_certificate(pem: &[u8]) -> bool {
     match blocks::find(pem, is_known) {
-        Ok(found) => found.iter().any(|block| CERTIFICATES.kinds.contains(&block.kind())),
+        Ok(found) => found
+            .iter()
+            .any(|block| CERTIFICATES.kinds.contains(&block.kind())),
         Err(_) => pem.windows(11).any(|part| part == b"CERTIFICATE"),
     }
 }
@@ -141,7 +155,9 @@ pub(super) fn others(pem: &[u8], wanted: &[&Wanted]) -> Vec<(usize, &'static str
         let kind = block.kind();
         kind != Kind::Parameters && !wanted.iter().any(|wanted| wanted.kinds.contains(&kind))
     });
-    others.map(|block| (block.line, block.kind().name())).collect()
+    others
+        .map(|block| (block.line, block.kind().name()))
+        .collect()
 }
 
 /// The one private key in a file.
@@ -180,7 +196,15 @@ pub(super) fn revocation_lists(
     what: &str,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
     let items = read(pem, what, &LISTS)?.into_iter();
-    Ok(items.filter_map(|item| if let Item::Crl(der) = item { Some(der) } else { None }).collect())
+    Ok(items
+        .filter_map(|item| {
+            if let Item::Crl(der) = item {
+                Some(der)
+            } else {
+                None
+            }
+        })
+        .collect())
 }
 
 /// The one signing request in a file.
@@ -188,7 +212,11 @@ pub(super) fn revocation_lists(
 pub(super) fn signing_request(pem: &[u8], what: &str) -> Result<Vec<u8>, Error> {
     match read(pem, what, &REQUESTS)?.as_slice() {
         [Item::Csr(request)] => Ok(request.to_vec()),
-        _ => Err(fault(what, "it holds more than one signing request", "sign one at a time")),
+        _ => Err(fault(
+            what,
+            "it holds more than one signing request",
+            "sign one at a time",
+        )),
     }
 }
 
@@ -209,7 +237,10 @@ pub(super) fn blocks(pem: &[u8], what: &str) -> Result<Vec<Block>, Error> {
         Item::Csr(der) => Some(Block::Request(der.to_vec())),
         item => key(item).map(Block::Key),
     };
-    Ok(read(pem, what, &ANYTHING)?.into_iter().filter_map(block).collect())
+    Ok(read(pem, what, &ANYTHING)?
+        .into_iter()
+        .filter_map(block)
+        .collect())
 }
 
 /// Decodes the wanted blocks. Fails if there is none, or if any block that may be wanted is unreadable.
@@ -218,21 +249,37 @@ fn read(pem: &[u8], what: &str, wanted: &Wanted) -> Result<Vec<Item>, Error> {
         return Err(fault(what, "it is empty", "name the right file"));
     }
     let found = blocks::find(pem, is_known).map_err(|Damage { line, fault: text }| {
-        fault(what, format!("its PEM is damaged in line {line}: {text}"), "copy the file again")
+        fault(
+            what,
+            format!("its PEM is damaged in line {line}: {text}"),
+            "copy the file again",
+        )
     })?;
     if found.is_empty() {
         let (text, remedy) = foreign::explain(pem, wanted);
         return Err(fault(what, text, remedy));
     }
-    let unreadable = found.iter().find(|block| wanted.unreadable.contains(&block.kind()));
+    let unreadable = found
+        .iter()
+        .find(|block| wanted.unreadable.contains(&block.kind()));
     if let Some(block) = unreadable.or_else(|| instead(&found, wanted)) {
         let (text, remedy) = refusal(block, wanted);
         return Err(fault(what, text, remedy));
     }
     let mut items = Vec::new();
-    for block in found.iter().filter(|block| wanted.kinds.contains(&block.kind())) {
+    for block in found
+        .iter()
+        .filter(|block| wanted.kinds.contains(&block.kind()))
+    {
         let item = decode(block).map_err(|(text, remedy)| {
-            fault(what, format!("it cannot be read: {text} in the block of line {}", block.line), remedy)
+            fault(
+                what,
+                format!(
+                    "it cannot be read: {text} in the block of line {}",
+                    block.line
+                ),
+                remedy,
+            )
         })?;
         items.push(item);
     }
@@ -244,9 +291,10 @@ fn refusal(block: &RawBlock, wanted: &Wanted) -> (String, &'static str) {
     let line = block.line;
     let wants_key = wanted.kinds.contains(&Kind::Key);
     match block.kind() {
-        Kind::LockedKey if wants_key => {
-            ("it is encrypted".into(), "decrypt it: openssl pkey -in KEY -out key.pem && chmod 600 key.pem")
-        }
+        Kind::LockedKey if wants_key => (
+            "it is encrypted".into(),
+            "decrypt it: openssl pkey -in KEY -out key.pem && chmod 600 key.pem",
+        ),
         Kind::SshKey if wants_key => (
             format!("the key in line {line} is in SSH format"),
             "convert it in place: ssh-keygen -p -m PKCS8 -f KEY",
@@ -261,10 +309,16 @@ fn refusal(block: &RawBlock, wanted: &Wanted) -> (String, &'static str) {
 
 /// The block to name in the error, if the file has no wanted one.
 fn instead<'a>(found: &'a [RawBlock], wanted: &Wanted) -> Option<&'a RawBlock> {
-    if found.iter().any(|block| wanted.kinds.contains(&block.kind())) {
+    if found
+        .iter()
+        .any(|block| wanted.kinds.contains(&block.kind()))
+    {
         return None;
     }
-    found.iter().find(|block| block.kind() != Kind::Parameters).or(found.first())
+    found
+        .iter()
+        .find(|block| block.kind() != Kind::Parameters)
+        .or(found.first())
 }
 
 impl Kind {
@@ -321,8 +375,12 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
         Item::Csr(der) => der,
         _ => return Ok(item), // a key, which is checked when it is loaded
     };
-    let Some((header, contents)) = foreign::sequence(der) else { return Ok(item) };
-    let Some(rest) = der.get(header + contents..) else { return Err(("lines are missing", AGAIN)) };
+    let Some((header, contents)) = foreign::sequence(der) else {
+        return Ok(item);
+    };
+    let Some(rest) = der.get(header + contents..) else {
+        return Err(("lines are missing", AGAIN));
+    };
     if rest.is_empty() {
         return Ok(item);
     }
@@ -338,7 +396,9 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
             remedy,
         ));
     }
-    Ok(Item::X509Certificate(der[..header + contents].to_vec().into()))
+    Ok(Item::X509Certificate(
+        der[..header + contents].to_vec().into(),
+    ))
 }
 
 /// Encodes a private key in the format in which it was read. The caller wipes the result.
@@ -352,21 +412,28 @@ pub(crate) fn encode_key(key: &PrivateKeyDer<'_>) -> String {
 }
 
 pub(super) fn lists_pem<'a>(lists: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
-    lists.into_iter().flat_map(|der| encode("X509 CRL", der).into_bytes()).collect()
+    lists
+        .into_iter()
+        .flat_map(|der| encode("X509 CRL", der).into_bytes())
+        .collect()
 }
 
 pub(super) fn certificates_pem<'a>(
     certificates: impl IntoIterator<Item = &'a CertificateDer<'a>>,
 ) -> Vec<u8> {
-    certificates.into_iter().flat_map(|der| encode("CERTIFICATE", der).into_bytes()).collect()
+    certificates
+        .into_iter()
+        .flat_map(|der| encode("CERTIFICATE", der).into_bytes())
+        .collect()
 }
 
 /// One PEM block (RFC 7468).
 pub(crate) fn encode(label: &str, der: &[u8]) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     // Allocated at once: a growing buffer would leave copies of a secret behind.
-    let mut text =
-        String::with_capacity(2 * (label.len() + 20) + der.len().div_ceil(3) * 4 + der.len() / 48 + 1);
+    let mut text = String::with_capacity(
+        2 * (label.len() + 20) + der.len().div_ceil(3) * 4 + der.len() / 48 + 1,
+    );
     let room = text.capacity();
     text += "-----BEGIN ";
     text += label;
@@ -377,7 +444,11 @@ pub(crate) fn encode(label: &str, der: &[u8]) -> String {
             let bits = byte(0) << 16 | byte(1) << 8 | byte(2);
             for digit in 0..4 {
                 let symbol = ALPHABET[(bits >> (18 - 6 * digit) & 63) as usize];
-                text.push(if digit > group.len() { '=' } else { char::from(symbol) });
+                text.push(if digit > group.len() {
+                    '='
+                } else {
+                    char::from(symbol)
+                });
             }
         }
         text.push('\n');

@@ -73,7 +73,11 @@ impl Identity {
     pub(super) fn with_crl(self, pem: &[u8], what: &str) -> Result<Self, Error> {
         if pem.len() as u64 > CRL_LEN_MAX {
             let text = format!("it has more than {CRL_LEN_MAX} bytes");
-            return Err(fault(what, text, "use certificates of a shorter life instead"));
+            return Err(fault(
+                what,
+                text,
+                "use certificates of a shorter life instead",
+            ));
         }
         self.with_lists(&pem::revocation_lists(pem, what)?, what)
     }
@@ -84,8 +88,10 @@ impl Identity {
         what: &str,
     ) -> Result<Self, Error> {
         let signers = self.signer_facts();
-        let added =
-            lists.iter().map(|der| RevocationList::read(der, &signers, what)).collect::<Result<_, _>>()?;
+        let added = lists
+            .iter()
+            .map(|der| RevocationList::read(der, &signers, what))
+            .collect::<Result<_, _>>()?;
         self.crls = crl::merge(&self.crls, added, &signers, what)?.into();
         Ok(self)
     }
@@ -93,7 +99,10 @@ impl Identity {
     /// The lists of known issuers, one for each issuer and scope.
     pub(crate) fn lists(&self) -> Vec<ListInForce> {
         let signers = self.signer_facts();
-        self.crls.iter().filter_map(|list| ListInForce::of(list, &signers)).collect()
+        self.crls
+            .iter()
+            .filter_map(|list| ListInForce::of(list, &signers))
+            .collect()
     }
 
     /// Adds a list from a peer, which announced it with the age `promised`.
@@ -114,19 +123,34 @@ impl Identity {
             let text = format!("its number {} is older than promised", received.number);
             return ListOutcome::Bad(fault(WHAT, text, REMEDY));
         }
-        if self.lists().iter().any(|known| known.part == received.part && known.age >= received.age) {
+        if self
+            .lists()
+            .iter()
+            .any(|known| known.part == received.part && known.age >= received.age)
+        {
             return ListOutcome::Known;
         }
         match crl::merge(&self.crls, vec![list], &signers, WHAT) {
-            Ok(lists) => ListOutcome::News(Box::new(Self { crls: lists.into(), ..self.clone() })),
+            Ok(lists) => ListOutcome::News(Box::new(Self {
+                crls: lists.into(),
+                ..self.clone()
+            })),
             Err(error) => ListOutcome::Bad(error),
         }
     }
 
     /// Adds intermediates whose revocation lists apply from now on.
     pub(crate) fn with_authorities(&self, shown: Vec<CertificateDer<'static>>) -> Self {
-        let all = self.shown.iter().cloned().chain(shown).take(authorities::SHOWN_MAX);
-        Self { shown: all.collect(), ..self.clone() }
+        let all = self
+            .shown
+            .iter()
+            .cloned()
+            .chain(shown)
+            .take(authorities::SHOWN_MAX);
+        Self {
+            shown: all.collect(),
+            ..self.clone()
+        }
     }
 
     pub(crate) fn shown_authorities(&self) -> &[CertificateDer<'static>] {
@@ -139,16 +163,23 @@ impl Identity {
         // Without its issuer a list would be neither passed on nor replaced. Peers may be under the former intermediate.
         if current.roots.iter().all(|root| self.roots.contains(root)) {
             let mut former = [&current.own.chain[1..], &current.shown].concat();
-            let has_list = |issuer: &x509::Facts| current.crls.iter().any(|list| list.is_by(issuer));
+            let has_list =
+                |issuer: &x509::Facts| current.crls.iter().any(|list| list.is_by(issuer));
             former.retain(|issuer| {
-                !self.signers().contains(&issuer) && x509::facts(issuer).is_ok_and(|facts| has_list(&facts))
+                !self.signers().contains(&issuer)
+                    && x509::facts(issuer).is_ok_and(|facts| has_list(&facts))
             });
             self = self.with_authorities(former);
         }
         let signers = self.signer_facts();
         for list in &*current.crls {
             // The merge fails if this identity has a newer list, which then stays.
-            if let Ok(lists) = crl::merge(&self.crls, vec![Arc::clone(list)], &signers, "revocation list") {
+            if let Ok(lists) = crl::merge(
+                &self.crls,
+                vec![Arc::clone(list)],
+                &signers,
+                "revocation list",
+            ) {
                 self.crls = lists.into();
             }
         }
@@ -157,10 +188,17 @@ impl Identity {
 
     /// The known issuers of revocation lists: those in the CA file, in the own chain, and presented by peers.
     fn signers(&self) -> Vec<&CertificateDer<'static>> {
-        self.roots.iter().chain(&self.own.chain[1..]).chain(&*self.shown).collect()
+        self.roots
+            .iter()
+            .chain(&self.own.chain[1..])
+            .chain(&*self.shown)
+            .collect()
     }
 
     pub(super) fn signer_facts(&self) -> Vec<x509::Facts> {
-        self.signers().into_iter().filter_map(|signer| x509::facts(signer).ok()).collect()
+        self.signers()
+            .into_iter()
+            .filter_map(|signer| x509::facts(signer).ok())
+            .collect()
     }
 }

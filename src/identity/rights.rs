@@ -38,7 +38,9 @@ impl Identity {
             return Grants::default();
         }
         let authorities = Authorities::new(self.roots());
-        authorities.map(|trusted| ChainGrants::of(self.chain(), &trusted, &[]).all).unwrap_or_default()
+        authorities
+            .map(|trusted| ChainGrants::of(self.chain(), &trusted, &[]).all)
+            .unwrap_or_default()
     }
 
     /// A warning if the certificate names a grant that is not effective.
@@ -49,7 +51,9 @@ impl Identity {
             return None;
         }
         let reason = match self.node_id() {
-            Some(_) => "every intermediate authority above it needs the grant too; get it from one that has",
+            Some(_) => {
+                "every intermediate authority above it needs the grant too; get it from one that has"
+            }
             None => "a shared certificate grants nothing; give the node its own",
         };
         Some(format!(
@@ -58,7 +62,9 @@ impl Identity {
     }
 
     fn named_grants(&self) -> Grants {
-        x509::facts(&self.chain()[0]).map(|leaf| leaf.grants).unwrap_or_default()
+        x509::facts(&self.chain()[0])
+            .map(|leaf| leaf.grants)
+            .unwrap_or_default()
     }
 }
 
@@ -69,7 +75,9 @@ impl ChainGrants {
         authorities: &Authorities,
         lists: &[Arc<RevocationList>],
     ) -> Self {
-        let Some((leaf, sent)) = chain.split_first() else { return Self::default() };
+        let Some((leaf, sent)) = chain.split_first() else {
+            return Self::default();
+        };
         let (Ok(end), Ok(leaf)) = (EndEntityCert::try_from(leaf), x509::facts(leaf)) else {
             return Self::default();
         };
@@ -78,7 +86,16 @@ impl ChainGrants {
         issuers.cold_sort_by(|a, b| a[..].cmp(&b[..]));
         let found = RefCell::new(Self::default());
         let note = |path: &VerifiedPath<'_>| {
-            let check = |lists| authorities.check(path, &PathRules { now: None, lists, needs_list: false });
+            let check = |lists| {
+                authorities.check(
+                    path,
+                    &PathRules {
+                        now: None,
+                        lists,
+                        needs_list: false,
+                    },
+                )
+            };
             let grants = check(&[])?.grants;
             let mut found = found.borrow_mut();
             found.all = found.all.union(&grants);
@@ -93,16 +110,30 @@ impl ChainGrants {
             }
         };
         // If a path was ever valid, it was valid at the latest start among its certificates.
-        let starts = issuers.iter().filter_map(|issuer| Some(x509::facts(issuer).ok()?.not_before));
-        let mut times: Vec<_> =
-            starts.filter(|start| *start > leaf.not_before).chain([leaf.not_before]).collect();
+        let starts = issuers
+            .iter()
+            .filter_map(|issuer| Some(x509::facts(issuer).ok()?.not_before));
+        let mut times: Vec<_> = starts
+            .filter(|start| *start > leaf.not_before)
+            .chain([leaf.not_before])
+            .collect();
         times.cold_sort();
         times.dedup();
         let algorithms = provider().signature_verification_algorithms.all;
         let anchors = authorities.anchors();
         for time in times.into_iter().map(unix_time) {
             for usage in [KeyUsage::server_auth(), KeyUsage::client_auth()] {
-                if end.verify_for_usage(algorithms, anchors, &issuers, time, usage, None, Some(&note)).is_ok()
+                if end
+                    .verify_for_usage(
+                        algorithms,
+                        anchors,
+                        &issuers,
+                        time,
+                        usage,
+                        None,
+                        Some(&note),
+                    )
+                    .is_ok()
                 {
                     return found.take();
                 }

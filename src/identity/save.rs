@@ -47,17 +47,31 @@ impl Identity {
             return Err(fault("private key", "it never leaves its device", remedy));
         };
         let dir = dir.as_ref();
-        let [ca, cert, key, crl] = ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.join(name));
+        let [ca, cert, key, crl] =
+            ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.join(name));
         let before = self.predecessor_in(&ca, &cert, &key);
         file::write_all(dir, &self.drafts(secret, before.as_ref()))?;
-        Ok(Paths { ca, cert, key, crl: (!self.crls.is_empty()).then_some(crl) })
+        Ok(Paths {
+            ca,
+            cert,
+            key,
+            crl: (!self.crls.is_empty()).then_some(crl),
+        })
     }
 
     /// The identity that these files have now, whether it is named by this one's `tls.names` or by phalanx's own URI.
     pub(super) fn predecessor_in(&self, ca: &Path, cert: &Path, key: &Path) -> Option<Self> {
-        let paths = FilePaths { ca: ca.into(), cert: cert.into(), key: key.into(), crl: None };
+        let paths = FilePaths {
+            ca: ca.into(),
+            cert: cert.into(),
+            key: key.into(),
+            crl: None,
+        };
         let files = Files::read(&paths).ok()?;
-        files.load(self.name_rule()).or_else(|_| files.load(None)).ok()
+        files
+            .load(self.name_rule())
+            .or_else(|_| files.load(None))
+            .ok()
     }
 
     /// The files in the order of writing. The key and roots of `before` stay until its certificate is replaced.
@@ -65,18 +79,34 @@ impl Identity {
         let mut both_roots = self.roots.to_vec();
         let mut old_key = None;
         if let Some(before) = before {
-            both_roots.extend(before.roots.iter().filter(|root| !self.roots.contains(root)).cloned());
-            old_key = before.secret().filter(|old| old.secret_der() != secret.secret_der());
+            both_roots.extend(
+                before
+                    .roots
+                    .iter()
+                    .filter(|root| !self.roots.contains(root))
+                    .cloned(),
+            );
+            old_key = before
+                .secret()
+                .filter(|old| old.secret_der() != secret.secret_der());
         }
         let mut drafts = vec![roots_draft(&both_roots)];
         match old_key {
             Some(old) => drafts.push(keys_draft(&[old, secret])),
             None => drafts.push(keys_draft(&[secret])),
         }
-        drafts.push(Draft { name: "cert.pem", bytes: pem::certificates_pem(self.chain()), secret: false });
+        drafts.push(Draft {
+            name: "cert.pem",
+            bytes: pem::certificates_pem(self.chain()),
+            secret: false,
+        });
         if !self.crls.is_empty() {
             let bytes = pem::lists_pem(self.crls.iter().map(|list| &list.der()[..]));
-            drafts.push(Draft { name: "crl.pem", bytes, secret: false });
+            drafts.push(Draft {
+                name: "crl.pem",
+                bytes,
+                secret: false,
+            });
         }
         if both_roots.len() > self.roots.len() {
             drafts.push(roots_draft(&self.roots));
@@ -89,11 +119,22 @@ impl Identity {
 }
 
 fn roots_draft(roots: &[CertificateDer<'static>]) -> Draft<'static> {
-    Draft { name: "ca.pem", bytes: pem::certificates_pem(roots), secret: false }
+    Draft {
+        name: "ca.pem",
+        bytes: pem::certificates_pem(roots),
+        secret: false,
+    }
 }
 
 fn keys_draft(keys: &[&PrivateKeyDer<'_>]) -> Draft<'static> {
-    let texts: Vec<_> = keys.iter().map(|key| Zeroizing::new(pem::encode_key(key))).collect();
+    let texts: Vec<_> = keys
+        .iter()
+        .map(|key| Zeroizing::new(pem::encode_key(key)))
+        .collect();
     let parts: Vec<_> = texts.iter().map(|text| text.as_bytes()).collect();
-    Draft { name: "key.pem", bytes: parts.concat(), secret: true }
+    Draft {
+        name: "key.pem",
+        bytes: parts.concat(),
+        secret: true,
+    }
 }

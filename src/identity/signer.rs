@@ -51,19 +51,38 @@ pub(crate) struct Signer {
 
 impl Signer {
     pub(crate) fn new(identity: &Identity) -> Self {
-        let device = identity.device().map(|device| (device.clone(), identity.chain()[0].clone()));
-        let known = identity.roots().iter().filter_map(|root| x509::facts(root).ok()).collect();
-        Self { key: Arc::clone(identity.signing()), device, chain: encode_chain(identity.chain()), known }
+        let device = identity
+            .device()
+            .map(|device| (device.clone(), identity.chain()[0].clone()));
+        let known = identity
+            .roots()
+            .iter()
+            .filter_map(|root| x509::facts(root).ok())
+            .collect();
+        Self {
+            key: Arc::clone(identity.signing()),
+            device,
+            chain: encode_chain(identity.chain()),
+            known,
+        }
     }
 
     /// The expiry and renewal deadline of a peer's validated chain.
     pub(crate) fn term_of(&self, chain: &[u8]) -> Option<(SystemTime, SystemTime)> {
-        let chain: Vec<Facts> =
-            decode_chain(chain)?.iter().map(x509::facts).collect::<Result<_, _>>().ok()?;
+        let chain: Vec<Facts> = decode_chain(chain)?
+            .iter()
+            .map(x509::facts)
+            .collect::<Result<_, _>>()
+            .ok()?;
         // The chain was validated, so comparing names is enough.
-        let path = validity::path(&chain, &self.known, |issuer, below| issuer.subject == below.issuer);
+        let path = validity::path(&chain, &self.known, |issuer, below| {
+            issuer.subject == below.issuer
+        });
         let terms = || path.iter().map(|certificate| certificate.term());
-        Some((terms().map(|term| term.end).min()?, terms().map(|term| term.renew_by()).min()?))
+        Some((
+            terms().map(|term| term.end).min()?,
+            terms().map(|term| term.renew_by()).min()?,
+        ))
     }
 
     /// The chain's wire form: for each certificate its length (two bytes, big endian) and DER.
@@ -77,7 +96,10 @@ impl Signer {
         if let Some((device, leaf)) = &self.device {
             return checked(leaf, message, device.scheme(), device.sign(message));
         }
-        let signer = self.key.choose_scheme(&SCHEMES).ok_or("its scheme is not one of TLS 1.3")?;
+        let signer = self
+            .key
+            .choose_scheme(&SCHEMES)
+            .ok_or("its scheme is not one of TLS 1.3")?;
         let signature = signer.sign(message).map_err(|error| error.to_string())?;
         Ok(encode_signature(signer.scheme(), &signature))
     }
@@ -91,8 +113,9 @@ impl Signer {
     ) -> Result<(), String> {
         let (device, leaf) = self.device.clone().ok_or("it is not in a device")?;
         let scheme = device.scheme();
-        device
-            .submit(usage, message.clone(), move |signed| answer(checked(&leaf, &message, scheme, signed)))?;
+        device.submit(usage, message.clone(), move |signed| {
+            answer(checked(&leaf, &message, scheme, signed))
+        })?;
         Ok(())
     }
 }
@@ -130,17 +153,25 @@ impl Trust {
         message: &[u8],
         signature: &[u8],
     ) -> bool {
-        let Some(chain) = decode_chain(chain) else { return false };
-        let Ok(peer) = self.judge(&chain, Role::Signer, ANY_TIME) else { return false };
-        let may_claim = peer.node.as_ref().is_none_or(|named| named == node) && peer.may_be_in(zone);
+        let Some(chain) = decode_chain(chain) else {
+            return false;
+        };
+        let Ok(peer) = self.judge(&chain, Role::Signer, ANY_TIME) else {
+            return false;
+        };
+        let may_claim =
+            peer.node.as_ref().is_none_or(|named| named == node) && peer.may_be_in(zone);
         may_claim && verify_signature(&chain[0], message, signature)
     }
 
     /// Whether `chain` leads to the roots and names `node`, which a shared certificate never does. Expiry and
     /// revocation are ignored, so that a record's validity does not change with time.
     pub(crate) fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {
-        let Some(chain) = decode_chain(chain) else { return false };
-        self.judge(&chain, Role::Writer, ANY_TIME).is_ok_and(|peer| peer.node.as_ref() == Some(node))
+        let Some(chain) = decode_chain(chain) else {
+            return false;
+        };
+        self.judge(&chain, Role::Writer, ANY_TIME)
+            .is_ok_and(|peer| peer.node.as_ref() == Some(node))
     }
 
     /// The rights of a chain that `has_issued` accepts. Only `is_revoked` depends on the revocation lists, and a missing
@@ -152,7 +183,9 @@ impl Trust {
         let chain = decode_chain(chain)?;
         let leaf = x509::facts(&chain[0]).ok()?;
         let grants = self.grants_of(&chain);
-        let end_ms = x509::unix_time(leaf.not_after).as_secs().saturating_mul(1_000);
+        let end_ms = x509::unix_time(leaf.not_after)
+            .as_secs()
+            .saturating_mul(1_000);
         Some(SignerRights {
             is_revoked: grants.is_revoked(),
             grants: grants.all,
@@ -163,13 +196,17 @@ impl Trust {
 
     /// Whether `chain` names `node` or is shared, but leads to no trusted root.
     pub(crate) fn is_of_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {
-        let Some(chain) = decode_chain(chain) else { return false };
+        let Some(chain) = decode_chain(chain) else {
+            return false;
+        };
         let unknown = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
-        let is_named = self
-            .name_in(&chain[0])
-            .is_ok_and(|name| name.cluster == self.cluster() && name.node.is_none_or(|named| named == *node));
+        let is_named = self.name_in(&chain[0]).is_ok_and(|name| {
+            name.cluster == self.cluster() && name.node.is_none_or(|named| named == *node)
+        });
         is_named
-            && self.judge(&chain, Role::Writer, ANY_TIME).is_err_and(|rejection| rejection.error == unknown)
+            && self
+                .judge(&chain, Role::Writer, ANY_TIME)
+                .is_err_and(|rejection| rejection.error == unknown)
     }
 }
 
@@ -187,26 +224,43 @@ pub(super) fn check_signs_for(
     const MESSAGE: &[u8] = b"phalanx: is this the certificate's key?";
 
     let signer = key.choose_scheme(&SCHEMES);
-    let signer = signer.ok_or_else(|| fault(what, "its scheme is not one of TLS 1.3", "use another key"))?;
+    let signer =
+        signer.ok_or_else(|| fault(what, "its scheme is not one of TLS 1.3", "use another key"))?;
     let signature = signer.sign(MESSAGE).map_err(|error| {
-        fault(what, format!("it does not sign ({error})"), "check the device and the session with it")
+        fault(
+            what,
+            format!("it does not sign ({error})"),
+            "check the device and the session with it",
+        )
     })?;
-    let remedy = "use the key that the certificate was issued for, and the scheme that it signs with";
-    checked(leaf, MESSAGE, signer.scheme(), Ok(signature)).map_err(|text| fault(what, text, remedy))?;
+    let remedy =
+        "use the key that the certificate was issued for, and the scheme that it signs with";
+    checked(leaf, MESSAGE, signer.scheme(), Ok(signature))
+        .map_err(|text| fault(what, text, remedy))?;
     Ok(())
 }
 
 fn verify_signature(leaf: &CertificateDer<'_>, message: &[u8], signature: &[u8]) -> bool {
-    let Some((scheme, signature)) = signature.split_first_chunk::<2>() else { return false };
-    let Ok(leaf) = EndEntityCert::try_from(leaf) else { return false };
+    let Some((scheme, signature)) = signature.split_first_chunk::<2>() else {
+        return false;
+    };
+    let Ok(leaf) = EndEntityCert::try_from(leaf) else {
+        return false;
+    };
     let scheme = SignatureScheme::from(u16::from_be_bytes(*scheme));
     if !SCHEMES.contains(&scheme) || signature.len() + 2 > SIGNATURE_LEN_MAX {
         return false;
     }
     // The first of a scheme's algorithms is the one that TLS 1.3 means: P-256 with SHA-256, not with others.
     let mapping = super::provider().signature_verification_algorithms.mapping;
-    let algorithm = mapping.iter().find(|(mapped, _)| *mapped == scheme).and_then(|(_, all)| all.first());
-    algorithm.is_some_and(|algorithm| leaf.verify_signature(*algorithm, message, signature).is_ok())
+    let algorithm = mapping
+        .iter()
+        .find(|(mapped, _)| *mapped == scheme)
+        .and_then(|(_, all)| all.first());
+    algorithm.is_some_and(|algorithm| {
+        leaf.verify_signature(*algorithm, message, signature)
+            .is_ok()
+    })
 }
 
 pub(super) fn encode_chain(chain: &[CertificateDer<'_>]) -> Bytes {
@@ -227,7 +281,8 @@ fn decode_chain(mut bytes: &[u8]) -> Option<Vec<CertificateDer<'_>>> {
     let mut chain = Vec::new();
     while !bytes.is_empty() {
         let (length, rest) = bytes.split_first_chunk::<2>()?;
-        let (certificate, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
+        let (certificate, rest) =
+            rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
         if chain.len() > CHAIN_MAX {
             return None; // one more than `CHAIN_MAX` is allowed, because some peers send the root as well
         }

@@ -32,12 +32,19 @@ impl SpiffeName {
 
     pub(crate) fn parse(uri: &str) -> Result<Self, String> {
         let fault = |fault: &str| format!("{} {fault}", shown::quoted(uri));
-        let name = uri.strip_prefix("spiffe://").ok_or_else(|| fault("does not begin with spiffe://"))?;
+        let name = uri
+            .strip_prefix("spiffe://")
+            .ok_or_else(|| fault("does not begin with spiffe://"))?;
         let (cluster, path) = name.split_once('/').ok_or_else(|| fault("names no node"))?;
         if let Some(wrong) = cluster_fault(cluster) {
-            return Err(fault(&format!("has a cluster name that is invalid: {wrong}")));
+            return Err(fault(&format!(
+                "has a cluster name that is invalid: {wrong}"
+            )));
         }
-        let (zone, path) = match path.strip_prefix("zone/").and_then(|rest| rest.split_once('/')) {
+        let (zone, path) = match path
+            .strip_prefix("zone/")
+            .and_then(|rest| rest.split_once('/'))
+        {
             Some((zone, path)) => (Some(zone), path),
             None => (None, path),
         };
@@ -47,9 +54,17 @@ impl SpiffeName {
         let node = match path.strip_prefix("node/") {
             Some(id) => Some(NodeId::new(id).map_err(|_| fault("has a node id that is invalid"))?),
             None if path == "shared" && zone.is_none() => None,
-            None => return Err(fault("is neither /node/<id>, nor /zone/<zone>/node/<id>, nor /shared")),
+            None => {
+                return Err(fault(
+                    "is neither /node/<id>, nor /zone/<zone>/node/<id>, nor /shared",
+                ));
+            }
         };
-        Ok(Self { cluster: cluster.into(), zone: zone.map(Into::into), node })
+        Ok(Self {
+            cluster: cluster.into(),
+            zone: zone.map(Into::into),
+            node,
+        })
     }
 
     /// Whether both names are equal, ignoring the zone.
@@ -71,11 +86,17 @@ impl fmt::Display for SpiffeName {
     }
 }
 
-#[cfg_attr(not(feature = "authority"), expect(dead_code, reason = "only an authority is given a bare name"))]
+#[cfg_attr(
+    not(feature = "authority"),
+    expect(dead_code, reason = "only an authority is given a bare name")
+)]
 pub(crate) fn check_cluster_name(name: &str) -> Result<(), Error> {
     match cluster_fault(name) {
         None => Ok(()),
-        Some(fault) => Err(Error::InvalidClusterName { name: shown::beginning(name, SHOWN_MAX), fault }),
+        Some(fault) => Err(Error::InvalidClusterName {
+            name: shown::beginning(name, SHOWN_MAX),
+            fault,
+        }),
     }
 }
 
@@ -83,7 +104,8 @@ pub(super) fn cluster_fault(name: &str) -> Option<String> {
     if name.is_empty() {
         return Some("it is empty".into());
     }
-    let allowed = |c: &char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-');
+    let allowed =
+        |c: &char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-');
     if let Some(wrong) = name.chars().find(|c| !allowed(c)) {
         return Some(format!("{wrong:?} is not allowed"));
     }
@@ -142,7 +164,10 @@ mod tests {
             ("spiffe://c/node/a%2eb", "node id"),
             ("spiffe://c/node/a?q", "node id"),
             ("spiffe://c/node/a#f", "node id"),
-            ("spiffe://c/node/a\n\u{1b}[31m\u{202e}", r"\n\u{1b}[31m\u{202e}"),
+            (
+                "spiffe://c/node/a\n\u{1b}[31m\u{202e}",
+                r"\n\u{1b}[31m\u{202e}",
+            ),
             ("spiffe://c/Node/a", "neither"),
             ("spiffe://c//node/a", "neither"),
             ("spiffe://c/shared/", "neither"),
@@ -159,7 +184,10 @@ mod tests {
         ] {
             let fault = SpiffeName::parse(bad).unwrap_err();
             assert!(fault.contains(says), "{bad:?}: {fault}");
-            assert!(!fault.contains(char::is_control) && fault.len() < 500, "{fault:?}");
+            assert!(
+                !fault.contains(char::is_control) && fault.len() < 500,
+                "{fault:?}"
+            );
         }
     }
 }

@@ -29,7 +29,9 @@ fn text_of(unit: &AttributeTypeAndValue<'_>) -> Option<String> {
         if bytes.len() != width {
             return None;
         }
-        let code = bytes.iter().fold(0, |code, byte| code << 8 | u32::from(*byte));
+        let code = bytes
+            .iter()
+            .fold(0, |code, byte| code << 8 | u32::from(*byte));
         text.push(char::from_u32(code)?);
     }
     Some(text)

@@ -23,19 +23,34 @@ pub(super) struct Enrolled<'a> {
 impl SubjectMarks {
     pub(super) fn of(subject: &X509Name<'_>) -> Self {
         let description = oid!(2.5.4.13);
-        let mut texts = subject.iter_by_oid(&description).filter_map(|value| value.as_str().ok());
-        Self(texts.find_map(|text| text.strip_prefix(PREFIX)).unwrap_or_default().into())
+        let mut texts = subject
+            .iter_by_oid(&description)
+            .filter_map(|value| value.as_str().ok());
+        Self(
+            texts
+                .find_map(|text| text.strip_prefix(PREFIX))
+                .unwrap_or_default()
+                .into(),
+        )
     }
 
     /// Adds marks to a subject. Their values have no spaces.
     #[cfg(feature = "authority")]
     pub(super) fn put(subject: &mut rcgen::DistinguishedName, marks: &[(&str, String)]) {
-        let words: Vec<_> = marks.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        subject.push(rcgen::DnType::CustomDnType(vec![2, 5, 4, 13]), format!("{PREFIX}{}", words.join(" ")));
+        let words: Vec<_> = marks
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        subject.push(
+            rcgen::DnType::CustomDnType(vec![2, 5, 4, 13]),
+            format!("{PREFIX}{}", words.join(" ")),
+        );
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&str> {
-        self.0.split(' ').find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
+        self.0
+            .split(' ')
+            .find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
     }
 
     pub(super) fn enrolled(&self) -> Option<Enrolled<'_>> {

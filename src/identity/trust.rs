@@ -133,7 +133,10 @@ impl Trust {
     }
 
     /// Trusts all that the roots have signed, as a host must that has no revocation list yet.
-    pub(super) fn of_roots(roots: &[CertificateDer<'static>], cluster: &str) -> Result<Self, Error> {
+    pub(super) fn of_roots(
+        roots: &[CertificateDer<'static>],
+        cluster: &str,
+    ) -> Result<Self, Error> {
         Ok(Self {
             authorities: Authorities::new(roots)
                 .map_err(|text| fault("CA file", text, "load the identity again"))?,
@@ -157,7 +160,9 @@ impl Trust {
 
     /// Whether revocation lists of that authority count here.
     pub(crate) fn trusts_issuer(&self, issuer: u64) -> bool {
-        self.issuers.iter().any(|trusted| crl::is_part_of(issuer, *trusted))
+        self.issuers
+            .iter()
+            .any(|trusted| crl::is_part_of(issuer, *trusted))
     }
 
     /// Whether a list revokes a certificate of `chain`, be it expired or not.
@@ -177,10 +182,25 @@ impl Trust {
             Some(leaf) => self.name_in(leaf),
             None => Err(String::new()), // `validate` refuses an empty chain first
         };
-        let ValidPath { leaf, end: not_after, .. } = self.validate(chain, role, now, name.as_ref().ok())?;
-        let SpiffeName { cluster, zone, node } =
-            self.check_name(&name).map_err(|refusal| refusal.of(name.as_ref().ok()))?;
-        Ok(Peer { cluster, zone, node, not_after, serial: leaf.serial })
+        let ValidPath {
+            leaf,
+            end: not_after,
+            ..
+        } = self.validate(chain, role, now, name.as_ref().ok())?;
+        let SpiffeName {
+            cluster,
+            zone,
+            node,
+        } = self
+            .check_name(&name)
+            .map_err(|refusal| refusal.of(name.as_ref().ok()))?;
+        Ok(Peer {
+            cluster,
+            zone,
+            node,
+            not_after,
+            serial: leaf.serial,
+        })
     }
 
     /// The effective grants of a validated chain.
@@ -203,7 +223,8 @@ impl Trust {
                 reason: "the peer sent no certificate".into(),
             });
         };
-        self.validate_path(leaf, issuers, role, now, name).map_err(|refusal| refusal.of(name))
+        self.validate_path(leaf, issuers, role, now, name)
+            .map_err(|refusal| refusal.of(name))
     }
 
     fn validate_path(
@@ -216,18 +237,40 @@ impl Trust {
     ) -> Result<ValidPath, Refusal> {
         // The leaf is not counted, which leaves room for peers that send the root as well.
         if issuers.len() > CHAIN_MAX {
-            let reason = format!("its chain has more than {CHAIN_MAX} certificates without the root");
-            return Err(Refusal::new(RejectionKind::Malformed, CertificateError::UnknownIssuer, reason));
+            let reason =
+                format!("its chain has more than {CHAIN_MAX} certificates without the root");
+            return Err(Refusal::new(
+                RejectionKind::Malformed,
+                CertificateError::UnknownIssuer,
+                reason,
+            ));
         }
-        let end = EndEntityCert::try_from(leaf).map_err(|error| Refusal::from_webpki(error, role))?;
+        let end =
+            EndEntityCert::try_from(leaf).map_err(|error| Refusal::from_webpki(error, role))?;
         let needs_list = self.policy.crl_required;
-        let handshake = PathRules { now: Some(now), lists: &self.lists, needs_list };
+        let handshake = PathRules {
+            now: Some(now),
+            lists: &self.lists,
+            needs_list,
+        };
         let path = match role {
             Role::Dialled => self.verify(&end, issuers, now, KeyUsage::server_auth(), &handshake),
             Role::Dialler => self.verify(&end, issuers, now, KeyUsage::client_auth(), &handshake),
-            Role::Signer => self.verify_signer(&end, issuers, now, &PathRules { now: None, ..handshake }),
+            Role::Signer => self.verify_signer(
+                &end,
+                issuers,
+                now,
+                &PathRules {
+                    now: None,
+                    ..handshake
+                },
+            ),
             Role::Writer => {
-                let rules = PathRules { now: None, lists: &[], needs_list: false };
+                let rules = PathRules {
+                    now: None,
+                    lists: &[],
+                    needs_list: false,
+                };
                 self.verify_signer(&end, issuers, now, &rules)
             }
         }
@@ -242,7 +285,11 @@ impl Trust {
         check_purpose(&path.leaf, role)?;
         if let Some(weakness) = &path.leaf.weakness {
             let reason = format!("its key is {weakness}");
-            return Err(Refusal::new(RejectionKind::Algorithm, other(&reason), reason));
+            return Err(Refusal::new(
+                RejectionKind::Algorithm,
+                other(&reason),
+                reason,
+            ));
         }
         Ok(path)
     }
@@ -271,18 +318,34 @@ impl Trust {
             };
             longest.set(Some(best));
             // An error makes webpki try further paths: one to a renewed root may last longer.
-            if is_longest { Ok(()) } else { Err(webpki::Error::UnknownIssuer) }
+            if is_longest {
+                Ok(())
+            } else {
+                Err(webpki::Error::UnknownIssuer)
+            }
         };
         let anchors = self.authorities.anchors();
-        let result = end.verify_for_usage(algorithms, anchors, &issuers, time, usage, None, Some(&check));
-        longest.take().ok_or_else(|| result.err().unwrap_or(webpki::Error::UnknownIssuer))
+        let result = end.verify_for_usage(
+            algorithms,
+            anchors,
+            &issuers,
+            time,
+            usage,
+            None,
+            Some(&check),
+        );
+        longest
+            .take()
+            .ok_or_else(|| result.err().unwrap_or(webpki::Error::UnknownIssuer))
     }
 
     /// Reports unknown intermediates, so that their lists are exchanged with peers. Runs before the revocation check,
     /// because other nodes may still lack the list.
     fn note_authorities(&self, path: &VerifiedPath<'_>) {
         for issuer in path.intermediate_certificates().map(webpki::Cert::der) {
-            let Ok(facts) = x509::facts(&issuer) else { continue };
+            let Ok(facts) = x509::facts(&issuer) else {
+                continue;
+            };
             if !self.issuers.contains(&crl::issuer_id(&facts)) {
                 self.shown.add(issuer);
             }
@@ -304,7 +367,9 @@ impl Trust {
             match &result {
                 Err(webpki::Error::CertExpired { not_after, .. }) => time = *not_after,
                 Err(webpki::Error::CertNotValidYet { not_before, .. }) => time = *not_before,
-                Err(webpki::Error::RequiredEkuNotFoundContext(_)) => usage = KeyUsage::client_auth(),
+                Err(webpki::Error::RequiredEkuNotFoundContext(_)) => {
+                    usage = KeyUsage::client_auth()
+                }
                 _ => break,
             }
             result = self.verify(end, issuers, time, usage, rules);
@@ -313,14 +378,22 @@ impl Trust {
     }
 
     fn check_name(&self, name: &Result<SpiffeName, String>) -> Result<SpiffeName, Refusal> {
-        let refuse =
-            |kind, reason| Err(Refusal::new(kind, CertificateError::ApplicationVerificationFailure, reason));
+        let refuse = |kind, reason| {
+            Err(Refusal::new(
+                kind,
+                CertificateError::ApplicationVerificationFailure,
+                reason,
+            ))
+        };
         let name = match name {
             Ok(name) => name.clone(),
             Err(fault) => return refuse(RejectionKind::Name, fault.clone()),
         };
         if name.cluster != self.cluster {
-            let reason = format!("it is of cluster {:?}, this node of {:?}", name.cluster, self.cluster);
+            let reason = format!(
+                "it is of cluster {:?}, this node of {:?}",
+                name.cluster, self.cluster
+            );
             return refuse(RejectionKind::Cluster, reason);
         }
         if name.node.is_none() && !self.policy.shared_certificate {
@@ -349,7 +422,10 @@ fn check_purpose(facts: &Facts, role: Role) -> Result<(), Refusal> {
         Role::Dialler => ExtendedKeyPurpose::ClientAuth,
     };
     let refuse = |reason: &str| {
-        let error = CertificateError::InvalidPurposeContext { required, presented: Vec::new() };
+        let error = CertificateError::InvalidPurposeContext {
+            required,
+            presented: Vec::new(),
+        };
         Err(Refusal::new(RejectionKind::Purpose, error, reason.into()))
     };
     if !facts.has_purposes {
@@ -370,13 +446,24 @@ struct Refusal {
 
 impl Refusal {
     fn new(kind: RejectionKind, error: CertificateError, reason: String) -> Self {
-        Self { kind, error, reason }
+        Self {
+            kind,
+            error,
+            reason,
+        }
     }
 
     fn of(self, name: Option<&SpiffeName>) -> Rejection {
-        let whose = name.map_or_else(|| "without a node's name".into(), |name| format!("of {name}"));
+        let whose = name.map_or_else(
+            || "without a node's name".into(),
+            |name| format!("of {name}"),
+        );
         let error = rustls::Error::InvalidCertificate(self.error);
-        Rejection { kind: self.kind, error, reason: format!("certificate {whose}: {}", self.reason) }
+        Rejection {
+            kind: self.kind,
+            error,
+            reason: format!("certificate {whose}: {}", self.reason),
+        }
     }
 
     /// Maps webpki's error as rustls does, so that the TLS alerts match those of its own verifiers.
@@ -461,7 +548,11 @@ impl Refusal {
                 (RejectionKind::Malformed, CertificateError::Other(OtherError(Arc::new(error))), reason)
             }
         };
-        Self { kind, error, reason }
+        Self {
+            kind,
+            error,
+            reason,
+        }
     }
 }
 
@@ -489,10 +580,19 @@ fn purpose(
             other => ExtendedKeyPurpose::Other(other.to_vec()),
         })
         .collect();
-    let error = CertificateError::InvalidPurposeContext { required, presented };
-    (RejectionKind::Purpose, error, format!("its extended key usage lacks {name}"))
+    let error = CertificateError::InvalidPurposeContext {
+        required,
+        presented,
+    };
+    (
+        RejectionKind::Purpose,
+        error,
+        format!("its extended key usage lacks {name}"),
+    )
 }
 
 fn other(reason: &str) -> CertificateError {
-    CertificateError::Other(OtherError(Arc::new(std::io::Error::other(reason.to_owned()))))
+    CertificateError::Other(OtherError(Arc::new(std::io::Error::other(
+        reason.to_owned(),
+    ))))
 }

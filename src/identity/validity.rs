@@ -13,7 +13,11 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 ///
 /// Automatic renewal comes before the first: cert-manager and `step ca renew` act with a third left, the kubelet with
 /// at least a tenth, Vault Agent with 8 to 13 %. The first is at six days of 90, or 96 minutes of 24 hours.
-const NOTICES: [(u32, Duration); 3] = [(15, DAY.saturating_mul(30)), (60, DAY.saturating_mul(7)), (360, DAY)];
+const NOTICES: [(u32, Duration); 3] = [
+    (15, DAY.saturating_mul(30)),
+    (60, DAY.saturating_mul(7)),
+    (360, DAY),
+];
 
 /// A validity period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +37,10 @@ pub(crate) enum Phase {
 
 impl Facts {
     pub(super) fn term(&self) -> Term {
-        Term { begin: self.not_before, end: self.not_after }
+        Term {
+            begin: self.not_before,
+            end: self.not_after,
+        }
     }
 }
 
@@ -51,11 +58,22 @@ impl Term {
     /// The phase at `now`, and the time until the next one.
     pub(crate) fn phase(&self, now: SystemTime) -> (Phase, Option<Duration>) {
         // A certificate is valid up to and including its last moment.
-        let Ok(left) = self.end.duration_since(now) else { return (Phase::Ended, None) };
+        let Ok(left) = self.end.duration_since(now) else {
+            return (Phase::Ended, None);
+        };
         let notices = self.notices();
         let due = notices.iter().filter(|notice| left <= **notice).count();
-        let next = notices.get(due).map_or(left, |notice| left.saturating_sub(*notice));
-        (if due == 0 { Phase::Good } else { Phase::Ending(due) }, Some(next))
+        let next = notices
+            .get(due)
+            .map_or(left, |notice| left.saturating_sub(*notice));
+        (
+            if due == 0 {
+                Phase::Good
+            } else {
+                Phase::Ending(due)
+            },
+            Some(next),
+        )
     }
 }
 
@@ -75,14 +93,24 @@ impl Ending {
     /// The text of the expiry warning for a node.
     pub(crate) fn explain(&self, identity: &Identity, now: SystemTime) -> String {
         let end = x509::written(self.term.end);
-        let when = match self.term.end.duration_since(now).map(|left| left.as_secs() / 60) {
+        let when = match self
+            .term
+            .end
+            .duration_since(now)
+            .map(|left| left.as_secs() / 60)
+        {
             Ok(minutes @ 120..) => format!("ends at {end}, in {} hours", minutes / 60),
             Ok(minutes) => format!("ends at {end}, in {minutes} minutes"),
             Err(_) => format!("expired at {end}"),
         };
         match &self.authority {
-            None => format!("the certificate {when}, and peers refuse it from then on: {}", identity.cure()),
-            Some(name) if identity.ending_issuer().is_some() && self.term.end == identity.not_after() => {
+            None => format!(
+                "the certificate {when}, and peers refuse it from then on: {}",
+                identity.cure()
+            ),
+            Some(name)
+                if identity.ending_issuer().is_some() && self.term.end == identity.not_after() =>
+            {
                 format!(
                     "the certificate authority {name} {when}, and with it this certificate: {}",
                     identity.cure()
@@ -112,15 +140,26 @@ impl Identity {
         if self.is_enrolled() {
             return "an issuer must renew it, and the log says why none has".into();
         }
-        let Some(node) = self.node_id() else { return "renew it".into() };
+        let Some(node) = self.node_id() else {
+            return "renew it".into();
+        };
         if let Some(issuer) = node.as_str().strip_prefix("issuer-") {
             return issuer_cure(issuer);
         }
-        let life = self.own.not_after.duration_since(self.own.not_before).unwrap_or_default();
+        let life = self
+            .own
+            .not_after
+            .duration_since(self.own.not_before)
+            .unwrap_or_default();
         // The authority shortens each lifetime at random. Round up, or every renewal would be shorter than the last.
         let days = life.as_secs() / DAY.as_secs();
-        let days = [90, 400].into_iter().find(|usual| days <= *usual).unwrap_or(days);
-        format!("renew it, with phalanx's own CA by phalanx node renew {node} --days {days} --out DIR")
+        let days = [90, 400]
+            .into_iter()
+            .find(|usual| days <= *usual)
+            .unwrap_or(days);
+        format!(
+            "renew it, with phalanx's own CA by phalanx node renew {node} --days {days} --out DIR"
+        )
     }
 
     /// The name of the node's issuer, if the certificate ends with it.
@@ -149,9 +188,14 @@ pub(super) fn path<'a>(
         if has_issued(last, last) || path.len() > CHAIN_MAX {
             break;
         }
-        let issuers = chain[1..].iter().chain(known).filter(|issuer| has_issued(issuer, last));
+        let issuers = chain[1..]
+            .iter()
+            .chain(known)
+            .filter(|issuer| has_issued(issuer, last));
         // If an issuer was renewed with the same name and key, its latest expiry counts.
-        let Some(issuer) = issuers.max_by_key(|issuer| issuer.not_after) else { break };
+        let Some(issuer) = issuers.max_by_key(|issuer| issuer.not_after) else {
+            break;
+        };
         path.push(issuer);
     }
     path
@@ -159,12 +203,20 @@ pub(super) fn path<'a>(
 
 /// The expiries that limit a path. The leaf is omitted unless it expires first, since renewing it would not help.
 pub(super) fn endings(path: &[&Facts]) -> Vec<Ending> {
-    let Some((leaf, issuers)) = path.split_first() else { return Vec::new() };
+    let Some((leaf, issuers)) = path.split_first() else {
+        return Vec::new();
+    };
     let name = |issuer: &Facts| format!("{:?}", x509::name(&issuer.subject)); // escaped: the name is untrusted
-    let ending = |issuer: &&Facts| Ending { authority: Some(name(issuer)), term: issuer.term() };
+    let ending = |issuer: &&Facts| Ending {
+        authority: Some(name(issuer)),
+        term: issuer.term(),
+    };
     let mut endings: Vec<_> = issuers.iter().map(ending).collect();
     if endings.iter().all(|above| above.term.end > leaf.not_after) {
-        endings.push(Ending { authority: None, term: leaf.term() });
+        endings.push(Ending {
+            authority: None,
+            term: leaf.term(),
+        });
     }
     endings
 }
@@ -177,7 +229,10 @@ mod tests {
 
     fn term(life: Duration) -> Term {
         let begin = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
-        Term { begin, end: begin + life }
+        Term {
+            begin,
+            end: begin + life,
+        }
     }
 
     #[test]
@@ -206,10 +261,16 @@ mod tests {
     fn no_warning_comes_before_a_program_that_renews_has_acted() {
         for hours in [1, 24, 7 * 24, 90 * 24, 365 * 24, 3_650 * 24] {
             let life = hours * HOUR;
-            for (program, left) in
-                [("cert-manager, step", life / 3), ("kubelet", life / 10), ("Vault", life * 8 / 100)]
-            {
-                assert_eq!(term(life).phase(term(life).end - left).0, Phase::Good, "{program}, {hours} h");
+            for (program, left) in [
+                ("cert-manager, step", life / 3),
+                ("kubelet", life / 10),
+                ("Vault", life * 8 / 100),
+            ] {
+                assert_eq!(
+                    term(life).phase(term(life).end - left).0,
+                    Phase::Good,
+                    "{program}, {hours} h"
+                );
             }
         }
     }
@@ -217,7 +278,13 @@ mod tests {
     #[test]
     fn a_term_that_makes_no_sense_harms_nobody() {
         let now = SystemTime::UNIX_EPOCH;
-        let backwards = Term { begin: now + DAY, end: now };
-        assert_eq!((backwards.renew_by(), backwards.phase(now).0), (now, Phase::Ending(3)));
+        let backwards = Term {
+            begin: now + DAY,
+            end: now,
+        };
+        assert_eq!(
+            (backwards.renew_by(), backwards.phase(now).0),
+            (now, Phase::Ending(3))
+        );
     }
 }

@@ -23,7 +23,10 @@ use crate::Grants;
 
 /// The parsed fields of a certificate.
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "each is what one extension says")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each is what one extension says"
+)]
 pub(super) struct Facts {
     pub(super) not_before: SystemTime,
     pub(super) not_after: SystemTime,
@@ -65,19 +68,28 @@ pub(super) fn facts(der: &CertificateDer<'_>) -> Result<Facts, String> {
     let usage = certificate.key_usage().map_err(unreadable)?;
     let purposes = certificate.extended_key_usage().map_err(unreadable)?;
     // Version 1 has no `basicConstraints`.
-    let is_old_root = certificate.version == X509Version::V1 && certificate.subject() == certificate.issuer();
-    let key_id = certificate.iter_extensions().find_map(|extension| match extension.parsed_extension() {
-        ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
-        _ => None,
-    });
+    let is_old_root =
+        certificate.version == X509Version::V1 && certificate.subject() == certificate.issuer();
+    let key_id =
+        certificate
+            .iter_extensions()
+            .find_map(|extension| match extension.parsed_extension() {
+                ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
+                _ => None,
+            });
     Ok(Facts {
         not_before: system_time(certificate.validity().not_before),
         not_after: system_time(certificate.validity().not_after),
         serial: certificate.serial.to_str_radix(16),
         serial_number: significant(certificate.raw_serial()).to_vec(),
-        is_ca: is_old_root || constraints.as_ref().is_some_and(|constraints| constraints.value.ca),
+        is_ca: is_old_root
+            || constraints
+                .as_ref()
+                .is_some_and(|constraints| constraints.value.ca),
         path_len: constraints.and_then(|constraints| constraints.value.path_len_constraint),
-        may_sign: usage.as_ref().is_none_or(|usage| usage.value.digital_signature()),
+        may_sign: usage
+            .as_ref()
+            .is_none_or(|usage| usage.value.digital_signature()),
         may_issue: usage.is_none_or(|usage| usage.value.key_cert_sign()),
         has_purposes: purposes.is_some(),
         weakness: key_weakness(certificate.public_key()),
@@ -112,10 +124,18 @@ pub(super) fn uris(der: &CertificateDer<'_>) -> Result<(Vec<String>, bool), Stri
         .subject_alternative_name()
         .map_err(|error| format!("its alternative names cannot be read ({error})"))?;
     let names = names.map_or(&[][..], |names| &names.value.general_names);
-    let invalid = names.iter().any(|name| matches!(name, GeneralName::Invalid(..)));
+    let invalid = names
+        .iter()
+        .any(|name| matches!(name, GeneralName::Invalid(..)));
     let uris = names
         .iter()
-        .filter_map(|name| if let GeneralName::URI(uri) = name { Some((*uri).to_owned()) } else { None })
+        .filter_map(|name| {
+            if let GeneralName::URI(uri) = name {
+                Some((*uri).to_owned())
+            } else {
+                None
+            }
+        })
         .collect();
     Ok((uris, invalid))
 }
@@ -131,7 +151,12 @@ pub(super) fn only_uri(der: &CertificateDer<'_>) -> Result<String, String> {
     let uri = match uris.as_slice() {
         [uri] => uri,
         [] => return Err("it has no URI among its alternative names".into()),
-        more => return Err(format!("it has {} URIs among its alternative names", more.len())),
+        more => {
+            return Err(format!(
+                "it has {} URIs among its alternative names",
+                more.len()
+            ));
+        }
     };
     // Two parsers read these untrusted bytes, and must agree.
     if certificate.valid_uri_names().collect::<Vec<_>>() != [uri.as_str()] {
@@ -152,8 +177,15 @@ pub(super) fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'
 pub(super) fn key_weakness(info: &SubjectPublicKeyInfo<'_>) -> Option<String> {
     const P224: &str = "1.3.132.0.33";
     const P192: &str = "1.2.840.10045.3.1.1";
-    let curve = info.algorithm.parameters.as_ref().and_then(|curve| curve.as_oid().ok());
-    match (info.parsed(), curve.map(|oid| oid.to_id_string()).as_deref()) {
+    let curve = info
+        .algorithm
+        .parameters
+        .as_ref()
+        .and_then(|curve| curve.as_oid().ok());
+    match (
+        info.parsed(),
+        curve.map(|oid| oid.to_id_string()).as_deref(),
+    ) {
         (Ok(PublicKey::RSA(key)), _) => {
             let modulus = key.modulus.iter().skip_while(|byte| **byte == 0).count() * 8;
             (modulus < 2048).then(|| format!("RSA of {modulus} bits; at least 2048 are needed"))
@@ -186,13 +218,22 @@ pub(super) struct ListFacts {
 impl ListFacts {
     /// The CRL number, for messages.
     pub(super) fn number(&self) -> String {
-        if self.age.1.is_empty() { "none".into() } else { format!("0x{}", hex(&self.age.1)) }
+        if self.age.1.is_empty() {
+            "none".into()
+        } else {
+            format!("0x{}", hex(&self.age.1))
+        }
     }
 
     /// The CRL number, if it fits into 64 bits.
     #[cfg(feature = "authority")]
     pub(super) fn count(&self) -> Option<u64> {
-        (self.age.0 <= 8).then(|| self.age.1.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+        (self.age.0 <= 8).then(|| {
+            self.age
+                .1
+                .iter()
+                .fold(0, |number, byte| number << 8 | u64::from(*byte))
+        })
     }
 }
 
@@ -219,31 +260,48 @@ pub(super) fn list_facts(der: &[u8]) -> Result<ListFacts, String> {
         }
         _ => return Err("its signature is not described as in the signed part".into()),
     };
-    let mut scope = Scope { point: Vec::new(), nodes: true, authorities: true };
+    let mut scope = Scope {
+        point: Vec::new(),
+        nodes: true,
+        authorities: true,
+    };
     let mut key_id = None;
     let mut number = Vec::new();
     for extension in list.extensions() {
-        match (extension.oid.to_id_string().as_str(), extension.parsed_extension()) {
+        match (
+            extension.oid.to_id_string().as_str(),
+            extension.parsed_extension(),
+        ) {
             ("2.5.29.28", _) => scope = Scope::read(extension.value)?,
             ("2.5.29.27", _) => {
-                return Err("it only has what has changed since another list (a delta list)".into());
+                return Err(
+                    "it only has what has changed since another list (a delta list)".into(),
+                );
             }
             ("2.5.29.20", ParsedExtension::CRLNumber(value)) if value.bits() <= NUMBER_BITS_MAX => {
                 number = value.to_bytes_be();
             }
-            ("2.5.29.20", _) => return Err("its number cannot be read, or has more than 20 bytes".into()),
+            ("2.5.29.20", _) => {
+                return Err("its number cannot be read, or has more than 20 bytes".into());
+            }
             (_, ParsedExtension::AuthorityKeyIdentifier(value)) => {
                 key_id = value.key_identifier.as_ref().map(|id| id.0.to_vec());
             }
             (name, _) if extension.critical => {
-                return Err(format!("it has the critical extension {name}, which is not known here"));
+                return Err(format!(
+                    "it has the critical extension {name}, which is not known here"
+                ));
             }
             _ => {}
         }
     }
     let mut revoked = Vec::with_capacity(list.tbs_cert_list.revoked_certificates.len());
     for entry in list.iter_revoked_certificates() {
-        for extension in entry.extensions().iter().filter(|extension| extension.critical) {
+        for extension in entry
+            .extensions()
+            .iter()
+            .filter(|extension| extension.critical)
+        {
             match extension.oid.to_id_string().as_str() {
                 "2.5.29.21" | "2.5.29.24" => {} // reason and invalidity date: irrelevant here
                 "2.5.29.29" => return Err(INDIRECT.into()),
@@ -253,7 +311,10 @@ pub(super) fn list_facts(der: &[u8]) -> Result<ListFacts, String> {
                 }
             }
         }
-        revoked.push((entry.raw_serial().to_vec(), entry.revocation_date.timestamp()));
+        revoked.push((
+            entry.raw_serial().to_vec(),
+            entry.revocation_date.timestamp(),
+        ));
     }
     Ok(ListFacts {
         issuer: list.issuer().as_raw().to_vec(),
@@ -274,7 +335,11 @@ fn signature_algorithms(list: &[u8]) -> Option<[&[u8]; 2]> {
     let (rest, signed) = next(next(list)?.1.data)?;
     let (_, outside) = next(rest)?;
     let (rest, first) = next(signed.data)?;
-    let inside = if first.tag() == Tag::Integer { next(rest)?.1 } else { first }; // the version comes first, if there is one
+    let inside = if first.tag() == Tag::Integer {
+        next(rest)?.1
+    } else {
+        first
+    }; // the version comes first, if there is one
     Some([outside.data, inside.data])
 }
 
@@ -287,8 +352,13 @@ impl Scope {
     /// and the revocation reasons do not limit the scope.
     fn read(extension: &[u8]) -> Result<Self, String> {
         let unreadable = || "its scope (issuingDistributionPoint) cannot be read".to_owned();
-        let Ok(([], point)) = Any::from_der(extension) else { return Err(unreadable()) };
-        point.tag().assert_eq(Tag::Sequence).map_err(|_| unreadable())?;
+        let Ok(([], point)) = Any::from_der(extension) else {
+            return Err(unreadable());
+        };
+        point
+            .tag()
+            .assert_eq(Tag::Sequence)
+            .map_err(|_| unreadable())?;
         let mut rest = point.data;
         let mut is_set = [false; 6];
         let mut last = None;
@@ -298,26 +368,41 @@ impl Scope {
             if last.is_some_and(|last| last >= tag) {
                 return Err(unreadable());
             }
-            let value = match (field.class(), tag, field.header.is_constructed(), field.data) {
+            let value = match (
+                field.class(),
+                tag,
+                field.header.is_constructed(),
+                field.data,
+            ) {
                 (Class::ContextSpecific, 1 | 2 | 4 | 5, false, [flag @ (0 | 0xff)]) => *flag != 0,
                 // A bit string has the count of unused bits, then at least one byte of reasons.
-                (Class::ContextSpecific, 0, true, _) | (Class::ContextSpecific, 3, false, [0..=7, _, ..]) => {
-                    true
-                }
+                (Class::ContextSpecific, 0, true, _)
+                | (Class::ContextSpecific, 3, false, [0..=7, _, ..]) => true,
                 _ => return Err(unreadable()),
             };
             is_set[tag as usize] = value;
             rest = after;
             last = Some(tag);
         }
-        let [_, only_nodes, only_authorities, _, is_indirect, only_attributes] = is_set;
+        let [
+            _,
+            only_nodes,
+            only_authorities,
+            _,
+            is_indirect,
+            only_attributes,
+        ] = is_set;
         if is_indirect {
             return Err(INDIRECT.into());
         }
         if only_attributes || only_nodes && only_authorities {
             return Err("it is about no certificate of a node or an authority".into());
         }
-        Ok(Self { point: extension.to_vec(), nodes: !only_authorities, authorities: !only_nodes })
+        Ok(Self {
+            point: extension.to_vec(),
+            nodes: !only_authorities,
+            authorities: !only_nodes,
+        })
     }
 }
 
@@ -358,22 +443,31 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 pub(crate) fn written(time: SystemTime) -> String {
     let seconds = match time.duration_since(UNIX_EPOCH) {
         Ok(after) => i64::try_from(after.as_secs()).unwrap_or(i64::MAX),
-        Err(before) => i64::try_from(before.duration().as_secs()).map_or(i64::MIN, |seconds| -seconds),
+        Err(before) => {
+            i64::try_from(before.duration().as_secs()).map_or(i64::MIN, |seconds| -seconds)
+        }
     };
-    ASN1Time::from_timestamp(seconds)
-        .map_or_else(|_| format!("{seconds} s after 1970"), |time| time.to_string())
+    ASN1Time::from_timestamp(seconds).map_or_else(
+        |_| format!("{seconds} s after 1970"),
+        |time| time.to_string(),
+    )
 }
 
 pub(super) fn written_unix(time: UnixTime) -> String {
     let since = Duration::from_secs(time.as_secs());
-    UNIX_EPOCH.checked_add(since).map_or_else(|| format!("{since:?} after 1970"), written)
+    UNIX_EPOCH
+        .checked_add(since)
+        .map_or_else(|| format!("{since:?} after 1970"), written)
 }
 
 fn system_time(time: ASN1Time) -> SystemTime {
     let seconds = time.timestamp();
     let distance = Duration::from_secs(seconds.unsigned_abs());
-    let moment =
-        if seconds < 0 { UNIX_EPOCH.checked_sub(distance) } else { UNIX_EPOCH.checked_add(distance) };
+    let moment = if seconds < 0 {
+        UNIX_EPOCH.checked_sub(distance)
+    } else {
+        UNIX_EPOCH.checked_add(distance)
+    };
     moment.unwrap_or(UNIX_EPOCH)
 }
 

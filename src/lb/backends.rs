@@ -2,7 +2,10 @@
 //!
 //! `listing` adds an entry's bookkeeping, `edits` writes single fields, and `fields` merges concurrent edits.
 
-#[cfg_attr(not(all(feature = "control", unix)), allow(dead_code, reason = "only the control socket edits"))]
+#[cfg_attr(
+    not(all(feature = "control", unix)),
+    allow(dead_code, reason = "only the control socket edits")
+)]
 mod edits;
 mod fields;
 mod labels;
@@ -84,18 +87,27 @@ impl Backend {
     /// Creates an entry with only an address.
     #[must_use]
     pub fn at(address: impl Into<String>) -> Self {
-        Self { address: Some(address.into()), ..Self::default() }
+        Self {
+            address: Some(address.into()),
+            ..Self::default()
+        }
     }
 
     /// All pools that the backend is in, beginning with `pool`.
     pub fn pools(&self) -> impl Iterator<Item = &str> {
-        self.pool.iter().chain(&self.other_pools).map(String::as_str)
+        self.pool
+            .iter()
+            .chain(&self.other_pools)
+            .map(String::as_str)
     }
 
     /// Puts the backend into exactly these pools. A repeated name counts once.
     pub fn set_pools(&mut self, pools: impl IntoIterator<Item = impl Into<String>>) {
         let mut seen = BTreeSet::<String>::new();
-        let mut pools = pools.into_iter().map(Into::into).filter(|pool: &String| seen.insert(pool.clone()));
+        let mut pools = pools
+            .into_iter()
+            .map(Into::into)
+            .filter(|pool: &String| seen.insert(pool.clone()));
         self.pool = pools.next();
         self.other_pools = pools.collect();
     }
@@ -103,9 +115,15 @@ impl Backend {
     /// The entry as a server of each of its pools; none if it has no address.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn servers(&self, name: &str) -> Vec<super::PoolServer> {
-        let Some(text) = &self.address else { return Vec::new() };
+        let Some(text) = &self.address else {
+            return Vec::new();
+        };
         let address = text.parse().ok();
-        let host = if address.is_none() { text.rsplit_once(':').map(|(host, _)| host) } else { None };
+        let host = if address.is_none() {
+            text.rsplit_once(':').map(|(host, _)| host)
+        } else {
+            None
+        };
         let server = |pool: &str| super::PoolServer {
             pool: pool.into(),
             name: name.into(),
@@ -113,7 +131,10 @@ impl Backend {
             host: host.map(Into::into),
             ..super::PoolServer::default()
         };
-        self.pools().chain(self.pool.is_none().then_some("")).map(server).collect()
+        self.pools()
+            .chain(self.pool.is_none().then_some(""))
+            .map(server)
+            .collect()
     }
 
     /// The reason why the entry disables the backend, if it does.
@@ -127,9 +148,17 @@ impl Backend {
 
     /// Validates a new entry. Unlike a stored record, it must have no mistyped IPv4 address and no invalid pool or label.
     pub(crate) fn check_new(&self) -> Result<(), Error> {
-        if let Some(address) = self.address.as_ref().filter(|address| human::is_mistyped_ip(address)) {
+        if let Some(address) = self
+            .address
+            .as_ref()
+            .filter(|address| human::is_mistyped_ip(address))
+        {
             let fault = "an IPv4 address has four numbers from 0 to 255, without leading zeros";
-            return Err(validate::refused("the address", shown::quoted(address), fault));
+            return Err(validate::refused(
+                "the address",
+                shown::quoted(address),
+                fault,
+            ));
         }
         self.check_pools()?;
         self.labels.check()?;
@@ -189,7 +218,11 @@ impl Backend {
     fn check(&self) -> Result<(), Error> {
         if let Some(address) = self.address.as_ref().filter(|address| !is_address(address)) {
             let fault = "use ip:port, [ipv6]:port or host:port";
-            return Err(validate::refused("the address", shown::quoted(address), fault));
+            return Err(validate::refused(
+                "the address",
+                shown::quoted(address),
+                fault,
+            ));
         }
         validate::text("the zone", self.zone.as_deref().unwrap_or_default())?;
         validate::text("the pool", self.pool.as_deref().unwrap_or_default())?;
@@ -202,7 +235,9 @@ fn is_address(text: &str) -> bool {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return address.port() > 0;
     }
-    let Some((host, port)) = text.rsplit_once(':') else { return false };
+    let Some((host, port)) = text.rsplit_once(':') else {
+        return false;
+    };
     is_host_name(host) && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
@@ -221,7 +256,13 @@ fn or_default<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
         Ours(T),
         Foreign(de::IgnoredAny),
     }
-    Ok(if let Field::Ours(value) = Field::deserialize(deserializer)? { value } else { T::default() })
+    Ok(
+        if let Field::Ours(value) = Field::deserialize(deserializer)? {
+            value
+        } else {
+            T::default()
+        },
+    )
 }
 
 impl<'de> Deserialize<'de> for Backend {
@@ -254,10 +295,27 @@ impl<'de> Deserialize<'de> for Backend {
                     disabled: Option<String>,
                     below_floor: bool,
                 }
-                let Fields { address, weight, zone, pool, other_pools, labels, disabled, below_floor } =
-                    Fields::deserialize(de::value::MapAccessDeserializer::new(fields))?;
-                Ok(Backend { address, weight, zone, pool, other_pools, labels, disabled, below_floor }
-                    .normalised())
+                let Fields {
+                    address,
+                    weight,
+                    zone,
+                    pool,
+                    other_pools,
+                    labels,
+                    disabled,
+                    below_floor,
+                } = Fields::deserialize(de::value::MapAccessDeserializer::new(fields))?;
+                Ok(Backend {
+                    address,
+                    weight,
+                    zone,
+                    pool,
+                    other_pools,
+                    labels,
+                    disabled,
+                    below_floor,
+                }
+                .normalised())
             }
         }
 
@@ -305,7 +363,9 @@ pub struct Backends(pub(super) Arc<AttachedTable<SharedList<Backend>>>);
 
 impl fmt::Debug for Backends {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Backends").field("backends", &self.0.look(SharedList::len)).finish()
+        f.debug_struct("Backends")
+            .field("backends", &self.0.look(SharedList::len))
+            .finish()
     }
 }
 
@@ -315,7 +375,11 @@ impl Backends {
     /// # Errors
     /// [`Error::TableAttached`] if such a table is attached already; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
-        Ok(Self(Arc::new(AttachedTable::attach(cluster, SharedList::new(cluster.node_id()), check_record)?)))
+        Ok(Self(Arc::new(AttachedTable::attach(
+            cluster,
+            SharedList::new(cluster.node_id()),
+            check_record,
+        )?)))
     }
 
     /// Adds or replaces a backend.
@@ -338,10 +402,14 @@ impl Backends {
         let past = self.0.look(|list| list.past(name));
         let stamp = |editor: &mut RecordEditor<'_>| {
             let last = editor.last_write(&TYPE, name);
-            editor.version_above(past.current(last.as_ref(), self.0.node()).latest(), last.as_ref())
+            editor.version_above(
+                past.current(last.as_ref(), self.0.node()).latest(),
+                last.as_ref(),
+            )
         };
         let version = driver.edit_records(stamp).ok_or(Error::NotRunning)?;
-        self.0.put(name, &Stamped::whole(backend.normalised(), version))
+        self.0
+            .put(name, &Stamped::whole(backend.normalised(), version))
     }
 
     /// Removes a backend. Returns whether it was listed.
@@ -365,7 +433,10 @@ impl Backends {
     }
 
     /// Calls `callback` with every change of the list, in order, on a dedicated thread.
-    pub fn on_change(&self, callback: impl Fn(&Change<Backend>) + Send + Sync + 'static) -> Subscription {
+    pub fn on_change(
+        &self,
+        callback: impl Fn(&Change<Backend>) + Send + Sync + 'static,
+    ) -> Subscription {
         self.0.subscribe(callback)
     }
 
@@ -383,6 +454,10 @@ impl Backends {
 
 /// Refuses a local write that the table could not read.
 pub(super) fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
-    let expected = r#"10.0.0.4:80 or {"address":"10.0.0.4:80","weight":50}, as phalanx::lb::Backend has it"#;
-    value.decode::<Backend>().map(drop).map_err(|cause| record_check::refusal(of, key, &cause, expected))
+    let expected =
+        r#"10.0.0.4:80 or {"address":"10.0.0.4:80","weight":50}, as phalanx::lb::Backend has it"#;
+    value
+        .decode::<Backend>()
+        .map(drop)
+        .map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }

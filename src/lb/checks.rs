@@ -49,15 +49,25 @@ pub trait CheckPlan: Send + Sync {
     /// The most concurrent checks of a new group, among so many.
     fn places(&self, groups: usize) -> usize;
     /// Checks one address, within a time limit.
-    fn probe<'a>(&'a self, name: &'a str, check: &'a BackendCheck, address: SocketAddr) -> Probing<'a>;
+    fn probe<'a>(
+        &'a self,
+        name: &'a str,
+        check: &'a BackendCheck,
+        address: SocketAddr,
+    ) -> Probing<'a>;
 }
 
 /// Keeps one task for each backend, so that a backend that hangs delays no other. They end when this is dropped.
 pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
     let mut entries = fleet.entry_changes();
     let mut turns = fleet.health().turns();
-    let mut all =
-        Checkers { fleet, plan, running: BTreeMap::new(), places: BTreeMap::new(), tasks: JoinSet::new() };
+    let mut all = Checkers {
+        fleet,
+        plan,
+        running: BTreeMap::new(),
+        places: BTreeMap::new(),
+        tasks: JoinSet::new(),
+    };
     all.revise_all();
     loop {
         tokio::select! {
@@ -89,7 +99,12 @@ struct Checkers {
 impl Checkers {
     fn revise_all(&mut self) {
         let mut entries = self.fleet.entries();
-        for name in self.running.keys().map(ToString::to_string).chain(self.plan.named()) {
+        for name in self
+            .running
+            .keys()
+            .map(ToString::to_string)
+            .chain(self.plan.named())
+        {
             entries.entry(name).or_default();
         }
         self.revise(entries);
@@ -105,7 +120,10 @@ impl Checkers {
             }
             if let Some((old, task)) = self.running.remove(&*name) {
                 task.abort();
-                if check.as_ref().is_none_or(|check| check.address != old.check.address) {
+                if check
+                    .as_ref()
+                    .is_none_or(|check| check.address != old.check.address)
+                {
                     self.fleet.health().withdraw(&name);
                 }
             }
@@ -118,28 +136,43 @@ impl Checkers {
         for (name, check) in new {
             let places = Arc::clone(&self.places[&check.group]);
             let plan = Arc::clone(&self.plan);
-            let checker =
-                BackendChecker { fleet: self.fleet.clone(), plan, places, due: Notify::new(), name, check };
+            let checker = BackendChecker {
+                fleet: self.fleet.clone(),
+                plan,
+                places,
+                due: Notify::new(),
+                name,
+                check,
+            };
             self.start(Arc::new(checker), None);
         }
     }
 
     fn add_groups(&mut self, groups: BTreeSet<&(usize, Option<String>)>) {
-        let new = groups.iter().filter(|group| !self.places.contains_key(group)).count();
+        let new = groups
+            .iter()
+            .filter(|group| !self.places.contains_key(group))
+            .count();
         if new == 0 {
             return;
         }
-        self.places.retain(|_, places| Arc::strong_count(places) > 1);
+        self.places
+            .retain(|_, places| Arc::strong_count(places) > 1);
         let count = self.plan.places(self.places.len() + new);
         for group in groups {
-            self.places.entry(group.clone()).or_insert_with(|| Semaphore::new(count).into());
+            self.places
+                .entry(group.clone())
+                .or_insert_with(|| Semaphore::new(count).into());
         }
     }
 
     /// Starts the checkers again whose probes have panicked.
     fn restart_ended(&mut self) {
         let ended = self.running.values().filter(|(_, task)| task.is_finished());
-        for checker in ended.map(|(checker, _)| Arc::clone(checker)).collect::<Vec<_>>() {
+        for checker in ended
+            .map(|(checker, _)| Arc::clone(checker))
+            .collect::<Vec<_>>()
+        {
             let at = clock::monotonic() + checker.check.every;
             self.start(checker, Some(at));
         }
@@ -147,7 +180,8 @@ impl Checkers {
 
     fn start(&mut self, checker: Arc<BackendChecker>, at: Option<Instant>) {
         let task = self.tasks.spawn(boxed(Arc::clone(&checker).run(at)));
-        self.running.insert(Arc::clone(&checker.name), (checker, task));
+        self.running
+            .insert(Arc::clone(&checker.name), (checker, task));
     }
 }
 
@@ -167,11 +201,22 @@ impl BackendChecker {
         if let Some(from) = from {
             sleep_until(from).await;
         }
-        let BackendCheck { every, first_pause, rise, fall, ref own_pool, .. } = self.check;
+        let BackendCheck {
+            every,
+            first_pause,
+            rise,
+            fall,
+            ref own_pool,
+            ..
+        } = self.check;
         let mut ticks = interval_at(clock::monotonic() + first_pause, every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut own =
-            own_pool.as_ref().map(|pool| OwnResult { checker: &self, pool, status: None, against: 0 });
+        let mut own = own_pool.as_ref().map(|pool| OwnResult {
+            checker: &self,
+            pool,
+            status: None,
+            against: 0,
+        });
         loop {
             let is_in_turn = self.fleet.health().should_check(&self.name);
             if is_in_turn || own.is_some() {
@@ -180,7 +225,10 @@ impl BackendChecker {
                 // The shared report is about the backend as a whole, which works while any of its pools finds so.
                 if is_in_turn
                     && (found.status == HealthStatus::Healthy || !passes_elsewhere)
-                    && let Err(error) = self.fleet.health().report_after(&self.name, found, rise, fall)
+                    && let Err(error) = self
+                        .fleet
+                        .health()
+                        .report_after(&self.name, found, rise, fall)
                 {
                     let backend = &*self.name;
                     tracing::debug!(target: "phalanx::agent::checks::checker", error = %OneLine(&error), backend, "cannot publish a check result");
@@ -213,14 +261,19 @@ impl BackendChecker {
             first.get_or_insert(health);
         }
         let (host, _) = text.rsplit_once(':').unwrap_or_default();
-        first.unwrap_or_else(|| no_result(&format!("{host} resolves to no address that may be used")))
+        first.unwrap_or_else(|| {
+            no_result(&format!("{host} resolves to no address that may be used"))
+        })
     }
 }
 
 /// A report that counts for nothing, and lets another node check in this one's place.
 #[must_use]
 pub fn no_result(reason: &str) -> Health {
-    Health::new(HealthStatus::Unknown, format!("this node cannot check it: {reason}"))
+    Health::new(
+        HealthStatus::Unknown,
+        format!("this node cannot check it: {reason}"),
+    )
 }
 
 /// One pool's result for a backend that has other pools too. It counts until it is dropped.
@@ -235,8 +288,14 @@ struct OwnResult<'a> {
 impl OwnResult<'_> {
     /// Counts a check. Returns whether the backend passes the check of another pool.
     fn note(&mut self, found: &Health) -> bool {
-        let BackendChecker { fleet, name, check, .. } = self.checker;
-        let needed = if found.status == HealthStatus::Healthy { check.rise } else { check.fall };
+        let BackendChecker {
+            fleet, name, check, ..
+        } = self.checker;
+        let needed = if found.status == HealthStatus::Healthy {
+            check.rise
+        } else {
+            check.fall
+        };
         self.against += 1;
         if self.status.is_none_or(|status| status == found.status) || self.against >= needed {
             self.status = Some(found.status);
@@ -249,6 +308,8 @@ impl OwnResult<'_> {
 
 impl Drop for OwnResult<'_> {
     fn drop(&mut self) {
-        self.checker.fleet.note_pool_check(self.pool, &self.checker.name, None);
+        self.checker
+            .fleet
+            .note_pool_check(self.pool, &self.checker.name, None);
     }
 }

@@ -22,7 +22,9 @@ use super::{Change, ChangeStream, record_check, validate};
 use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::sync::DeferredLogs};
 
 /// Whether requests pass. The order is that of severity.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum CircuitState {
@@ -54,14 +56,21 @@ pub struct Breaker {
 
 impl Breaker {
     const fn without_period(state: CircuitState) -> Self {
-        Self { state, error_rate: 0.0, period: Duration::ZERO, recovered: false }
+        Self {
+            state,
+            error_rate: 0.0,
+            period: Duration::ZERO,
+            recovered: false,
+        }
     }
 }
 
 /// A rate outside 0 to 1 makes a peer's value unreadable.
 fn a_rate<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<f64, D::Error> {
     let rate = f64::deserialize(deserializer)?;
-    validate::rate("the error rate", rate).map(|()| rate).map_err(serde::de::Error::custom)
+    validate::rate("the error rate", rate)
+        .map(|()| rate)
+        .map_err(serde::de::Error::custom)
 }
 
 /// One node's breaker for a target.
@@ -141,7 +150,10 @@ impl CircuitRule {
     /// The most severe state that enough breakers have reached.
     fn state(self, breakers: &[BreakerOpinion], nodes: usize) -> CircuitState {
         for state in [CircuitState::Open, CircuitState::HalfOpen] {
-            let count = breakers.iter().filter(|opinion| opinion.breaker.state >= state).count();
+            let count = breakers
+                .iter()
+                .filter(|opinion| opinion.breaker.state >= state)
+                .count();
             if self.is_met_by(count, nodes) {
                 return state;
             }
@@ -173,11 +185,14 @@ pub(crate) struct Circuits(pub(crate) CircuitRule);
 /// Breakers of this zone count until they expire, even if their node is gone. Another zone's failures may be due to its
 /// network path.
 fn counts(node: &NodeId, live: &Live) -> bool {
-    live.get(node).is_some_and(|peer| peer.zone.as_deref() == live.my_zone())
+    live.get(node)
+        .is_some_and(|peer| peer.zone.as_deref() == live.my_zone())
 }
 
 fn has_half_opened(opinions: &[BreakerOpinion], node: &NodeId) -> bool {
-    opinions.iter().any(|opinion| opinion.node == *node && opinion.breaker.state == CircuitState::HalfOpen)
+    opinions
+        .iter()
+        .any(|opinion| opinion.node == *node && opinion.breaker.state == CircuitState::HalfOpen)
 }
 
 impl ViewRule for Circuits {
@@ -197,7 +212,9 @@ impl ViewRule for Circuits {
         let zone = live.my_zone();
         let opinions: Vec<_> = reports
             .iter()
-            .filter(|(node, register)| counts(node, live) && !Self::is_void(register, reports, live))
+            .filter(|(node, register)| {
+                counts(node, live) && !Self::is_void(register, reports, live)
+            })
             .map(|(node, register)| BreakerOpinion {
                 node: node.clone(),
                 zone: zone.map(Into::into),
@@ -208,16 +225,25 @@ impl ViewRule for Circuits {
             return None;
         }
         let state = self.0.state(&opinions, live.alive_in(zone).count());
-        let open = opinions.iter().filter(|opinion| opinion.breaker.state == CircuitState::Open);
-        let error_rate = open.map(|opinion| opinion.breaker.error_rate).fold(0.0, f64::max);
+        let open = opinions
+            .iter()
+            .filter(|opinion| opinion.breaker.state == CircuitState::Open);
+        let error_rate = open
+            .map(|opinion| opinion.breaker.error_rate)
+            .fold(0.0, f64::max);
         let mut probers = Vec::new();
         if state == CircuitState::HalfOpen {
             let alive = live.alive_in(zone);
-            let prober =
-                alive.max_by_key(|node| (has_half_opened(&opinions, node), rank(node, key.as_bytes())));
+            let prober = alive
+                .max_by_key(|node| (has_half_opened(&opinions, node), rank(node, key.as_bytes())));
             probers.extend(prober.cloned());
         }
-        Some(CircuitView { state, error_rate, opinions, probers })
+        Some(CircuitView {
+            state,
+            error_rate,
+            opinions,
+            probers,
+        })
     }
 
     fn lasts(breaker: &Breaker) -> Option<Duration> {
@@ -293,7 +319,11 @@ impl CircuitBreakers {
     pub fn attach_with(cluster: &Cluster, rule: CircuitRule) -> Result<Self, Error> {
         rule.check()?;
         let logic = Observations::new(Circuits(rule), cluster.node_id());
-        Ok(Self(Arc::new(AttachedTable::attach(cluster, logic, check_record)?)))
+        Ok(Self(Arc::new(AttachedTable::attach(
+            cluster,
+            logic,
+            check_record,
+        )?)))
     }
 
     /// Opens this node's breaker for a target, for `period`; after it the breaker is closed unless it was
@@ -302,12 +332,22 @@ impl CircuitBreakers {
     /// # Errors
     /// [`Error::InvalidKey`] unless the target's name has 1 to 512 bytes; [`Error::InvalidReport`] unless the
     /// rate is from 0 to 1, and neither NaN nor -0, and the period from 1 ms to 366 days.
-    pub fn open(&self, target: impl AsRef<str>, error_rate: f64, period: Duration) -> Result<(), Error> {
+    pub fn open(
+        &self,
+        target: impl AsRef<str>,
+        error_rate: f64,
+        period: Duration,
+    ) -> Result<(), Error> {
         validate::rate("the error rate", error_rate)?;
         validate::period("the period", period)?;
         self.report(
             target.as_ref(),
-            Breaker { state: CircuitState::Open, error_rate, period, recovered: false },
+            Breaker {
+                state: CircuitState::Open,
+                error_rate,
+                period,
+                recovered: false,
+            },
         )
     }
 
@@ -317,13 +357,21 @@ impl CircuitBreakers {
     /// # Errors
     /// [`Error::InvalidKey`] unless the target's name has 1 to 512 bytes.
     pub fn half_open(&self, target: impl AsRef<str>) -> Result<(), Error> {
-        self.report(target.as_ref(), Breaker::without_period(CircuitState::HalfOpen))
+        self.report(
+            target.as_ref(),
+            Breaker::without_period(CircuitState::HalfOpen),
+        )
     }
 
     fn report(&self, target: &str, breaker: Breaker) -> Result<(), Error> {
         validate::key(target)?;
         self.0.act(|logic, now, changes| {
-            let ends = now + if breaker.state == CircuitState::Open { breaker.period } else { HALF_OPEN };
+            let ends = now
+                + if breaker.state == CircuitState::Open {
+                    breaker.period
+                } else {
+                    HALF_OPEN
+                };
             logic.report(target, breaker, Some(ends), changes);
         });
         Ok(())
@@ -334,7 +382,9 @@ impl CircuitBreakers {
         // A closed breaker needs no record.
         self.0.act(|logic, _, changes| {
             let target = target.as_ref();
-            let was_closed = logic.own(target).is_none_or(|own| own.state == CircuitState::Closed);
+            let was_closed = logic
+                .own(target)
+                .is_none_or(|own| own.state == CircuitState::Closed);
             logic.withdraw(target, changes);
             !was_closed
         })
@@ -345,10 +395,15 @@ impl CircuitBreakers {
     pub fn recovered(&self, target: impl AsRef<str>) -> bool {
         self.0.act(|logic, now, changes| {
             let target = target.as_ref();
-            let state = logic.views().look(target, |view| view.map(|view| view.state));
+            let state = logic
+                .views()
+                .look(target, |view| view.map(|view| view.state));
             let is_half_open = state == Some(CircuitState::HalfOpen);
             if is_half_open {
-                let recovery = Breaker { recovered: true, ..Breaker::without_period(CircuitState::Closed) };
+                let recovery = Breaker {
+                    recovered: true,
+                    ..Breaker::without_period(CircuitState::Closed)
+                };
                 logic.report(target, recovery, Some(now + RECOVERED), changes);
             }
             is_half_open
@@ -358,20 +413,26 @@ impl CircuitBreakers {
     /// Whether requests to a target pass.
     #[must_use]
     pub fn state(&self, target: impl AsRef<str>) -> CircuitState {
-        self.0.views().look(target.as_ref(), |view| view.map(|view| view.state).unwrap_or_default())
+        self.0.views().look(target.as_ref(), |view| {
+            view.map(|view| view.state).unwrap_or_default()
+        })
     }
 
     /// Returns a target's combined state and the individual breakers.
     #[must_use]
     pub fn view(&self, target: impl AsRef<str>) -> CircuitView {
-        self.0.views().look(target.as_ref(), |view| view.cloned().unwrap_or_default())
+        self.0
+            .views()
+            .look(target.as_ref(), |view| view.cloned().unwrap_or_default())
     }
 
     /// Whether this node may send requests: the circuit is closed, or half-open with this node chosen for the trial.
     #[must_use]
     pub fn may_pass(&self, target: impl AsRef<str>) -> bool {
         let me = self.0.node();
-        self.0.views().look(target.as_ref(), |view| view.is_none_or(|view| view.lets_pass(me)))
+        self.0.views().look(target.as_ref(), |view| {
+            view.is_none_or(|view| view.lets_pass(me))
+        })
     }
 
     /// Returns this node's own breaker for a target; `None` if it is closed.
@@ -385,12 +446,19 @@ impl CircuitBreakers {
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, CircuitView> {
         let mut all = self.0.views().all_cloned();
-        all.retain(|_, view| view.opinions.iter().any(|it| it.breaker.state != CircuitState::Closed));
+        all.retain(|_, view| {
+            view.opinions
+                .iter()
+                .any(|it| it.breaker.state != CircuitState::Closed)
+        });
         all
     }
 
     /// Calls `callback` with every change of a target's view, in order, on a dedicated thread.
-    pub fn on_change(&self, callback: impl Fn(&Change<CircuitView>) + Send + Sync + 'static) -> Subscription {
+    pub fn on_change(
+        &self,
+        callback: impl Fn(&Change<CircuitView>) + Send + Sync + 'static,
+    ) -> Subscription {
         self.0.subscribe(callback)
     }
 
@@ -408,9 +476,9 @@ impl CircuitBreakers {
 
 /// Refuses a local write that the table could not read.
 pub(super) fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
-    let expected =
-        r#"{"state":"open","period_ms":30000}, "half-open" or "closed", as phalanx::lb::Breaker has it"#;
-    record_check::reads::<Breaker>(value).map_err(|cause| record_check::refusal(of, key, &cause, expected))
+    let expected = r#"{"state":"open","period_ms":30000}, "half-open" or "closed", as phalanx::lb::Breaker has it"#;
+    record_check::reads::<Breaker>(value)
+        .map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }
 
 #[cfg(test)]

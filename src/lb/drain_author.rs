@@ -27,9 +27,13 @@ impl<'a> DrainAuthor<'a> {
     fn parse(who: &'a str) -> Self {
         if let Some(roll) = who.strip_prefix(ROLL) {
             let (id, rest) = roll.split_once(' ').unwrap_or((roll, ""));
-            return Self::Roll { id, user: rest.strip_prefix("of ").unwrap_or(rest) };
+            return Self::Roll {
+                id,
+                user: rest.strip_prefix("of ").unwrap_or(rest),
+            };
         }
-        who.strip_prefix(SOURCE).map_or(Self::Other(who), Self::Source)
+        who.strip_prefix(SOURCE)
+            .map_or(Self::Other(who), Self::Source)
     }
 }
 
@@ -51,8 +55,20 @@ mod tests {
     #[test]
     fn an_author_has_the_text_that_all_releases_read() {
         for (who, author) in [
-            ("roll 0a1b", DrainAuthor::Roll { id: "0a1b", user: "" }),
-            ("roll 0a1b of alice", DrainAuthor::Roll { id: "0a1b", user: "alice" }),
+            (
+                "roll 0a1b",
+                DrainAuthor::Roll {
+                    id: "0a1b",
+                    user: "",
+                },
+            ),
+            (
+                "roll 0a1b of alice",
+                DrainAuthor::Roll {
+                    id: "0a1b",
+                    user: "alice",
+                },
+            ),
             ("source web", DrainAuthor::Source("web")),
             ("roll", DrainAuthor::Other("roll")),
             ("", DrainAuthor::Other("")),

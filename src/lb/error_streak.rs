@@ -123,7 +123,11 @@ impl Streak {
 
     /// Returns whether the errors are no longer those of a single key.
     fn note_key(&self, blame: Blame, is_first: bool) -> bool {
-        let key = if let Blame::Request(Some(key)) = blame { key } else { 0 };
+        let key = if let Blame::Request(Some(key)) = blame {
+            key
+        } else {
+            0
+        };
         let sole_key = &self.details.sole_key;
         if is_first {
             sole_key.store(key, Relaxed);
@@ -139,7 +143,8 @@ impl Streak {
     pub(super) fn take_warning(&self) -> bool {
         let now = clock::monotonic();
         let mut warned = lock(&self.details.warned);
-        let is_due = warned.is_none_or(|warned| now.saturating_duration_since(warned) >= WARNING_INTERVAL);
+        let is_due =
+            warned.is_none_or(|warned| now.saturating_duration_since(warned) >= WARNING_INTERVAL);
         if is_due {
             *warned = Some(now);
         }
@@ -170,16 +175,28 @@ impl Streak {
 
     /// Counts a draw of the backend, which stands for that many of the pool's requests. Returns whether it is a trial.
     pub(super) fn take_trial(&self, requests: u64) -> bool {
-        let Ok(mut trial) = self.details.trial.try_lock() else { return false };
-        let Some(trial) = &mut *trial else { return false };
+        let Ok(mut trial) = self.details.trial.try_lock() else {
+            return false;
+        };
+        let Some(trial) = &mut *trial else {
+            return false;
+        };
         trial.requests = trial.requests.saturating_sub(requests);
         let now = clock::monotonic();
-        let wait = if trial.requests == 0 { trial.pause } else { WAIT_MAX };
+        let wait = if trial.requests == 0 {
+            trial.pause
+        } else {
+            WAIT_MAX
+        };
         if now.saturating_duration_since(trial.since) < wait {
             return false;
         }
         let pause = (trial.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-        *trial = NextTrial { since: now, pause, requests: REQUESTS_PER_TRIAL };
+        *trial = NextTrial {
+            since: now,
+            pause,
+            requests: REQUESTS_PER_TRIAL,
+        };
         true
     }
 
@@ -192,7 +209,11 @@ impl Streak {
     }
 
     fn plan_trial(&self, pause: Duration, requests: u64) {
-        *lock(&self.details.trial) = Some(NextTrial { since: clock::monotonic(), pause, requests });
+        *lock(&self.details.trial) = Some(NextTrial {
+            since: clock::monotonic(),
+            pause,
+            requests,
+        });
     }
 
     fn set_rank(&self, rank: u64) {

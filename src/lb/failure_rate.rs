@@ -17,15 +17,18 @@ pub(super) struct Failures(AtomicU32);
 impl Failures {
     pub(super) fn note_success(&self) {
         // The rate is usually zero, and then nothing is written.
-        let _ =
-            self.0.fetch_update(Relaxed, Relaxed, |share| (share > 0).then(|| share - share.div_ceil(LAST)));
+        let _ = self.0.fetch_update(Relaxed, Relaxed, |share| {
+            (share > 0).then(|| share - share.div_ceil(LAST))
+        });
     }
 
     /// Returns the rate if it reaches the limit. It then stays just below, so that one more failure reopens the
     /// circuit.
     pub(super) fn note_failure(&self) -> Option<f64> {
         let add = |share: u32| share + (ALL - share).div_ceil(LAST);
-        let before = self.0.fetch_update(Relaxed, Relaxed, |share| Some(add(share).min(TOO_MUCH - 1)));
+        let before = self
+            .0
+            .fetch_update(Relaxed, Relaxed, |share| Some(add(share).min(TOO_MUCH - 1)));
         let share = add(before.unwrap_or_else(|share| share));
         (share >= TOO_MUCH).then(|| f64::from(share) / f64::from(ALL))
     }
@@ -44,7 +47,11 @@ mod tests {
         }
         let failures = Failures::default();
         assert!((0..3).all(|_| failures.note_failure().is_none()));
-        assert!(failures.note_failure().is_some_and(|share| (0.5..0.6).contains(&share)));
+        assert!(
+            failures
+                .note_failure()
+                .is_some_and(|share| (0.5..0.6).contains(&share))
+        );
     }
 
     #[test]

@@ -28,7 +28,13 @@ pub struct FleetGauge {
 
 impl FleetGauge {
     pub(super) fn single(name: &'static str, meaning: &'static str, value: usize) -> Self {
-        Self { name, meaning, label: None, samples: vec![(String::new(), value as u64)], common: Vec::new() }
+        Self {
+            name,
+            meaning,
+            label: None,
+            samples: vec![(String::new(), value as u64)],
+            common: Vec::new(),
+        }
     }
 
     fn by(
@@ -37,8 +43,17 @@ impl FleetGauge {
         meaning: &'static str,
         samples: impl IntoIterator<Item = (impl ToString, usize)>,
     ) -> Self {
-        let samples = samples.into_iter().map(|(text, value)| (text.to_string(), value as u64)).collect();
-        Self { name, meaning, label: Some(label), samples, common: Vec::new() }
+        let samples = samples
+            .into_iter()
+            .map(|(text, value)| (text.to_string(), value as u64))
+            .collect();
+        Self {
+            name,
+            meaning,
+            label: Some(label),
+            samples,
+            common: Vec::new(),
+        }
     }
 }
 
@@ -46,8 +61,16 @@ impl FleetGauge {
 #[must_use]
 pub fn of_fleet(fleet: &Fleet) -> Vec<FleetGauge> {
     let mut gauges = vec![
-        FleetGauge::single("phalanx_frozen", "1 while this node is frozen", fleet.is_frozen().into()),
-        FleetGauge::single("phalanx_observing", "1 if this node only observes", fleet.is_observing().into()),
+        FleetGauge::single(
+            "phalanx_frozen",
+            "1 while this node is frozen",
+            fleet.is_frozen().into(),
+        ),
+        FleetGauge::single(
+            "phalanx_observing",
+            "1 if this node only observes",
+            fleet.is_observing().into(),
+        ),
         FleetGauge::single(
             "phalanx_pools_empty",
             "Pools in which no backend takes requests",
@@ -64,13 +87,31 @@ fn of_backends(backends: &BTreeMap<String, BackendView>) -> [FleetGauge; 2] {
     use BackendState::{Broken, Disabled, Down, Drained, Draining, Ready};
     use HoldCause::{Address, Frozen, Health, Order, Removal};
 
-    let in_state = |state| (state, backends.values().filter(|view| view.state == state).count());
+    let in_state = |state| {
+        (
+            state,
+            backends.values().filter(|view| view.state == state).count(),
+        )
+    };
     let states = [Ready, Draining, Drained, Disabled, Down, Broken].map(in_state);
-    let holds: Vec<_> = backends.values().filter_map(|view| view.held.as_ref()).collect();
-    let held_for = |cause| (cause, holds.iter().filter(|hold| hold.cause == cause).count());
+    let holds: Vec<_> = backends
+        .values()
+        .filter_map(|view| view.held.as_ref())
+        .collect();
+    let held_for = |cause| {
+        (
+            cause,
+            holds.iter().filter(|hold| hold.cause == cause).count(),
+        )
+    };
     let held = [Order, Removal, Health, Address, Frozen].map(held_for);
     [
-        FleetGauge::by("state", "phalanx_backends", "Backends by their state at this node", states),
+        FleetGauge::by(
+            "state",
+            "phalanx_backends",
+            "Backends by their state at this node",
+            states,
+        ),
         FleetGauge::by(
             "cause",
             "phalanx_backends_held",
@@ -103,17 +144,37 @@ pub fn of_pools(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
 pub(super) fn of_set_aside(node: &NodeId, backends: &BTreeSet<String>) -> FleetGauge {
     let meaning = "1 for each backend that gets only trial requests at this balancer";
     let samples = backends.iter().map(|name| (name, 1));
-    let common = vec![Label::new("agent", node.to_string()), Label::new("cause", "failing")];
-    FleetGauge { common, ..FleetGauge::by("backend", "phalanx_backend_unused", meaning, samples) }
+    let common = vec![
+        Label::new("agent", node.to_string()),
+        Label::new("cause", "failing"),
+    ];
+    FleetGauge {
+        common,
+        ..FleetGauge::by("backend", "phalanx_backend_unused", meaning, samples)
+    }
 }
 
 fn of_drains(drains: &BTreeMap<String, DrainView>) -> [FleetGauge; 2] {
     let in_force = || drains.iter().filter(|(_, drain)| !drain.orders.is_empty());
-    let with_answer = |answer| (answer, in_force().filter(|(_, drain)| answer_of(drain) == answer).count());
+    let with_answer = |answer| {
+        (
+            answer,
+            in_force()
+                .filter(|(_, drain)| answer_of(drain) == answer)
+                .count(),
+        )
+    };
     let answers = ["drained", "open", "unknown", "unconfirmed"].map(with_answer);
-    let orders = in_force().flat_map(|(name, drain)| drain.orders.iter().map(move |it| (it.given_at, name)));
+    let orders =
+        in_force().flat_map(|(name, drain)| drain.orders.iter().map(move |it| (it.given_at, name)));
     let oldest = orders.min().map(|(given_at, name)| {
-        (name.clone(), given_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs())
+        (
+            name.clone(),
+            given_at
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default()
+                .as_secs(),
+        )
     });
     [
         FleetGauge::by(
@@ -134,7 +195,10 @@ fn of_drains(drains: &BTreeMap<String, DrainView>) -> [FleetGauge; 2] {
 
 /// The label `answer` of a drain.
 fn answer_of(drain: &DrainView) -> &'static str {
-    let mut awaited = drain.waiting_for.iter().filter_map(|node| drain.nodes.get(node));
+    let mut awaited = drain
+        .waiting_for
+        .iter()
+        .filter_map(|node| drain.nodes.get(node));
     if awaited.any(|node| node.is_missing || node.unknown.is_some()) {
         "unknown"
     } else if drain.state != DrainState::Drained {
@@ -153,20 +217,33 @@ pub(super) struct RecordedSeries(BTreeSet<(&'static str, Vec<Label>)>);
 impl RecordedSeries {
     /// A recorder cannot remove a series. One that has ended gets NaN, for which no alert fires.
     pub(super) fn replace(&mut self, node: &NodeId, mut gauges: Vec<FleetGauge>) {
-        let omitted = gauges.iter().map(|gauge| gauge.samples.len().saturating_sub(SERIES_MAX)).sum();
+        let omitted = gauges
+            .iter()
+            .map(|gauge| gauge.samples.len().saturating_sub(SERIES_MAX))
+            .sum();
         gauges.push(FleetGauge::single(
             "phalanx_series_omitted",
             "Series left out because a gauge has too many",
             omitted,
         ));
         let before = std::mem::take(&mut self.0);
-        for FleetGauge { name, meaning, label, samples, common } in gauges {
+        for FleetGauge {
+            name,
+            meaning,
+            label,
+            samples,
+            common,
+        } in gauges
+        {
             describe_gauge!(name, meaning);
             for (text, value) in samples.into_iter().take(SERIES_MAX) {
                 let mut labels = vec![Label::new("node_id", node.to_string())];
                 labels.extend_from_slice(&common);
                 labels.extend(label.map(|label| Label::new(label, text)));
-                #[expect(clippy::cast_precision_loss, reason = "counts and seconds are far below 2^52")]
+                #[expect(
+                    clippy::cast_precision_loss,
+                    reason = "counts and seconds are far below 2^52"
+                )]
                 gauge!(name, labels.clone()).set(value as f64);
                 self.0.insert((name, labels));
             }
@@ -186,18 +263,24 @@ mod tests {
     #[test]
     fn a_drain_counts_as_drained_only_if_every_node_has_confirmed() {
         let node = NodeId::new("b").unwrap();
-        let mut drain = DrainView { state: DrainState::Drained, ..DrainView::default() };
+        let mut drain = DrainView {
+            state: DrainState::Drained,
+            ..DrainView::default()
+        };
         assert_eq!(answer_of(&drain), "drained");
         drain.unconfirmed.insert(node.clone());
         assert_eq!(answer_of(&drain), "unconfirmed");
         drain.state = DrainState::Draining;
         drain.waiting_for.insert(node.clone());
-        for (is_missing, unknown, answer) in
-            [(false, None, "open"), (true, None, "unknown"), (false, Some("it refuses"), "unknown")]
-        {
-            let progress =
-                json!({"done": false, "serves": true, "is_missing": is_missing, "unknown": unknown});
-            drain.nodes.insert(node.clone(), serde_json::from_value(progress).unwrap());
+        for (is_missing, unknown, answer) in [
+            (false, None, "open"),
+            (true, None, "unknown"),
+            (false, Some("it refuses"), "unknown"),
+        ] {
+            let progress = json!({"done": false, "serves": true, "is_missing": is_missing, "unknown": unknown});
+            drain
+                .nodes
+                .insert(node.clone(), serde_json::from_value(progress).unwrap());
             assert_eq!(answer_of(&drain), answer);
         }
     }

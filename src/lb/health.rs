@@ -27,7 +27,9 @@ use crate::driver::{Driver, Listening, Publishable, Subscribers};
 use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::clock};
 
 /// Whether a target is up.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum HealthStatus {
@@ -42,7 +44,9 @@ pub enum HealthStatus {
 }
 
 /// How a target was observed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum CheckKind {
@@ -112,7 +116,9 @@ mod address {
         address: &Option<SocketAddr>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        address.map(|address| address.to_string()).serialize(serializer)
+        address
+            .map(|address| address.to_string())
+            .serialize(serializer)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
@@ -141,7 +147,9 @@ pub fn service_target(pool: &str, address: SocketAddr) -> String {
 }
 
 pub(super) fn is_service(target: &str) -> bool {
-    let service = target.strip_prefix(SERVICE).and_then(|service| service.rsplit_once('/'));
+    let service = target
+        .strip_prefix(SERVICE)
+        .and_then(|service| service.rsplit_once('/'));
     service.is_some_and(|(_, address)| address.parse::<SocketAddr>().is_ok())
 }
 
@@ -409,7 +417,9 @@ impl Drop for Inner {
 
 impl fmt::Debug for HealthTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HealthTable").field("targets", &self.0.judge.targets.load(SeqCst)).finish()
+        f.debug_struct("HealthTable")
+            .field("targets", &self.0.judge.targets.load(SeqCst))
+            .finish()
     }
 }
 
@@ -442,7 +452,13 @@ impl HealthTable {
         let sink = Box::new(move |targets: Vec<_>| subscribers.publish(CheckTurns(targets.into())));
         let logic = HealthLogic::new(rules, cluster.node_id(), sink);
         let judge = Arc::clone(logic.judge());
-        Ok((logic, |table| Self(Arc::new(Inner { table, judge, turns }))))
+        Ok((logic, |table| {
+            Self(Arc::new(Inner {
+                table,
+                judge,
+                turns,
+            }))
+        }))
     }
 
     /// Reports the result of a check; call it after every check. A new status replaces this node's previous report
@@ -473,28 +489,39 @@ impl HealthTable {
         validate::text("the reason", &health.reason)?;
         validate::text("the pool", health.pool.as_deref().unwrap_or_default())?;
         check_times(rise, fall)?;
-        let wanted = if health.status == HealthStatus::Healthy { rise } else { fall };
-        self.0.table.act(|logic, _, changes| logic.report(target.as_ref(), health, wanted, changes));
+        let wanted = if health.status == HealthStatus::Healthy {
+            rise
+        } else {
+            fall
+        };
+        self.0
+            .table
+            .act(|logic, _, changes| logic.report(target.as_ref(), health, wanted, changes));
         Ok(())
     }
 
     /// Withdraws this node's report, for example when the target is retired. Returns whether there was one.
     pub fn withdraw(&self, target: impl AsRef<str>) -> bool {
-        self.0.table.act(|logic, _, changes| logic.withdraw(target.as_ref(), changes))
+        self.0
+            .table
+            .act(|logic, _, changes| logic.withdraw(target.as_ref(), changes))
     }
 
     /// Returns the verdict on a target; `Unknown` if there are no reports.
     #[must_use]
     pub fn status(&self, target: impl AsRef<str>) -> HealthView {
-        self.0.judge.shown(self.0.table.views().get(target.as_ref()).as_deref())
+        self.0
+            .judge
+            .shown(self.0.table.views().get(target.as_ref()).as_deref())
     }
 
     /// Returns `false` if the target is known to be unhealthy. This does not take the table's lock, so it can be called for
     /// each request.
     #[must_use]
     pub fn is_usable(&self, target: impl AsRef<str>) -> bool {
-        let is_down =
-            |view: Option<&HealthView>| view.is_some_and(|view| view.verdict == HealthStatus::Unhealthy);
+        let is_down = |view: Option<&HealthView>| {
+            view.is_some_and(|view| view.verdict == HealthStatus::Unhealthy)
+        };
         !self.0.table.views().look(target.as_ref(), is_down) || self.0.judge.fails_open()
     }
 
@@ -502,14 +529,18 @@ impl HealthTable {
     /// is `None` until it has checked again.
     #[must_use]
     pub fn reported(&self, target: impl AsRef<str>) -> Option<Health> {
-        self.0.table.look(|logic| logic.reported(target.as_ref()).cloned())
+        self.0
+            .table
+            .look(|logic| logic.reported(target.as_ref()).cloned())
     }
 
     /// Returns the verdicts on all known targets.
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, HealthView> {
         let views = self.0.table.views().all().into_iter();
-        views.map(|(target, view)| (target, self.0.judge.shown(Some(&view)))).collect()
+        views
+            .map(|(target, view)| (target, self.0.judge.shown(Some(&view))))
+            .collect()
     }
 
     /// Whether this node is one of the [`checkers`](Self::checkers) of a target.
@@ -518,7 +549,11 @@ impl HealthTable {
     /// withdraws this node's report once another node takes over.
     #[must_use]
     pub fn assigned(&self, target: impl AsRef<str>) -> bool {
-        self.0.table.look(|logic| logic.checkers(target.as_ref()).contains(&logic.observations.live.me))
+        self.0.table.look(|logic| {
+            logic
+                .checkers(target.as_ref())
+                .contains(&logic.observations.live.me)
+        })
     }
 
     /// Returns whether this node should check a target now. Call it before every check of every target.
@@ -543,7 +578,9 @@ impl HealthTable {
     /// ```
     #[must_use]
     pub fn should_check(&self, target: impl AsRef<str>) -> bool {
-        self.0.table.act(|logic, now, changes| logic.take_turn(target.as_ref(), now, changes))
+        self.0
+            .table
+            .act(|logic, now, changes| logic.take_turn(target.as_ref(), now, changes))
     }
 
     /// Runs `check` if it is this node's turn, and reports the result: healthy for `Ok`, otherwise unhealthy with the
@@ -611,7 +648,10 @@ impl HealthTable {
 
     /// Calls `callback` with every change of a verdict or its reports, in order, on a dedicated thread. Failing open
     /// affects all targets at once and is not delivered; [`status`](Self::status) shows it.
-    pub fn on_change(&self, callback: impl Fn(&Change<HealthView>) + Send + Sync + 'static) -> Subscription {
+    pub fn on_change(
+        &self,
+        callback: impl Fn(&Change<HealthView>) + Send + Sync + 'static,
+    ) -> Subscription {
         self.0.table.subscribe(callback)
     }
 
@@ -637,7 +677,8 @@ impl HealthTable {
 
 /// Refuses a local write that the table could not read.
 pub(super) fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
-    let expected = r#"{"status":"healthy"}, "unhealthy" or "unknown", as phalanx::lb::Health has it"#;
+    let expected =
+        r#"{"status":"healthy"}, "unhealthy" or "unknown", as phalanx::lb::Health has it"#;
     read_strictly(value).map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }
 
@@ -650,7 +691,9 @@ fn read_strictly(value: &Value) -> Result<(), Error> {
     let read = decode::<Health>(value)?;
     let Named { status } = decode(value)?;
     if read.status == HealthStatus::Unknown && status != "unknown" {
-        return Err(Error::Decode { source: format!("there is no status {status:?}").into() });
+        return Err(Error::Decode {
+            source: format!("there is no status {status:?}").into(),
+        });
     }
     Ok(())
 }

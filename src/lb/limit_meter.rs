@@ -46,17 +46,26 @@ impl LimitMeter {
             "Rate limit checks: allowed, denied, would_deny in a dry run, or unmatched by any rule"
         );
         let unmatched = checks(node_id.as_str(), "", "unmatched");
-        Self { node_id: node_id.to_string(), unmatched, rules: Mutex::default() }
+        Self {
+            node_id: node_id.to_string(),
+            unmatched,
+            rules: Mutex::default(),
+        }
     }
 
     /// Counts a check under a rule.
     pub fn count(&self, rule: &str, outcome: CheckOutcome) {
         let mut rules = lock(&self.rules);
-        let rule = if rules.len() < RULES_MAX || rules.contains_key(rule) { rule } else { "other" };
+        let rule = if rules.len() < RULES_MAX || rules.contains_key(rule) {
+            rule
+        } else {
+            "other"
+        };
         if !rules.contains_key(rule) {
             rules.insert(
                 rule.into(),
-                ["allowed", "denied", "would_deny"].map(|outcome| checks(&self.node_id, rule, outcome)),
+                ["allowed", "denied", "would_deny"]
+                    .map(|outcome| checks(&self.node_id, rule, outcome)),
             );
         }
         rules[rule][outcome as usize].increment(1);
@@ -68,7 +77,10 @@ impl LimitMeter {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "far fewer than 2^52 buckets fit in memory")]
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "far fewer than 2^52 buckets fit in memory"
+)]
 pub(super) fn report_keys(node_id: &NodeId, stats: &LimitStats) {
     describe_gauge!(KEYS, "Rate limit buckets in memory");
     describe_counter!(OVERFLOWS, "Times a table of rate limit buckets was full");

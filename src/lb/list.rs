@@ -21,9 +21,18 @@ pub(crate) trait ListEntry: Clone + PartialEq + Send + Sync + 'static {
     const TYPE: StateType;
 
     /// Reads the record that has won under a name. `is_own` if this node wrote it.
-    fn read(record: &SyncableState, is_own: bool, past: &mut Self::Past) -> Result<ReadEntry<Self>, Error>;
+    fn read(
+        record: &SyncableState,
+        is_own: bool,
+        past: &mut Self::Past,
+    ) -> Result<ReadEntry<Self>, Error>;
 
-    fn update_index(index: &mut Self::Index, name: &Arc<str>, old: Option<&Self>, new: Option<&Self>);
+    fn update_index(
+        index: &mut Self::Index,
+        name: &Arc<str>,
+        old: Option<&Self>,
+        new: Option<&Self>,
+    );
 }
 
 /// The meaning of a list's record.
@@ -38,7 +47,10 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
     pub(super) fn put(&self, name: &str, entry: &impl Serialize) -> Result<(), Error> {
         let value = Value::encode(entry)?;
         let driver = self.driver().ok_or(Error::NotRunning)?;
-        let options = Options { ttl: None, urgent: true };
+        let options = Options {
+            ttl: None,
+            urgent: true,
+        };
         let written = driver.write_record(&V::TYPE, name, value, options);
         let written = written.ok_or(Error::NotRunning)??;
         self.act(|logic, _, changes| logic.put(&written, changes));
@@ -62,7 +74,9 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
             return Ok(self.set_private(name, None));
         }
         let driver = self.driver().ok_or(Error::NotRunning)?;
-        let removed = driver.remove_record(&V::TYPE, name).ok_or(Error::NotRunning)??;
+        let removed = driver
+            .remove_record(&V::TYPE, name)
+            .ok_or(Error::NotRunning)??;
         if let Some(record) = &removed {
             self.act(|logic, _, changes| logic.remove(record, false, changes));
         }
@@ -108,11 +122,16 @@ impl<V: ListEntry> SharedList<V> {
     }
 
     pub(super) fn past(&self, name: &str) -> V::Past {
-        self.stored.get(name).map(|stored| (*stored.past).clone()).unwrap_or_default()
+        self.stored
+            .get(name)
+            .map(|stored| (*stored.past).clone())
+            .unwrap_or_default()
     }
 
     pub(super) fn pasts(&self) -> impl Iterator<Item = (&str, &V::Past)> {
-        self.stored.iter().map(|(name, stored)| (&**name, &*stored.past))
+        self.stored
+            .iter()
+            .map(|(name, stored)| (&**name, &*stored.past))
     }
 
     pub(super) fn put(&mut self, record: &SyncableState, changes: &mut Changes<V>) {
@@ -125,32 +144,58 @@ impl<V: ListEntry> SharedList<V> {
             return;
         }
         let key = shared_key(&self.stored, key);
-        let mut past = self.stored.remove(&key).map(|stored| stored.past).unwrap_or_default();
-        let ReadEntry { entry, repair } = match V::read(record, record.source_node == self.me, &mut past) {
-            Ok(read) => read,
-            Err(error) => {
-                self.unreadable.note(record, error, &mut changes.lines);
-                *past = V::Past::default();
-                ReadEntry { entry: None, repair: None }
-            }
-        };
+        let mut past = self
+            .stored
+            .remove(&key)
+            .map(|stored| stored.past)
+            .unwrap_or_default();
+        let ReadEntry { entry, repair } =
+            match V::read(record, record.source_node == self.me, &mut past) {
+                Ok(read) => read,
+                Err(error) => {
+                    self.unreadable.note(record, error, &mut changes.lines);
+                    *past = V::Past::default();
+                    ReadEntry {
+                        entry: None,
+                        repair: None,
+                    }
+                }
+            };
         self.repairs.remove(&*key);
         if let Some((value, options)) = repair {
             // The next version, so that any write that is on its way wins, and is read here.
             let state_type = V::TYPE;
             let version = Some(record.version.saturating_add(1));
-            let write = TableWrite { state_type, key: key.to_string(), value: Some(value), options, version };
+            let write = TableWrite {
+                state_type,
+                key: key.to_string(),
+                value: Some(value),
+                options,
+                version,
+            };
             self.repairs.insert(key.to_string(), write);
         }
-        let stored = Stored { version, is_removed: false, reading: self.reading, past };
+        let stored = Stored {
+            version,
+            is_removed: false,
+            reading: self.reading,
+            past,
+        };
         self.stored.insert(Arc::clone(&key), stored);
         self.set_view(&key, entry, changes);
     }
 
     /// Applies a removal: a confirmed one from the store, or a local one.
-    pub(super) fn remove(&mut self, record: &SyncableState, is_confirmed: bool, changes: &mut Changes<V>) {
+    pub(super) fn remove(
+        &mut self,
+        record: &SyncableState,
+        is_confirmed: bool,
+        changes: &mut Changes<V>,
+    ) {
         let version = (record.version, record.source_node.clone());
-        let Some((key, stored)) = self.stored.get_key_value(record.key.as_str()) else { return };
+        let Some((key, stored)) = self.stored.get_key_value(record.key.as_str()) else {
+            return;
+        };
         if stored.version > version {
             return; // it was listed again meanwhile
         }
@@ -161,7 +206,12 @@ impl<V: ListEntry> SharedList<V> {
         } else {
             self.stored.insert(
                 Arc::clone(&key),
-                Stored { version, is_removed: true, reading: self.reading, past: Box::default() },
+                Stored {
+                    version,
+                    is_removed: true,
+                    reading: self.reading,
+                    past: Box::default(),
+                },
             );
         }
         self.set_view(&key, None, changes);
@@ -174,7 +224,12 @@ impl<V: ListEntry> SharedList<V> {
         self.stored.remove(&key);
         if entry.is_some() {
             let version = (0, self.me.clone());
-            let stored = Stored { version, is_removed: false, reading: self.reading, past: Box::default() };
+            let stored = Stored {
+                version,
+                is_removed: false,
+                reading: self.reading,
+                past: Box::default(),
+            };
             self.stored.insert(Arc::clone(&key), stored);
         }
         self.set_view(&key, entry, changes);
@@ -182,14 +237,22 @@ impl<V: ListEntry> SharedList<V> {
     }
 
     fn set_view(&mut self, key: &Arc<str>, new: Option<V>, changes: &mut Changes<V>) {
-        V::update_index(&mut self.index, key, self.views.get(key).as_deref(), new.as_ref());
+        V::update_index(
+            &mut self.index,
+            key,
+            self.views.get(key).as_deref(),
+            new.as_ref(),
+        );
         changes.set_view(&self.views, key, new);
     }
 
     /// Drops the entries that the last full read did not include.
     fn drop_unseen(&mut self, changes: &mut Changes<V>) {
         let reading = self.reading;
-        let gone = self.stored.iter().filter(|(_, stored)| stored.reading != reading);
+        let gone = self
+            .stored
+            .iter()
+            .filter(|(_, stored)| stored.reading != reading);
         let gone: Vec<_> = gone.map(|(key, _)| Arc::clone(key)).collect();
         for key in gone {
             self.repairs.remove(&*key);
@@ -234,7 +297,9 @@ impl<V: ListEntry> TableLogic for SharedList<V> {
     }
 
     fn retry(&mut self, write: &TableWrite) {
-        self.repairs.entry(write.key.clone()).or_insert_with(|| write.clone());
+        self.repairs
+            .entry(write.key.clone())
+            .or_insert_with(|| write.clone());
     }
 
     fn unreadable(&self) -> u64 {
@@ -260,8 +325,14 @@ mod tests {
         fn update_index((): &mut (), _: &Arc<str>, _: Option<&Self>, _: Option<&Self>) {}
 
         fn read(record: &SyncableState, _: bool, _: &mut u8) -> Result<ReadEntry<Self>, Error> {
-            let options = Options { ttl: None, urgent: true };
-            Ok(ReadEntry { entry: Some(Self), repair: Some((record.value.clone(), options)) })
+            let options = Options {
+                ttl: None,
+                urgent: true,
+            };
+            Ok(ReadEntry {
+                entry: Some(Self),
+                repair: Some((record.value.clone(), options)),
+            })
         }
     }
 

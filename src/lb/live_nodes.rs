@@ -51,7 +51,13 @@ pub(crate) struct LiveNode {
 impl LiveNode {
     /// A node that has been alive for long.
     pub(crate) const fn alive(zone: Option<String>) -> Self {
-        Self { liveness: Liveness::Alive, is_recent: false, epoch: 0, returns: 0, zone }
+        Self {
+            liveness: Liveness::Alive,
+            is_recent: false,
+            epoch: 0,
+            returns: 0,
+            zone,
+        }
     }
 
     /// Whether the node takes part: its reports count, and it can be given work.
@@ -85,7 +91,11 @@ pub(crate) struct Live {
 
 impl Live {
     pub(crate) fn alone(me: NodeId) -> Self {
-        Self { nodes: SmallMap::from([(me.clone(), LiveNode::alive(None))]), me, sight: Sight::Whole }
+        Self {
+            nodes: SmallMap::from([(me.clone(), LiveNode::alive(None))]),
+            me,
+            sight: Sight::Whole,
+        }
     }
 
     /// Builds the view, and returns when it next changes by itself. Each member comes with the end of its grace period.
@@ -96,7 +106,19 @@ impl Live {
     ) -> (Self, Option<Moment>) {
         let mut nodes = SmallMap::new();
         let mut next = None::<Moment>;
-        for (id, Presence { status, is_doubtful, epoch, returns, zone, .. }, ends) in members {
+        for (
+            id,
+            Presence {
+                status,
+                is_doubtful,
+                epoch,
+                returns,
+                zone,
+                ..
+            },
+            ends,
+        ) in members
+        {
             let is_recent = now < ends;
             let liveness = match status {
                 _ if id == me => Liveness::Alive,
@@ -110,9 +132,25 @@ impl Live {
             if is_recent && next.is_none_or(|next| ends < next) {
                 next = Some(ends);
             }
-            nodes.insert(id, LiveNode { liveness, is_recent, epoch, returns, zone });
+            nodes.insert(
+                id,
+                LiveNode {
+                    liveness,
+                    is_recent,
+                    epoch,
+                    returns,
+                    zone,
+                },
+            );
         }
-        (Self { me, nodes, sight: Sight::Whole }, next)
+        (
+            Self {
+                me,
+                nodes,
+                sight: Sight::Whole,
+            },
+            next,
+        )
     }
 
     /// Adds the nodes that were known before a restart: they may be there, and this node has not heard of all members
@@ -127,7 +165,10 @@ impl Live {
 
     /// The view of a stopped node: members that were alive at the stop may still be.
     pub(crate) fn stopped(&self) -> Self {
-        let mut live = Self { sight: Sight::None, ..self.clone() };
+        let mut live = Self {
+            sight: Sight::None,
+            ..self.clone()
+        };
         for (node, peer) in live.nodes.iter_mut() {
             if *node != self.me && peer.may_live() {
                 peer.liveness = Liveness::Unreachable;
@@ -151,7 +192,10 @@ impl Live {
     }
 
     /// Like `alive_in`, for all zones that fit.
-    pub(super) fn alive_where(&self, fits: impl Fn(Option<&str>) -> bool) -> impl Iterator<Item = &NodeId> {
+    pub(super) fn alive_where(
+        &self,
+        fits: impl Fn(Option<&str>) -> bool,
+    ) -> impl Iterator<Item = &NodeId> {
         self.nodes
             .iter()
             .filter(move |(_, peer)| peer.liveness == Liveness::Alive && fits(peer.zone.as_deref()))
@@ -161,7 +205,10 @@ impl Live {
     /// How many nodes that take part have a higher rank for `key` than `node`.
     pub(super) fn turn_of(&self, node: &NodeId, key: &[u8]) -> usize {
         let own = rank(node, key);
-        self.nodes.iter().filter(|(other, peer)| peer.is_here() && rank(other, key) > own).count()
+        self.nodes
+            .iter()
+            .filter(|(other, peer)| peer.is_here() && rank(other, key) > own)
+            .count()
     }
 }
 
@@ -173,7 +220,11 @@ pub(super) fn chosen<'a>(
 ) -> Vec<&'a NodeId> {
     let mut ranked: Vec<_> = nodes.map(|node| rank(node, key)).collect();
     ranked.sort_unstable_by(|a, b| b.cmp(a));
-    ranked.into_iter().take(count).map(|(_, node)| node).collect()
+    ranked
+        .into_iter()
+        .take(count)
+        .map(|(_, node)| node)
+        .collect()
 }
 
 /// A node's rendezvous rank for a key (Thaler and Ravishankar, 1998). A join or leave moves only the keys for which
@@ -195,8 +246,14 @@ mod tests {
     }
 
     fn live(count: usize) -> Live {
-        let nodes = (0..count).map(|number| (id(number), LiveNode::alive(None))).collect();
-        Live { me: id(0), nodes, sight: Sight::Whole }
+        let nodes = (0..count)
+            .map(|number| (id(number), LiveNode::alive(None)))
+            .collect();
+        Live {
+            me: id(0),
+            nodes,
+            sight: Sight::Whole,
+        }
     }
 
     #[test]
@@ -204,10 +261,15 @@ mod tests {
         let live = live(10);
         let mut first = SmallMap::<_, usize>::new();
         for key in 0..10_000_u32 {
-            *first.entry(chosen(live.alive_in(None), &key.to_be_bytes(), 1)[0]).or_default() += 1;
+            *first
+                .entry(chosen(live.alive_in(None), &key.to_be_bytes(), 1)[0])
+                .or_default() += 1;
         }
         assert_eq!(first.len(), 10);
-        assert!(first.values().all(|count| (850..1_150).contains(count)), "{first:?}");
+        assert!(
+            first.values().all(|count| (850..1_150).contains(count)),
+            "{first:?}"
+        );
     }
 
     #[test]
@@ -218,21 +280,33 @@ mod tests {
         after.nodes.get_mut(&gone).unwrap().liveness = Liveness::Dead;
         for key in 0..1_000_u32 {
             let key = key.to_be_bytes();
-            let (old, new) =
-                (chosen(before.alive_in(None), &key, 1)[0], chosen(after.alive_in(None), &key, 1)[0]);
+            let (old, new) = (
+                chosen(before.alive_in(None), &key, 1)[0],
+                chosen(after.alive_in(None), &key, 1)[0],
+            );
             assert!(*old == gone || old == new);
             assert_eq!(after.turn_of(new, &key), 0);
-            assert_eq!(before.turn_of(chosen(before.alive_in(None), &key, 4)[3], &key), 3);
+            assert_eq!(
+                before.turn_of(chosen(before.alive_in(None), &key, 4)[3], &key),
+                3
+            );
         }
     }
 
     #[test]
     fn no_work_is_assigned_to_unreachable_nodes_or_other_zones() {
         let mut live = live(5).stopped();
-        live.nodes.insert(id(4), LiveNode::alive(Some("fra".into())));
+        live.nodes
+            .insert(id(4), LiveNode::alive(Some("fra".into())));
         for key in 0..100_u32 {
-            assert_eq!(chosen(live.alive_in(None), &key.to_be_bytes(), 2), [&live.me]);
-            assert_eq!(chosen(live.alive_in(Some("fra")), &key.to_be_bytes(), 2), [&id(4)]);
+            assert_eq!(
+                chosen(live.alive_in(None), &key.to_be_bytes(), 2),
+                [&live.me]
+            );
+            assert_eq!(
+                chosen(live.alive_in(Some("fra")), &key.to_be_bytes(), 2),
+                [&id(4)]
+            );
         }
         assert!(live.nodes.values().all(LiveNode::may_live));
     }
@@ -251,7 +325,11 @@ mod tests {
         };
         let members = || {
             let member = |number, status, is_doubtful, ends| {
-                (id(number), presence(status, is_doubtful), Duration::from_secs(ends))
+                (
+                    id(number),
+                    presence(status, is_doubtful),
+                    Duration::from_secs(ends),
+                )
             };
             [
                 member(0, NodeStatus::Left, false, 0), // this node, on its way out
@@ -262,13 +340,28 @@ mod tests {
         };
         let liveness = |now| {
             let (live, next) = Live::of(id(0), members(), Duration::from_secs(now));
-            (live.nodes.values().map(|peer| peer.liveness).collect::<Vec<_>>(), next)
+            (
+                live.nodes
+                    .values()
+                    .map(|peer| peer.liveness)
+                    .collect::<Vec<_>>(),
+                next,
+            )
         };
         assert_eq!(
             liveness(10),
-            (vec![Alive, Unreachable, Dead, Unreachable], Some(Duration::from_secs(50)))
+            (
+                vec![Alive, Unreachable, Dead, Unreachable],
+                Some(Duration::from_secs(50))
+            )
         );
-        assert_eq!(liveness(60), (vec![Alive, Dead, Dead, Unreachable], Some(Duration::from_secs(70))));
+        assert_eq!(
+            liveness(60),
+            (
+                vec![Alive, Dead, Dead, Unreachable],
+                Some(Duration::from_secs(70))
+            )
+        );
         assert_eq!(liveness(70).1, None);
     }
 }

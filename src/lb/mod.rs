@@ -77,7 +77,10 @@
 //! until the partition ends.
 
 pub(crate) mod backends;
-#[cfg_attr(not(feature = "agent"), allow(unreachable_pub, reason = "only the agent is outside the crate"))]
+#[cfg_attr(
+    not(feature = "agent"),
+    allow(unreachable_pub, reason = "only the agent is outside the crate")
+)]
 pub(crate) mod checks;
 pub mod circuit;
 pub mod conntrack;
@@ -91,14 +94,22 @@ pub(crate) mod fleet;
 #[cfg(feature = "metrics")]
 #[cfg_attr(
     not(feature = "agent"),
-    allow(unreachable_pub, dead_code, reason = "only the agent is outside the crate")
+    allow(
+        unreachable_pub,
+        dead_code,
+        reason = "only the agent is outside the crate"
+    )
 )]
 pub(crate) mod gauges;
 pub mod health;
 #[cfg(feature = "metrics")]
 #[cfg_attr(
     not(feature = "agent"),
-    allow(unreachable_pub, dead_code, reason = "only the agent is outside the crate")
+    allow(
+        unreachable_pub,
+        dead_code,
+        reason = "only the agent is outside the crate"
+    )
 )]
 pub(crate) mod limit_meter;
 pub mod limits;
@@ -133,19 +144,21 @@ pub use self::{
 #[doc(hidden)]
 pub use self::{
     circuit::{Breaker, BreakerOpinion, CircuitBreakers, CircuitRule, CircuitState, CircuitView},
-    conntrack::{Conntrack, ConntrackRules, ConntrackStats, Flow, FlowKey, FlowProtocol, FlowView, Handover},
+    conntrack::{
+        Conntrack, ConntrackRules, ConntrackStats, Flow, FlowKey, FlowProtocol, FlowView, Handover,
+    },
     drain::{Drain, DrainRules, DrainState, DrainView, Drains, NodeProgress, Order},
     external::{
         Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, Evidence,
         LoadQueries, LoadQuery, PoolMember, PoolServer, service_target,
     },
     health::{
-        CheckKind, CustomRule, Health, HealthRule, HealthRules, HealthStatus, HealthTable, HealthView,
-        Opinion,
+        CheckKind, CustomRule, Health, HealthRule, HealthRules, HealthStatus, HealthTable,
+        HealthView, Opinion,
     },
     limits::{
-        Charge, Concurrency, Decision, LimitLease, LimitMode, LimitRule, LimitRules, LimitStats, LimitUsage,
-        Limited, Limits, Rate, client_key,
+        Charge, Concurrency, Decision, LimitLease, LimitMode, LimitRule, LimitRules, LimitStats,
+        LimitUsage, Limited, Limits, Rate, client_key,
     },
     pool::{NoBackend, Picked, Pool, Upstream},
 };
@@ -154,7 +167,8 @@ pub use self::{
 pub use self::{
     limits::{LimitLayer, RateLimited},
     pool::{
-        Http2Client, PoolBody, PoolClient, PoolFuture, PoolLayer, PoolService, RequestBody, UpstreamError,
+        Http2Client, PoolBody, PoolClient, PoolFuture, PoolLayer, PoolService, RequestBody,
+        UpstreamError,
     },
 };
 
@@ -164,8 +178,8 @@ pub mod external {
 
     pub use super::{
         drain::evidence::{
-            BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer, Unused,
-            UnusedCause,
+            BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer,
+            Unused, UnusedCause,
         },
         fleet::{Balancer, LoadQueries, LoadQuery},
         health::service_target,
@@ -192,12 +206,19 @@ mod unix_ms {
 
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(super) fn serialize<S: Serializer>(at: &SystemTime, serializer: S) -> Result<S::Ok, S::Error> {
-        let since = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    pub(super) fn serialize<S: Serializer>(
+        at: &SystemTime,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        let since = at
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
         serializer.serialize_u64(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SystemTime, D::Error> {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<SystemTime, D::Error> {
         let ms = u64::deserialize(deserializer)?;
         let at = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms));
         at.ok_or_else(|| serde::de::Error::custom("a time beyond what this machine can represent"))
@@ -210,11 +231,16 @@ mod ms {
 
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(super) fn serialize<S: Serializer>(span: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(
+        span: &Duration,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         serializer.serialize_u64(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Duration, D::Error> {
         u64::deserialize(deserializer).map(Duration::from_millis)
     }
 }
@@ -230,7 +256,8 @@ mod ms_option {
         span: &Option<Duration>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        span.map(|span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX)).serialize(serializer)
+        span.map(|span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+            .serialize(serializer)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(

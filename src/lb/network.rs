@@ -36,7 +36,11 @@ impl IpNetwork {
     pub fn contains(&self, address: IpAddr) -> bool {
         let (network, len) = bits(self.address);
         let (address, address_len) = bits(address.to_canonical());
-        len == address_len && (network ^ address).checked_shr(len - self.prefix).unwrap_or(0) == 0
+        len == address_len
+            && (network ^ address)
+                .checked_shr(len - self.prefix)
+                .unwrap_or(0)
+                == 0
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -53,7 +57,10 @@ impl IpNetwork {
         // A network of IPv4-mapped addresses is that IPv4 network.
         let canonical = address.to_canonical();
         if address.is_ipv6() && canonical.is_ipv4() && prefix >= 96 {
-            return Some(Self { address: canonical, prefix: prefix - 96 });
+            return Some(Self {
+                address: canonical,
+                prefix: prefix - 96,
+            });
         }
         Some(Self { address, prefix })
     }
@@ -64,7 +71,8 @@ impl FromStr for IpNetwork {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let fault = "use an address with a prefix length, such as 10.0.0.0/8 or fd00::/8";
-        Self::parse(text).ok_or_else(|| validate::refused("the network", shown::quoted(text), fault))
+        Self::parse(text)
+            .ok_or_else(|| validate::refused("the network", shown::quoted(text), fault))
     }
 }
 
@@ -108,11 +116,27 @@ mod tests {
             ("::/0", "::ffff:192.0.2.1", false),
             ("fd00::/8", "fe00::1", false),
         ] {
-            let found = network.parse::<IpNetwork>().unwrap().contains(address.parse().unwrap());
+            let found = network
+                .parse::<IpNetwork>()
+                .unwrap()
+                .contains(address.parse().unwrap());
             assert_eq!(found, has, "{address} in {network}");
         }
-        for bad in ["", "10.0.0.0/33", "10.0.0/8", "10.0.0.0/", "10.0.0.0/8/8", "example.com"] {
-            assert!(bad.parse::<IpNetwork>().unwrap_err().to_string().contains("10.0.0.0/8"), "{bad}");
+        for bad in [
+            "",
+            "10.0.0.0/33",
+            "10.0.0/8",
+            "10.0.0.0/",
+            "10.0.0.0/8/8",
+            "example.com",
+        ] {
+            assert!(
+                bad.parse::<IpNetwork>()
+                    .unwrap_err()
+                    .to_string()
+                    .contains("10.0.0.0/8"),
+                "{bad}"
+            );
         }
     }
 }

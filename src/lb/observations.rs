@@ -33,7 +33,11 @@ pub(crate) trait ViewRule: Send + Sync + 'static {
     ) -> Option<Self::View>;
 
     /// Whether another node's report made this node's obsolete, so that it can be withdrawn.
-    fn is_void(_own: &Register<Self::Value>, _reports: &NodeReports<Self::Value>, _live: &Live) -> bool {
+    fn is_void(
+        _own: &Register<Self::Value>,
+        _reports: &NodeReports<Self::Value>,
+        _live: &Live,
+    ) -> bool {
         false
     }
 
@@ -88,7 +92,10 @@ impl<R: ViewRule> Observations<R> {
     }
 
     /// Sets this node's report under a key, until `ends`.
-    #[expect(clippy::needless_pass_by_value, reason = "callers have no more use for it")]
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "callers have no more use for it"
+    )]
     pub(crate) fn report(
         &mut self,
         key: &str,
@@ -103,7 +110,9 @@ impl<R: ViewRule> Observations<R> {
 
     /// Withdraws this node's report; `false` if there was none.
     pub(crate) fn withdraw(&mut self, key: &str, changes: &mut Changes<R::View>) -> bool {
-        let Some(key) = self.registers.withdraw(key) else { return false };
+        let Some(key) = self.registers.withdraw(key) else {
+            return false;
+        };
         self.update_view(&key, changes);
         true
     }
@@ -124,7 +133,10 @@ impl<R: ViewRule> Observations<R> {
             deferred.insert(Arc::clone(key));
             return;
         }
-        let new = reports.and_then(|reports| self.rules.view(key, reports, &self.live, &mut changes.lines));
+        let new = reports.and_then(|reports| {
+            self.rules
+                .view(key, reports, &self.live, &mut changes.lines)
+        });
         self.set_view(key, new, changes);
     }
 
@@ -142,7 +154,9 @@ impl<R: ViewRule> Observations<R> {
     ) -> impl FnOnce(&mut DeferredLogs<'_>) -> KeyViews<R::View> + use<R> {
         self.is_computing = true;
         let keys = self.deferred.replace(BTreeSet::new()).into_iter().flatten();
-        let cases: Vec<_> = keys.map(|key| (self.registers.get(&key).cloned(), key)).collect();
+        let cases: Vec<_> = keys
+            .map(|key| (self.registers.get(&key).cloned(), key))
+            .collect();
         let rules = Arc::clone(&self.rules);
         let live = Arc::clone(&self.live);
         move |lines| {
@@ -155,7 +169,11 @@ impl<R: ViewRule> Observations<R> {
         }
     }
 
-    pub(super) fn publish_deferred(&mut self, views: KeyViews<R::View>, changes: &mut Changes<R::View>) {
+    pub(super) fn publish_deferred(
+        &mut self,
+        views: KeyViews<R::View>,
+        changes: &mut Changes<R::View>,
+    ) {
         self.is_computing = false;
         for (key, view) in views {
             self.set_view(&key, view, changes);
@@ -163,7 +181,8 @@ impl<R: ViewRule> Observations<R> {
     }
 
     fn set_view(&self, key: &Arc<str>, new: Option<R::View>, changes: &mut Changes<R::View>) {
-        self.rules.count(self.views.get(key).as_deref(), new.as_ref());
+        self.rules
+            .count(self.views.get(key).as_deref(), new.as_ref());
         changes.set_view(&self.views, key, new);
     }
 
@@ -182,13 +201,17 @@ impl<R: ViewRule> Observations<R> {
 
     fn process_page(&mut self, changes: &mut Changes<R::View>) {
         for _ in 0..PAGE {
-            let Some(key) = self.outdated.pop_first() else { return };
+            let Some(key) = self.outdated.pop_first() else {
+                return;
+            };
             self.update_view(&key, changes);
         }
     }
 
     fn apply_record(&mut self, change: &StateChange, epoch: u64, changes: &mut Changes<R::View>) {
-        let Some(key) = self.registers.on_change(change, epoch, &mut changes.lines) else { return };
+        let Some(key) = self.registers.on_change(change, epoch, &mut changes.lines) else {
+            return;
+        };
         if let Some(reports) = self.registers.get(&key)
             && let Some(own) = reports.get(&self.live.me)
             && R::is_void(own, reports, &self.live)
@@ -198,17 +221,28 @@ impl<R: ViewRule> Observations<R> {
         self.update_view(&key, changes);
     }
 
-    pub(super) fn apply_members(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<R::View>) {
+    pub(super) fn apply_members(
+        &mut self,
+        live: Arc<Live>,
+        now: Moment,
+        changes: &mut Changes<R::View>,
+    ) {
         let mut returned = Vec::new();
         for (node, peer) in &live.nodes {
-            let Some(before) = self.live.get(node) else { continue };
+            let Some(before) = self.live.get(node) else {
+                continue;
+            };
             if *node != live.me && before.epoch == peer.epoch && before.returns != peer.returns {
                 returned.push(node.clone());
             }
         }
         self.registers.outdate(&returned);
         self.live = live;
-        self.ends = if self.live.sight == Sight::None { self.lasting(now) } else { BTreeSet::new() };
+        self.ends = if self.live.sight == Sight::None {
+            self.lasting(now)
+        } else {
+            BTreeSet::new()
+        };
         self.outdated = self.registers.keys().cloned().collect();
         self.outdated_since = now;
         self.process_page(changes); // a small table is done at once
@@ -254,7 +288,11 @@ impl<R: ViewRule> TableLogic for Observations<R> {
     fn next_timeout(&self) -> Option<Moment> {
         let outdated = (!self.outdated.is_empty()).then_some(self.outdated_since);
         let ends = self.ends.first().map(|(at, ..)| *at);
-        outdated.into_iter().chain(ends).chain(self.registers.next_end()).min()
+        outdated
+            .into_iter()
+            .chain(ends)
+            .chain(self.registers.next_end())
+            .min()
     }
 
     fn has_writes(&self) -> bool {

@@ -11,12 +11,19 @@ pub(super) fn reads<V: DeserializeOwned>(value: &Value) -> Result<(), Error> {
 
 /// The error for a record that its table would leave out. `expected` shows a valid value.
 pub(super) fn refusal(of: &StateType, key: &str, cause: &Error, expected: &'static str) -> Error {
-    Error::Unreadable { state_type: of.to_string(), key: key.into(), fault: describe(cause), expected }
+    Error::Unreadable {
+        state_type: of.to_string(),
+        key: key.into(),
+        fault: describe(cause),
+        expected,
+    }
 }
 
 /// Says why a value cannot be read.
 fn describe(error: &Error) -> String {
-    let Error::Decode { source } = error else { return error.to_string() };
+    let Error::Decode { source } = error else {
+        return error.to_string();
+    };
     match source.downcast_ref() {
         // The decoder's own message names a byte of the encoding.
         Some(rmp_serde::decode::Error::TypeMismatch(_)) => {

@@ -89,13 +89,16 @@ pub(super) struct Registers<V> {
 pub(super) fn decode<V: DeserializeOwned>(value: &Value) -> Result<V, Error> {
     match value.as_bytes().first() {
         Some(0x80..=0x8f | 0xde | 0xdf) => value.decode_compact(),
-        _ => Err(Error::Decode { source: "not a map of named fields".into() }),
+        _ => Err(Error::Decode {
+            source: "not a map of named fields".into(),
+        }),
     }
 }
 
 /// The map's own copy of a key, which spares an allocation, or else a new one.
 pub(super) fn shared_key<V>(map: &BTreeMap<Arc<str>, V>, key: &str) -> Arc<str> {
-    map.get_key_value(key).map_or_else(|| key.into(), |(key, _)| Arc::clone(key))
+    map.get_key_value(key)
+        .map_or_else(|| key.into(), |(key, _)| Arc::clone(key))
 }
 
 /// Values that were not of the table's type.
@@ -113,10 +116,20 @@ const REPORTED_MAX: usize = 256;
 
 impl Unreadable {
     /// Counts a value, and logs the first one of each source.
-    pub(super) fn note(&mut self, record: &SyncableState, error: Error, lines: &mut DeferredLogs<'_>) {
+    pub(super) fn note(
+        &mut self,
+        record: &SyncableState,
+        error: Error,
+        lines: &mut DeferredLogs<'_>,
+    ) {
         self.count += 1;
         if self.sources.len() < REPORTED_MAX && self.sources.insert(record.source_node.clone()) {
-            let SyncableState { state_type, key, source_node, .. } = record.clone();
+            let SyncableState {
+                state_type,
+                key,
+                source_node,
+                ..
+            } = record.clone();
             lines.push(move || {
                 tracing::warn!(
                     %state_type,
@@ -158,7 +171,9 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
 
     pub(super) fn all(&self) -> impl Iterator<Item = (&Arc<str>, &NodeId, &V)> {
         self.keys.iter().flat_map(|(key, registers)| {
-            registers.iter().map(move |(node, register)| (key, node, &register.value))
+            registers
+                .iter()
+                .map(move |(node, register)| (key, node, &register.value))
         })
     }
 
@@ -195,7 +210,13 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             return None;
         }
         match decode(&record.value) {
-            Ok(value) => Some(self.insert(key, record.source_node.clone(), value, record.version, epoch)),
+            Ok(value) => Some(self.insert(
+                key,
+                record.source_node.clone(),
+                value,
+                record.version,
+                epoch,
+            )),
             Err(error) => {
                 self.unreadable.note(record, error, lines);
                 // The unreadable value still replaces the node's earlier report.
@@ -206,14 +227,26 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
 
     /// Notes the version that the store assigned to this node's report.
     fn note_version(&mut self, record: &SyncableState) -> Option<Arc<str>> {
-        self.keys.get_mut(record.key.as_str())?.get_mut(&self.me)?.version = record.version;
+        self.keys
+            .get_mut(record.key.as_str())?
+            .get_mut(&self.me)?
+            .version = record.version;
         Some(shared_key(&self.keys, &record.key))
     }
 
     fn insert(&mut self, key: &str, node: NodeId, value: V, version: u64, epoch: u64) -> Arc<str> {
-        let register = Register { version, value, epoch, is_outdated: false, reading: self.reading };
+        let register = Register {
+            version,
+            value,
+            epoch,
+            is_outdated: false,
+            reading: self.reading,
+        };
         let key = shared_key(&self.keys, key);
-        self.keys.entry(Arc::clone(&key)).or_default().insert(node, register);
+        self.keys
+            .entry(Arc::clone(&key))
+            .or_default()
+            .insert(node, register);
         key
     }
 
@@ -272,7 +305,12 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     /// Sets this node's report until `ends`. Returns `None` and changes nothing if it cannot be encoded.
-    pub(super) fn report(&mut self, key: &str, report: &V, ends: Option<Moment>) -> Option<Arc<str>> {
+    pub(super) fn report(
+        &mut self,
+        key: &str,
+        report: &V,
+        ends: Option<Moment>,
+    ) -> Option<Arc<str>> {
         let written = Value::encode(report).and_then(|value| Ok((decode(&value)?, value)));
         let (read, value) = match written {
             Ok(written) => written,
@@ -297,12 +335,16 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
 
     /// The reports of this node since the table was attached, by key.
     pub(super) fn own_reports(&self) -> impl Iterator<Item = (&Arc<str>, &V)> {
-        self.own.keys().filter_map(|key| Some((key, &self.own(key)?.value)))
+        self.own
+            .keys()
+            .filter_map(|key| Some((key, &self.own(key)?.value)))
     }
 
     /// The keys where this node's report is from an earlier epoch.
     pub(super) fn earlier(&self, live: &Live) -> Vec<Arc<str>> {
-        let Some(me) = live.get(&self.me) else { return Vec::new() };
+        let Some(me) = live.get(&self.me) else {
+            return Vec::new();
+        };
         let is_earlier =
             |registers: &NodeReports<V>| registers.get(&self.me).is_some_and(|own| !own.is_of(me));
         self.keys
@@ -331,7 +373,10 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     fn forget_own(&mut self, key: &Arc<str>) {
-        if let Some(OwnReport { ends: Some(ends), .. }) = self.own.remove(key) {
+        if let Some(OwnReport {
+            ends: Some(ends), ..
+        }) = self.own.remove(key)
+        {
             self.ends.remove(&(ends, Arc::clone(key)));
         }
     }
@@ -369,7 +414,9 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             && let Some(key) = self.dirty.pop_first()
         {
             let own = self.own.get(&key);
-            let ttl = own.and_then(|own| own.ends).map(|ends| ends.saturating_sub(now));
+            let ttl = own
+                .and_then(|own| own.ends)
+                .map(|ends| ends.saturating_sub(now));
             writes.push(TableWrite {
                 state_type: self.state_type.clone(),
                 key: key.to_string(),

@@ -22,7 +22,10 @@ use crate::{
 /// A claim expires, so that a roll whose agent is gone does not keep its pools for ever.
 pub(crate) const LASTS: Duration = Duration::from_secs(30);
 pub(crate) const RENEW_AFTER: Duration = Duration::from_secs(10);
-pub(crate) const OPTIONS: Options = Options { ttl: Some(LASTS), urgent: true };
+pub(crate) const OPTIONS: Options = Options {
+    ttl: Some(LASTS),
+    urgent: true,
+};
 
 /// A roll's claim on its pools, with its progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,12 +70,24 @@ impl RollClaim {
     }
 
     /// The claims among these records whose node has neither left nor restarted.
-    pub(crate) fn standing(records: Vec<SyncableState>, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Self> {
+    pub(crate) fn standing(
+        records: Vec<SyncableState>,
+        nodes: &BTreeMap<NodeId, NodeInfo>,
+    ) -> Vec<Self> {
         let mut claims = Vec::new();
         for record in records {
-            let Ok(claim) = record.value.decode_compact::<Self>() else { continue };
-            if !nodes.get(&record.source_node).is_some_and(|node| claim.has_ended_at(node)) {
-                claims.push(Self { id: record.key, node_id: record.source_node.to_string(), ..claim });
+            let Ok(claim) = record.value.decode_compact::<Self>() else {
+                continue;
+            };
+            if !nodes
+                .get(&record.source_node)
+                .is_some_and(|node| claim.has_ended_at(node))
+            {
+                claims.push(Self {
+                    id: record.key,
+                    node_id: record.source_node.to_string(),
+                    ..claim
+                });
             }
         }
         claims
@@ -85,15 +100,28 @@ impl RollClaim {
 
     /// Decides an attempt. `claims` must have been read after the `holders` of this claim were known.
     pub(crate) fn contest(&self, holders: &Holders, claims: &[Self]) -> Contest {
-        let is_alive = |rival: &Self| holders.confirmed.iter().any(|node| node.as_str() == rival.node_id);
-        if let Some(rival) = self.rivals(claims).find(|rival| rival.is_running && is_alive(rival)) {
+        let is_alive = |rival: &Self| {
+            holders
+                .confirmed
+                .iter()
+                .any(|node| node.as_str() == rival.node_id)
+        };
+        if let Some(rival) = self
+            .rivals(claims)
+            .find(|rival| rival.is_running && is_alive(rival))
+        {
             return Contest::Lost(rival.clone());
         }
         if let Some(rival) = self.rivals(claims).next() {
-            let why = format!("{rival} has a claim, which ends within {LASTS:?} unless that roll runs");
+            let why =
+                format!("{rival} has a claim, which ends within {LASTS:?} unless that roll runs");
             return Contest::Undecided(why);
         }
-        let missing: Vec<_> = holders.lacking.union(&holders.silent).map(NodeId::as_str).collect();
+        let missing: Vec<_> = holders
+            .lacking
+            .union(&holders.silent)
+            .map(NodeId::as_str)
+            .collect();
         if missing.is_empty() {
             Contest::Won
         } else {
@@ -107,13 +135,19 @@ impl RollClaim {
     }
 
     fn rivals<'a>(&'a self, claims: &'a [Self]) -> impl Iterator<Item = &'a Self> {
-        claims.iter().filter(|other| other.id != self.id && !other.pools.is_disjoint(&self.pools))
+        claims
+            .iter()
+            .filter(|other| other.id != self.id && !other.pools.is_disjoint(&self.pools))
     }
 
     /// The author of the roll's drains. It has the roll's id, because an operator's drain writes the standing orders again
     /// under new ids.
     pub(crate) fn author(&self) -> String {
-        DrainAuthor::Roll { id: &self.id, user: &self.who }.to_string()
+        DrainAuthor::Roll {
+            id: &self.id,
+            user: &self.who,
+        }
+        .to_string()
     }
 
     pub(crate) fn has_given(&self, order: &Order) -> bool {
@@ -125,10 +159,27 @@ impl RollClaim {
     pub fn progress(&self) -> String {
         let Self { begun, total, .. } = self;
         let backends = listed(self.backends.iter().map(|name| bare(name)));
-        let place = if backends.is_empty() { "under way".into() } else { format!("at {backends}") };
-        let pools = listed(self.pools.iter().filter(|pool| !pool.is_empty()).map(|pool| bare(pool)));
-        let pools = if pools.is_empty() { pools } else { format!(" in pool {pools}") };
-        let why = if self.why.is_empty() { String::new() } else { format!(": {}", bare(&self.why)) };
+        let place = if backends.is_empty() {
+            "under way".into()
+        } else {
+            format!("at {backends}")
+        };
+        let pools = listed(
+            self.pools
+                .iter()
+                .filter(|pool| !pool.is_empty())
+                .map(|pool| bare(pool)),
+        );
+        let pools = if pools.is_empty() {
+            pools
+        } else {
+            format!(" in pool {pools}")
+        };
+        let why = if self.why.is_empty() {
+            String::new()
+        } else {
+            format!(": {}", bare(&self.why))
+        };
         format!("{self} is {place}{pools} ({begun} of {total}){why}")
     }
 }

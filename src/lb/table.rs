@@ -39,8 +39,13 @@ impl<H: TableLogic> AttachedTable<H> {
     /// Attaches a table alone, and feeds it the cluster's current records.
     pub(super) fn attach(cluster: &Cluster, logic: H, check: RecordCheck) -> Result<Self, Error> {
         let driver = cluster.driver();
-        let host =
-            Arc::new(TableHost::new(driver, LoneTable { logic, subscribers: table_subscribers(driver) }));
+        let host = Arc::new(TableHost::new(
+            driver,
+            LoneTable {
+                logic,
+                subscribers: table_subscribers(driver),
+            },
+        ));
         let mut feed = Feed::new(&host);
         let table = Self::attach_in(driver, host, &mut feed, check)?;
         feed.start(H::THREAD)?;

@@ -20,7 +20,9 @@ pub(crate) struct Views<V> {
 
 impl<V> Default for Views<V> {
     fn default() -> Self {
-        Self { shards: Sharded::default() }
+        Self {
+            shards: Sharded::default(),
+        }
     }
 }
 
@@ -28,13 +30,19 @@ impl<V> Views<V> {
     #[inline]
     pub(crate) fn get(&self, key: &str) -> Option<Arc<V>> {
         let (hash, shard) = self.shards.place(key);
-        read(shard).find(hash, has_key(key)).map(|(_, view)| Arc::clone(view))
+        read(shard)
+            .find(hash, has_key(key))
+            .map(|(_, view)| Arc::clone(view))
     }
 
     /// Calls `look` with a key's view, under the lock of its shard: it must be quick.
     pub(crate) fn look<R>(&self, key: &str, look: impl FnOnce(Option<&V>) -> R) -> R {
         let (hash, shard) = self.shards.place(key);
-        look(read(shard).find(hash, has_key(key)).map(|(_, view)| view.borrow()))
+        look(
+            read(shard)
+                .find(hash, has_key(key))
+                .map(|(_, view)| view.borrow()),
+        )
     }
 
     /// Returns a key's view, which `make` creates if there is none. No removal comes between finding it and `touch`.
@@ -52,7 +60,9 @@ impl<V> Views<V> {
         let key: Arc<str> = key.into();
         let mut shard = write(shard);
         let entry = shard.entry(hash, has_key(&key), |row| self.hash_of(row));
-        let (_, stored) = entry.or_insert_with(|| (Arc::clone(&key), Arc::new(make(key)))).into_mut();
+        let (_, stored) = entry
+            .or_insert_with(|| (Arc::clone(&key), Arc::new(make(key))))
+            .into_mut();
         touch(stored);
         Arc::clone(stored)
     }
@@ -76,10 +86,14 @@ impl<V> Views<V> {
 
     /// Replaces a key's view, or removes it.
     pub(crate) fn set(&self, key: &Arc<str>, view: Option<&Arc<V>>) {
-        let Some(view) = view else { return self.remove_if(key, |_| true) };
+        let Some(view) = view else {
+            return self.remove_if(key, |_| true);
+        };
         let (hash, shard) = self.shards.place(key);
         let row = (Arc::clone(key), Arc::clone(view));
-        write(shard).entry(hash, has_key(key), |row| self.hash_of(row)).insert(row);
+        write(shard)
+            .entry(hash, has_key(key), |row| self.hash_of(row))
+            .insert(row);
     }
 
     pub(crate) fn all(&self) -> BTreeMap<String, Arc<V>> {
@@ -96,7 +110,10 @@ impl<V> Views<V> {
     where
         V: Clone,
     {
-        self.all().into_iter().map(|(key, view)| (key, Arc::unwrap_or_clone(view))).collect()
+        self.all()
+            .into_iter()
+            .map(|(key, view)| (key, Arc::unwrap_or_clone(view)))
+            .collect()
     }
 
     fn hash_of(&self, (key, _): &Row<V>) -> u64 {

@@ -50,6 +50,8 @@ impl<V> Drop for MapChanges<V> {
 
 impl<V> fmt::Debug for MapChanges<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MapChanges").field("state_type", self.replica.state_type()).finish_non_exhaustive()
+        f.debug_struct("MapChanges")
+            .field("state_type", self.replica.state_type())
+            .finish_non_exhaustive()
     }
 }

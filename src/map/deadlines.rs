@@ -13,7 +13,10 @@ pub(super) struct Deadlines<T> {
 
 impl<T> Default for Deadlines<T> {
     fn default() -> Self {
-        Self { by_time: BTreeMap::new(), by_key: HashMap::new() }
+        Self {
+            by_time: BTreeMap::new(),
+            by_key: HashMap::new(),
+        }
     }
 }
 
@@ -43,7 +46,10 @@ impl<T> Deadlines<T> {
     }
 
     pub(super) fn pop_due(&mut self, now: Moment) -> Option<(SmolStr, T)> {
-        let first = self.by_time.first_entry().filter(|first| first.key().0 <= now)?;
+        let first = self
+            .by_time
+            .first_entry()
+            .filter(|first| first.key().0 <= now)?;
         let ((_, key), task) = first.remove_entry();
         self.by_key.remove(&key);
         Some((key, task))

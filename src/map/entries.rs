@@ -74,7 +74,11 @@ struct Unreported {
 
 impl<V> Default for MapEntries<V> {
     fn default() -> Self {
-        Self { rows: Rows::default(), unreadable: AtomicUsize::new(0), streams: Box::default() }
+        Self {
+            rows: Rows::default(),
+            unreadable: AtomicUsize::new(0),
+            streams: Box::default(),
+        }
     }
 }
 
@@ -122,7 +126,14 @@ impl<V> MapEntries<V> {
     /// Replaces or removes an entry, for a caller that orders the changes itself.
     pub(super) fn replace(&self, key: &str, value: Option<Arc<V>>) {
         match value {
-            Some(_) => self.set(key, MapRow { value, ..MapRow::empty(0) }, RowSource::Program),
+            Some(_) => self.set(
+                key,
+                MapRow {
+                    value,
+                    ..MapRow::empty(0)
+                },
+                RowSource::Program,
+            ),
             None => self.set(key, MapRow::empty(0), RowSource::Queue),
         };
     }
@@ -138,7 +149,8 @@ impl<V> MapEntries<V> {
         let was_present = row.value.is_some();
         self.count_unreadable(row.is_unreadable(), is_unreadable);
         for stream in streams.by_id.values_mut() {
-            let is_listed = stream.next_shard == SHARDS || self.rows.shard_of(key) < stream.next_shard;
+            let is_listed =
+                stream.next_shard == SHARDS || self.rows.shard_of(key) < stream.next_shard;
             if is_listed && (was_present || is_present) {
                 stream.note(key, was_present, is_present);
             }
@@ -164,8 +176,12 @@ impl<V> MapEntries<V> {
     pub(super) fn poll_stream(&self, id: u64, cx: &Context<'_>) -> Poll<Option<KeyChange<V>>> {
         let mut streams = lock(&self.streams);
         let is_closed = streams.is_closed;
-        let Some(stream) = streams.by_id.get_mut(&id) else { return Poll::Ready(None) };
-        let change = stream.next_present(&self.rows).or_else(|| stream.next_changed(&self.rows));
+        let Some(stream) = streams.by_id.get_mut(&id) else {
+            return Poll::Ready(None);
+        };
+        let change = stream
+            .next_present(&self.rows)
+            .or_else(|| stream.next_changed(&self.rows));
         if change.is_none() && !is_closed {
             stream.waker = Some(cx.waker().clone());
             return Poll::Pending;
@@ -191,7 +207,8 @@ impl Unreported {
             None => {
                 self.last_turn += 1;
                 let key = SmolStr::new(key);
-                self.changed.insert(key.clone(), (self.last_turn, was_present));
+                self.changed
+                    .insert(key.clone(), (self.last_turn, was_present));
                 self.turns.insert(self.last_turn, key);
                 self.wake();
             }

@@ -79,7 +79,9 @@ impl FeedLink {
     /// Calls `work` in the background whenever it is due, until it breaks.
     pub(crate) fn spawn(&self, thread: FeedThread, work: Box<FeedWork>) -> Result<(), Error> {
         let spawned = match thread {
-            FeedThread::Own(name) if self.paused.is_none() => self.threads.run(name, || serve(work)),
+            FeedThread::Own(name) if self.paused.is_none() => {
+                self.threads.run(name, || serve(work))
+            }
             _ => self.threads.run_task(boxed(serve_as_task(work))),
         };
         if let Some(job) = spawned.map_err(|source| Error::NoThread { source })? {

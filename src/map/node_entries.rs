@@ -47,7 +47,9 @@ struct NodeRow<T> {
 
 impl<T> Writers<T> {
     fn update_members(&mut self) {
-        let Some(members) = self.members.newer() else { return };
+        let Some(members) = self.members.newer() else {
+            return;
+        };
         for node in self.rows.keys() {
             if first_epoch(&members, node) != first_epoch(&self.members, node) {
                 self.unreviewed.insert(node.clone(), SmolStr::default());
@@ -57,7 +59,9 @@ impl<T> Writers<T> {
     }
 
     fn remove(&mut self, node: &NodeId, key: &str) {
-        let Some(rows) = self.rows.get_mut(node) else { return };
+        let Some(rows) = self.rows.get_mut(node) else {
+            return;
+        };
         rows.remove(key);
         if rows.is_empty() {
             self.rows.remove(node);
@@ -67,8 +71,16 @@ impl<T> Writers<T> {
 
 impl<T: Send + Sync + 'static> NodeEntries<T> {
     pub(super) fn new(members: Membership) -> Self {
-        let writers = Writers { rows: SmallMap::new(), members, unreviewed: SmallMap::new() };
-        Self { shown: Arc::default(), nobody: Arc::default(), writers: Mutex::new(writers) }
+        let writers = Writers {
+            rows: SmallMap::new(),
+            members,
+            unreviewed: SmallMap::new(),
+        };
+        Self {
+            shown: Arc::default(),
+            nobody: Arc::default(),
+            writers: Mutex::new(writers),
+        }
     }
 
     /// Shows or hides a row. The caller has the value that this replaces, so none is dropped here.
@@ -78,8 +90,16 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         self.shown.count_unreadable(stored.is_counted, is_counted);
         stored.is_counted = is_counted;
 
-        let value = if is_visible { stored.row.value.as_ref() } else { None };
-        let nodes = self.shown.rows().get(key).unwrap_or_else(|| Arc::clone(&self.nobody));
+        let value = if is_visible {
+            stored.row.value.as_ref()
+        } else {
+            None
+        };
+        let nodes = self
+            .shown
+            .rows()
+            .get(key)
+            .unwrap_or_else(|| Arc::clone(&self.nobody));
         if nodes.get(node).map(Arc::as_ptr) == value.map(Arc::as_ptr) {
             return;
         }
@@ -88,7 +108,8 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
             Some(value) => nodes.insert(node.clone(), Arc::clone(value)),
             None => nodes.remove(node),
         };
-        self.shown.replace(key, (!nodes.is_empty()).then(|| Arc::new(nodes)));
+        self.shown
+            .replace(key, (!nodes.is_empty()).then(|| Arc::new(nodes)));
     }
 
     /// Reviews some rows, and drops those below a number. Returns their values, or `None` once all are done.
@@ -96,7 +117,10 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         let writers = &mut *lock(&self.writers);
         writers.update_members();
         let (node, done) = writers.unreviewed.pop_first()?;
-        let rest = writers.rows.get_mut(&node).map(|rows| rows.range_mut((Excluded(done), Unbounded)));
+        let rest = writers
+            .rows
+            .get_mut(&node)
+            .map(|rows| rows.range_mut((Excluded(done), Unbounded)));
         let mut outdated = Vec::new();
         let mut values = Vec::new();
         for (key, stored) in rest.into_iter().flatten().take(SLICE) {
@@ -126,13 +150,25 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
         Ok(Arc::new(Value::decode_readable::<T>(value)?))
     }
 
-    fn apply(&self, RowChange { key, node, epoch, source, row }: RowChange<'_>) -> Option<AnyEntry> {
+    fn apply(
+        &self,
+        RowChange {
+            key,
+            node,
+            epoch,
+            source,
+            row,
+        }: RowChange<'_>,
+    ) -> Option<AnyEntry> {
         let mut row = row.typed();
         let writers = &mut *lock(&self.writers);
         writers.update_members();
         let rows = writers.rows.entry(node.clone()).or_default();
-        let stored =
-            rows.entry(key.into()).or_insert(NodeRow { row: MapRow::empty(0), epoch, is_counted: false });
+        let stored = rows.entry(key.into()).or_insert(NodeRow {
+            row: MapRow::empty(0),
+            epoch,
+            is_counted: false,
+        });
         if row.number >= stored.row.number {
             stored.epoch = epoch;
             stored.row.swap_if_later(&mut row, source);
@@ -146,7 +182,11 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
 
     fn drop_rows_below(&self, number: u64) {
         let mut writers = lock(&self.writers);
-        writers.unreviewed = writers.rows.keys().map(|node| (node.clone(), SmolStr::default())).collect();
+        writers.unreviewed = writers
+            .rows
+            .keys()
+            .map(|node| (node.clone(), SmolStr::default()))
+            .collect();
         drop(writers);
         self.review(number);
     }

@@ -33,13 +33,20 @@ impl OpenMaps {
         let replica = self.find_or_add(driver, (of, TypeId::of::<E>()), &|| Arc::new(empty()))?;
         replica.fill(driver);
         let entries: Arc<dyn Any + Send + Sync> = replica.entries().clone();
-        Ok((replica, entries.downcast().expect("a map is listed under the type of its entries")))
+        Ok((
+            replica,
+            entries
+                .downcast()
+                .expect("a map is listed under the type of its entries"),
+        ))
     }
 
     /// The type of the map with this name, if that is in use.
     pub(crate) fn named(&self, name: &str) -> Option<StateType> {
         let maps = read(&self.replicas);
-        let found = maps.iter().find(|((of, _), map)| of.as_str() == name && map.is_in_use());
+        let found = maps
+            .iter()
+            .find(|((of, _), map)| of.as_str() == name && map.is_in_use());
         found.map(|((of, _), _)| of.clone())
     }
 
@@ -56,7 +63,9 @@ impl OpenMaps {
         driver.read_core(|core| check_kind(core, &of)).transpose()?;
         let link = self.start_thread(driver)?;
         let mut replicas = write(&self.replicas);
-        Ok(Arc::clone(replicas.entry(id).or_insert_with(|| Replica::new(driver, link, of, empty()))))
+        Ok(Arc::clone(replicas.entry(id).or_insert_with(|| {
+            Replica::new(driver, link, of, empty())
+        })))
     }
 
     fn start_thread(&self, driver: &Arc<Driver>) -> Result<Arc<FeedLink>, Error> {
@@ -67,7 +76,10 @@ impl OpenMaps {
         let link = Arc::new(FeedLink::new(driver));
         let own = Arc::clone(&link);
         let replicas = Arc::clone(&self.replicas);
-        link.spawn(FeedThread::Own("phalanx-map"), Box::new(move |cx| work(&own, &replicas, cx)))?;
+        link.spawn(
+            FeedThread::Own("phalanx-map"),
+            Box::new(move |cx| work(&own, &replicas, cx)),
+        )?;
         Ok(Arc::clone(started.insert(link)))
     }
 }
@@ -91,7 +103,10 @@ fn work(link: &FeedLink, replicas: &Replicas, cx: &std::task::Context<'_>) -> Ne
         && let Some(driver) = link.driver()
     {
         let replicas: Vec<_> = read(replicas).values().cloned().collect(); // a decoder runs without this lock
-        let due = replicas.iter().filter_map(|replica| replica.work(&driver)).min();
+        let due = replicas
+            .iter()
+            .filter_map(|replica| replica.work(&driver))
+            .min();
         let rest = due.map(|due| due.saturating_sub(link.now()));
         if rest.is_none_or(|rest| !rest.is_zero()) {
             return ControlFlow::Continue(rest);

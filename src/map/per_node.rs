@@ -46,7 +46,9 @@ impl<T> NodeMap<T> {
     /// decodes nor allocates.
     #[must_use]
     pub fn get(&self, key: &str) -> Arc<ByNode<T>> {
-        self.rows().get(key).unwrap_or_else(|| Arc::clone(&self.typed.nobody))
+        self.rows()
+            .get(key)
+            .unwrap_or_else(|| Arc::clone(&self.typed.nobody))
     }
 
     /// Returns whether any node has a key.
@@ -109,8 +111,14 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
     ///
     /// # Errors
     /// Fails like [`Map::insert`](crate::Map::insert).
-    pub fn insert_with(&self, key: &str, value: &T, options: impl Into<WriteOptions>) -> Result<(), Error> {
-        self.replica.insert(key, Value::encode_readable(value)?, options.into().base)
+    pub fn insert_with(
+        &self,
+        key: &str,
+        value: &T,
+        options: impl Into<WriteOptions>,
+    ) -> Result<(), Error> {
+        self.replica
+            .insert(key, Value::encode_readable(value)?, options.into().base)
     }
 
     /// Writes this node's value, and waits for confirmations as [`Map::insert_confirmed`](crate::Map::insert_confirmed)
@@ -118,7 +126,12 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
     ///
     /// # Errors
     /// Fails like [`Map::insert_confirmed`](crate::Map::insert_confirmed).
-    pub async fn insert_confirmed(&self, key: &str, value: &T, limit: Duration) -> Result<Spread, Error> {
+    pub async fn insert_confirmed(
+        &self,
+        key: &str,
+        value: &T,
+        limit: Duration,
+    ) -> Result<Spread, Error> {
         self.insert(key, value)?;
         self.replica.confirm(key, limit).await
     }
@@ -131,7 +144,11 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
         self.replica.remove(key)
     }
 
-    pub(crate) fn open(maps: &OpenMaps, driver: &Arc<Driver>, of: StateType) -> Result<Self, Error> {
+    pub(crate) fn open(
+        maps: &OpenMaps,
+        driver: &Arc<Driver>,
+        of: StateType,
+    ) -> Result<Self, Error> {
         let (replica, typed) = maps.open(driver, of, || NodeEntries::new(driver.members()))?;
         Ok(Self { replica, typed })
     }
@@ -139,12 +156,17 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
 
 impl<T> Clone for NodeMap<T> {
     fn clone(&self) -> Self {
-        Self { replica: Arc::clone(&self.replica), typed: Arc::clone(&self.typed) }
+        Self {
+            replica: Arc::clone(&self.replica),
+            typed: Arc::clone(&self.typed),
+        }
     }
 }
 
 impl<T> fmt::Debug for NodeMap<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeMap").field("name", &self.replica.state_type().as_str()).finish_non_exhaustive()
+        f.debug_struct("NodeMap")
+            .field("name", &self.replica.state_type().as_str())
+            .finish_non_exhaustive()
     }
 }

@@ -29,7 +29,11 @@ pub(super) enum RowSource {
 
 impl<V: ?Sized> MapRow<V> {
     pub(super) fn empty(number: u64) -> Self {
-        Self { number, hash: None, value: None }
+        Self {
+            number,
+            hash: None,
+            value: None,
+        }
     }
 
     pub(super) fn is_unreadable(&self) -> bool {
@@ -61,8 +65,14 @@ impl<V: ?Sized> MapRow<V> {
 
 impl MapRow<dyn Any + Send + Sync> {
     pub(super) fn typed<T: Send + Sync + 'static>(self) -> MapRow<T> {
-        let value = self.value.map(|value| value.downcast().expect("the same map has decoded it"));
-        MapRow { number: self.number, hash: self.hash, value }
+        let value = self
+            .value
+            .map(|value| value.downcast().expect("the same map has decoded it"));
+        MapRow {
+            number: self.number,
+            hash: self.hash,
+            value,
+        }
     }
 }
 
@@ -98,7 +108,11 @@ impl<V> Default for Rows<V> {
 
 impl<V> Default for RowShard<V> {
     fn default() -> Self {
-        Self { index: HashTable::new(), heads: Vec::new(), shown: 0 }
+        Self {
+            index: HashTable::new(),
+            heads: Vec::new(),
+            shown: 0,
+        }
     }
 }
 
@@ -121,7 +135,11 @@ impl<V> Rows<V> {
         let stays = row.stays(source);
         let (head, indexed) = shard.find_or_add(hash, key);
         let place = indexed.place as usize;
-        let mut stored = MapRow { number: head.number, hash: head.hash, value: indexed.value.take() };
+        let mut stored = MapRow {
+            number: head.number,
+            hash: head.hash,
+            value: indexed.value.take(),
+        };
         let is_swapped = stored.swap_if_later(row, source);
         let is_shown = stored.value.is_some();
         head.number = stored.number;
@@ -159,11 +177,19 @@ impl<V> Rows<V> {
     /// The keys of a shard's rows whose numbers are below a limit.
     pub(super) fn keys_in(&self, shard: usize, below: u64) -> Vec<SmolStr> {
         let shard = read(&self.0.all()[shard]);
-        shard.heads.iter().filter(|head| head.number < below).map(|head| head.key.clone()).collect()
+        shard
+            .heads
+            .iter()
+            .filter(|head| head.number < below)
+            .map(|head| head.key.clone())
+            .collect()
     }
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "half a hash is meant, and no shard has 2^32 rows")]
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "half a hash is meant, and no shard has 2^32 rows"
+)]
 impl<V> RowShard<V> {
     #[inline]
     fn value(&self, hash: u64, key: &str) -> Option<&Arc<V>> {
@@ -172,24 +198,42 @@ impl<V> RowShard<V> {
             std::hint::black_box(indexed.value.as_ref().map(Arc::strong_count));
             self.heads[indexed.place as usize].key.as_str() == key
         };
-        self.index.find(doubled(hash as u32), has_key)?.value.as_ref()
+        self.index
+            .find(doubled(hash as u32), has_key)?
+            .value
+            .as_ref()
     }
 
     fn copy(&self) -> Vec<(SmolStr, Arc<V>)> {
         let key_at = |place: u32| self.heads[place as usize].key.clone();
-        self.index.iter().filter_map(|it| Some((key_at(it.place), it.value.clone()?))).collect()
+        self.index
+            .iter()
+            .filter_map(|it| Some((key_at(it.place), it.value.clone()?)))
+            .collect()
     }
 
     /// The parts of a key's row, which is empty if it is new.
     fn find_or_add(&mut self, hash: u64, key: &str) -> (&mut RowHead, &mut IndexedValue<V>) {
         let half = hash as u32;
-        let has_key =
-            |it: &IndexedValue<V>| it.half == half && self.heads[it.place as usize].key.as_str() == key;
-        let entry = self.index.entry(doubled(half), has_key, |it| doubled(it.half));
-        let indexed =
-            entry.or_insert(IndexedValue { half, place: self.heads.len() as u32, value: None }).into_mut();
+        let has_key = |it: &IndexedValue<V>| {
+            it.half == half && self.heads[it.place as usize].key.as_str() == key
+        };
+        let entry = self
+            .index
+            .entry(doubled(half), has_key, |it| doubled(it.half));
+        let indexed = entry
+            .or_insert(IndexedValue {
+                half,
+                place: self.heads.len() as u32,
+                value: None,
+            })
+            .into_mut();
         if indexed.place as usize == self.heads.len() {
-            self.heads.push(RowHead { key: key.into(), number: 0, hash: None });
+            self.heads.push(RowHead {
+                key: key.into(),
+                number: 0,
+                hash: None,
+            });
         }
         (&mut self.heads[indexed.place as usize], indexed)
     }
@@ -199,11 +243,16 @@ impl<V> RowShard<V> {
         let hash_of = |head: &RowHead| doubled(hash_of(&head.key) as u32);
         let removed = self.heads.swap_remove(place);
         let len = self.heads.len();
-        if let Ok(entry) = self.index.find_entry(hash_of(&removed), |it| it.place as usize == place) {
+        if let Ok(entry) = self
+            .index
+            .find_entry(hash_of(&removed), |it| it.place as usize == place)
+        {
             entry.remove();
         }
         if let Some(moved) = self.heads.get(place)
-            && let Some(indexed) = self.index.find_mut(hash_of(moved), |it| it.place as usize == len)
+            && let Some(indexed) = self
+                .index
+                .find_mut(hash_of(moved), |it| it.place as usize == len)
         {
             indexed.place = place as u32;
         }

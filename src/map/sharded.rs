@@ -17,7 +17,10 @@ impl<T: Default> Default for Sharded<T> {
     fn default() -> Self {
         let random = RandomState::new();
         let hasher = SipHasher13::new_with_keys(random.hash_one(0), random.hash_one(1));
-        Self { shards: std::iter::repeat_with(T::default).take(SHARDS).collect(), hasher }
+        Self {
+            shards: std::iter::repeat_with(T::default).take(SHARDS).collect(),
+            hasher,
+        }
     }
 }
 

@@ -140,8 +140,14 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// bans.insert_with("192.0.2.7", &(), WriteOptions::new().with_ttl(Duration::from_secs(60)))?;
     /// # Ok::<(), phalanx::Error>(())
     /// ```
-    pub fn insert_with(&self, key: &str, value: &T, options: impl Into<WriteOptions>) -> Result<(), Error> {
-        self.replica.insert(key, Value::encode_readable(value)?, options.into().base)
+    pub fn insert_with(
+        &self,
+        key: &str,
+        value: &T,
+        options: impl Into<WriteOptions>,
+    ) -> Result<(), Error> {
+        self.replica
+            .insert(key, Value::encode_readable(value)?, options.into().base)
     }
 
     /// Writes an entry as [`insert`](Self::insert) does, and then waits up to `limit` until every alive node has the
@@ -153,7 +159,12 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// # Errors
     /// Fails like [`insert`](Self::insert). It also returns [`Error::NotRunning`] if the node stops during the wait, in
     /// which case the entry has been written.
-    pub async fn insert_confirmed(&self, key: &str, value: &T, limit: Duration) -> Result<Spread, Error> {
+    pub async fn insert_confirmed(
+        &self,
+        key: &str,
+        value: &T,
+        limit: Duration,
+    ) -> Result<Spread, Error> {
         self.insert(key, value)?;
         self.replica.confirm(key, limit).await
     }
@@ -213,7 +224,11 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
         self.replica.confirm(key, limit).await
     }
 
-    pub(crate) fn open(maps: &OpenMaps, driver: &Arc<Driver>, of: StateType) -> Result<Self, Error> {
+    pub(crate) fn open(
+        maps: &OpenMaps,
+        driver: &Arc<Driver>,
+        of: StateType,
+    ) -> Result<Self, Error> {
         let (replica, entries) = maps.open(driver, of, MapEntries::default)?;
         Ok(Self { replica, entries })
     }
@@ -221,12 +236,17 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
 
 impl<T> Clone for Map<T> {
     fn clone(&self) -> Self {
-        Self { replica: Arc::clone(&self.replica), entries: Arc::clone(&self.entries) }
+        Self {
+            replica: Arc::clone(&self.replica),
+            entries: Arc::clone(&self.entries),
+        }
     }
 }
 
 impl<T> fmt::Debug for Map<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Map").field("name", &self.replica.state_type().as_str()).finish_non_exhaustive()
+        f.debug_struct("Map")
+            .field("name", &self.replica.state_type().as_str())
+            .finish_non_exhaustive()
     }
 }

@@ -50,14 +50,24 @@ use crate::{NodeId, StateType, proto::Sample, proto::store::TypeSize};
 /// Buckets for the histograms in seconds, from a loopback round trip to the transfer of a large store.
 ///
 /// Needs the feature `metrics`.
-pub const SECONDS: [f64; 16] =
-    [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0];
+pub const SECONDS: [f64; 16] = [
+    0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
+    10.0, 60.0,
+];
 
 /// Buckets for the histograms in bytes, from a push-pull without differences to one of a million records.
 ///
 /// Needs the feature `metrics`.
-pub const BYTES: [f64; 8] =
-    [256.0, 1_024.0, 4_096.0, 16_384.0, 65_536.0, 1_048_576.0, 16_777_216.0, 268_435_456.0];
+pub const BYTES: [f64; 8] = [
+    256.0,
+    1_024.0,
+    4_096.0,
+    16_384.0,
+    65_536.0,
+    1_048_576.0,
+    16_777_216.0,
+    268_435_456.0,
+];
 
 const RTT: &str = "phalanx_probe_rtt_seconds";
 const LATENCY: &str = "phalanx_dissemination_latency_seconds";
@@ -70,14 +80,42 @@ const HANDSHAKE: &str = "phalanx_handshake_duration_seconds";
 
 /// Name, unit and meaning of each histogram.
 const HISTOGRAMS: [(&str, Unit, &str); 8] = [
-    (RTT, Unit::Seconds, "Round-trip time of pings on established connections"),
-    (LATENCY, Unit::Seconds, "Age of a batch's newest record on arrival; includes clock skew"),
+    (
+        RTT,
+        Unit::Seconds,
+        "Round-trip time of pings on established connections",
+    ),
+    (
+        LATENCY,
+        Unit::Seconds,
+        "Age of a batch's newest record on arrival; includes clock skew",
+    ),
     (EXCHANGE, Unit::Seconds, "Duration of completed push-pulls"),
-    (EXCHANGE_SENT, Unit::Bytes, "Bytes sent per completed push-pull"),
-    (EXCHANGE_RECEIVED, Unit::Bytes, "Bytes received per completed push-pull"),
-    (APPLY, Unit::Seconds, "Time to merge the records of one message or push-pull frame"),
-    (PROVIDER_APPLY, Unit::Seconds, "Time a provider took to apply one batch"),
-    (HANDSHAKE, Unit::Seconds, "Duration of handshakes, including hello and welcome"),
+    (
+        EXCHANGE_SENT,
+        Unit::Bytes,
+        "Bytes sent per completed push-pull",
+    ),
+    (
+        EXCHANGE_RECEIVED,
+        Unit::Bytes,
+        "Bytes received per completed push-pull",
+    ),
+    (
+        APPLY,
+        Unit::Seconds,
+        "Time to merge the records of one message or push-pull frame",
+    ),
+    (
+        PROVIDER_APPLY,
+        Unit::Seconds,
+        "Time a provider took to apply one batch",
+    ),
+    (
+        HANDSHAKE,
+        Unit::Seconds,
+        "Duration of handshakes, including hello and welcome",
+    ),
 ];
 
 /// Gauge values that `Stats` does not have.
@@ -124,7 +162,11 @@ impl Meter {
             match *sample {
                 Sample::RoundTrip(took) => self.round_trip.record(took),
                 Sample::Spread(took) => self.latency.record(took),
-                Sample::Exchange { took, sent, received } => {
+                Sample::Exchange {
+                    took,
+                    sent,
+                    received,
+                } => {
                     let [duration, to_peer, from_peer] = &self.exchange;
                     duration.record(took);
                     to_peer.record(bytes(sent));
@@ -154,7 +196,10 @@ pub(crate) fn applied(node_id: &NodeId, state_type: &StateType, took: Duration) 
     histogram!(PROVIDER_APPLY, "node_id" => node_id, "type" => state_type).record(took);
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a histogram's value; exact up to 2^53")]
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "a histogram's value; exact up to 2^53"
+)]
 fn bytes(count: usize) -> f64 {
     count as f64
 }

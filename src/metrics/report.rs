@@ -41,7 +41,9 @@ impl Reporter {
         self.measure_identity(stats);
         self.measure_levels(stats, levels);
         for (name, unit, about) in HISTOGRAMS {
-            with_recorder(|recorder| recorder.describe_histogram(name.into(), Some(unit), about.into()));
+            with_recorder(|recorder| {
+                recorder.describe_histogram(name.into(), Some(unit), about.into())
+            });
         }
         self.drop_gone();
     }
@@ -78,11 +80,31 @@ impl Reporter {
     fn count_rest(&mut self, stats: &Stats) {
         let identity = &stats.identity;
         for (name, about, value) in [
-            ("phalanx_identity_looks_total", "Checks of watched certificate files.", identity.looks),
-            ("phalanx_identity_renewals_total", "Successful identity reloads.", identity.renewals),
-            ("phalanx_identity_failed_renewals_total", "Failed identity reloads.", identity.failed_renewals),
-            ("phalanx_subscriber_panics_total", "Panics in event callbacks.", stats.subscriber_panics),
-            ("phalanx_handler_panics_total", "Panics in message handlers.", stats.handler_panics),
+            (
+                "phalanx_identity_looks_total",
+                "Checks of watched certificate files.",
+                identity.looks,
+            ),
+            (
+                "phalanx_identity_renewals_total",
+                "Successful identity reloads.",
+                identity.renewals,
+            ),
+            (
+                "phalanx_identity_failed_renewals_total",
+                "Failed identity reloads.",
+                identity.failed_renewals,
+            ),
+            (
+                "phalanx_subscriber_panics_total",
+                "Panics in event callbacks.",
+                stats.subscriber_panics,
+            ),
+            (
+                "phalanx_handler_panics_total",
+                "Panics in message handlers.",
+                stats.handler_panics,
+            ),
         ] {
             describe_counter(name, about);
             self.count(name, &[], value);
@@ -90,10 +112,20 @@ impl Reporter {
         let counts: [(&str, &str, Count); 6] = [
             ("calls", "Calls to a provider.", |of| of.calls),
             ("applied", "Records a provider applied.", |of| of.applied),
-            ("conflicts", "Conflicts a provider resolved.", |of| of.conflicts),
-            ("rejected", "Records a provider rejected, or invalid ones it offered.", |of| of.rejected),
+            ("conflicts", "Conflicts a provider resolved.", |of| {
+                of.conflicts
+            }),
+            (
+                "rejected",
+                "Records a provider rejected, or invalid ones it offered.",
+                |of| of.rejected,
+            ),
             ("panics", "Panics in a provider.", |of| of.panics),
-            ("quarantined", "Records quarantined after a provider's panic.", |of| of.quarantined),
+            (
+                "quarantined",
+                "Records quarantined after a provider's panic.",
+                |of| of.quarantined,
+            ),
         ];
         for (field, about, count) in counts {
             let name = counter_name("phalanx_provider", field);
@@ -105,8 +137,16 @@ impl Reporter {
     }
 
     fn measure_members(&mut self, stats: &Stats) {
-        describe_gauge("phalanx_members", Unit::Count, "Known nodes, including this one.");
-        describe_gauge("phalanx_zone_unreachable", Unit::Count, "1 while no node of the zone answers.");
+        describe_gauge(
+            "phalanx_members",
+            Unit::Count,
+            "Known nodes, including this one.",
+        );
+        describe_gauge(
+            "phalanx_zone_unreachable",
+            Unit::Count,
+            "1 while no node of the zone answers.",
+        );
         let mut members = SmallMap::<_, usize>::new();
         let mut lost = SmallMap::<_, bool>::new();
         for (zone, of) in &stats.membership.zones {
@@ -122,10 +162,18 @@ impl Reporter {
             *lost.entry(zone).or_default() |= of.unreachable;
         }
         for ((zone, status), count) in members {
-            self.measure("phalanx_members", &[("zone", zone), ("status", status)], count);
+            self.measure(
+                "phalanx_members",
+                &[("zone", zone), ("status", status)],
+                count,
+            );
         }
         for (zone, lost) in lost {
-            self.measure("phalanx_zone_unreachable", &[("zone", zone)], usize::from(lost));
+            self.measure(
+                "phalanx_zone_unreachable",
+                &[("zone", zone)],
+                usize::from(lost),
+            );
         }
     }
 
@@ -160,9 +208,21 @@ impl Reporter {
         let stale = lists.iter().filter(|list| list.stale).count();
         let entries = lists.iter().map(|list| list.entries).sum();
         for (name, about, value) in [
-            ("phalanx_revocation_lists", "Revocation lists in force.", lists.len()),
-            ("phalanx_revocation_lists_stale", "Revocation lists overdue for an update.", stale),
-            ("phalanx_revoked_certificates", "Certificates on the revocation lists.", entries),
+            (
+                "phalanx_revocation_lists",
+                "Revocation lists in force.",
+                lists.len(),
+            ),
+            (
+                "phalanx_revocation_lists_stale",
+                "Revocation lists overdue for an update.",
+                stale,
+            ),
+            (
+                "phalanx_revoked_certificates",
+                "Certificates on the revocation lists.",
+                entries,
+            ),
         ] {
             describe_gauge(name, Unit::Count, about);
             self.measure(name, &[], value);
@@ -174,10 +234,30 @@ impl Reporter {
         let running = usize::from(stats.gossip.running);
         let isolated = usize::from(levels.is_isolated);
         for (name, unit, about, value) in [
-            ("phalanx_running", Unit::Count, "1 while the node runs.", running),
-            ("phalanx_isolated", Unit::Count, "1 while cut off from most of the cluster.", isolated),
-            ("phalanx_health_score", Unit::Count, "Local health (Lifeguard): 0 healthy, 8 worst.", score),
-            ("phalanx_connections", Unit::Count, "Connections to peers.", levels.connections),
+            (
+                "phalanx_running",
+                Unit::Count,
+                "1 while the node runs.",
+                running,
+            ),
+            (
+                "phalanx_isolated",
+                Unit::Count,
+                "1 while cut off from most of the cluster.",
+                isolated,
+            ),
+            (
+                "phalanx_health_score",
+                Unit::Count,
+                "Local health (Lifeguard): 0 healthy, 8 worst.",
+                score,
+            ),
+            (
+                "phalanx_connections",
+                Unit::Count,
+                "Connections to peers.",
+                levels.connections,
+            ),
             (
                 "phalanx_unspread_bytes",
                 Unit::Bytes,
@@ -193,9 +273,17 @@ impl Reporter {
     }
 
     fn measure_store(&mut self, levels: &Levels) {
-        describe_gauge("phalanx_records", Unit::Count, "Stored records, without tombstones.");
+        describe_gauge(
+            "phalanx_records",
+            Unit::Count,
+            "Stored records, without tombstones.",
+        );
         describe_gauge("phalanx_tombstones", Unit::Count, "Stored tombstones.");
-        describe_gauge("phalanx_stored_bytes", Unit::Bytes, "Keys and values of the records and tombstones.");
+        describe_gauge(
+            "phalanx_stored_bytes",
+            Unit::Bytes,
+            "Keys and values of the records and tombstones.",
+        );
         describe_gauge(
             "phalanx_unreadable_entries",
             Unit::Count,
@@ -210,8 +298,12 @@ impl Reporter {
             sums.entry(("phalanx_unreadable_entries", of)).or_default();
         }
         for (of, count) in &levels.unreadable {
-            *sums.entry(("phalanx_unreadable_entries", self.types.bounded(of.as_str()))).or_default() +=
-                count;
+            *sums
+                .entry((
+                    "phalanx_unreadable_entries",
+                    self.types.bounded(of.as_str()),
+                ))
+                .or_default() += count;
         }
         for ((name, of), sum) in sums {
             self.measure(name, &[("type", of)], sum);
@@ -223,13 +315,26 @@ impl Reporter {
         let longest = "Peak queue length in the last one to two minutes.";
         describe_gauge("phalanx_queue_length", Unit::Count, now);
         describe_gauge("phalanx_queue_length_max", Unit::Count, longest);
-        for Queue { name, length, longest } in &levels.queues {
+        for Queue {
+            name,
+            length,
+            longest,
+        } in &levels.queues
+        {
             self.measure("phalanx_queue_length", &[("queue", name)], *length);
             self.measure("phalanx_queue_length_max", &[("queue", name)], *longest);
         }
-        describe_gauge("phalanx_provider_pending", Unit::Count, "Records waiting for a provider.");
+        describe_gauge(
+            "phalanx_provider_pending",
+            Unit::Count,
+            "Records waiting for a provider.",
+        );
         for (state_type, provider) in &stats.providers {
-            self.measure("phalanx_provider_pending", &[("type", state_type)], provider.pending);
+            self.measure(
+                "phalanx_provider_pending",
+                &[("type", state_type)],
+                provider.pending,
+            );
         }
     }
 
@@ -243,7 +348,10 @@ impl Reporter {
 
     fn measure(&mut self, name: &str, labels: Labels<'_>, value: usize) {
         self.gauges.insert(series(name, labels), true);
-        #[expect(clippy::cast_precision_loss, reason = "a gauge's value; exact up to 2^53")]
+        #[expect(
+            clippy::cast_precision_loss,
+            reason = "a gauge's value; exact up to 2^53"
+        )]
         gauge!(name.to_owned(), self.labels(labels)).set(value as f64);
     }
 
@@ -253,7 +361,10 @@ impl Reporter {
             if was_set {
                 self.gauges.insert((name, labels), false);
             } else {
-                let labels: Vec<_> = labels.iter().map(|(key, value)| (*key, value.as_str())).collect();
+                let labels: Vec<_> = labels
+                    .iter()
+                    .map(|(key, value)| (*key, value.as_str()))
+                    .collect();
                 gauge!(name, self.labels(&labels)).set(0.0);
             }
         }
@@ -261,7 +372,10 @@ impl Reporter {
 
     fn labels(&self, labels: Labels<'_>) -> Vec<Label> {
         let own = [("node_id", self.node_id.as_str())];
-        own.iter().chain(labels).map(|(key, value)| Label::new(*key, (*value).to_owned())).collect()
+        own.iter()
+            .chain(labels)
+            .map(|(key, value)| Label::new(*key, (*value).to_owned()))
+            .collect()
     }
 }
 
@@ -282,7 +396,13 @@ impl Names {
 }
 
 fn series(name: &str, labels: Labels<'_>) -> Series {
-    (name.to_owned(), labels.iter().map(|(key, value)| (*key, (*value).to_owned())).collect())
+    (
+        name.to_owned(),
+        labels
+            .iter()
+            .map(|(key, value)| (*key, (*value).to_owned()))
+            .collect(),
+    )
 }
 
 /// Names a counter by the Prometheus convention: the unit comes last, before `total`.
@@ -294,7 +414,11 @@ fn counter_name(prefix: &str, field: &str) -> String {
 }
 
 fn describe_counter(name: &str, about: &'static str) {
-    let unit = if name.ends_with("_bytes_total") { Unit::Bytes } else { Unit::Count };
+    let unit = if name.ends_with("_bytes_total") {
+        Unit::Bytes
+    } else {
+        Unit::Count
+    };
     with_recorder(|recorder| {
         recorder.describe_counter(name.to_owned().into(), Some(unit), about.trim().into());
     });
@@ -305,5 +429,8 @@ fn describe_gauge(name: &'static str, unit: Unit, about: &'static str) {
 }
 
 fn unix_seconds(time: SystemTime) -> usize {
-    time.duration_since(UNIX_EPOCH).ok().and_then(|since| since.as_secs().try_into().ok()).unwrap_or(0)
+    time.duration_since(UNIX_EPOCH)
+        .ok()
+        .and_then(|since| since.as_secs().try_into().ok())
+        .unwrap_or(0)
 }

@@ -15,8 +15,8 @@ use serde_json::Value;
 
 use super::*;
 use crate::{
-    Config, GossipStats, IdentityStats, ListStats, MembershipStats, NetStats, ProtoCounters, ProviderStats,
-    Stats, Status, ZoneStats,
+    Config, GossipStats, IdentityStats, ListStats, MembershipStats, NetStats, ProtoCounters,
+    ProviderStats, Stats, Status, ZoneStats,
 };
 
 /// Statistics in which all numbers differ, except timestamps and derived values.
@@ -79,11 +79,19 @@ fn numbered() -> (Stats, Levels) {
     let levels = Levels {
         sizes: vec![(
             StateType::HEALTH,
-            TypeSize { records: held, tombstones: next() as usize, bytes: next() as usize },
+            TypeSize {
+                records: held,
+                tombstones: next() as usize,
+                bytes: next() as usize,
+            },
         )],
         unreadable: vec![(StateType::HEALTH, next() as usize)],
         unspread_bytes: next() as usize,
-        queues: vec![Queue { name: "pings", length: next() as usize, longest: next() as usize }],
+        queues: vec![Queue {
+            name: "pings",
+            length: next() as usize,
+            longest: next() as usize,
+        }],
         connections: next() as usize,
         is_isolated: true,
     };
@@ -104,19 +112,33 @@ fn numbers(value: &Value, path: &str, found: &mut BTreeMap<String, u64>) {
     }
 }
 
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "whole numbers, and small ones")]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "whole numbers, and small ones"
+)]
 fn reported(snapshotter: &Snapshotter) -> BTreeMap<String, u64> {
-    let values = snapshotter.snapshot().into_vec().into_iter().map(|(key, _, about, value)| {
-        assert!(about.is_some(), "{key:?} is not described");
-        let labels: Vec<_> =
-            key.key().labels().map(|label| format!("{}={}", label.key(), label.value())).collect();
-        let value = match value {
-            DebugValue::Counter(count) => count,
-            DebugValue::Gauge(level) => level.into_inner() as u64,
-            DebugValue::Histogram(_) => 0,
-        };
-        (format!("{}{{{}}}", key.key().name(), labels.join(",")), value)
-    });
+    let values = snapshotter
+        .snapshot()
+        .into_vec()
+        .into_iter()
+        .map(|(key, _, about, value)| {
+            assert!(about.is_some(), "{key:?} is not described");
+            let labels: Vec<_> = key
+                .key()
+                .labels()
+                .map(|label| format!("{}={}", label.key(), label.value()))
+                .collect();
+            let value = match value {
+                DebugValue::Counter(count) => count,
+                DebugValue::Gauge(level) => level.into_inner() as u64,
+                DebugValue::Histogram(_) => 0,
+            };
+            (
+                format!("{}{{{}}}", key.key().name(), labels.join(",")),
+                value,
+            )
+        });
     values.collect()
 }
 
@@ -130,13 +152,22 @@ fn every_number_of_stats_is_reported() {
     numbers(&serde_json::to_value(&stats).unwrap(), "", &mut expected);
     expected.retain(|path, _| !path.ends_with("provider_count"));
     assert!(expected.len() > 100, "{expected:?}");
-    let missing: Vec<_> = expected.iter().filter(|(_, number)| !reported.contains(*number)).collect();
+    let missing: Vec<_> = expected
+        .iter()
+        .filter(|(_, number)| !reported.contains(*number))
+        .collect();
     assert!(missing.is_empty(), "{missing:?}");
     let queue = &levels.queues[0];
     let (_, size) = levels.sizes[0];
     let of_store = [size.tombstones, size.bytes, levels.unreadable[0].1];
-    for level in
-        [levels.unspread_bytes, queue.length, queue.longest, levels.connections].into_iter().chain(of_store)
+    for level in [
+        levels.unspread_bytes,
+        queue.length,
+        queue.longest,
+        levels.connections,
+    ]
+    .into_iter()
+    .chain(of_store)
     {
         assert!(reported.contains(&(level as u64)));
     }
@@ -160,16 +191,24 @@ fn counters_report_increments_across_a_restart() {
 
 #[test]
 fn stale_gauges_fall_to_zero_and_label_values_are_bounded() {
-    let (recorder, mut report) = (PrometheusBuilder::new().build_recorder(), Reporter::default());
+    let (recorder, mut report) = (
+        PrometheusBuilder::new().build_recorder(),
+        Reporter::default(),
+    );
     let (mut stats, levels) = numbered();
     let zone = stats.membership.zones["fra"];
     for round in 0..100 {
-        stats.membership.zones = BTreeMap::from([(format!("z{round}"), zone), (format!("y{round}"), zone)]);
+        stats.membership.zones =
+            BTreeMap::from([(format!("z{round}"), zone), (format!("y{round}"), zone)]);
         metrics::with_local_recorder(&recorder, || report.update(&stats, &levels));
     }
     let page = recorder.handle().render();
-    let alive = page.lines().filter(|line| line.starts_with("phalanx_members{") && line.contains("alive"));
-    let counts: Vec<u64> = alive.map(|line| line.rsplit(' ').next().unwrap().parse().unwrap()).collect();
+    let alive = page
+        .lines()
+        .filter(|line| line.starts_with("phalanx_members{") && line.contains("alive"));
+    let counts: Vec<u64> = alive
+        .map(|line| line.rsplit(' ').next().unwrap().parse().unwrap())
+        .collect();
     assert_eq!(counts.len(), 65); // 64 and the rest
     assert_eq!(counts.into_iter().sum::<u64>(), 2 * zone.alive_count as u64);
 }
@@ -183,13 +222,32 @@ type Listed = (&'static str, String, BTreeSet<String>);
 
 impl Lister {
     fn describe(&self, key: &KeyName, kind: &'static str, about: &SharedString) {
-        self.0.lock().unwrap().entry(key.as_str().into()).or_default().1 = about.to_string();
-        self.0.lock().unwrap().entry(key.as_str().into()).or_default().0 = kind;
+        self.0
+            .lock()
+            .unwrap()
+            .entry(key.as_str().into())
+            .or_default()
+            .1 = about.to_string();
+        self.0
+            .lock()
+            .unwrap()
+            .entry(key.as_str().into())
+            .or_default()
+            .0 = kind;
     }
 
     fn register(&self, key: &Key) {
-        let labels = key.labels().map(|label| label.key().to_owned()).filter(|label| label != "node_id");
-        self.0.lock().unwrap().entry(key.name().into()).or_default().2.extend(labels);
+        let labels = key
+            .labels()
+            .map(|label| label.key().to_owned())
+            .filter(|label| label != "node_id");
+        self.0
+            .lock()
+            .unwrap()
+            .entry(key.name().into())
+            .or_default()
+            .2
+            .extend(labels);
     }
 }
 
@@ -263,11 +321,22 @@ fn table() -> String {
     for section in ["Gauges", "Histograms", "Counters"] {
         writeln!(table, "\n## {section}\n\n| name | meaning |\n|---|---|").unwrap();
         for (name, (kind, about, labels)) in &listed {
-            assert!(!kind.is_empty() && !about.is_empty(), "{name} is not described");
+            assert!(
+                !kind.is_empty() && !about.is_empty(),
+                "{name} is not described"
+            );
             let is_stable = *kind != "Counters" || STABLE_COUNTERS.contains(&name.as_str());
             if *kind == section && is_stable {
-                let labels = labels.iter().map(String::as_str).collect::<Vec<_>>().join(",");
-                let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
+                let labels = labels
+                    .iter()
+                    .map(String::as_str)
+                    .collect::<Vec<_>>()
+                    .join(",");
+                let labels = if labels.is_empty() {
+                    labels
+                } else {
+                    format!("{{{labels}}}")
+                };
                 let about = about.trim_end_matches('.').replace('|', "\\|");
                 writeln!(table, "| `{name}{labels}` | {about} |").unwrap();
             }
@@ -281,7 +350,9 @@ fn the_table_of_the_documentation_is_complete() {
     let begin = "<!-- generated by src/metrics/tests.rs -->\n";
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/metrics.md");
     let page = fs::read_to_string(&path).unwrap();
-    let (head, _) = page.split_once(begin).expect("the page marks where its tables begin");
+    let (head, _) = page
+        .split_once(begin)
+        .expect("the page marks where its tables begin");
     let expected = format!("{head}{begin}{}", table());
     if std::env::var_os("METRICS_TABLE").is_some_and(|what| what == "write") {
         fs::write(&path, &expected).unwrap();

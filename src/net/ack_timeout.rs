@@ -33,12 +33,17 @@ impl SilenceDetector {
     /// frame sent just before the last received packet is not overlooked.
     fn sample(&mut self, came: u64, asked: u64, now: Instant) -> bool {
         if came != self.came {
-            *self = Self { came, asked, since: None };
+            *self = Self {
+                came,
+                asked,
+                since: None,
+            };
         } else if asked != self.asked {
             self.asked = asked;
             self.since.get_or_insert(now);
         }
-        self.since.is_some_and(|since| now.saturating_duration_since(since) >= SILENCE_MAX)
+        self.since
+            .is_some_and(|since| now.saturating_duration_since(since) >= SILENCE_MAX)
     }
 }
 
@@ -94,7 +99,8 @@ mod tests {
     fn only_an_unanswered_question_makes_silence() {
         let mut silence = SilenceDetector::default();
         let begun = clock::monotonic();
-        let mut is_over = |came, asked, s| silence.sample(came, asked, begun + Duration::from_secs(s));
+        let mut is_over =
+            |came, asked, s| silence.sample(came, asked, begun + Duration::from_secs(s));
         assert!(!is_over(5, 3, 0));
         assert!(!is_over(5, 3, 3_600), "nobody has asked");
         assert!(!is_over(5, 4, 3_605));

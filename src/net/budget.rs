@@ -37,7 +37,12 @@ pub(crate) struct Bucket {
 
 impl Bucket {
     pub(crate) fn new(per_second: u32, burst: u32, now: Instant) -> Self {
-        Self { per_second: per_second.into(), burst: burst.into(), left: burst.into(), at: now }
+        Self {
+            per_second: per_second.into(),
+            burst: burst.into(),
+            left: burst.into(),
+            at: now,
+        }
     }
 
     pub(crate) fn take(&mut self, now: Instant) -> bool {
@@ -98,7 +103,10 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub(crate) fn new(RateBudget { per_second, burst }: RateBudget, now: Instant) -> Self {
-        Self { bucket: Bucket::new(per_second, burst, now), dry: None }
+        Self {
+            bucket: Bucket::new(per_second, burst, now),
+            dry: None,
+        }
     }
 
     pub(crate) fn spend(&mut self, amount: usize, now: Instant) -> Spent {
@@ -106,9 +114,15 @@ impl Budget {
         if self.bucket.left >= self.bucket.burst / 2.0 {
             self.dry = None;
         }
-        let Some(until) = pause else { return Spent::Fine };
+        let Some(until) = pause else {
+            return Spent::Fine;
+        };
         let dry_since = *self.dry.get_or_insert(now);
-        if now - dry_since > limits::OVER_BUDGET { Spent::Over } else { Spent::Wait(until) }
+        if now - dry_since > limits::OVER_BUDGET {
+            Spent::Over
+        } else {
+            Spent::Wait(until)
+        }
     }
 }
 
@@ -148,8 +162,22 @@ impl Budgets {
     }
 
     fn are_full(&self, now: Instant) -> bool {
-        let Self { datagrams, records, streams, exchanges, datagrams_sent, directs_sent } = self;
-        let all = [&datagrams.bucket, records, streams, exchanges, datagrams_sent, directs_sent];
+        let Self {
+            datagrams,
+            records,
+            streams,
+            exchanges,
+            datagrams_sent,
+            directs_sent,
+        } = self;
+        let all = [
+            &datagrams.bucket,
+            records,
+            streams,
+            exchanges,
+            datagrams_sent,
+            directs_sent,
+        ];
         all.into_iter().all(|bucket| bucket.is_full(now))
     }
 }
@@ -161,7 +189,8 @@ pub(crate) struct PeerBudgets(SmallMap<NodeId, Arc<Mutex<Budgets>>>);
 impl PeerBudgets {
     /// Forgets the full budgets of peers without a connection.
     pub(crate) fn sweep(&mut self, now: Instant) {
-        self.0.retain(|_, budgets| Arc::strong_count(budgets) > 1 || !lock(budgets).are_full(now));
+        self.0
+            .retain(|_, budgets| Arc::strong_count(budgets) > 1 || !lock(budgets).are_full(now));
     }
 
     pub(crate) fn budgets(&mut self, peer: &NodeId, now: Instant) -> Arc<Mutex<Budgets>> {
@@ -186,13 +215,18 @@ pub(crate) struct Penalties(SmallMap<NodeId, (u32, Instant)>);
 impl Penalties {
     /// Forgets peers that have behaved for the length of the longest ban.
     pub(crate) fn sweep(&mut self, now: Instant) {
-        self.0.retain(|_, (_, until)| now < *until + limits::BAN_MAX);
+        self.0
+            .retain(|_, (_, until)| now < *until + limits::BAN_MAX);
     }
 
     pub(crate) fn ban(&mut self, peer: &NodeId, now: Instant) {
         self.sweep(now);
         if self.0.len() >= PENALTIES_MAX
-            && let Some(first) = self.0.iter().min_by_key(|(_, (_, until))| *until).map(|(id, _)| id.clone())
+            && let Some(first) = self
+                .0
+                .iter()
+                .min_by_key(|(_, (_, until))| *until)
+                .map(|(id, _)| id.clone())
         {
             self.0.remove(&first);
         }
@@ -204,7 +238,9 @@ impl Penalties {
     /// The remaining time of the peer's ban.
     pub(crate) fn left(&self, peer: &NodeId, now: Instant) -> Option<Duration> {
         let (_, until) = self.0.get(peer)?;
-        until.checked_duration_since(now).filter(|left| !left.is_zero())
+        until
+            .checked_duration_since(now)
+            .filter(|left| !left.is_zero())
     }
 }
 
@@ -219,10 +255,20 @@ pub(crate) struct HandshakeGate {
 }
 
 impl HandshakeGate {
-    pub(crate) fn new(RateBudget { per_second, burst }: RateBudget, all: u32, now: Instant) -> Self {
+    pub(crate) fn new(
+        RateBudget { per_second, burst }: RateBudget,
+        all: u32,
+        now: Instant,
+    ) -> Self {
         let all = Bucket::new(all, all, now);
         let unproven = Bucket::new(per_second, burst, now);
-        Self { per_second, burst, all, unproven, addresses: BTreeMap::new() }
+        Self {
+            per_second,
+            burst,
+            all,
+            unproven,
+            addresses: BTreeMap::new(),
+        }
     }
 
     /// Takes a token for a handshake from an unvalidated address. Returns whether it may begin.
@@ -240,7 +286,9 @@ impl HandshakeGate {
 
     /// Takes the tokens for a handshake from a validated address. Returns whether it may begin.
     pub(crate) fn take(&mut self, address: IpAddr, now: Instant) -> bool {
-        let Some(bucket) = self.bucket(address, now) else { return false };
+        let Some(bucket) = self.bucket(address, now) else {
+            return false;
+        };
         bucket.take(now) && self.all.take(now)
     }
 
@@ -252,7 +300,10 @@ impl HandshakeGate {
     /// `None` if too many addresses are tracked.
     fn bucket(&mut self, address: IpAddr, now: Instant) -> Option<&mut Bucket> {
         let (address, share) = match address.to_canonical() {
-            IpAddr::V6(ip) => (Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(), NETWORK),
+            IpAddr::V6(ip) => (
+                Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
+                NETWORK,
+            ),
             ip @ IpAddr::V4(_) => (ip, 1),
         };
         if self.addresses.len() >= ADDRESSES_MAX {
@@ -278,7 +329,12 @@ mod tests {
         let now = clock::monotonic();
         let mut bucket = Bucket::new(10, 3, now);
         assert_eq!((0..9).filter(|_| bucket.take(now)).count(), 3);
-        assert_eq!((0..9).filter(|_| bucket.take(now + Duration::from_millis(201))).count(), 2);
+        assert_eq!(
+            (0..9)
+                .filter(|_| bucket.take(now + Duration::from_millis(201)))
+                .count(),
+            2
+        );
         assert!(!bucket.take(now), "a clock that goes back gives nothing");
     }
 
@@ -286,14 +342,28 @@ mod tests {
     fn a_peer_over_budget_is_paused_and_then_closed() {
         let now = clock::monotonic();
         let after = |ms| now + Duration::from_millis(ms);
-        let mut budget = Budget::new(RateBudget { per_second: 100, burst: 200 }, now);
+        let mut budget = Budget::new(
+            RateBudget {
+                per_second: 100,
+                burst: 200,
+            },
+            now,
+        );
         assert_eq!(budget.spend(200, now), Spent::Fine);
         assert_eq!(budget.spend(1, now), Spent::Wait(after(50)));
-        assert_eq!(budget.spend(100, after(1_000)), Spent::Wait(after(1_050)), "one over, for a second");
+        assert_eq!(
+            budget.spend(100, after(1_000)),
+            Spent::Wait(after(1_050)),
+            "one over, for a second"
+        );
         assert_eq!(budget.spend(300, after(2_001)), Spent::Over);
         // A long idle time resets the budget.
         assert_eq!(budget.spend(1, after(9_000)), Spent::Fine);
-        assert_eq!(budget.spend(300, after(9_000)), Spent::Wait(after(10_010)), "a debt is paid in full");
+        assert_eq!(
+            budget.spend(300, after(9_000)),
+            Spent::Wait(after(10_010)),
+            "a debt is paid in full"
+        );
     }
 
     #[test]
@@ -320,17 +390,37 @@ mod tests {
             peers.budgets(&peer(number), now);
         }
         peers.budgets(&peer(PEERS_MAX), now);
-        assert_eq!(peers.0.len(), 3, "one has a connection, one a debt, one has come");
+        assert_eq!(
+            peers.0.len(),
+            3,
+            "one has a connection, one a debt, one has come"
+        );
         assert!(Arc::ptr_eq(&held, &peers.budgets(&peer(0), now)));
-        assert!(lock(&peers.budgets(&peer(1), now)).take_records(1, now).is_some(), "it is not forgiven");
+        assert!(
+            lock(&peers.budgets(&peer(1), now))
+                .take_records(1, now)
+                .is_some(),
+            "it is not forgiven"
+        );
     }
 
     #[test]
     fn a_host_with_a_network_of_addresses_has_no_more_than_the_share_of_one_network() {
         let now = clock::monotonic();
-        let mut gate = HandshakeGate::new(RateBudget { per_second: 20, burst: 20 }, 500, now);
-        let address = |network: u16, n: u16| IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, network, 0, 0, 0, n));
-        assert_eq!((0..999).filter(|n| gate.take(address(1, *n), now)).count(), 100);
+        let mut gate = HandshakeGate::new(
+            RateBudget {
+                per_second: 20,
+                burst: 20,
+            },
+            500,
+            now,
+        );
+        let address =
+            |network: u16, n: u16| IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, network, 0, 0, 0, n));
+        assert_eq!(
+            (0..999).filter(|n| gate.take(address(1, *n), now)).count(),
+            100
+        );
         assert!(gate.take(address(2, 1), now));
     }
 
@@ -338,11 +428,21 @@ mod tests {
     fn an_address_has_its_share_once_whether_it_was_proved_before_or_by_the_handshake() {
         let now = clock::monotonic();
         let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let mut gate = HandshakeGate::new(RateBudget { per_second: 20, burst: 20 }, 500, now);
+        let mut gate = HandshakeGate::new(
+            RateBudget {
+                per_second: 20,
+                burst: 20,
+            },
+            500,
+            now,
+        );
         assert_eq!((0..99).filter(|_| gate.take_unproven(now)).count(), 20);
         assert!(gate.take(address, now), "whoever they were");
         (0..20).for_each(|_| gate.prove(address, now));
-        assert!(!gate.take(address, now + Duration::from_millis(90)), "it owes for one");
+        assert!(
+            !gate.take(address, now + Duration::from_millis(90)),
+            "it owes for one"
+        );
         assert!(gate.take(address, now + Duration::from_millis(110)));
     }
 
@@ -363,9 +463,15 @@ mod tests {
             assert_eq!(penalties.left(&b, now), None);
             assert_eq!(penalties.left(&a, now + Duration::from_secs(60)), None);
             penalties.ban(&a, now + Duration::from_secs(120));
-            assert_eq!(penalties.left(&a, now + Duration::from_secs(120)), Some(Duration::from_secs(1)));
+            assert_eq!(
+                penalties.left(&a, now + Duration::from_secs(120)),
+                Some(Duration::from_secs(1))
+            );
             for number in 0..5_000 {
-                penalties.ban(&NodeId::new(format!("n{number}")).unwrap(), now + Duration::from_secs(120));
+                penalties.ban(
+                    &NodeId::new(format!("n{number}")).unwrap(),
+                    now + Duration::from_secs(120),
+                );
             }
             assert!(penalties.0.len() <= PENALTIES_MAX);
         }
@@ -373,11 +479,21 @@ mod tests {
         #[test]
         fn one_address_does_not_use_up_anothers_share() {
             let now = clock::monotonic();
-            let mut gate = HandshakeGate::new(RateBudget { per_second: 20, burst: 20 }, 500, now);
+            let mut gate = HandshakeGate::new(
+                RateBudget {
+                    per_second: 20,
+                    burst: 20,
+                },
+                500,
+                now,
+            );
             let address = |n: u32| IpAddr::V4(Ipv4Addr::from(n));
             assert_eq!((0..99).filter(|_| gate.take(address(1), now)).count(), 20);
             assert!(gate.take(address(2), now));
-            assert_eq!((10..10_000).filter(|n| gate.take(address(*n), now)).count(), 479);
+            assert_eq!(
+                (10..10_000).filter(|n| gate.take(address(*n), now)).count(),
+                479
+            );
             assert!(gate.addresses.len() <= ADDRESSES_MAX);
         }
     }

@@ -18,7 +18,10 @@ pub(crate) struct ChannelLanes(Mutex<SmallMap<Bytes, Weak<Semaphore>>>);
 impl ChannelLanes {
     /// Waits for a place, which is free again when the result is dropped.
     pub(crate) async fn enter(&self, head: &Bytes) -> OwnedSemaphorePermit {
-        self.lane(head).acquire_owned().await.expect("nothing closes a lane")
+        self.lane(head)
+            .acquire_owned()
+            .await
+            .expect("nothing closes a lane")
     }
 
     fn lane(&self, head: &Bytes) -> Arc<Semaphore> {

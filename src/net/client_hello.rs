@@ -13,10 +13,12 @@ use std::{
 };
 
 use quinn::crypto::{
-    ExportKeyingMaterialError, HeaderKey, KeyPair, Keys, PacketKey, ServerConfig, Session, UnsupportedVersion,
+    ExportKeyingMaterialError, HeaderKey, KeyPair, Keys, PacketKey, ServerConfig, Session,
+    UnsupportedVersion,
 };
 use quinn_proto::{
-    ConnectionId, Side, TransportError, TransportErrorCode, transport_parameters::TransportParameters,
+    ConnectionId, Side, TransportError, TransportErrorCode,
+    transport_parameters::TransportParameters,
 };
 use tokio::sync::mpsc;
 
@@ -40,7 +42,15 @@ impl HelloGate {
         device: Device,
     ) -> (Arc<Self>, mpsc::Receiver<TransportError>) {
         let (refusals, refused) = mpsc::channel(1);
-        (Arc::new(Self { tls, device, is_open: AtomicBool::new(false), refusals }), refused)
+        (
+            Arc::new(Self {
+                tls,
+                device,
+                is_open: AtomicBool::new(false),
+                refusals,
+            }),
+            refused,
+        )
     }
 
     /// Lets later packets block their thread.
@@ -50,12 +60,24 @@ impl HelloGate {
 }
 
 impl ServerConfig for HelloGate {
-    fn start_session(self: Arc<Self>, version: u32, params: &TransportParameters) -> Box<dyn Session> {
+    fn start_session(
+        self: Arc<Self>,
+        version: u32,
+        params: &TransportParameters,
+    ) -> Box<dyn Session> {
         let tls = Arc::clone(&self.tls).start_session(version, params);
-        Box::new(GatedSession { tls, gate: Some(self), withheld: Vec::new() })
+        Box::new(GatedSession {
+            tls,
+            gate: Some(self),
+            withheld: Vec::new(),
+        })
     }
 
-    fn initial_keys(&self, version: u32, dst_cid: &ConnectionId) -> Result<Keys, UnsupportedVersion> {
+    fn initial_keys(
+        &self,
+        version: u32,
+        dst_cid: &ConnectionId,
+    ) -> Result<Keys, UnsupportedVersion> {
         self.tls.initial_keys(version, dst_cid)
     }
 

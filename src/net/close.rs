@@ -23,7 +23,9 @@ pub(crate) enum CloseCause {
 
 impl CloseCause {
     fn of_quic(code: u64) -> Self {
-        let alert = code.checked_sub(TLS_ALERT).and_then(|alert| u8::try_from(alert).ok());
+        let alert = code
+            .checked_sub(TLS_ALERT)
+            .and_then(|alert| u8::try_from(alert).ok());
         alert.map_or(Self::Lost, Self::Tls)
     }
 
@@ -73,16 +75,27 @@ pub(crate) struct Closed {
 impl Closed {
     /// A close by this node.
     pub(crate) fn ours(code: CloseCode, reason: impl AsRef<str>) -> Self {
-        Self { cause: CloseCause::Node(code), reason: one_line(reason.as_ref()), by_peer: false }
+        Self {
+            cause: CloseCause::Node(code),
+            reason: one_line(reason.as_ref()),
+            by_peer: false,
+        }
     }
 
     pub(crate) fn lost(reason: impl AsRef<str>) -> Self {
-        Self { cause: CloseCause::Lost, reason: one_line(reason.as_ref()), by_peer: false }
+        Self {
+            cause: CloseCause::Lost,
+            reason: one_line(reason.as_ref()),
+            by_peer: false,
+        }
     }
 
     /// Whether either side refused the other, as opposed to a timeout or a crash.
     pub(crate) fn is_refusal(&self) -> bool {
-        !matches!(self.cause, CloseCause::Lost | CloseCause::Node(CloseCode::UNSPECIFIED))
+        !matches!(
+            self.cause,
+            CloseCause::Lost | CloseCause::Node(CloseCode::UNSPECIFIED)
+        )
     }
 
     /// Converts to the error of a dial.
@@ -90,7 +103,11 @@ impl Closed {
         let address = address.to_string();
         let reason = self.reason.clone();
         if self.is_refusal() {
-            Error::Refused { address, code: self.cause.number(), reason }
+            Error::Refused {
+                address,
+                code: self.cause.number(),
+                reason,
+            }
         } else {
             Error::Unreachable { address, reason }
         }
@@ -105,10 +122,14 @@ impl Closed {
                     by_peer: true,
                 };
             }
-            ConnectionError::ConnectionClosed(close) => {
-                (close.error_code, String::from_utf8_lossy(&close.reason), true)
+            ConnectionError::ConnectionClosed(close) => (
+                close.error_code,
+                String::from_utf8_lossy(&close.reason),
+                true,
+            ),
+            ConnectionError::TransportError(error) => {
+                (error.code, error.reason.as_str().into(), false)
             }
-            ConnectionError::TransportError(error) => (error.code, error.reason.as_str().into(), false),
             other => return Self::lost(other.to_string()),
         };
         let cause = CloseCause::of_quic(code.into());
@@ -116,15 +137,24 @@ impl Closed {
             CloseCause::Tls(alert) => format!("TLS alert {}", alert_name(alert)),
             _ => format!("QUIC: {code}"),
         };
-        let reason = one_line(&if told.is_empty() { what } else { format!("{what}: {told}") });
-        Self { cause, reason, by_peer }
+        let reason = one_line(&if told.is_empty() {
+            what
+        } else {
+            format!("{what}: {told}")
+        });
+        Self {
+            cause,
+            reason,
+            by_peer,
+        }
     }
 }
 
 /// Whether the number of a close says that a certificate was refused, by TLS or after the handshake.
 #[cfg(feature = "authority")]
 pub(crate) fn is_of_certificate(number: u64) -> bool {
-    number == CloseCode::NO_LONGER_TRUSTED.0 || matches!(CloseCause::of_quic(number), CloseCause::Tls(_))
+    number == CloseCode::NO_LONGER_TRUSTED.0
+        || matches!(CloseCause::of_quic(number), CloseCause::Tls(_))
 }
 
 /// The code as QUIC's variable-length integer; all of ours fit.
@@ -185,7 +215,14 @@ mod tests {
         for code in 0..0x400 {
             let cause = CloseCause::of_quic(code);
             assert_eq!(cause.code(), CloseCode::UNSPECIFIED, "{code:#x}");
-            assert_eq!(cause.number(), if (0x100..0x200).contains(&code) { code } else { 0 });
+            assert_eq!(
+                cause.number(),
+                if (0x100..0x200).contains(&code) {
+                    code
+                } else {
+                    0
+                }
+            );
         }
         // An application code is never read as a TLS alert.
         assert_eq!(CloseCause::Node(CloseCode(0x130)).label(), "unknown");
@@ -195,9 +232,17 @@ mod tests {
     fn causes_have_names() {
         for (cause, name, label) in [
             (CloseCause::of_quic(0x130), "tls-alert", "unknown_ca"),
-            (CloseCause::of_quic(0x174), "tls-alert", "certificate_required"),
+            (
+                CloseCause::of_quic(0x174),
+                "tls-alert",
+                "certificate_required",
+            ),
             (CloseCause::of_quic(0x0c), "unspecified", "unspecified"),
-            (CloseCause::Node(CloseCode::DUPLICATE_ID), "duplicate-id", "duplicate-id"),
+            (
+                CloseCause::Node(CloseCode::DUPLICATE_ID),
+                "duplicate-id",
+                "duplicate-id",
+            ),
             (CloseCause::Node(CloseCode(77_777)), "unknown", "unknown"),
         ] {
             assert_eq!((cause.name(), cause.label()), (name, label), "{cause:?}");

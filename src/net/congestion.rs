@@ -79,12 +79,31 @@ impl Controller for Congestion {
         }
     }
 
-    fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        self.cubic.on_ack(now, sent, bytes, app_limited || now > sent + GROWS_UP_TO, rtt);
+    fn on_ack(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        bytes: u64,
+        app_limited: bool,
+        rtt: &RttEstimator,
+    ) {
+        self.cubic.on_ack(
+            now,
+            sent,
+            bytes,
+            app_limited || now > sent + GROWS_UP_TO,
+            rtt,
+        );
         self.history.note_ack(now, sent, bytes);
     }
 
-    fn on_end_acks(&mut self, now: Instant, in_flight: u64, _app_limited: bool, _largest: Option<u64>) {
+    fn on_end_acks(
+        &mut self,
+        now: Instant,
+        in_flight: u64,
+        _app_limited: bool,
+        _largest: Option<u64>,
+    ) {
         // An ack that confirms nothing in flight brings no round trip.
         if self.history.acked_at() == now {
             self.recent_rtts = [self.history.latest_rtt(), self.recent_rtts[0]];
@@ -92,8 +111,15 @@ impl Controller for Congestion {
         self.in_flight = in_flight;
     }
 
-    fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
-        self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
+    fn on_congestion_event(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        is_persistent: bool,
+        lost_bytes: u64,
+    ) {
+        self.cubic
+            .on_congestion_event(now, sent, is_persistent, lost_bytes);
         self.last_busy = now;
         self.in_flight = self.in_flight.saturating_sub(lost_bytes);
     }

@@ -18,8 +18,8 @@ use tokio::{
 use crate::{
     NodeId,
     net::{
-        ChannelLanes, Closed, ConnectionInfo, Shared, ack_timeout::SilenceDetector, budget::Budgets, close,
-        congestion::Congestion, path::FrameArrivals,
+        ChannelLanes, Closed, ConnectionInfo, Shared, ack_timeout::SilenceDetector,
+        budget::Budgets, close, congestion::Congestion, path::FrameArrivals,
     },
     util::{clock, sync::lock},
     wire::{
@@ -117,7 +117,12 @@ impl Conn {
 
     pub(super) fn path(&self) -> Option<PathReport> {
         let now = clock::monotonic().into_std();
-        let controller = self.connection.congestion_state().into_any().downcast::<Congestion>().ok()?;
+        let controller = self
+            .connection
+            .congestion_state()
+            .into_any()
+            .downcast::<Congestion>()
+            .ok()?;
         let stats = self.connection.stats();
         let arrived = lock(&self.arrivals).sample(&stats.frame_rx, now);
         Some(controller.history.report(arrived, stats.path.rtt, now))
@@ -140,7 +145,11 @@ impl Conn {
 
 /// The peer's certificate chain. TLS keeps it for as long as the connection, so no copy is stored.
 pub(super) fn peer_chain(connection: &quinn::Connection) -> Option<Vec<CertificateDer<'static>>> {
-    connection.peer_identity()?.downcast().ok().map(|chain| *chain)
+    connection
+        .peer_identity()?
+        .downcast()
+        .ok()
+        .map(|chain| *chain)
 }
 
 /// The result of verifying a peer's certificate chain.
@@ -161,7 +170,9 @@ pub(crate) struct MessageQueue {
 
 impl MessageQueue {
     pub(crate) fn len(&self) -> usize {
-        self.sender.get().map_or(0, |sender| sender.max_capacity() - sender.capacity())
+        self.sender
+            .get()
+            .map_or(0, |sender| sender.max_capacity() - sender.capacity())
     }
 }
 

@@ -11,7 +11,11 @@ use crate::net::{Shared, conn::Conn, stream};
 pub(crate) fn send(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes) -> bool {
     let size = bytes.len();
     // Asked at each send: the path's limit falls when large packets are lost.
-    if conn.connection.max_datagram_size().is_some_and(|max| size <= max) {
+    if conn
+        .connection
+        .max_datagram_size()
+        .is_some_and(|max| size <= max)
+    {
         // A peer disconnects senders that exceed its datagram budget. The stream has flow control instead.
         if !conn.charge_datagram() {
             shared.counters.datagrams_held_back.one();

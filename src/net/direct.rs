@@ -48,7 +48,9 @@ pub(crate) type Reply = (u8, Bytes);
 pub(crate) type Taker = Box<dyn FnOnce(Bytes) -> oneshot::Receiver<Reply> + Send>;
 
 /// The connection ended before the reply. The caller learns from `sent` whether the message can have arrived.
-pub(super) const LOST: DirectFault = DirectFault::Lost { may_have_arrived: true };
+pub(super) const LOST: DirectFault = DirectFault::Lost {
+    may_have_arrived: true,
+};
 
 /// Paces outgoing messages: beyond its budget the peer would delay all our streams, including exchanges.
 async fn pace(conn: &Conn) {
@@ -129,11 +131,15 @@ async fn ask_once(
 
 /// Asks the peer for the streams of more than one full channel. Releases up to 0.1.2 reset the stream.
 async fn ask_to_widen(conn: Arc<Conn>) {
-    let Ok((mut send, mut recv)) = conn.connection.open_bi().await else { return };
+    let Ok((mut send, mut recv)) = conn.connection.open_bi().await else {
+        return;
+    };
     let _ = write_kind(&mut send, WIDEN).await; // a failure also fails the read
     let _ = send.finish();
     if recv.read_to_end(0).await.is_ok() {
-        conn.directs.places.add_permits((DIRECT_WIDE_MAX - DIRECT_OPEN_MAX) as usize);
+        conn.directs
+            .places
+            .add_permits((DIRECT_WIDE_MAX - DIRECT_OPEN_MAX) as usize);
     }
 }
 
@@ -148,7 +154,8 @@ fn grant_streams(conn: &Conn, streams: u32) {
     let mut granted = lock(&conn.directs.granted);
     if *granted < streams {
         *granted = streams;
-        conn.connection.set_max_concurrent_bi_streams(VarInt::from_u32(streams));
+        conn.connection
+            .set_max_concurrent_bi_streams(VarInt::from_u32(streams));
     }
 }
 
@@ -164,7 +171,11 @@ pub(super) async fn read_reply(recv: &mut RecvStream) -> Result<Reply, DirectFau
         let unknown = close::varint(CloseCode::PROTOCOL_VIOLATION);
         let is_unknown =
             matches!(error, ReadExactError::ReadError(ReadError::Reset(code)) if code == unknown);
-        return Err(if is_unknown { DirectFault::Unsupported } else { LOST });
+        return Err(if is_unknown {
+            DirectFault::Unsupported
+        } else {
+            LOST
+        });
     }
     let size = read_size(recv, DIRECT_LEN_MAX).await.map_err(|_| LOST)?;
     let bytes = read_slow(recv, size).await.map_err(|_| LOST)?;
@@ -172,7 +183,9 @@ pub(super) async fn read_reply(recv: &mut RecvStream) -> Result<Reply, DirectFau
 }
 
 async fn read_size(recv: &mut RecvStream, max: usize) -> Result<usize, FrameFault> {
-    read_len(recv, DIRECT_COMES, || DIRECT_COMES, max).await?.ok_or(FrameFault::Lost)
+    read_len(recv, DIRECT_COMES, || DIRECT_COMES, max)
+        .await?
+        .ok_or(FrameFault::Lost)
 }
 
 async fn read_slow(recv: &mut RecvStream, size: usize) -> Result<Bytes, FrameFault> {
@@ -199,7 +212,12 @@ async fn connection(
 }
 
 /// Receives a direct message and writes the reply.
-pub(crate) async fn answer(shared: &Shared, conn: &Conn, mut send: SendStream, mut recv: RecvStream) {
+pub(crate) async fn answer(
+    shared: &Shared,
+    conn: &Conn,
+    mut send: SendStream,
+    mut recv: RecvStream,
+) {
     let _running = conn.directs.run();
     grant_streams(conn, STREAMS_WITH_DIRECT);
     shared.counters.directs_received.one();

@@ -99,15 +99,18 @@ pub(crate) fn establish_flow(connection: &Connection) {
 /// The configurations for `Transport::dial`, for `Transport::dial_missing`, and for far hosts.
 pub(crate) fn client_configs(tls: &Arc<Tls>) -> Result<[ClientConfig; 3], Error> {
     let tls = Arc::new(tls.client_config()?);
-    Ok([FIRST_RTT, FIRST_RTT_OF_MISSING, FIRST_RTT_OF_FAR].map(|first_rtt| {
-        let mut config = ClientConfig::new(Arc::clone(&tls) as _);
-        config.transport_config(transport(true, first_rtt));
-        config
-    }))
+    Ok(
+        [FIRST_RTT, FIRST_RTT_OF_MISSING, FIRST_RTT_OF_FAR].map(|first_rtt| {
+            let mut config = ClientConfig::new(Arc::clone(&tls) as _);
+            config.transport_config(transport(true, first_rtt));
+            config
+        }),
+    )
 }
 
 pub(crate) fn server_config(tls: &Arc<Tls>) -> Result<ServerConfig, Error> {
-    let mut config = ServerConfig::with_crypto(Arc::new(InitialFilter(Arc::new(tls.server_config()?))));
+    let mut config =
+        ServerConfig::with_crypto(Arc::new(InitialFilter(Arc::new(tls.server_config()?))));
     // Allow migration, which quinn validates: a NAT may rebind, or a host change its address.
     config
         .transport_config(transport(false, FIRST_RTT))
@@ -145,15 +148,25 @@ fn hkdf() -> &'static dyn Hkdf {
     *HKDF.get_or_init(|| {
         let provider = identity::provider();
         let wanted = CipherSuite::TLS13_AES_128_GCM_SHA256;
-        let suite = provider.cipher_suites.iter().find(|suite| suite.suite() == wanted);
-        suite.and_then(SupportedCipherSuite::tls13).expect("every provider of TLS 1.3 has it").hkdf_provider
+        let suite = provider
+            .cipher_suites
+            .iter()
+            .find(|suite| suite.suite() == wanted);
+        suite
+            .and_then(SupportedCipherSuite::tls13)
+            .expect("every provider of TLS 1.3 has it")
+            .hkdf_provider
     })
 }
 
 fn derive(identity: &Identity, label: &[u8], output: &mut [u8]) {
     // Nothing can be derived from a key in a hardware device, so each process then has random keys.
-    let chance = [clock::entropy(), clock::entropy()].map(u64::to_be_bytes).concat();
-    let secret = identity.secret().map_or(&chance[..], |secret| secret.secret_der());
+    let chance = [clock::entropy(), clock::entropy()]
+        .map(u64::to_be_bytes)
+        .concat();
+    let secret = identity
+        .secret()
+        .map_or(&chance[..], |secret| secret.secret_der());
     hkdf()
         .extract_from_secret(Some(b"phalanx v1"), secret)
         .expand_slice(&[label], output)
@@ -175,8 +188,15 @@ impl HmacKey for ResetKey {
         let expected = hkdf().hmac_sign(&self.0, data);
         let expected = expected.as_ref();
         // Compare in constant time.
-        let differ = expected.iter().zip(signature).fold(0, |differ, (a, b)| differ | (a ^ b));
-        if differ == 0 && expected.len() == signature.len() { Ok(()) } else { Err(CryptoError) }
+        let differ = expected
+            .iter()
+            .zip(signature)
+            .fold(0, |differ, (a, b)| differ | (a ^ b));
+        if differ == 0 && expected.len() == signature.len() {
+            Ok(())
+        } else {
+            Err(CryptoError)
+        }
     }
 }
 
@@ -186,8 +206,9 @@ mod tests {
     use crate::{
         net::ack_timeout::SILENCE_MAX,
         wire::limits::{
-            DIRECT_BYTES_SENT, DIRECT_LEN_MAX, DIRECT_SENT, EXCHANGE_AGE, FRAME, FRAME_LEN_MAX, HANDSHAKE,
-            HEADER, HELLO, HELLO_LEN_MAX, OVER_BUDGET, STILL, STREAMS_ALL, UNVALIDATED_MAX,
+            DIRECT_BYTES_SENT, DIRECT_LEN_MAX, DIRECT_SENT, EXCHANGE_AGE, FRAME, FRAME_LEN_MAX,
+            HANDSHAKE, HEADER, HELLO, HELLO_LEN_MAX, OVER_BUDGET, STILL, STREAMS_ALL,
+            UNVALIDATED_MAX,
         },
     };
 
@@ -199,15 +220,26 @@ mod tests {
         assert!(KEEP_ALIVE * 2 < IDLE && SILENCE_MAX <= STILL && STILL < EXCHANGE_AGE);
         assert!(HELLO_LEN_MAX < FRAME_LEN_MAX && FRAME_LEN_MAX <= STREAM_WINDOW as usize);
         const {
-            assert!(HELLO_LEN_MAX < WINDOW_UNADMITTED as usize && WINDOW_UNADMITTED < STREAM_WINDOW);
+            assert!(
+                HELLO_LEN_MAX < WINDOW_UNADMITTED as usize && WINDOW_UNADMITTED < STREAM_WINDOW
+            );
         };
         const { assert!(STREAM_WINDOW < WINDOW && DATAGRAMS_UNSENT < DATAGRAMS_UNREAD) };
-        const { assert!(DIRECT_BYTES_SENT <= WINDOW as usize / 2 && DIRECT_LEN_MAX <= DIRECT_BYTES_SENT) };
+        const {
+            assert!(DIRECT_BYTES_SENT <= WINDOW as usize / 2 && DIRECT_LEN_MAX <= DIRECT_BYTES_SENT)
+        };
         const { assert!(STREAMS - STREAMS / 8 > STREAMS_OPEN_MAX) };
         const {
-            assert!(STREAMS_WITH_DIRECT - STREAMS_WITH_DIRECT / 8 >= STREAMS_OPEN_MAX + DIRECT_OPEN_MAX);
+            assert!(
+                STREAMS_WITH_DIRECT - STREAMS_WITH_DIRECT / 8 >= STREAMS_OPEN_MAX + DIRECT_OPEN_MAX
+            );
         };
-        const { assert!(DIRECT_SENT.per_second < STREAMS_ALL.per_second && DIRECT_SENT.burst < STREAMS_ALL.burst) };
+        const {
+            assert!(
+                DIRECT_SENT.per_second < STREAMS_ALL.per_second
+                    && DIRECT_SENT.burst < STREAMS_ALL.burst
+            )
+        };
         const { assert!(UNVALIDATED_MAX < UNWELCOMED_MAX) };
     }
 }

@@ -51,10 +51,18 @@ pub(super) struct FarDials {
 
 impl FarDials {
     pub(super) fn new(has_zone: bool) -> Self {
-        Self { has_zone, ..Self::default() }
+        Self {
+            has_zone,
+            ..Self::default()
+        }
     }
 
-    pub(super) fn note_connected(&self, address: SocketAddr, least_rtt: Duration, smoothed_rtt: Duration) {
+    pub(super) fn note_connected(
+        &self,
+        address: SocketAddr,
+        least_rtt: Duration,
+        smoothed_rtt: Duration,
+    ) {
         let mut hosts = lock(&self.hosts);
         if hosts.len() >= KNOWN_MAX {
             hosts.clear();
@@ -98,18 +106,26 @@ impl FarDials {
 
     /// The time that a dial waits for its answer, given the time that suits a near host.
     pub(super) fn patience(&self, address: SocketAddr, near: Duration) -> Duration {
-        if self.is_slow(address, near) { near.max(ANSWER_FAR) } else { near }
+        if self.is_slow(address, near) {
+            near.max(ANSWER_FAR)
+        } else {
+            near
+        }
     }
 
     /// Whether a handshake must allow for a long round trip.
     pub(super) fn is_slow(&self, address: SocketAddr, patience: Duration) -> bool {
         // Zones may be close together, so a zone alone does not slow the search for a node that is starting.
-        self.is_far(address)
-            .unwrap_or_else(|| self.has_zone && !is_brief(patience) || self.end_of_pause(address).is_some())
+        self.is_far(address).unwrap_or_else(|| {
+            self.has_zone && !is_brief(patience) || self.end_of_pause(address).is_some()
+        })
     }
 
     /// Waits until a dial may begin. Keep the result until the dial has ended.
-    pub(super) async fn turn(&self, address: SocketAddr) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+    pub(super) async fn turn(
+        &self,
+        address: SocketAddr,
+    ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         self.end_of_pause(address)?;
         let turn = self.turn.lock().await;
         let latest = clock::monotonic() + PAUSE_MAX;
@@ -130,7 +146,11 @@ impl FarDials {
     /// `None` for a host that was never connected.
     fn is_far(&self, address: SocketAddr) -> Option<bool> {
         let ip = canonical(address).ip();
-        if ip.is_loopback() { Some(false) } else { lock(&self.hosts).get(&ip).copied() }
+        if ip.is_loopback() {
+            Some(false)
+        } else {
+            lock(&self.hosts).get(&ip).copied()
+        }
     }
 }
 

@@ -52,7 +52,9 @@ pub(crate) async fn read_len(
     max: usize,
 ) -> Result<Option<usize>, FrameFault> {
     let mut header = [0; 4];
-    let begun = timeout(patience, recv.read(&mut header)).await.map_err(|_| FrameFault::Silent)?;
+    let begun = timeout(patience, recv.read(&mut header))
+        .await
+        .map_err(|_| FrameFault::Silent)?;
     match begun.map_err(|_| FrameFault::Lost)? {
         0 => return Ok(None),
         4 => {}
@@ -61,7 +63,11 @@ pub(crate) async fn read_len(
         }
     }
     let size = u32::from_be_bytes(header) as usize;
-    if size > max { Err(FrameFault::TooLarge(size)) } else { Ok(Some(size)) }
+    if size > max {
+        Err(FrameFault::TooLarge(size))
+    } else {
+        Ok(Some(size))
+    }
 }
 
 /// Reads a frame's body, each step of which must arrive within `limit`. Passes the length so far to `on_step`.
@@ -76,7 +82,9 @@ pub(crate) async fn read_body(
         if !body.is_empty() {
             on_step(body.len())?;
         }
-        timeout(limit, read_step(recv, &mut body, size)).await.map_err(|_| FrameFault::TooSlow)??;
+        timeout(limit, read_step(recv, &mut body, size))
+            .await
+            .map_err(|_| FrameFault::TooSlow)??;
     }
     Ok(body.freeze())
 }
@@ -103,14 +111,18 @@ async fn read_step(
 
 /// Writes a short frame.
 pub(crate) async fn write_frame(send: &mut SendStream, bytes: Bytes) -> Result<(), FrameFault> {
-    timeout(FRAME, write_unlimited(send, bytes)).await.map_err(|_| FrameFault::TooSlow)?
+    timeout(FRAME, write_unlimited(send, bytes))
+        .await
+        .map_err(|_| FrameFault::TooSlow)?
 }
 
 /// Writes a frame without a deadline, which the caller must add.
 pub(super) async fn write_unlimited(send: &mut SendStream, bytes: Bytes) -> Result<(), FrameFault> {
     let size = u32::try_from(bytes.len()).map_err(|_| FrameFault::TooLarge(bytes.len()))?;
     let mut chunks = [Bytes::copy_from_slice(&size.to_be_bytes()), bytes];
-    send.write_all_chunks(&mut chunks).await.map_err(|_| FrameFault::Lost)
+    send.write_all_chunks(&mut chunks)
+        .await
+        .map_err(|_| FrameFault::Lost)
 }
 
 pub(crate) async fn write_kind(send: &mut SendStream, kind: u8) -> Result<(), FrameFault> {
@@ -129,5 +141,8 @@ pub(super) async fn within<T, E>(
     limit: Duration,
     io: impl Future<Output = Result<T, E>>,
 ) -> Result<T, FrameFault> {
-    timeout(limit, io).await.map_err(|_| FrameFault::TooSlow)?.map_err(|_| FrameFault::Lost)
+    timeout(limit, io)
+        .await
+        .map_err(|_| FrameFault::TooSlow)?
+        .map_err(|_| FrameFault::Lost)
 }

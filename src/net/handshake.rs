@@ -15,8 +15,8 @@ use std::{
 };
 
 use quinn::{
-    AsyncTimer, AsyncUdpSocket, ConnectError, Connection, ConnectionError, Endpoint, Incoming, Runtime,
-    TokioRuntime,
+    AsyncTimer, AsyncUdpSocket, ConnectError, Connection, ConnectionError, Endpoint, Incoming,
+    Runtime, TokioRuntime,
 };
 use tokio::{
     sync::{Notify, oneshot},
@@ -40,8 +40,14 @@ tokio::task_local! {
 /// Completes an incoming handshake.
 pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> Ended {
     let configs = shared.sessions.configs();
-    let is_slow = shared.far_dials.is_slow(incoming.remote_address(), HANDSHAKE);
-    let config = Arc::clone(if is_slow { &configs.far_server } else { &configs.server });
+    let is_slow = shared
+        .far_dials
+        .is_slow(incoming.remote_address(), HANDSHAKE);
+    let config = Arc::clone(if is_slow {
+        &configs.far_server
+    } else {
+        &configs.server
+    });
     let Some(device) = shared.tls.device() else {
         return timeout(HANDSHAKE, async { incoming.accept_with(config)?.await }).await;
     };
@@ -75,11 +81,23 @@ pub(super) fn connect(
     } else {
         &configs.client
     };
-    let begin = || endpoint.connect_with(config.clone(), address, &shared.sessions.server_name(address));
-    let (connecting, driver) = if shared.tls.device().is_some() { intercept(begin) } else { (begin(), None) };
+    let begin = || {
+        endpoint.connect_with(
+            config.clone(),
+            address,
+            &shared.sessions.server_name(address),
+        )
+    };
+    let (connecting, driver) = if shared.tls.device().is_some() {
+        intercept(begin)
+    } else {
+        (begin(), None)
+    };
     let mut connecting = connecting?;
     Ok(complete(driver, async move {
-        timeout(patience, connecting.handshake_data()).await.map(drop)?;
+        timeout(patience, connecting.handshake_data())
+            .await
+            .map(drop)?;
         timeout(HANDSHAKE, connecting).await
     }))
 }
@@ -94,7 +112,9 @@ async fn complete(
     driver: Option<BoxedTask>,
     handshake: impl Future<Output = Ended> + Send + 'static,
 ) -> Ended {
-    let Some(driver) = driver else { return handshake.await };
+    let Some(driver) = driver else {
+        return handshake.await;
+    };
     let (mut report, ended) = oneshot::channel();
     let handshake = Box::pin(async move {
         tokio::select! {
@@ -106,7 +126,9 @@ async fn complete(
     });
     // Like quinn's own task, it ends when the connection has drained.
     TokioRuntime.spawn(Box::pin(drive(driver, handshake)));
-    ended.await.unwrap_or(Ok(Err(ConnectionError::LocallyClosed)))
+    ended
+        .await
+        .unwrap_or(Ok(Err(ConnectionError::LocallyClosed)))
 }
 
 /// Drives a connection: on the blocking pool during its handshake, then as an ordinary task.
@@ -117,7 +139,8 @@ async fn drive(mut driver: BoxedTask, mut handshake: BoxedTask) {
         let polled = spawn_blocking(move || {
             let mut cx = Context::from_waker(&waker);
             // The driver first, so that time spent signing does not count as the peer's silence.
-            [driver, handshake].map(|mut task| task.as_mut().poll(&mut cx).is_pending().then_some(task))
+            [driver, handshake]
+                .map(|mut task| task.as_mut().poll(&mut cx).is_pending().then_some(task))
         });
         match polled.await {
             Ok([Some(first), Some(second)]) => {

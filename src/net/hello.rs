@@ -62,7 +62,9 @@ pub(crate) async fn accept(
     let ended = admit(&shared, incoming, unvalidated).await;
     close_span(&shared, &span, &ended);
     #[cfg(feature = "metrics")]
-    shared.host.handshake(false, result(&ended), begun.elapsed());
+    shared
+        .host
+        .handshake(false, result(&ended), begun.elapsed());
     if let Err(closed) = ended {
         shared.far_dials.note_failed_accept(remote, begun.elapsed());
         shared.refused(remote, &closed);
@@ -114,20 +116,27 @@ fn close_span(shared: &Shared, span: &Span, ended: &Result<NodeId, Closed>) {
 
 /// How a handshake ended, as one of a fixed set of names.
 fn result<T>(ended: &Result<T, Closed>) -> &'static str {
-    ended.as_ref().map_or_else(|closed| closed.cause.label(), |_| "admitted")
+    ended
+        .as_ref()
+        .map_or_else(|closed| closed.cause.label(), |_| "admitted")
 }
 
 async fn welcome(shared: &Arc<Shared>, connection: &Connection) -> Result<NodeId, Closed> {
     let (certificate, admission) = identify(shared, connection, Role::Dialler)?;
-    let (mut send, introduction) = timeout(on_path(HELLO, connection), read_hello(shared, connection))
-        .await
-        .map_err(|_| Closed::ours(CloseCode::TOO_SLOW, "no hello within 2 s"))??;
-    if let Some(closed) = shared.ban_of(certificate.node.as_ref().unwrap_or(&introduction.node_id)) {
+    let (mut send, introduction) =
+        timeout(on_path(HELLO, connection), read_hello(shared, connection))
+            .await
+            .map_err(|_| Closed::ours(CloseCode::TOO_SLOW, "no hello within 2 s"))??;
+    if let Some(closed) = shared.ban_of(certificate.node.as_ref().unwrap_or(&introduction.node_id))
+    {
         return Err(closed);
     }
     vet(shared, &certificate, &introduction, connection).await?;
     if is_early(connection).await {
-        return Err(Closed::ours(CloseCode::PROTOCOL_VIOLATION, "it did not wait for the welcome"));
+        return Err(Closed::ours(
+            CloseCode::PROTOCOL_VIOLATION,
+            "it did not wait for the welcome",
+        ));
     }
     shared.host.before_hello(connection.remote_address());
     let answer = encode(&shared.host.introduce(Some(&introduction.node_id)))?;
@@ -152,7 +161,10 @@ async fn is_early(connection: &Connection) -> bool {
 }
 
 /// Reads the hello, answering a few echo requests first: a peer may only be checking that this node is alive.
-async fn read_hello(shared: &Shared, connection: &Connection) -> Result<(SendStream, Introduction), Closed> {
+async fn read_hello(
+    shared: &Shared,
+    connection: &Connection,
+) -> Result<(SendStream, Introduction), Closed> {
     let mut echoes = 0;
     loop {
         let stream = connection.accept_bi().await;
@@ -169,16 +181,27 @@ async fn read_hello(shared: &Shared, connection: &Connection) -> Result<(SendStr
                 echoes += 1;
                 stream::answer_echo(shared, None, &mut send).await;
             }
-            Ok(_) => return Err(Closed::ours(CloseCode::PROTOCOL_VIOLATION, "the first stream is no hello")),
+            Ok(_) => {
+                return Err(Closed::ours(
+                    CloseCode::PROTOCOL_VIOLATION,
+                    "the first stream is no hello",
+                ));
+            }
             Err(fault) => return Err(failed(connection, &fault, "hello")),
         }
     }
 }
 
-async fn read_introduction(connection: &Connection, recv: &mut RecvStream) -> Result<Introduction, Closed> {
+async fn read_introduction(
+    connection: &Connection,
+    recv: &mut RecvStream,
+) -> Result<Introduction, Closed> {
     match frame::read_frame(recv, on_path(WELCOME, connection), HELLO_LEN_MAX).await {
         Ok(Some(bytes)) => decode(&bytes),
-        Ok(None) => Err(Closed::ours(CloseCode::PROTOCOL_VIOLATION, "an empty hello")),
+        Ok(None) => Err(Closed::ours(
+            CloseCode::PROTOCOL_VIOLATION,
+            "an empty hello",
+        )),
         Err(fault) => Err(failed(connection, &fault, "hello or welcome")),
     }
 }
@@ -193,17 +216,25 @@ fn failed(connection: &Connection, fault: &FrameFault, what: &str) -> Closed {
             let reason = format!("a {what} of {size} bytes; the limit is {HELLO_LEN_MAX}");
             Closed::ours(CloseCode::TOO_LARGE, reason)
         }
-        (FrameFault::TooSlow | FrameFault::Silent, _) => {
-            Closed::ours(CloseCode::TOO_SLOW, format!("the {what} was not complete in time"))
-        }
+        (FrameFault::TooSlow | FrameFault::Silent, _) => Closed::ours(
+            CloseCode::TOO_SLOW,
+            format!("the {what} was not complete in time"),
+        ),
     }
 }
 
 fn encode(introduction: &Introduction) -> Result<Bytes, Closed> {
-    let bytes = rmp_serde::to_vec(introduction)
-        .map_err(|error| Closed::ours(CloseCode::INTERNAL_ERROR, format!("no introduction: {error}")))?;
+    let bytes = rmp_serde::to_vec(introduction).map_err(|error| {
+        Closed::ours(
+            CloseCode::INTERNAL_ERROR,
+            format!("no introduction: {error}"),
+        )
+    })?;
     if bytes.len() > HELLO_LEN_MAX {
-        let reason = format!("our own introduction has {} bytes; the limit is {HELLO_LEN_MAX}", bytes.len());
+        let reason = format!(
+            "our own introduction has {} bytes; the limit is {HELLO_LEN_MAX}",
+            bytes.len()
+        );
         return Err(Closed::ours(CloseCode::INTERNAL_ERROR, reason));
     }
     Ok(bytes.into())
@@ -211,7 +242,10 @@ fn encode(introduction: &Introduction) -> Result<Bytes, Closed> {
 
 pub(crate) fn decode(bytes: &[u8]) -> Result<Introduction, Closed> {
     codec::decode(bytes).map_err(|Malformed(fault)| {
-        Closed::ours(CloseCode::PROTOCOL_VIOLATION, format!("a malformed hello: {fault}"))
+        Closed::ours(
+            CloseCode::PROTOCOL_VIOLATION,
+            format!("a malformed hello: {fault}"),
+        )
     })
 }
 
@@ -222,9 +256,14 @@ fn identify(
     role: Role,
 ) -> Result<(identity::Peer, Admission), Closed> {
     let generation = shared.generation.load(std::sync::atomic::Ordering::Relaxed);
-    let chain =
-        peer_chain(connection).ok_or_else(|| Closed::ours(CloseCode::IDENTITY_MISMATCH, "no certificate"))?;
-    if chain.iter().map(|certificate| certificate.len()).sum::<usize>() > CHAIN_LEN_MAX {
+    let chain = peer_chain(connection)
+        .ok_or_else(|| Closed::ours(CloseCode::IDENTITY_MISMATCH, "no certificate"))?;
+    if chain
+        .iter()
+        .map(|certificate| certificate.len())
+        .sum::<usize>()
+        > CHAIN_LEN_MAX
+    {
         return Err(Closed::ours(
             CloseCode::TOO_LARGE,
             format!("a certificate chain over {CHAIN_LEN_MAX} bytes"),
@@ -237,7 +276,10 @@ fn identify(
         };
         Closed::ours(code, rejection.reason)
     })?;
-    let admission = Admission { not_after: peer.not_after, generation };
+    let admission = Admission {
+        not_after: peer.not_after,
+        generation,
+    };
     Ok((peer, admission))
 }
 
@@ -252,7 +294,8 @@ async fn vet(
     let (min, max) = theirs.versions;
     let (our_min, our_max) = ours.versions;
     if min > max || max < our_min || min > our_max {
-        let reason = format!("wire versions {min} to {max} of the one, {our_min} to {our_max} of the other");
+        let reason =
+            format!("wire versions {min} to {max} of the one, {our_min} to {our_max} of the other");
         return Err(Closed::ours(CloseCode::VERSION_UNSUPPORTED, reason));
     }
     if theirs.cluster != certificate.cluster {
@@ -270,7 +313,8 @@ async fn vet(
     if !certificate.may_be_in(theirs.zone.as_deref()) {
         let said = theirs.zone.as_deref().unwrap_or("none");
         let pinned = certificate.zone.as_deref().unwrap_or("none");
-        let reason = format!("{node} is said to be in zone {said}, its certificate is for {pinned}");
+        let reason =
+            format!("{node} is said to be in zone {said}, its certificate is for {pinned}");
         return Err(Closed::ours(CloseCode::IDENTITY_MISMATCH, reason));
     }
     let in_use_at = |at: SocketAddr| {
@@ -280,7 +324,10 @@ async fn vet(
     };
     if *node == shared.config.node_id {
         if shared.own_dials.meet(connection) {
-            return Err(Closed::ours(CloseCode::DUPLICATE_CONNECTION, "this node has dialled itself"));
+            return Err(Closed::ours(
+                CloseCode::DUPLICATE_CONNECTION,
+                "this node has dialled itself",
+            ));
         }
         return Err(in_use_at(ours.listen.unwrap_or(shared.local)));
     }
@@ -295,8 +342,13 @@ async fn vet(
             if canonical(last_at) == canonical(connection.remote_address()) {
                 return Ok(());
             }
-            let answered = timeout(INCUMBENT, ask_incumbent(shared, node, epoch, address, old)).await;
-            if let Ok(Some(at)) = answered { Err(in_use_at(at)) } else { Ok(()) }
+            let answered =
+                timeout(INCUMBENT, ask_incumbent(shared, node, epoch, address, old)).await;
+            if let Ok(Some(at)) = answered {
+                Err(in_use_at(at))
+            } else {
+                Ok(())
+            }
         }
     }
 }
@@ -341,7 +393,10 @@ async fn ask_at(shared: &Arc<Shared>, node: &NodeId, address: SocketAddr) -> Opt
         }
         _ => None,
     };
-    close::close(&connection, &Closed::ours(CloseCode::DUPLICATE_CONNECTION, "only asked"));
+    close::close(
+        &connection,
+        &Closed::ours(CloseCode::DUPLICATE_CONNECTION, "only asked"),
+    );
     answer
 }
 
@@ -394,7 +449,9 @@ async fn dial_once(
     expected: Option<&NodeId>,
     patience: Duration,
 ) -> Result<NodeId, Closed> {
-    let endpoint = shared.endpoint().ok_or_else(|| Closed::lost("the node is stopping"))?;
+    let endpoint = shared
+        .endpoint()
+        .ok_or_else(|| Closed::lost("the node is stopping"))?;
     if let Some(obstacle) = reachability::wrong_family(shared.local.ip(), address) {
         return Err(Closed::lost(obstacle.text));
     }
@@ -405,7 +462,11 @@ async fn dial_once(
         .await
         .map_err(Closed::lost)?
         .map_err(|error| Closed::from_quinn(&error))?;
-    let own_dial = if expected.is_none() { Some(shared.own_dials.begin(&connection)) } else { None };
+    let own_dial = if expected.is_none() {
+        Some(shared.own_dials.begin(&connection))
+    } else {
+        None
+    };
     let entered = enter(shared, &connection, expected).await;
     if own_dial.is_some_and(|dial| dial.came_in()) {
         return Ok(shared.config.node_id.clone());
@@ -463,7 +524,10 @@ async fn enter(
         && *node != shared.config.node_id
         && lock(&shared.pool).open(node).is_some()
     {
-        close::close(connection, &Closed::ours(CloseCode::DUPLICATE_CONNECTION, "connected already"));
+        close::close(
+            connection,
+            &Closed::ours(CloseCode::DUPLICATE_CONNECTION, "connected already"),
+        );
         return Ok(node.clone());
     }
     let introduction = timeout(
@@ -486,7 +550,10 @@ async fn enter(
 }
 
 fn wrong_peer(expected: &NodeId, answered: &NodeId) -> Closed {
-    Closed::ours(CloseCode::IDENTITY_MISMATCH, format!("{expected} was dialled, {answered} answered"))
+    Closed::ours(
+        CloseCode::IDENTITY_MISMATCH,
+        format!("{expected} was dialled, {answered} answered"),
+    )
 }
 
 async fn exchange_hello(
@@ -496,9 +563,14 @@ async fn exchange_hello(
 ) -> Result<Introduction, Closed> {
     shared.host.before_hello(connection.remote_address());
     let hello = encode(&shared.host.introduce(peer))?;
-    let (mut send, mut recv) = connection.open_bi().await.map_err(|error| Closed::from_quinn(&error))?;
+    let (mut send, mut recv) = connection
+        .open_bi()
+        .await
+        .map_err(|error| Closed::from_quinn(&error))?;
     let lost = |fault| failed(connection, &fault, "hello");
-    frame::write_kind(&mut send, frame::HELLO).await.map_err(lost)?;
+    frame::write_kind(&mut send, frame::HELLO)
+        .await
+        .map_err(lost)?;
     frame::write_frame(&mut send, hello).await.map_err(lost)?;
     let _ = send.finish();
     read_introduction(connection, &mut recv).await

@@ -21,7 +21,11 @@ mod frame {
 pub(crate) struct InitialFilter(pub(crate) Arc<dyn ServerConfig>);
 
 impl ServerConfig for InitialFilter {
-    fn initial_keys(&self, version: u32, dst_cid: &ConnectionId) -> Result<Keys, UnsupportedVersion> {
+    fn initial_keys(
+        &self,
+        version: u32,
+        dst_cid: &ConnectionId,
+    ) -> Result<Keys, UnsupportedVersion> {
         let mut keys = self.0.initial_keys(version, dst_cid)?;
         keys.packet.remote = Box::new(FirstPacket(keys.packet.remote));
         Ok(keys)
@@ -31,7 +35,11 @@ impl ServerConfig for InitialFilter {
         self.0.retry_tag(version, orig_dst_cid, packet)
     }
 
-    fn start_session(self: Arc<Self>, version: u32, params: &TransportParameters) -> Box<dyn Session> {
+    fn start_session(
+        self: Arc<Self>,
+        version: u32,
+        params: &TransportParameters,
+    ) -> Box<dyn Session> {
         Arc::clone(&self.0).start_session(version, params)
     }
 }
@@ -43,9 +51,18 @@ impl PacketKey for FirstPacket {
         self.0.encrypt(packet, buf, header_len);
     }
 
-    fn decrypt(&self, packet: u64, header: &[u8], payload: &mut BytesMut) -> Result<(), CryptoError> {
+    fn decrypt(
+        &self,
+        packet: u64,
+        header: &[u8],
+        payload: &mut BytesMut,
+    ) -> Result<(), CryptoError> {
         self.0.decrypt(packet, header, payload)?;
-        if closes(payload) { Err(CryptoError) } else { Ok(()) }
+        if closes(payload) {
+            Err(CryptoError)
+        } else {
+            Ok(())
+        }
     }
 
     fn tag_len(&self) -> usize {
@@ -103,7 +120,13 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let width = 1_usize << (bytes.first()? >> 6);
     let (number, rest) = bytes.split_at_checked(width)?;
     *bytes = rest;
-    Some(number[1..].iter().fold(u64::from(number[0] & 0x3f), |number, byte| number << 8 | u64::from(*byte)))
+    Some(
+        number[1..]
+            .iter()
+            .fold(u64::from(number[0] & 0x3f), |number, byte| {
+                number << 8 | u64::from(*byte)
+            }),
+    )
 }
 
 #[cfg(test)]
@@ -114,20 +137,32 @@ mod tests {
     fn a_close_is_found_behind_whatever_may_stand_before_it() {
         let close = [0x1c, 0, 0, 0];
         let crypto = [&[0x06, 0, 0x40, 0x40][..], &[0x1c; 64]].concat();
-        let before: [&[u8]; 6] =
-            [b"", b"\0\0\0", b"\x01", b"\x02\x05\0\x01\0\x01\x01", b"\x03\x05\0\0\0\x01\x02\x03", &crypto];
+        let before: [&[u8]; 6] = [
+            b"",
+            b"\0\0\0",
+            b"\x01",
+            b"\x02\x05\0\x01\0\x01\x01",
+            b"\x03\x05\0\0\0\x01\x02\x03",
+            &crypto,
+        ];
         for before in before {
             assert!(closes(&[before, &close].concat()), "{before:x?}");
             assert!(!closes(before), "{before:x?}");
             assert!(!closes(&[before, b"\0\0"].concat()), "{before:x?}");
         }
-        assert!(!closes(b"\x08\x1c"), "a stream may not be there, and quinn says so");
+        assert!(
+            !closes(b"\x08\x1c"),
+            "a stream may not be there, and quinn says so"
+        );
     }
 
     #[test]
     fn no_bytes_make_the_reader_panic_or_stay() {
         use proptest::prelude::*;
         proptest!(|(bytes: Vec<u8>)| { closes(&bytes); });
-        assert!(!closes(b"\x02\0\0\xff\xff\xff\xff\xff\xff\xff\xff\0"), "as many ranges as numbers go");
+        assert!(
+            !closes(b"\x02\0\0\xff\xff\xff\xff\xff\xff\xff\xff\0"),
+            "as many ranges as numbers go"
+        );
     }
 }

@@ -45,7 +45,11 @@ pub(crate) fn enter(network: &Arc<Network>) {
 
 pub(crate) fn leave(network: &Arc<Network>) {
     // A thread that is ending has no list any more.
-    let _ = ENTERED.try_with(|entered| entered.borrow_mut().retain(|other| !Arc::ptr_eq(other, network)));
+    let _ = ENTERED.try_with(|entered| {
+        entered
+            .borrow_mut()
+            .retain(|other| !Arc::ptr_eq(other, network))
+    });
 }
 
 pub(crate) fn current() -> Option<Arc<Network>> {
@@ -85,7 +89,13 @@ impl Default for Weather {
     fn default() -> Self {
         let latency = Duration::from_millis(1);
         let jitter = Duration::ZERO;
-        Self { latency, jitter, loss: 0.0, duplication: 0.0, mtu: 1_500 }
+        Self {
+            latency,
+            jitter,
+            loss: 0.0,
+            duplication: 0.0,
+            mtu: 1_500,
+        }
     }
 }
 
@@ -118,7 +128,12 @@ impl Network {
     pub(crate) fn socket(self: &Arc<Self>, address: SocketAddr) -> Arc<MemorySocket> {
         let inbox = Arc::default();
         lock(&self.0).sockets.insert(address, Arc::clone(&inbox));
-        Arc::new(MemorySocket { network: Arc::clone(self), address, inbox, timer: Mutex::default() })
+        Arc::new(MemorySocket {
+            network: Arc::clone(self),
+            address,
+            inbox,
+            timer: Mutex::default(),
+        })
     }
 
     pub(crate) fn group(&self, address: SocketAddr, group: u8) {
@@ -151,7 +166,10 @@ impl Network {
     /// The bytes that the first bottleneck has carried into a zone.
     #[cfg(test)]
     pub(crate) fn bytes_into(&self, zone: usize) -> usize {
-        lock(&self.0).bottlenecks.first().map_or(0, |bottleneck| bottleneck.bytes_into(zone))
+        lock(&self.0)
+            .bottlenecks
+            .first()
+            .map_or(0, |bottleneck| bottleneck.bytes_into(zone))
     }
 
     /// Sets the addresses to which a seed resolves on this network.
@@ -179,7 +197,11 @@ impl Network {
         let mut state = lock(&self.0);
         let state = &mut *state;
         let from = socket.address;
-        if !state.sockets.get(&from).is_some_and(|inbox| Arc::ptr_eq(inbox, &socket.inbox)) {
+        if !state
+            .sockets
+            .get(&from)
+            .is_some_and(|inbox| Arc::ptr_eq(inbox, &socket.inbox))
+        {
             return; // unplugged or replaced
         }
         state.sent += 1;
@@ -199,7 +221,9 @@ impl Network {
             leaves = passed;
         }
         let copies = 1 + u32::from(state.rng.f64() < weather.duplication);
-        let Some(inbox) = state.sockets.get(&to) else { return };
+        let Some(inbox) = state.sockets.get(&to) else {
+            return;
+        };
         let (latency, jitter) = match state.latencies.get(&(from, to)) {
             Some(latency) => (*latency, weather.jitter + state.far_jitter),
             None => (weather.latency, weather.jitter),
@@ -207,7 +231,12 @@ impl Network {
         for copy in 0..copies {
             let due = leaves + latency + jitter.mul_f64(state.rng.f64());
             let mut inbox = lock(inbox);
-            inbox.packets.push(Reverse((due, state.sent * 2 + u64::from(copy), from, bytes.to_vec())));
+            inbox.packets.push(Reverse((
+                due,
+                state.sent * 2 + u64::from(copy),
+                from,
+                bytes.to_vec(),
+            )));
             if let Some(waker) = inbox.waker.take() {
                 waker.wake();
             }
@@ -243,7 +272,10 @@ impl AsyncUdpSocket for MemorySocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
+        let size = transmit
+            .segment_size
+            .unwrap_or(transmit.contents.len())
+            .max(1);
         for packet in transmit.contents.chunks(size) {
             self.network.carry(self, transmit.destination, packet);
         }
@@ -264,10 +296,17 @@ impl AsyncUdpSocket for MemorySocket {
                 Some(Reverse((due, ..))) if *due <= now => {}
                 _ => break,
             }
-            let Some(Reverse((_, _, from, bytes))) = inbox.packets.pop() else { break };
+            let Some(Reverse((_, _, from, bytes))) = inbox.packets.pop() else {
+                break;
+            };
             bufs[count][..bytes.len()].copy_from_slice(&bytes);
-            meta[count] =
-                RecvMeta { addr: from, len: bytes.len(), stride: bytes.len(), ecn: None, dst_ip: None };
+            meta[count] = RecvMeta {
+                addr: from,
+                len: bytes.len(),
+                stride: bytes.len(),
+                ecn: None,
+                dst_ip: None,
+            };
             count += 1;
         }
         if count > 0 {
@@ -275,7 +314,10 @@ impl AsyncUdpSocket for MemorySocket {
         }
         inbox.waker = Some(cx.waker().clone());
         let mut timer = lock(&self.timer);
-        *timer = inbox.packets.peek().map(|Reverse((due, ..))| Box::pin(tokio::time::sleep_until(*due)));
+        *timer = inbox
+            .packets
+            .peek()
+            .map(|Reverse((due, ..))| Box::pin(tokio::time::sleep_until(*due)));
         if let Some(timer) = timer.as_mut()
             && timer.as_mut().poll(cx).is_ready()
         {

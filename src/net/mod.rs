@@ -101,7 +101,9 @@ use crate::{
         sync::lock,
         task::boxed,
     },
-    wire::{CloseCode, Judgement, StreamEvent, StreamId, hello::Introduction, limits, path::PathReport},
+    wire::{
+        CloseCode, Judgement, StreamEvent, StreamId, hello::Introduction, limits, path::PathReport,
+    },
 };
 
 /// A connection counts as receiving for this long after a packet.
@@ -242,7 +244,9 @@ impl Drop for Last {
 }
 
 pub(crate) fn unix_now() -> UnixTime {
-    let since = clock::wall_now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since = clock::wall_now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     UnixTime::since_unix_epoch(since)
 }
 
@@ -259,7 +263,14 @@ impl Transport {
         }
         let runtime = Handle::try_current().map_err(|_| Error::NoRuntime)?;
         let socket = ClosableSocket::bind(config.bind)?;
-        Self::serve(config, identity, host, runtime, Arc::clone(&socket) as _, Some(socket))
+        Self::serve(
+            config,
+            identity,
+            host,
+            runtime,
+            Arc::clone(&socket) as _,
+            Some(socket),
+        )
     }
 
     /// Like `bind`, on a test's socket.
@@ -282,7 +293,10 @@ impl Transport {
         socket: Arc<dyn AsyncUdpSocket>,
         ours: Option<Arc<ClosableSocket>>,
     ) -> Result<Self, Error> {
-        let system = |source| Error::System { action: "serve on the socket", source };
+        let system = |source| Error::System {
+            action: "serve on the socket",
+            source,
+        };
         let local = socket.local_addr().map_err(system)?;
         let endpoint_config = endpoint::endpoint_config(&identity.get().identity);
         let tls = Tls::new(identity);
@@ -312,7 +326,11 @@ impl Transport {
             events: HostEvents::default(),
             streams: Streams::default(),
             counters: NetCounters::default(),
-            gate: Mutex::new(HandshakeGate::new(limits::HANDSHAKES, limits::HANDSHAKES_ALL, now)),
+            gate: Mutex::new(HandshakeGate::new(
+                limits::HANDSHAKES,
+                limits::HANDSHAKES_ALL,
+                now,
+            )),
             penalties: Mutex::default(),
             peers: Mutex::default(),
             refusals: Mutex::default(),
@@ -326,7 +344,10 @@ impl Transport {
         shared.spawn(accept(Arc::clone(&shared), endpoint));
         shared.spawn(expire(Arc::clone(&shared)));
         shared.spawn(ack_timeout::watch(Arc::clone(&shared)));
-        Ok(Self { _last: Arc::new(Last(Arc::clone(&shared))), shared })
+        Ok(Self {
+            _last: Arc::new(Last(Arc::clone(&shared))),
+            shared,
+        })
     }
 
     pub(crate) fn local_address(&self) -> SocketAddr {
@@ -351,7 +372,10 @@ impl Transport {
         let shared = Arc::clone(&self.shared);
         let peer = peer.clone();
         self.shared.spawn(async move {
-            if shared.path(&peer).is_some_and(|path| path.since_arrival < ARRIVING) {
+            if shared
+                .path(&peer)
+                .is_some_and(|path| path.since_arrival < ARRIVING)
+            {
                 tokio::time::sleep(ACK_DUE).await;
                 if shared.has_acknowledged(&peer, ACK_DUE) {
                     shared.dial_ended(&peer, address, None);
@@ -375,7 +399,9 @@ impl Transport {
             let end = clock::monotonic() + limits::ANSWER;
             let failure = loop {
                 let left = end.saturating_duration_since(clock::monotonic());
-                let Err(error) = hello::dial(&shared, address, Some(&peer), left).await else { break None };
+                let Err(error) = hello::dial(&shared, address, Some(&peer), left).await else {
+                    break None;
+                };
                 // A stopping process refuses everybody until its successor serves.
                 let is_ending = match &error {
                     Error::Refused { code, .. } => *code == CloseCode::LEFT.0,
@@ -490,7 +516,10 @@ impl Transport {
     pub(crate) fn release(&self, peer: &NodeId) {
         let conn = lock(&self.shared.pool).current(peer);
         if let Some(conn) = conn.filter(|conn| conn.dialled && conn.directs.is_unused()) {
-            conn.close(Closed::ours(CloseCode::TOO_MANY_CONNECTIONS, "no longer needed"));
+            conn.close(Closed::ours(
+                CloseCode::TOO_MANY_CONNECTIONS,
+                "no longer needed",
+            ));
         }
     }
 
@@ -523,14 +552,22 @@ impl Transport {
 
     pub(crate) fn counters(&self) -> NetStats {
         let mut stats = self.shared.counters.read();
-        stats.socket_errors = self.shared.socket.as_ref().map_or(0, |socket| socket.errors());
+        stats.socket_errors = self
+            .shared
+            .socket
+            .as_ref()
+            .map_or(0, |socket| socket.errors());
         stats
     }
 
     /// The addresses of up to `max` connected peers.
     pub(crate) fn remotes(&self, max: usize) -> Vec<SocketAddr> {
         let conns = lock(&self.shared.pool).all();
-        conns.iter().take(max).map(|conn| conn.connection.remote_address()).collect()
+        conns
+            .iter()
+            .take(max)
+            .map(|conn| conn.connection.remote_address())
+            .collect()
     }
 
     #[cfg(feature = "metrics")]
@@ -544,8 +581,16 @@ impl Transport {
         let (messages, directs) = lock(&self.shared.pool).waiting();
         let counters = &self.shared.counters;
         [
-            ("messages to a peer", messages, counters.messages_waiting.take()),
-            ("direct messages to a peer", directs, counters.directs_waiting.take()),
+            (
+                "messages to a peer",
+                messages,
+                counters.messages_waiting.take(),
+            ),
+            (
+                "direct messages to a peer",
+                directs,
+                counters.directs_waiting.take(),
+            ),
         ]
     }
 
@@ -591,7 +636,9 @@ impl Shared {
         let peer = peer.clone();
         self.spawn(async move {
             let result = match shared.ban_of(&peer) {
-                None => hello::dial(&shared, address, Some(&peer), limits::HANDSHAKE).await.map(drop),
+                None => hello::dial(&shared, address, Some(&peer), limits::HANDSHAKE)
+                    .await
+                    .map(drop),
                 Some(closed) => Err(closed.refusal(address)),
             };
             shared.dial_ended(&peer, address, result.err());
@@ -628,14 +675,24 @@ impl Shared {
 
     /// Verifies a peer against the current identity. If that fails, closes the connection and returns `false`.
     fn verify_or_close(&self, conn: &Conn) -> bool {
-        let role = if conn.dialled { Role::Dialled } else { Role::Dialler };
-        let reason = match self.tls.judge(&conn::peer_chain(&conn.connection).unwrap_or_default(), role) {
+        let role = if conn.dialled {
+            Role::Dialled
+        } else {
+            Role::Dialler
+        };
+        let reason = match self.tls.judge(
+            &conn::peer_chain(&conn.connection).unwrap_or_default(),
+            role,
+        ) {
             Ok(peer) if peer.cluster == self.config.cluster => {
                 *lock(&conn.not_after) = peer.not_after; // a root may have come or gone
                 return true;
             }
             Ok(peer) => {
-                format!("the certificate is of cluster {}, ours is {}", peer.cluster, self.config.cluster)
+                format!(
+                    "the certificate is of cluster {}, ours is {}",
+                    peer.cluster, self.config.cluster
+                )
             }
             Err(rejection) => rejection.reason,
         };

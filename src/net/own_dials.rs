@@ -23,7 +23,9 @@ pub(super) struct OwnDial<'a> {
 
 fn secret(connection: &Connection) -> Option<Secret> {
     let mut secret = Secret::default();
-    connection.export_keying_material(&mut secret, b"EXPORTER-phalanx-own-dial", b"").ok()?;
+    connection
+        .export_keying_material(&mut secret, b"EXPORTER-phalanx-own-dial", b"")
+        .ok()?;
     Some(secret)
 }
 
@@ -39,8 +41,12 @@ impl OwnDials {
     /// Whether an incoming connection is one of our own dials, which is then marked as arrived.
     pub(super) fn meet(&self, connection: &Connection) -> bool {
         let mut all = lock(&self.0);
-        let Some(secret) = secret(connection) else { return false };
-        let Some(came_in) = all.get_mut(&secret) else { return false };
+        let Some(secret) = secret(connection) else {
+            return false;
+        };
+        let Some(came_in) = all.get_mut(&secret) else {
+            return false;
+        };
         *came_in = true;
         true
     }
@@ -48,7 +54,8 @@ impl OwnDials {
 
 impl OwnDial<'_> {
     pub(super) fn came_in(&self) -> bool {
-        self.secret.is_some_and(|secret| lock(&self.all.0).get(&secret) == Some(&true))
+        self.secret
+            .is_some_and(|secret| lock(&self.all.0).get(&secret) == Some(&true))
     }
 }
 

@@ -29,7 +29,13 @@ pub(super) struct AckHistory {
 
 impl AckHistory {
     pub(super) fn new(now: Instant) -> Self {
-        Self { acked: now, delivered: now, newest: now, latest_rtt: Duration::ZERO, least_rtt: Duration::MAX }
+        Self {
+            acked: now,
+            delivered: now,
+            newest: now,
+            latest_rtt: Duration::ZERO,
+            least_rtt: Duration::MAX,
+        }
     }
 
     pub(super) fn note_ack(&mut self, now: Instant, sent: Instant, bytes: u64) {
@@ -64,7 +70,8 @@ impl AckHistory {
     }
 
     fn is_queued(&self, now: Instant) -> bool {
-        self.latest_rtt.saturating_sub(self.least_rtt) > QUEUED && now < self.acked + QUEUE_KNOWN_FOR
+        self.latest_rtt.saturating_sub(self.least_rtt) > QUEUED
+            && now < self.acked + QUEUE_KNOWN_FOR
     }
 
     fn answer_within(&self, smoothed: Duration, now: Instant) -> Duration {
@@ -86,7 +93,11 @@ pub(super) struct FrameArrivals {
 
 impl FrameArrivals {
     pub(super) fn new(now: Instant) -> Self {
-        Self { count: 0, sampled: now, latest: now }
+        Self {
+            count: 0,
+            sampled: now,
+            latest: now,
+        }
     }
 
     /// Returns the latest time after which a frame has certainly arrived.

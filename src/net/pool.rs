@@ -91,7 +91,11 @@ pub(super) enum Inserted {
 
 impl ConnectionPool {
     /// Adds a connection. Of two simultaneous dials, this node's stays if `we_keep_ours`.
-    pub(super) fn insert(&mut self, conn: &Arc<Conn>, we_keep_ours: bool) -> Result<Inserted, Closed> {
+    pub(super) fn insert(
+        &mut self,
+        conn: &Arc<Conn>,
+        we_keep_ours: bool,
+    ) -> Result<Inserted, Closed> {
         if self.stopped {
             return Err(Closed::ours(CloseCode::LEFT, "the node is stopping"));
         }
@@ -106,8 +110,10 @@ impl ConnectionPool {
                     && old.is_open()
                     && old.connection.remote_address() != conn.connection.remote_address() =>
             {
-                let reason =
-                    format!("{} lives on with epoch {}, this is {}", conn.peer, old.epoch, conn.epoch);
+                let reason = format!(
+                    "{} lives on with epoch {}, this is {}",
+                    conn.peer, old.epoch, conn.epoch
+                );
                 return Err(Closed::ours(CloseCode::DUPLICATE_ID, reason));
             }
             Some(old) if old.epoch != conn.epoch => (new, Inserted::Replaces(old)),
@@ -117,7 +123,11 @@ impl ConnectionPool {
                     || old.dialled == conn.dialled
                     || conn.since.duration_since(old.since) > DIAL_MAX
                     || conn.dialled == we_keep_ours;
-                if newer_stays { (new, Inserted::Duplicate(old)) } else { (old, Inserted::Duplicate(new)) }
+                if newer_stays {
+                    (new, Inserted::Duplicate(old))
+                } else {
+                    (old, Inserted::Duplicate(new))
+                }
             }
         };
         self.slots.entry(conn.peer.clone()).or_default().current = Some(stays);
@@ -130,10 +140,16 @@ impl ConnectionPool {
         self.all.remove(&conn.id)?;
         let mut was_last = false;
         if let Some(slot) = self.slots.get_mut(&conn.peer)
-            && slot.current.as_ref().is_some_and(|current| current.id == conn.id)
+            && slot
+                .current
+                .as_ref()
+                .is_some_and(|current| current.id == conn.id)
         {
-            slot.current =
-                self.all.values().find(|other| other.peer == conn.peer && other.is_open()).cloned();
+            slot.current = self
+                .all
+                .values()
+                .find(|other| other.peer == conn.peer && other.is_open())
+                .cloned();
             if let Some(successor) = &slot.current {
                 for caller in std::mem::take(&mut slot.waiting.callers) {
                     let _ = caller.send(Ok(Arc::clone(successor))); // the caller may be gone
@@ -147,7 +163,9 @@ impl ConnectionPool {
 
     /// Empties the peer's queue; `None` if the peer is neither connected nor being dialled.
     pub(super) fn take_waiting(&mut self, peer: &NodeId) -> Option<DialQueue> {
-        self.slots.get_mut(peer).map(|slot| std::mem::take(&mut slot.waiting))
+        self.slots
+            .get_mut(peer)
+            .map(|slot| std::mem::take(&mut slot.waiting))
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -174,11 +192,18 @@ impl ConnectionPool {
     pub(crate) fn route(&mut self, peer: &NodeId) -> Route<'_> {
         self.uses += 1;
         match self.slots.get_mut(peer) {
-            Some(Slot { current: Some(conn), .. }) => {
+            Some(Slot {
+                current: Some(conn),
+                ..
+            }) => {
                 conn.used.store(self.uses, Relaxed);
                 Route::Through(Arc::clone(conn))
             }
-            Some(Slot { dialling: true, waiting, .. }) => Route::Waits(waiting),
+            Some(Slot {
+                dialling: true,
+                waiting,
+                ..
+            }) => Route::Waits(waiting),
             _ => Route::Nowhere,
         }
     }
@@ -193,7 +218,11 @@ impl ConnectionPool {
     }
 
     pub(crate) fn of(&self, peer: &NodeId) -> Vec<Arc<Conn>> {
-        self.all.values().filter(|conn| conn.peer == *peer).cloned().collect()
+        self.all
+            .values()
+            .filter(|conn| conn.peer == *peer)
+            .cloned()
+            .collect()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Conn>> {
@@ -249,7 +278,10 @@ impl ConnectionPool {
     }
 
     fn tidy(&mut self, peer: &NodeId) {
-        if self.slots.get(peer).is_some_and(|slot| slot.current.is_none() && !slot.dialling && !slot.calling)
+        if self
+            .slots
+            .get(peer)
+            .is_some_and(|slot| slot.current.is_none() && !slot.dialling && !slot.calling)
         {
             self.slots.remove(peer);
         }
@@ -259,7 +291,12 @@ impl ConnectionPool {
     #[cfg(feature = "metrics")]
     pub(crate) fn waiting(&self) -> (usize, usize) {
         let dialled = self.slots.values().map(|slot| slot.waiting.messages.len());
-        let messages = self.all.values().map(|conn| conn.messages.len()).chain(dialled).max();
+        let messages = self
+            .all
+            .values()
+            .map(|conn| conn.messages.len())
+            .chain(dialled)
+            .max();
         let directs = self.all.values().map(|conn| conn.directs.sending()).max();
         (messages.unwrap_or(0), directs.unwrap_or(0))
     }
@@ -271,9 +308,14 @@ impl ConnectionPool {
         if current().count() <= max {
             return Vec::new();
         }
-        let surplus = current().filter(|conn| conn.is_open()).count().saturating_sub(max);
-        let mut oldest: Vec<_> =
-            current().filter(|conn| conn.is_open() && Some(conn.id) != newest).cloned().collect();
+        let surplus = current()
+            .filter(|conn| conn.is_open())
+            .count()
+            .saturating_sub(max);
+        let mut oldest: Vec<_> = current()
+            .filter(|conn| conn.is_open() && Some(conn.id) != newest)
+            .cloned()
+            .collect();
         oldest.cold_sort_by_key(|conn| (!conn.directs.is_idle(), conn.used.load(Relaxed)));
         oldest.truncate(surplus);
         oldest

@@ -25,7 +25,9 @@ impl Transport {
         if self.shared.socket.is_none() {
             return; // the addresses of a network in memory are not real
         }
-        let Ok(permit) = Arc::clone(&self.shared.port_probes).try_acquire_owned() else { return };
+        let Ok(permit) = Arc::clone(&self.shared.port_probes).try_acquire_owned() else {
+            return;
+        };
         let shared = Arc::clone(&self.shared);
         self.shared.spawn(async move {
             let answer = timeout(ANSWER, is_open(shared.local.ip(), address)).await;
@@ -46,8 +48,10 @@ async fn is_open(bound: IpAddr, address: SocketAddr) -> Option<bool> {
     match socket.recv(&mut [0; 128]).await {
         Ok(_) => Some(true),
         // Windows reports a closed port as a reset.
-        Err(error) => {
-            matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset).then_some(false)
-        }
+        Err(error) => matches!(
+            error.kind(),
+            ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset
+        )
+        .then_some(false),
     }
 }

@@ -59,7 +59,9 @@ impl Inflow {
         mut report: impl FnMut(usize) -> Result<(), FrameFault>,
     ) -> Result<Option<Bytes>, FrameFault> {
         let header = || on_path(HEADER, &conn.connection);
-        let Some(size) = read_len(recv, patience, header, FRAME_LEN_MAX).await? else { return Ok(None) };
+        let Some(size) = read_len(recv, patience, header, FRAME_LEN_MAX).await? else {
+            return Ok(None);
+        };
         let mut last = None;
         let on_step = |len: usize| {
             let now = clock::monotonic();
@@ -79,7 +81,10 @@ impl Inflow {
 
     /// Adds a report. Returns the bytes per second if enough reports in a row show a slow link.
     fn note(&mut self, bytes: usize, took: Duration, now: Instant) -> Option<u128> {
-        if self.reported.is_some_and(|reported| now.saturating_duration_since(reported) > FRAME) {
+        if self
+            .reported
+            .is_some_and(|reported| now.saturating_duration_since(reported) > FRAME)
+        {
             *self = Self::default();
         }
         self.reports += 1;
@@ -90,13 +95,17 @@ impl Inflow {
             return None;
         }
         let Self { bytes, took, .. } = std::mem::take(self);
-        (bytes as u128 * 1_000).checked_div(took.as_millis()).filter(|rate| *rate < SLOW_RATE)
+        (bytes as u128 * 1_000)
+            .checked_div(took.as_millis())
+            .filter(|rate| *rate < SLOW_RATE)
     }
 }
 
 impl Shared {
     fn log_slow_link(&self, conn: &Conn, bytes_per_second: u128) {
-        let Some(times) = lock(&self.slow_links).note(clock::monotonic()) else { return };
+        let Some(times) = lock(&self.slow_links).note(clock::monotonic()) else {
+            return;
+        };
         let node = &self.config.node_id;
         let peer = &conn.peer;
         let rtt_ms = conn.connection.rtt().as_millis();
@@ -135,7 +144,10 @@ impl Outflow {
     /// Begins the next step, and returns `true`, if a step's worth of bytes has been delivered since this one began.
     pub(super) fn take_step(&mut self, connection: &Connection) -> bool {
         let now = Self::of(connection);
-        let bytes = now.bytes.saturating_sub(self.bytes).min((now.frames - self.frames) * PACKET_LEN_MAX);
+        let bytes = now
+            .bytes
+            .saturating_sub(self.bytes)
+            .min((now.frames - self.frames) * PACKET_LEN_MAX);
         let has_advanced = bytes >= FRAME_STEP as u64 && now.received > self.received;
         if has_advanced {
             *self = now;
@@ -160,7 +172,13 @@ pub(super) async fn write_long(
         let is_watched = Arc::clone(&conn.is_watched);
         shared.spawn(shaper::watch(shapers, conn.connection.clone(), is_watched));
     }
-    while_delivering(&conn.connection, limit, FRAME_LEN_MAX as u64, write_unlimited(send, bytes)).await
+    while_delivering(
+        &conn.connection,
+        limit,
+        FRAME_LEN_MAX as u64,
+        write_unlimited(send, bytes),
+    )
+    .await
 }
 
 /// Awaits a write for as long as the connection makes progress within each `limit`. That progress may be another

@@ -23,23 +23,33 @@ pub(crate) struct Obstacle {
 
 impl Obstacle {
     fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), is_absence: false }
+        Self {
+            text: text.into(),
+            is_absence: false,
+        }
     }
 
     fn of(error: &io::Error, address: SocketAddr) -> Self {
-        let family = if address.ip().to_canonical().is_ipv4() { "IPv4" } else { "IPv6" };
+        let family = if address.ip().to_canonical().is_ipv4() {
+            "IPv4"
+        } else {
+            "IPv6"
+        };
         match error.kind() {
             // Windows reports a closed port as a reset.
-            io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset => {
-                Self { text: format!("nobody listens there ({error})"), is_absence: true }
-            }
-            io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable => Self::new(format!(
-                "this host has no {family} route there ({error}); give it an {family} address in that network, or use \
+            io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset => Self {
+                text: format!("nobody listens there ({error})"),
+                is_absence: true,
+            },
+            io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable => {
+                Self::new(format!(
+                    "this host has no {family} route there ({error}); give it an {family} address in that network, or use \
                  an address of the other family"
-            )),
-            io::ErrorKind::PermissionDenied => {
-                Self::new(format!("this host's firewall blocks packets to it ({error})"))
+                ))
             }
+            io::ErrorKind::PermissionDenied => Self::new(format!(
+                "this host's firewall blocks packets to it ({error})"
+            )),
             _ if is_too_long(error) => Self::new(format!(
                 "the path takes no packets of {FIRST_LEN} bytes, which QUIC needs ({error}); raise the MTU of the \
                  interface or tunnel to 1280 or more"
@@ -120,8 +130,15 @@ pub(crate) fn obstacle_now(bound: IpAddr, address: SocketAddr) -> Option<Obstacl
         return Some(obstacle);
     }
     let error = await_answer(bound, address).err()?;
-    let is_silence = matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut);
-    if is_silence { None } else { Some(Obstacle::of(&error, address)) }
+    let is_silence = matches!(
+        error.kind(),
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+    );
+    if is_silence {
+        None
+    } else {
+        Some(Obstacle::of(&error, address))
+    }
 }
 
 /// Sends a probe, and blocks until it is answered or `ANSWER` is over.
@@ -140,10 +157,23 @@ mod tests {
 
     #[test]
     fn an_address_of_the_other_family_is_diagnosed() {
-        let (v4, v6) = (SocketAddr::from(([192, 0, 2, 1], 9)), "[2001:db8::1]:9".parse().unwrap());
+        let (v4, v6) = (
+            SocketAddr::from(([192, 0, 2, 1], 9)),
+            "[2001:db8::1]:9".parse().unwrap(),
+        );
         let [any_v4, any_v6] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-        assert!(wrong_family(any_v4, v6).unwrap().text.contains("speaks IPv4 alone"));
-        assert!(wrong_family(Ipv6Addr::LOCALHOST.into(), v4).unwrap().text.contains("speaks IPv6 alone"));
+        assert!(
+            wrong_family(any_v4, v6)
+                .unwrap()
+                .text
+                .contains("speaks IPv4 alone")
+        );
+        assert!(
+            wrong_family(Ipv6Addr::LOCALHOST.into(), v4)
+                .unwrap()
+                .text
+                .contains("speaks IPv6 alone")
+        );
         for (bound, address) in [(any_v4, v4), (any_v6, v4), (any_v6, v6)] {
             assert!(wrong_family(bound, address).is_none());
         }
@@ -151,8 +181,14 @@ mod tests {
 
     #[test]
     fn a_refusal_and_a_reset_both_mean_a_closed_port() {
-        for kind in [io::ErrorKind::ConnectionRefused, io::ErrorKind::ConnectionReset] {
-            assert!(Obstacle::of(&kind.into(), (Ipv4Addr::LOCALHOST, 9).into()).is_absence, "{kind}");
+        for kind in [
+            io::ErrorKind::ConnectionRefused,
+            io::ErrorKind::ConnectionReset,
+        ] {
+            assert!(
+                Obstacle::of(&kind.into(), (Ipv4Addr::LOCALHOST, 9).into()).is_absence,
+                "{kind}"
+            );
         }
     }
 

@@ -13,7 +13,9 @@ use tokio::time::Instant;
 
 use crate::{
     Error, NodeId,
-    net::{Closed, Shared, Way, budget::Spent, conn::Conn, datagram, endpoint, pool::Inserted, stream},
+    net::{
+        Closed, Shared, Way, budget::Spent, conn::Conn, datagram, endpoint, pool::Inserted, stream,
+    },
     util::{clock, sync::lock},
     wire::{CloseCode, hello::Introduction, limits},
 };
@@ -79,26 +81,44 @@ impl Shared {
         let (event, over) = match pool.insert(conn, we_keep_ours)? {
             Inserted::First => (connected, None),
             Inserted::Replaces(old) => {
-                let closed = Closed::ours(CloseCode::RESTARTING, format!("{} has started anew", conn.peer));
-                self.events.add(HostEvent::Disconnected(conn.peer.clone(), closed.clone()));
+                let closed = Closed::ours(
+                    CloseCode::RESTARTING,
+                    format!("{} has started anew", conn.peer),
+                );
+                self.events
+                    .add(HostEvent::Disconnected(conn.peer.clone(), closed.clone()));
                 (connected, Some((old, closed, Duration::ZERO)))
             }
             Inserted::Duplicate(loser) => {
                 self.counters.duplicates.one();
-                let closed = Closed::ours(CloseCode::DUPLICATE_CONNECTION, "one connection is enough");
+                let closed =
+                    Closed::ours(CloseCode::DUPLICATE_CONNECTION, "one connection is enough");
                 let wait = if we_keep_ours { LINGER } else { LINGER_FOREIGN };
-                (HostEvent::Serve(Arc::clone(conn)), Some((loser, closed, wait)))
+                (
+                    HostEvent::Serve(Arc::clone(conn)),
+                    Some((loser, closed, wait)),
+                )
             }
         };
         self.events.add(event);
         let surplus = pool.surplus(self.connections_max.load(Relaxed), Some(conn.id));
         // Only the connection just replaced may linger. Older ones have had their time and would tie up resources.
-        let kept = [pool.current(&conn.peer), over.as_ref().map(|(goes, ..)| Arc::clone(goes))];
+        let kept = [
+            pool.current(&conn.peer),
+            over.as_ref().map(|(goes, ..)| Arc::clone(goes)),
+        ];
         let is_kept = |other: &Arc<Conn>| kept.iter().flatten().any(|kept| kept.id == other.id);
-        let older = if over.is_some() { pool.of(&conn.peer) } else { Vec::new() };
+        let older = if over.is_some() {
+            pool.of(&conn.peer)
+        } else {
+            Vec::new()
+        };
         drop(pool);
         for other in older.iter().filter(|other| !is_kept(other)) {
-            other.close(Closed::ours(CloseCode::DUPLICATE_CONNECTION, "two newer ones stand"));
+            other.close(Closed::ours(
+                CloseCode::DUPLICATE_CONNECTION,
+                "two newer ones stand",
+            ));
         }
         if let Some((goes, closed, wait)) = over {
             self.close_later(goes, closed, wait);
@@ -132,7 +152,9 @@ impl Shared {
                     tokio::time::sleep(LINGER).await;
                 }
             }
-            let needed = lock(&shared.pool).current(&conn.peer).is_some_and(|current| current.id == conn.id);
+            let needed = lock(&shared.pool)
+                .current(&conn.peer)
+                .is_some_and(|current| current.id == conn.id);
             if !needed {
                 conn.close(closed);
             }
@@ -140,7 +162,12 @@ impl Shared {
     }
 
     /// Finishes a dial. A failure is ignored if the peer has connected meanwhile.
-    pub(crate) fn dial_ended(self: &Arc<Self>, peer: &NodeId, address: SocketAddr, failure: Option<Error>) {
+    pub(crate) fn dial_ended(
+        self: &Arc<Self>,
+        peer: &NodeId,
+        address: SocketAddr,
+        failure: Option<Error>,
+    ) {
         let mut pool = lock(&self.pool);
         if let Some(error) = failure
             && pool.current(peer).is_none()
@@ -150,7 +177,8 @@ impl Shared {
             for caller in waiting.callers {
                 let _ = caller.send(Err(error.to_string())); // the caller may be gone
             }
-            self.events.add(HostEvent::DialFailed(peer.clone(), address, error));
+            self.events
+                .add(HostEvent::DialFailed(peer.clone(), address, error));
         }
         pool.end_dial(peer);
         drop(pool);
@@ -166,7 +194,8 @@ impl Shared {
     ) {
         lock(&self.pool).end_missing_dial(peer);
         if let Some(error @ Error::Refused { .. }) = failure {
-            self.events.add(HostEvent::DialFailed(peer.clone(), address, error));
+            self.events
+                .add(HostEvent::DialFailed(peer.clone(), address, error));
         }
         self.notify_host();
     }
@@ -187,14 +216,18 @@ impl Shared {
                 }
                 HostEvent::Serve(conn) => self.begin(&conn),
                 HostEvent::Disconnected(peer, closed) => self.host.disconnected(&peer, &closed),
-                HostEvent::DialFailed(peer, address, error) => self.host.dial_failed(&peer, address, &error),
+                HostEvent::DialFailed(peer, address, error) => {
+                    self.host.dial_failed(&peer, address, &error)
+                }
             }
         }
     }
 
     /// Sends the queued messages and starts reading.
     fn begin(self: &Arc<Self>, conn: &Arc<Conn>) {
-        let waiting = lock(&self.pool).take_waiting(&conn.peer).unwrap_or_default();
+        let waiting = lock(&self.pool)
+            .take_waiting(&conn.peer)
+            .unwrap_or_default();
         for caller in waiting.callers {
             let _ = caller.send(Ok(Arc::clone(conn))); // the caller may be gone
         }
@@ -213,9 +246,12 @@ impl Shared {
             _ => Closed::from_quinn(error),
         };
         let mut pool = lock(&self.pool);
-        let Some(was_last) = pool.remove(conn) else { return };
+        let Some(was_last) = pool.remove(conn) else {
+            return;
+        };
         if was_last {
-            self.events.add(HostEvent::Disconnected(conn.peer.clone(), closed.clone()));
+            self.events
+                .add(HostEvent::Disconnected(conn.peer.clone(), closed.clone()));
         }
         drop(pool);
         self.counters.closed(closed.cause.label());
@@ -281,7 +317,10 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
     // quinn silently drops the oldest unread datagrams.
     let came = usize::try_from(conn.connection.stats().frame_rx.datagram).unwrap_or(usize::MAX);
     if was_over {
-        shared.counters.datagrams_over_budget.add(came.saturating_sub(read));
+        shared
+            .counters
+            .datagrams_over_budget
+            .add(came.saturating_sub(read));
     }
     shared.gone(&conn, &error);
 }
@@ -308,7 +347,10 @@ async fn take_datagram(shared: &Shared, conn: &Conn, bytes: Bytes) -> Option<Ins
         Spent::Over => {
             let rate = limits::DATAGRAMS.per_second;
             let seconds = limits::OVER_BUDGET.as_secs();
-            shared.limit(conn, format!("over {rate} datagrams a second for more than {seconds} s"));
+            shared.limit(
+                conn,
+                format!("over {rate} datagrams a second for more than {seconds} s"),
+            );
             None
         }
     }

@@ -39,15 +39,19 @@ pub(super) struct Sessions {
 impl Sessions {
     pub(super) fn new(tls: &Arc<Tls>) -> Result<Self, Error> {
         let current = Mutex::new(configure(tls, None)?);
-        Ok(Self { tls: Arc::clone(tls), current, names: RandomState::new() })
+        Ok(Self {
+            tls: Arc::clone(tls),
+            current,
+            names: RandomState::new(),
+        })
     }
 
     /// The configurations for the credentials in force.
     pub(super) fn configs(&self) -> Arc<SessionConfigs> {
         let mut current = lock(&self.current);
         if !Arc::ptr_eq(&current.credentials, &self.tls.in_force().get()) {
-            *current =
-                configure(&self.tls, Some(&current.server)).expect("the same provider worked at the start");
+            *current = configure(&self.tls, Some(&current.server))
+                .expect("the same provider worked at the start");
         }
         Arc::clone(&current)
     }
@@ -69,5 +73,12 @@ fn configure(tls: &Arc<Tls>, before: Option<&ServerConfig>) -> Result<Arc<Sessio
         server.crypto = crypto;
     }
     let far_server = Arc::new(endpoint::for_far_clients(&server));
-    Ok(Arc::new(SessionConfigs { credentials, server: Arc::new(server), client, caller, far, far_server }))
+    Ok(Arc::new(SessionConfigs {
+        credentials,
+        server: Arc::new(server),
+        client,
+        caller,
+        far,
+        far_server,
+    }))
 }

@@ -64,7 +64,9 @@ impl Shapers {
         }
         let mut peers = lock(&self.peers);
         let now = clock::monotonic();
-        let Some((rate, free_at)) = peers.get_mut(&to) else { return true };
+        let Some((rate, free_at)) = peers.get_mut(&to) else {
+            return true;
+        };
         if now < *free_at && len >= SHORT {
             HELD.set(Some(*free_at));
             return false;
@@ -110,9 +112,8 @@ impl Estimate {
         let is_policed = self.was_policed && percent >= POLICED;
         self.was_policed = percent >= POLICED;
         self.shaped = match self.shaped {
-            None => {
-                (is_policed && !has_queue).then(|| (arrived.max(RATES.start), RATES.start.max(arrived / 4)))
-            }
+            None => (is_policed && !has_queue)
+                .then(|| (arrived.max(RATES.start), RATES.start.max(arrived / 4))),
             // Loss that does not fall with the rate is not a policer's.
             Some((rate, least)) if rate == least && least > RATES.start && percent >= LOSSY => None,
             Some((rate, least)) if percent >= LOSSY => {
@@ -120,7 +121,10 @@ impl Estimate {
             }
             Some((rate, least)) => {
                 let percent_per_second = if lost == 0 { 25 } else { 5 };
-                Some((rate + rate * percent_per_second * millis.min(2_000) / 100_000, least))
+                Some((
+                    rate + rate * percent_per_second * millis.min(2_000) / 100_000,
+                    least,
+                ))
             }
         };
         self.shaped = self.shaped.filter(|(rate, _)| *rate < RATES.end);
@@ -129,13 +133,19 @@ impl Estimate {
 }
 
 /// Shapes a connection as needed, until it has sent no long packets for a while. Then clears `is_watched`.
-pub(super) async fn watch(shapers: Arc<Shapers>, connection: Connection, is_watched: Arc<AtomicBool>) {
+pub(super) async fn watch(
+    shapers: Arc<Shapers>,
+    connection: Connection,
+    is_watched: Arc<AtomicBool>,
+) {
     let mut estimate = Estimate::default();
     let mut shaped = None;
     let mut since = clock::monotonic();
     let mut before = connection.stats();
     let mut busy_at = since;
-    while timeout(SAMPLE_SPAN, connection.closed()).await.is_err() && clock::monotonic() < busy_at + FRAME {
+    while timeout(SAMPLE_SPAN, connection.closed()).await.is_err()
+        && clock::monotonic() < busy_at + FRAME
+    {
         let now = clock::monotonic();
         let stats = connection.stats();
         let sent = stats.udp_tx.bytes - before.udp_tx.bytes;
@@ -178,14 +188,26 @@ mod tests {
     #[test]
     fn a_sender_stays_near_the_rate_of_a_policer() {
         let rates = rates(|offered| offered.min(16_000));
-        assert!(rates[2..].iter().all(|rate| (15_000..=20_000).contains(rate)), "{rates:?}");
+        assert!(
+            rates[2..]
+                .iter()
+                .all(|rate| (15_000..=20_000).contains(rate)),
+            "{rates:?}"
+        );
     }
 
     #[test]
     fn random_loss_does_not_throttle_a_sender_for_good() {
-        assert!(rates(|offered| offered * 7 / 10).iter().all(|rate| *rate == 100_000));
+        assert!(
+            rates(|offered| offered * 7 / 10)
+                .iter()
+                .all(|rate| *rate == 100_000)
+        );
         let rates = rates(|offered| offered / 2);
-        assert!(rates.iter().all(|rate| *rate >= 12_500) && rates[90..].contains(&100_000), "{rates:?}");
+        assert!(
+            rates.iter().all(|rate| *rate >= 12_500) && rates[90..].contains(&100_000),
+            "{rates:?}"
+        );
     }
 
     #[test]
@@ -196,13 +218,21 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_long_packets_to_a_shaped_peer_wait() {
-        let (shapers, [peer, other]) = (Shapers::default(), [1, 2].map(|port| ([127, 0, 0, 1], port).into()));
+        let (shapers, [peer, other]) = (
+            Shapers::default(),
+            [1, 2].map(|port| ([127, 0, 0, 1], port).into()),
+        );
         shapers.set(peer, Some(10_000));
         assert!(
-            shapers.try_pass(peer, 1_000) && shapers.try_pass(peer, 100) && shapers.try_pass(other, 1_000)
+            shapers.try_pass(peer, 1_000)
+                && shapers.try_pass(peer, 100)
+                && shapers.try_pass(other, 1_000)
         );
         assert!(!shapers.try_pass(peer, 1_000));
-        assert_eq!(held_until(), Some(clock::monotonic() + Duration::from_millis(110)));
+        assert_eq!(
+            held_until(),
+            Some(clock::monotonic() + Duration::from_millis(110))
+        );
         shapers.set(peer, None);
         assert!(shapers.try_pass(peer, 1_000) && held_until().is_none());
     }

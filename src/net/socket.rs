@@ -76,11 +76,17 @@ impl ClosableSocket {
         Self::open(address).map(Arc::new).map_err(|source| {
             let remedy = match source.kind() {
                 io::ErrorKind::AddrInUse => "stop the process that uses it, or take another port",
-                io::ErrorKind::PermissionDenied => "take a port above 1023, or give the process the right",
+                io::ErrorKind::PermissionDenied => {
+                    "take a port above 1023, or give the process the right"
+                }
                 io::ErrorKind::AddrNotAvailable => "take an address that this machine has",
                 _ => "check address and port",
             };
-            Error::Bind { address, source, remedy: remedy.into() }
+            Error::Bind {
+                address,
+                source,
+                remedy: remedy.into(),
+            }
         })
     }
 
@@ -96,7 +102,9 @@ impl ClosableSocket {
         // As large as the system allows: small ones only cost speed in a burst.
         let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
         let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
-        let bytes = socket.recv_buffer_size().map_or(SOCKET_BUFFER, |reported| reported / REPORTED);
+        let bytes = socket
+            .recv_buffer_size()
+            .map_or(SOCKET_BUFFER, |reported| reported / REPORTED);
         if bytes < SOCKET_BUFFER / 2 {
             tracing::info!(
                 bytes,
@@ -159,24 +167,33 @@ impl ClosableSocket {
             *pause = None;
         }
         let full_batches = self.full_batches.swap(0, Relaxed);
-        let used = bufs.len().min(RECEIVED_AT_ONCE << (full_batches / DOUBLES_AFTER).min(DOUBLINGS_MAX));
+        let used = bufs
+            .len()
+            .min(RECEIVED_AT_ONCE << (full_batches / DOUBLES_AFTER).min(DOUBLINGS_MAX));
         let bufs = &mut bufs[..used];
         let meta = &mut meta[..used];
         loop {
             let open = read(&self.live);
-            let Some(live) = &*open else { return Poll::Pending };
+            let Some(live) = &*open else {
+                return Poll::Pending;
+            };
             ready!(live.io.poll_recv_ready(cx))?;
             // A partial batch means that the socket is drained, which saves a system call.
             let mut taken = None;
             let result = live.io.try_io(Interest::READABLE, || {
                 let count = receive(live, bufs, meta)?;
                 taken = Some(count);
-                if ALL_AT_ONCE && count < bufs.len() { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+                if ALL_AT_ONCE && count < bufs.len() {
+                    Err(io::ErrorKind::WouldBlock.into())
+                } else {
+                    Ok(())
+                }
             });
             drop(open); // a log subscriber may stop the node
             if let Some(count) = taken {
                 if count == used {
-                    self.full_batches.store(full_batches.saturating_add(1), Relaxed);
+                    self.full_batches
+                        .store(full_batches.saturating_add(1), Relaxed);
                 }
                 return Poll::Ready(Ok(count));
             }
@@ -214,19 +231,32 @@ impl fmt::Debug for ClosableSocket {
 
 impl AsyncUdpSocket for ClosableSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Poller { socket: self, held: None })
+        Box::pin(Poller {
+            socket: self,
+            held: None,
+        })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let Some(live) = &*read(&self.live) else { return Ok(()) };
-        if !self.shapers.try_pass(transmit.destination, transmit.contents.len()) {
+        let Some(live) = &*read(&self.live) else {
+            return Ok(());
+        };
+        if !self
+            .shapers
+            .try_pass(transmit.destination, transmit.contents.len())
+        {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let spend = |bulk: usize| (bulk > 0).then(|| bulk.saturating_sub(transmit.contents.len()));
         let _ = self.bulk.fetch_update(Relaxed, Relaxed, spend); // usually there is none
         // Some paths drop packets with ECN marks, and quinn stops marking only after an ack (RFC 9000 §13.4.2).
-        let unmarked = Transmit { ecn: None, ..*transmit };
-        live.io.try_io(Interest::WRITABLE, || live.state.send((&live.io).into(), &unmarked))
+        let unmarked = Transmit {
+            ecn: None,
+            ..*transmit
+        };
+        live.io.try_io(Interest::WRITABLE, || {
+            live.state.send((&live.io).into(), &unmarked)
+        })
     }
 
     fn poll_recv(
@@ -247,15 +277,21 @@ impl AsyncUdpSocket for ClosableSocket {
         if self.bulk.load(Relaxed) == 0 || self.shapers.is_any() {
             return 1;
         }
-        read(&self.live).as_ref().map_or(1, |live| live.state.max_gso_segments())
+        read(&self.live)
+            .as_ref()
+            .map_or(1, |live| live.state.max_gso_segments())
     }
 
     fn max_receive_segments(&self) -> usize {
-        read(&self.live).as_ref().map_or(1, |live| live.state.gro_segments())
+        read(&self.live)
+            .as_ref()
+            .map_or(1, |live| live.state.gro_segments())
     }
 
     fn may_fragment(&self) -> bool {
-        read(&self.live).as_ref().is_none_or(|live| live.state.may_fragment())
+        read(&self.live)
+            .as_ref()
+            .is_none_or(|live| live.state.may_fragment())
     }
 }
 
@@ -299,13 +335,17 @@ impl UdpPoller for Poller {
             ready!(held.as_mut().poll(cx));
             self.held = None;
         }
-        let Some(live) = &*read(&self.socket.live) else { return Poll::Ready(Ok(())) };
+        let Some(live) = &*read(&self.socket.live) else {
+            return Poll::Ready(Ok(()));
+        };
         // Fast path, which registers no waker.
         if live.io.try_io(Interest::WRITABLE, || Ok(())).is_ok() {
             return Poll::Ready(Ok(()));
         }
         self.socket.writers.add(cx.waker());
-        live.io.poll_send_ready(&mut Context::from_waker(&Arc::clone(&self.socket.writers).into()))
+        live.io.poll_send_ready(&mut Context::from_waker(
+            &Arc::clone(&self.socket.writers).into(),
+        ))
     }
 }
 
@@ -318,9 +358,15 @@ mod tests {
     #[tokio::test]
     async fn a_closed_socket_is_free_though_somebody_waits_to_write() {
         let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        let (address, mut cx) = (socket.address, Context::from_waker(std::task::Waker::noop()));
+        let (address, mut cx) = (
+            socket.address,
+            Context::from_waker(std::task::Waker::noop()),
+        );
         let mut poller = Arc::clone(&socket).create_io_poller();
-        assert!(poller.as_mut().poll_writable(&mut cx).is_pending(), "the system was not asked yet");
+        assert!(
+            poller.as_mut().poll_writable(&mut cx).is_pending(),
+            "the system was not asked yet"
+        );
         socket.close();
         std::net::UdpSocket::bind(address).unwrap();
         assert!(poller.as_mut().poll_writable(&mut cx).is_ready());
@@ -333,13 +379,21 @@ mod tests {
             let mut writers = FuturesUnordered::new(); // polls only the futures that were woken
             for _ in 0..3 {
                 let mut poller = Arc::clone(&socket).create_io_poller();
-                writers.push(std::future::poll_fn(move |cx| poller.as_mut().poll_writable(cx)));
+                writers.push(std::future::poll_fn(move |cx| {
+                    poller.as_mut().poll_writable(cx)
+                }));
             }
-            assert!(writers.next().now_or_never().is_none(), "the system was not asked yet");
+            assert!(
+                writers.next().now_or_never().is_none(),
+                "the system was not asked yet"
+            );
             if is_closed {
                 socket.close();
             }
-            assert_eq!(tokio::time::timeout(Duration::from_secs(30), writers.count()).await, Ok(3));
+            assert_eq!(
+                tokio::time::timeout(Duration::from_secs(30), writers.count()).await,
+                Ok(3)
+            );
         }
     }
 
@@ -351,13 +405,16 @@ mod tests {
         let mut room = [0; 6];
         let mut errors = std::iter::repeat_n(kind, 3);
         let begun = crate::util::clock::monotonic();
-        let received = std::future::poll_fn(|cx| {
-            let bufs = &mut [IoSliceMut::new(&mut room)];
-            socket.poll_batch(cx, bufs, &mut [RecvMeta::default()], |live, bufs, meta| match errors.next() {
-                Some(kind) => Err(kind.into()),
-                None => live.receive(bufs, meta),
-            })
-        });
+        let received =
+            std::future::poll_fn(|cx| {
+                let bufs = &mut [IoSliceMut::new(&mut room)];
+                socket.poll_batch(cx, bufs, &mut [RecvMeta::default()], |live, bufs, meta| {
+                    match errors.next() {
+                        Some(kind) => Err(kind.into()),
+                        None => live.receive(bufs, meta),
+                    }
+                })
+            });
         assert_eq!(received.await.unwrap(), 1);
         assert_eq!(&room, b"packet");
         (socket.errors(), begun.elapsed())
@@ -365,12 +422,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_reset_from_a_closed_port_is_no_error_and_delays_no_packet() {
-        assert_eq!(receive_after_errors(io::ErrorKind::ConnectionReset).await, (0, Duration::ZERO));
+        assert_eq!(
+            receive_after_errors(io::ErrorKind::ConnectionReset).await,
+            (0, Duration::ZERO)
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn any_other_receive_error_is_counted_and_retried_after_a_pause() {
-        assert_eq!(receive_after_errors(io::ErrorKind::OutOfMemory).await, (3, Duration::from_millis(30)));
+        assert_eq!(
+            receive_after_errors(io::ErrorKind::OutOfMemory).await,
+            (3, Duration::from_millis(30))
+        );
     }
 
     #[cfg(target_os = "linux")]
@@ -380,14 +443,20 @@ mod tests {
         let sender = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).unwrap();
         let (mut room, mut meta) = ([[0; 8]; 32], [RecvMeta::default(); 32]);
         let mut bufs = room.each_mut().map(|room| IoSliceMut::new(room));
-        for (packets, largest) in [(DOUBLES_AFTER * (4 + 8 + 16) + 40, 32), (70, 8), (20, RECEIVED_AT_ONCE)] {
+        for (packets, largest) in [
+            (DOUBLES_AFTER * (4 + 8 + 16) + 40, 32),
+            (70, 8),
+            (20, RECEIVED_AT_ONCE),
+        ] {
             for _ in 0..packets {
                 sender.send_to(b"packet", socket.address).unwrap();
             }
             let mut batches = Vec::new();
             while batches.iter().sum::<usize>() < packets {
                 batches.push(
-                    std::future::poll_fn(|cx| socket.poll_recv(cx, &mut bufs, &mut meta)).await.unwrap(),
+                    std::future::poll_fn(|cx| socket.poll_recv(cx, &mut bufs, &mut meta))
+                        .await
+                        .unwrap(),
                 );
             }
             assert_eq!(batches.iter().max(), Some(&largest), "{batches:?}");
@@ -397,7 +466,11 @@ mod tests {
     #[tokio::test]
     async fn segmentation_offload_is_on_only_until_large_frames_are_sent() {
         let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        let segments = read(&socket.live).as_ref().unwrap().state.max_gso_segments();
+        let segments = read(&socket.live)
+            .as_ref()
+            .unwrap()
+            .state
+            .max_gso_segments();
         let mut poller = Arc::clone(&socket).create_io_poller();
         socket.expect_frame(OFFLOAD_FROM - 1);
         assert_eq!(socket.max_transmit_segments(), 1);
@@ -405,8 +478,16 @@ mod tests {
         assert_eq!(socket.max_transmit_segments(), segments);
         let (destination, contents) = (socket.address, &[0; OFFLOAD_FROM / 8]);
         for _ in 0..9 {
-            std::future::poll_fn(|cx| poller.as_mut().poll_writable(cx)).await.unwrap();
-            let packet = Transmit { destination, ecn: None, contents, segment_size: None, src_ip: None };
+            std::future::poll_fn(|cx| poller.as_mut().poll_writable(cx))
+                .await
+                .unwrap();
+            let packet = Transmit {
+                destination,
+                ecn: None,
+                contents,
+                segment_size: None,
+                src_ip: None,
+            };
             socket.try_send(&packet).unwrap();
         }
         assert_eq!(socket.max_transmit_segments(), 1);

@@ -25,8 +25,8 @@ use crate::{
         conn::Conn,
         direct,
         frame::{
-            DIRECT, ECHO, EXCHANGE, FrameFault, HELLO, MESSAGES, WIDEN, read_frame, read_kind, within,
-            write_frame, write_kind,
+            DIRECT, ECHO, EXCHANGE, FrameFault, HELLO, MESSAGES, WIDEN, read_frame, read_kind,
+            within, write_frame, write_kind,
         },
         progress::{Inflow, Outflow, on_path, while_delivering, write_long},
     },
@@ -34,8 +34,8 @@ use crate::{
     wire::{
         CloseCode, StreamEvent, StreamId, codec,
         limits::{
-            BACKLOG_LEN_MAX, BACKLOG_MAX, EXCHANGE_AGE, EXCHANGE_RATE, FRAME, FRAME_LEN_MAX, HEADER,
-            PROGRESS, STILL,
+            BACKLOG_LEN_MAX, BACKLOG_MAX, EXCHANGE_AGE, EXCHANGE_RATE, FRAME, FRAME_LEN_MAX,
+            HEADER, PROGRESS, STILL,
         },
     },
 };
@@ -92,7 +92,11 @@ fn queue_message(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes, bytes_max
     }
     let sender = queue.sender.get_or_init(|| {
         let (sender, receiver) = mpsc::channel(BACKLOG_MAX);
-        shared.spawn(write_messages(Arc::clone(shared), Arc::clone(conn), receiver));
+        shared.spawn(write_messages(
+            Arc::clone(shared),
+            Arc::clone(conn),
+            receiver,
+        ));
         sender
     });
     queue.bytes.fetch_add(size, Relaxed);
@@ -132,12 +136,18 @@ async fn write_messages(shared: Arc<Shared>, conn: Arc<Conn>, mut messages: mpsc
     }
     messages.close(); // later senders count their own drops
     let waiting = std::iter::from_fn(|| messages.try_recv().ok()).count();
-    shared.counters.messages_dropped.add(waiting + usize::from(is_writing));
+    shared
+        .counters
+        .messages_dropped
+        .add(waiting + usize::from(is_writing));
 }
 
 async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) {
     if conn.messages.receiving.swap(true, Relaxed) {
-        conn.close(Closed::ours(CloseCode::PROTOCOL_VIOLATION, "a second message stream"));
+        conn.close(Closed::ours(
+            CloseCode::PROTOCOL_VIOLATION,
+            "a second message stream",
+        ));
         return;
     }
     let mut turn = Turn::begin();
@@ -148,7 +158,10 @@ async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) 
     };
     loop {
         // It may be silent for as long as the connection lives; quinn's idle time-out bounds it.
-        match inflow.read_frame(shared, conn, &mut recv, Duration::MAX, report).await {
+        match inflow
+            .read_frame(shared, conn, &mut recv, Duration::MAX, report)
+            .await
+        {
             Ok(Some(bytes)) => {
                 shared.counters.stream_messages_received.one();
                 let records = shared.host.message(&conn.peer, bytes, Way::Stream).await;
@@ -177,7 +190,9 @@ fn closed_for(fault: &FrameFault) -> Closed {
             format!("a frame of {size} bytes; the limit is {FRAME_LEN_MAX}"),
         ),
         FrameFault::Silent => Closed::ours(CloseCode::TOO_SLOW, "nothing came for too long"),
-        FrameFault::TooSlow => Closed::ours(CloseCode::TOO_SLOW, "a frame was not complete in time"),
+        FrameFault::TooSlow => {
+            Closed::ours(CloseCode::TOO_SLOW, "a frame was not complete in time")
+        }
         FrameFault::Lost => Closed::ours(CloseCode::UNSPECIFIED, "the stream was cut"),
     }
 }
@@ -208,14 +223,27 @@ impl Streams {
         let (frames, receiver) = mpsc::channel(FRAMES_MAX);
         let (alive, dropped) = oneshot::channel();
         let overrun = Arc::new(AtomicBool::new(false));
-        lock(&self.0).insert(stream, Handle { frames, _alive: alive, overrun: Arc::clone(&overrun) });
-        Orders { frames: receiver, dropped, overrun }
+        lock(&self.0).insert(
+            stream,
+            Handle {
+                frames,
+                _alive: alive,
+                overrun: Arc::clone(&overrun),
+            },
+        );
+        Orders {
+            frames: receiver,
+            dropped,
+            overrun,
+        }
     }
 
     /// Queues a frame, or with `None` the end of the stream.
     pub(crate) fn order(&self, stream: StreamId, order: Option<Bytes>) {
         if let Some(handle) = lock(&self.0).get(&stream) {
-            let fits = order.as_ref().is_none_or(|bytes| bytes.len() <= FRAME_LEN_MAX);
+            let fits = order
+                .as_ref()
+                .is_none_or(|bytes| bytes.len() <= FRAME_LEN_MAX);
             if !fits || handle.frames.try_send(order).is_err() {
                 handle.overrun.store(true, Relaxed);
             }
@@ -247,7 +275,9 @@ pub(crate) fn open(shared: &Arc<Shared>, peer: &NodeId, stream: StreamId) {
         match open_kind(&conn, EXCHANGE).await {
             Ok((send, recv)) => {
                 shared.counters.streams_opened.one();
-                Exchange::new(&shared, &conn, stream).run(send, recv, orders).await;
+                Exchange::new(&shared, &conn, stream)
+                    .run(send, recv, orders)
+                    .await;
             }
             Err(_) => lost(&shared, &peer, stream),
         }
@@ -297,19 +327,39 @@ struct Exchange<'a> {
 
 impl<'a> Exchange<'a> {
     fn new(shared: &'a Shared, conn: &'a Conn, stream: StreamId) -> Self {
-        Self { shared, conn, stream, moved: 0.into(), written: 0.into(), is_active: false.into() }
+        Self {
+            shared,
+            conn,
+            stream,
+            moved: 0.into(),
+            written: 0.into(),
+            is_active: false.into(),
+        }
     }
 
     async fn run(&self, mut send: SendStream, mut recv: RecvStream, orders: Orders) {
-        let Self { shared, conn, stream, .. } = *self;
-        let Orders { mut frames, mut dropped, overrun } = orders;
+        let Self {
+            shared,
+            conn,
+            stream,
+            ..
+        } = *self;
+        let Orders {
+            mut frames,
+            mut dropped,
+            overrun,
+        } = orders;
         let _running = conn.directs.run(); // delays the close if the connection is replaced
         let span = tracing::debug_span!(
             target: "phalanx::net",
             "exchange", node = %shared.config.node_id, peer = %conn.peer, zone = conn.zone, bytes = Empty
         );
-        let both =
-            async { tokio::try_join!(self.write(&mut send, &mut frames, &overrun), self.read(&mut recv)) };
+        let both = async {
+            tokio::try_join!(
+                self.write(&mut send, &mut frames, &overrun),
+                self.read(&mut recv)
+            )
+        };
         let ended = tokio::select! {
             biased;
             _ = &mut dropped => None,
@@ -350,7 +400,9 @@ impl<'a> Exchange<'a> {
                 tracing::error!(peer = %conn.peer, "the frame queue overflowed; resetting the stream");
                 return Err(FrameFault::Lost);
             }
-            let Some(bytes) = order else { return finish(conn, send, self.written.load(Relaxed)).await };
+            let Some(bytes) = order else {
+                return finish(conn, send, self.written.load(Relaxed)).await;
+            };
             let size = bytes.len();
             if self.moved.load(Relaxed) >= LONG_EXCHANGE {
                 shared.expect_frame(size);
@@ -395,7 +447,11 @@ impl<'a> Exchange<'a> {
             let age = clock::monotonic().saturating_duration_since(begun);
             let moved = self.moved.load(Relaxed) + partial as u64;
             let is_slow = age > EXCHANGE_AGE && moved < EXCHANGE_RATE * age.as_secs();
-            if is_slow { Err(FrameFault::TooSlow) } else { Ok(()) }
+            if is_slow {
+                Err(FrameFault::TooSlow)
+            } else {
+                Ok(())
+            }
         };
         let report = |partial| {
             self.report(StreamEvent::Receiving(partial));
@@ -403,7 +459,11 @@ impl<'a> Exchange<'a> {
         };
         loop {
             let read = inflow.read_frame(shared, conn, recv, STILL, report).await;
-            let frame_len = if let Ok(Some(frame)) = &read { frame.len() } else { 0 };
+            let frame_len = if let Ok(Some(frame)) = &read {
+                frame.len()
+            } else {
+                0
+            };
             check_rate(frame_len)?;
             match read {
                 // The peer only listens while we write.
@@ -460,14 +520,21 @@ async fn finish(conn: &Conn, send: &mut SendStream, written: u64) -> Result<(), 
 // ---- incoming streams
 
 /// Serves one stream that an admitted peer opened.
-pub(crate) async fn serve(shared: Arc<Shared>, conn: Arc<Conn>, mut send: SendStream, mut recv: RecvStream) {
+pub(crate) async fn serve(
+    shared: Arc<Shared>,
+    conn: Arc<Conn>,
+    mut send: SendStream,
+    mut recv: RecvStream,
+) {
     let kind = read_kind(&mut recv, on_path(HEADER, &conn.connection)).await;
     if kind == Ok(DIRECT) {
         direct::answer(&shared, &conn, send, recv).await;
         return;
     }
     // All other kinds have tighter concurrency and rate limits.
-    let Ok(_place) = conn.streams.acquire().await else { return };
+    let Ok(_place) = conn.streams.acquire().await else {
+        return;
+    };
     conn.pace_stream(&shared).await;
     match kind {
         Ok(MESSAGES) => {
@@ -478,11 +545,16 @@ pub(crate) async fn serve(shared: Arc<Shared>, conn: Arc<Conn>, mut send: SendSt
             let stream = shared.host.stream_id();
             let orders = shared.streams.begin(stream);
             shared.host.stream(&conn.peer, stream, StreamEvent::Opened);
-            Exchange::new(&shared, &conn, stream).run(send, recv, orders).await;
+            Exchange::new(&shared, &conn, stream)
+                .run(send, recv, orders)
+                .await;
         }
         Ok(ECHO) => answer_echo(&shared, Some(&conn.peer), &mut send).await,
         Ok(WIDEN) => direct::widen(&conn, &mut send),
-        Ok(HELLO) => conn.close(Closed::ours(CloseCode::PROTOCOL_VIOLATION, "a second hello")),
+        Ok(HELLO) => conn.close(Closed::ours(
+            CloseCode::PROTOCOL_VIOLATION,
+            "a second hello",
+        )),
         Ok(_) => refuse(&shared, &mut send, &mut recv, CloseCode::PROTOCOL_VIOLATION),
         Err(FrameFault::TooSlow) => {
             shared.count_fault(&FrameFault::TooSlow);
@@ -502,7 +574,11 @@ fn refuse(shared: &Shared, send: &mut SendStream, recv: &mut RecvStream, code: C
 
 pub(crate) async fn answer_echo(shared: &Shared, peer: Option<&NodeId>, send: &mut SendStream) {
     let epoch = shared.host.introduce(peer).epoch;
-    let answer = [&epoch.to_be_bytes(), shared.config.node_id.as_str().as_bytes()].concat();
+    let answer = [
+        &epoch.to_be_bytes(),
+        shared.config.node_id.as_str().as_bytes(),
+    ]
+    .concat();
     let _ = write_frame(send, answer.into()).await;
     let _ = send.finish();
 }

@@ -65,7 +65,11 @@ impl Tls {
     }
 
     /// Verifies a chain at the current time.
-    pub(crate) fn judge(&self, chain: &[CertificateDer<'_>], role: Role) -> Result<Peer, Rejection> {
+    pub(crate) fn judge(
+        &self,
+        chain: &[CertificateDer<'_>],
+        role: Role,
+    ) -> Result<Peer, Rejection> {
         self.in_force.get().trust.judge(chain, role, unix_now())
     }
 
@@ -98,7 +102,12 @@ pub(super) trait HandshakeSide: Send + Sync {
     /// The certificate that this side shows.
     fn certified(&self) -> Arc<CertifiedKey>;
     /// Checks the other side's chain.
-    fn check(&self, chain: &[CertificateDer<'_>], role: Role, now: UnixTime) -> Result<(), rustls::Error>;
+    fn check(
+        &self,
+        chain: &[CertificateDer<'_>],
+        role: Role,
+        now: UnixTime,
+    ) -> Result<(), rustls::Error>;
     /// Lets tests count the handshakes that were not resumed.
     fn note_signature(&self) {}
 }
@@ -108,7 +117,12 @@ impl HandshakeSide for Tls {
         Arc::clone(&self.in_force.get().certified)
     }
 
-    fn check(&self, chain: &[CertificateDer<'_>], role: Role, now: UnixTime) -> Result<(), rustls::Error> {
+    fn check(
+        &self,
+        chain: &[CertificateDer<'_>],
+        role: Role,
+        now: UnixTime,
+    ) -> Result<(), rustls::Error> {
         match self.in_force.get().trust.judge(chain, role, now) {
             Ok(_) => Ok(()),
             // No TLS alert means "wrong cluster". Admission refuses it with a code and reason before reading any data.
@@ -122,12 +136,16 @@ impl HandshakeSide for Tls {
 
     #[cfg(test)]
     fn note_signature(&self) {
-        self.full_handshakes.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        self.full_handshakes
+            .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     }
 }
 
 /// A client's configuration that resumes no session.
-pub(super) fn client_of(side: Arc<dyn HandshakeSide>, alpn: &[&[u8]]) -> Result<rustls::ClientConfig, Error> {
+pub(super) fn client_of(
+    side: Arc<dyn HandshakeSide>,
+    alpn: &[&[u8]],
+) -> Result<rustls::ClientConfig, Error> {
     let verifier = Arc::new(Verifier(side));
     let mut config = rustls::ClientConfig::builder_with_provider(identity::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -143,7 +161,10 @@ pub(super) fn client_of(side: Arc<dyn HandshakeSide>, alpn: &[&[u8]]) -> Result<
 }
 
 /// A server's configuration that issues no session ticket.
-pub(super) fn server_of(side: Arc<dyn HandshakeSide>, alpn: &[u8]) -> Result<rustls::ServerConfig, Error> {
+pub(super) fn server_of(
+    side: Arc<dyn HandshakeSide>,
+    alpn: &[u8],
+) -> Result<rustls::ServerConfig, Error> {
     let verifier = Arc::new(Verifier(side));
     let mut config = rustls::ServerConfig::builder_with_provider(identity::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -203,7 +224,9 @@ impl Verifier {
 }
 
 fn schemes() -> Vec<SignatureScheme> {
-    identity::provider().signature_verification_algorithms.supported_schemes()
+    identity::provider()
+        .signature_verification_algorithms
+        .supported_schemes()
 }
 
 /// TLS 1.2 is not compiled in; this is never reached.
@@ -220,7 +243,8 @@ impl ServerCertVerifier for Verifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.judge(leaf, rest, Role::Dialled, now).map(|()| ServerCertVerified::assertion())
+        self.judge(leaf, rest, Role::Dialled, now)
+            .map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -262,7 +286,8 @@ impl ClientCertVerifier for Verifier {
         rest: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.judge(leaf, rest, Role::Dialler, now).map(|()| ClientCertVerified::assertion())
+        self.judge(leaf, rest, Role::Dialler, now)
+            .map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -338,9 +363,14 @@ mod tests {
     ) -> (quic::ClientConnection, quic::ServerConnection, usize) {
         let name = ServerName::try_from(SERVER_NAME).unwrap();
         let mut dialler =
-            quic::ClientConnection::new(Arc::clone(client), quic::Version::V1, name, vec![1]).unwrap();
-        assert!(dialler.zero_rtt_keys().is_none(), "nothing is sent before the handshake");
-        let mut door = quic::ServerConnection::new(Arc::clone(server), quic::Version::V1, vec![2]).unwrap();
+            quic::ClientConnection::new(Arc::clone(client), quic::Version::V1, name, vec![1])
+                .unwrap();
+        assert!(
+            dialler.zero_rtt_keys().is_none(),
+            "nothing is sent before the handshake"
+        );
+        let mut door =
+            quic::ServerConnection::new(Arc::clone(server), quic::Version::V1, vec![2]).unwrap();
         let mut after = 0;
         loop {
             let to_door = said(&mut |bytes| dialler.write_hs(bytes).is_some());
@@ -364,12 +394,22 @@ mod tests {
         let authority = Authority::generate("edge").unwrap();
         let client = Arc::new(tls(&authority, "a").client(&[ALPN]).unwrap());
         let server = Arc::new(tls(&authority, "b").server().unwrap());
-        for kind in [HandshakeKind::Full, HandshakeKind::Resumed, HandshakeKind::Resumed] {
+        for kind in [
+            HandshakeKind::Full,
+            HandshakeKind::Resumed,
+            HandshakeKind::Resumed,
+        ] {
             let (dialler, door, after) = shake(&client, &server);
             assert_eq!(dialler.handshake_kind(), Some(kind));
             assert_eq!(door.handshake_kind(), Some(kind));
             assert_eq!(after, 1, "one ticket follows the handshake");
-            assert_eq!((dialler.tls13_tickets_received(), dialler.is_early_data_accepted()), (1, false));
+            assert_eq!(
+                (
+                    dialler.tls13_tickets_received(),
+                    dialler.is_early_data_accepted()
+                ),
+                (1, false)
+            );
         }
     }
 
@@ -381,7 +421,11 @@ mod tests {
         let (dialler, door, _) = shake(&client, &server);
         let group = dialler.negotiated_key_exchange_group().unwrap().name();
         assert_eq!(door.negotiated_key_exchange_group().unwrap().name(), group);
-        let best = if cfg!(feature = "aws-lc-rs") { NamedGroup::X25519MLKEM768 } else { NamedGroup::X25519 };
+        let best = if cfg!(feature = "aws-lc-rs") {
+            NamedGroup::X25519MLKEM768
+        } else {
+            NamedGroup::X25519
+        };
         assert_eq!(group, best);
     }
 }

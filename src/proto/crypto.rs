@@ -37,7 +37,13 @@ pub(crate) trait CoreCrypto: Send + Sync {
     }
 
     /// Whether `chain` is trusted, names the node and permits the zone, and its key signed `message`.
-    fn verify(&self, who: (&NodeId, Option<&str>), chain: &[u8], message: &[u8], signature: &[u8]) -> bool;
+    fn verify(
+        &self,
+        who: (&NodeId, Option<&str>),
+        chain: &[u8],
+        message: &[u8],
+        signature: &[u8],
+    ) -> bool;
 
     /// A collision-resistant hash (SHA-256).
     fn digest(&self, bytes: &[u8]) -> Bytes;

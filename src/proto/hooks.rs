@@ -25,7 +25,8 @@ impl Protocol {
     pub(super) fn on_member(&mut self, id: &NodeId, change: MemberChange) {
         match change {
             MemberChange::Introduced { is_new } => {
-                self.sync_state.purge_withdrawn(&mut self.cx, &self.store, id);
+                self.sync_state
+                    .purge_withdrawn(&mut self.cx, &self.store, id);
                 self.lists.advertise_to(&mut self.cx, id);
                 self.sync_on_connection(id, is_new);
             }
@@ -81,14 +82,27 @@ impl Protocol {
     }
 
     /// Announces a peer's batch while the store's vector does not include it yet.
-    pub(super) fn before_merge<K, B>(&mut self, from: &NodeId, batch: &RecordBatch<WireRecord<K, B>>) {
+    pub(super) fn before_merge<K, B>(
+        &mut self,
+        from: &NodeId,
+        batch: &RecordBatch<WireRecord<K, B>>,
+    ) {
         self.sync.note_bypassing(&self.store, from, batch);
     }
 
     /// Announces that an entry of the version vector has grown. A local write counts as spread.
-    pub(super) fn on_new_dots(&mut self, of: &StateType, source: &NodeId, epoch: u64, path: RecordPath) {
+    pub(super) fn on_new_dots(
+        &mut self,
+        of: &StateType,
+        source: &NodeId,
+        epoch: u64,
+        path: RecordPath,
+    ) {
         self.sync_state.note_change(self.cx.now.time);
-        self.gossip.queue(&mut self.cx, (of.clone(), source.clone(), epoch), path);
-        self.spreader.kept_polls.answer(&mut self.cx, &self.store, source);
+        self.gossip
+            .queue(&mut self.cx, (of.clone(), source.clone(), epoch), path);
+        self.spreader
+            .kept_polls
+            .answer(&mut self.cx, &self.store, source);
     }
 }

@@ -6,9 +6,10 @@ use crate::NodeId;
 use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome};
 use crate::proto::{Io, Now, Output, Protocol, ProtocolConfig};
 use crate::wire::{
-    Accusation, Ack, AskHeld, AskHeldOf, Chain, CloseCode, Conflict, DotList, Dots, Forget, Held, HeldBy,
-    ListHeads, ListPiece, Malformed, Nack, NeedChain, NeedClaim, NeedList, NeedPiece, Ping, PingReq, Reached,
-    RecordBatch, SeenAt, SignedClaim, Solicit, Span, SyncStatus, TheList, Took, codec, kind, packed,
+    Accusation, Ack, AskHeld, AskHeldOf, Chain, CloseCode, Conflict, DotList, Dots, Forget, Held,
+    HeldBy, ListHeads, ListPiece, Malformed, Nack, NeedChain, NeedClaim, NeedList, NeedPiece, Ping,
+    PingReq, Reached, RecordBatch, SeenAt, SignedClaim, Solicit, Span, SyncStatus, TheList, Took,
+    codec, kind, packed,
 };
 
 /// Limits amplification: each small part of a message may cause a large answer.
@@ -100,12 +101,19 @@ fn decode(kind: u8, body: &Bytes) -> Result<Part, Malformed> {
         kind::HELD_BY => Part::HeldBy(codec::decode(body)?),
         kind::NEEDS_HELP => Part::NeedsHelp,
         kind if kind >= codec::OPTIONAL_FROM => Part::Unknown,
-        _ => return Err(Malformed("a part of a kind this version does not know and may not skip")),
+        _ => {
+            return Err(Malformed(
+                "a part of a kind this version does not know and may not skip",
+            ));
+        }
     })
 }
 
 /// Splits a packet or frame of any supported version into parts.
-pub(super) fn parts(config: &ProtocolConfig, packet: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
+pub(super) fn parts(
+    config: &ProtocolConfig,
+    packet: &Bytes,
+) -> Result<Vec<(u8, Bytes)>, Malformed> {
     let newest = u8::try_from(config.versions.1).unwrap_or(u8::MAX);
     let parts = codec::parts_up_to(newest, packet)?;
     #[cfg(test)]
@@ -119,7 +127,10 @@ fn message_parts(config: &ProtocolConfig, packet: &Bytes) -> Result<Vec<Part>, M
     if parts.len() > PARTS_MAX {
         return Err(Malformed("more parts than a message may have"));
     }
-    parts.into_iter().map(|(kind, body)| decode(kind, &body)).collect()
+    parts
+        .into_iter()
+        .map(|(kind, body)| decode(kind, &body))
+        .collect()
 }
 
 /// Decodes a relayed batch, refusing the kinds of parts that must not be relayed.
@@ -148,7 +159,11 @@ impl Io {
     pub(super) fn on_violation(&mut self, peer: &NodeId, reason: &'static str) {
         self.counters.violations += 1;
         let code = CloseCode::PROTOCOL_VIOLATION;
-        self.outputs.push_back(Output::Close { peer: peer.clone(), code, reason });
+        self.outputs.push_back(Output::Close {
+            peer: peer.clone(),
+            code,
+            reason,
+        });
     }
 }
 
@@ -158,7 +173,11 @@ impl Protocol {
         if let Err(Malformed(fault)) = self.take_message(from, bytes, now) {
             let peer = from.clone();
             let code = CloseCode::PROTOCOL_VIOLATION;
-            self.cx.io.outputs.push_back(Output::Close { peer, code, reason: fault });
+            self.cx.io.outputs.push_back(Output::Close {
+                peer,
+                code,
+                reason: fault,
+            });
         }
     }
 
@@ -186,7 +205,9 @@ impl Protocol {
         let result = match message_parts(&self.cx.config, bytes) {
             Ok(parts) => {
                 self.hear(from);
-                parts.into_iter().try_for_each(|part| self.handle_part(from, part))
+                parts
+                    .into_iter()
+                    .try_for_each(|part| self.handle_part(from, part))
             }
             Err(fault) => Err(fault),
         };
@@ -211,7 +232,11 @@ impl Protocol {
             Part::Took(took) => self.on_took(from, &took),
             Part::News(news) => self.on_news(from, &news),
             Part::Pull(pull) => self.on_pull(from, &pull),
-            Part::AskHeld(ask) => self.spreader.kept_polls.on_poll(&mut self.cx, &self.store, from, ask),
+            Part::AskHeld(ask) => {
+                self.spreader
+                    .kept_polls
+                    .on_poll(&mut self.cx, &self.store, from, ask)
+            }
             Part::Held(held) => self.on_poll_answer(from, held, true),
             Part::Lacked(lacked) => self.on_poll_answer(from, lacked, false),
             Part::AskHeldOf(request) => self.on_ask_held_of(from, request),
@@ -219,12 +244,17 @@ impl Protocol {
             Part::NeedsHelp => self.spreader.help_requests.note(&mut self.cx, from),
             Part::Overrule(dots) => self.on_overrule(from, &dots),
             Part::Gone => self.sync_early(from),
-            Part::NeedChain(need) => self.signatures.chains.on_need_chain(&mut self.cx, from, need),
+            Part::NeedChain(need) => self
+                .signatures
+                .chains
+                .on_need_chain(&mut self.cx, from, need),
             Part::Chain(chain) => self.on_chain(from, &chain, false),
             Part::SeenAt(seen) => self.cx.on_seen_at(&mut self.swim.report_limit, from, seen),
             Part::Synced(synced) => self.on_synced(from, synced),
             Part::HandingOver => self.swim.distrust_port(&mut self.cx, from),
-            Part::Lists(heads) => self.lists.on_heads(&mut self.cx, from, &*self.crypto, &heads)?,
+            Part::Lists(heads) => self
+                .lists
+                .on_heads(&mut self.cx, from, &*self.crypto, &heads)?,
             Part::NeedList(need) => self.lists.on_need_list(&mut self.cx, from, need),
             Part::NeedPiece(need) => self.lists.on_need_piece(&mut self.cx, from, need),
             Part::ListPiece(piece) => self.lists.on_piece(&mut self.cx, from, &piece),
@@ -245,8 +275,16 @@ impl Protocol {
                     && is_worth_piggybacking
                     && let Some(body) = signed.checked_body(self.cx.now)
                 {
-                    let signed = SignedClaim { chain: None, ..signed };
-                    self.swim.piggyback.queue(&self.cx.members, &body.node_id, kind::CLAIM, &signed);
+                    let signed = SignedClaim {
+                        chain: None,
+                        ..signed
+                    };
+                    self.swim.piggyback.queue(
+                        &self.cx.members,
+                        &body.node_id,
+                        kind::CLAIM,
+                        &signed,
+                    );
                 }
             }
             Part::Accusation(accusation) => self.on_accusation(from, &accusation),
@@ -257,7 +295,10 @@ impl Protocol {
             Part::Forget(forget) => {
                 self.forget_member(&forget);
             }
-            Part::Conflict(conflict) => self.cx.on_conflict(&mut self.swim.report_limit, from, &conflict),
+            Part::Conflict(conflict) => {
+                self.cx
+                    .on_conflict(&mut self.swim.report_limit, from, &conflict)
+            }
             Part::PortClosed(report) => self.on_port_closed(from, &report),
             Part::InTransit(span) => {
                 self.spreader.in_transit.note(&self.cx, span, from);

@@ -120,7 +120,12 @@ pub(crate) struct Protocol {
 }
 
 impl Protocol {
-    pub(crate) fn new(config: ProtocolConfig, crypto: Arc<dyn CoreCrypto>, seed: u64, now: Now) -> Self {
+    pub(crate) fn new(
+        config: ProtocolConfig,
+        crypto: Arc<dyn CoreCrypto>,
+        seed: u64,
+        now: Now,
+    ) -> Self {
         let me = config.node_id.clone();
         let hash_key = key_of(&config.cluster);
         let rng = fastrand::Rng::with_seed(seed);
@@ -139,7 +144,12 @@ impl Protocol {
         let io = Io::new(rng, config.versions, now.time);
         let members = Members::new(me.clone(), hash_key);
         let mut core = Self {
-            cx: Context { io, members, config, now },
+            cx: Context {
+                io,
+                members,
+                config,
+                now,
+            },
             store,
             sync_state: SyncState::new(now.time),
             retirement: Retirement::new(now),
@@ -202,7 +212,10 @@ impl Protocol {
             Timer::EarlyCheck(id) => self.check_early(&id),
             Timer::CheckEnd(id) => self.end_check(&id, paths),
             Timer::PortCheck(id) => self.continue_port_check(&id),
-            Timer::PortTest => self.swim.port_tests.test_next(&mut self.cx, &mut self.swim.ports),
+            Timer::PortTest => self
+                .swim
+                .port_tests
+                .test_next(&mut self.cx, &mut self.swim.ports),
             Timer::Settled(id) => self.cx.members.forget_slow_start(&id),
             Timer::ReportDeath(id) => self.report_death(&id),
             Timer::Refute => self.refute_now(),
@@ -253,7 +266,10 @@ impl Protocol {
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         // The journal comes first, so that maps have the records of a sync before its end.
-        self.store.poll_journal().map(Output::Mapped).or_else(|| self.cx.io.outputs.pop_front())
+        self.store
+            .poll_journal()
+            .map(Output::Mapped)
+            .or_else(|| self.cx.io.outputs.pop_front())
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
@@ -262,7 +278,10 @@ impl Protocol {
 
     fn sweep(&mut self) {
         let now = self.cx.now;
-        self.cx.io.timers.set(Timer::Sweep, now.time + self.cx.config.sweep_interval());
+        self.cx
+            .io
+            .timers
+            .set(Timer::Sweep, now.time + self.cx.config.sweep_interval());
         self.sweep_membership();
         self.spreader.sweep(now.time);
         self.signatures.sweep(now.time);
@@ -284,7 +303,12 @@ impl Protocol {
     /// Notes the time of an input and detects a paused process, which must not blame peers for the silence.
     fn enter(&mut self, now: Now) {
         self.cx.now = now;
-        let due = self.cx.io.timers.next().map(|due| due.max(self.cx.io.entered));
+        let due = self
+            .cx
+            .io
+            .timers
+            .next()
+            .map(|due| due.max(self.cx.io.entered));
         self.cx.io.entered = self.cx.io.entered.max(now.time);
         let late = due.map_or(Duration::ZERO, |due| now.time.since(due));
         if late > LATE {
@@ -311,7 +335,11 @@ impl Protocol {
     }
 
     pub(crate) fn node(&self, id: &NodeId) -> Option<NodeInfo> {
-        Some(self.swim.indirect.info_of(&self.cx.members, self.cx.members.get(id)?))
+        Some(
+            self.swim
+                .indirect
+                .info_of(&self.cx.members, self.cx.members.get(id)?),
+        )
     }
 
     pub(crate) fn local_node(&self) -> NodeInfo {
@@ -319,15 +347,25 @@ impl Protocol {
     }
 
     pub(crate) fn alive(&self) -> BTreeSet<NodeId> {
-        let alive = self.cx.members.iter().filter(|(_, member)| member.status == NodeStatus::Alive);
+        let alive = self
+            .cx
+            .members
+            .iter()
+            .filter(|(_, member)| member.status == NodeStatus::Alive);
         alive.map(|(id, _)| id.clone()).collect()
     }
 
     /// The alive and suspect members. Those that have not changed are shared with `before`, an earlier result.
     pub(crate) fn live_members(&self, before: &[Arc<LiveMember>]) -> LiveMembers {
-        let live = self.cx.members.iter().filter(|(_, member)| member.is_live());
+        let live = self
+            .cx
+            .members
+            .iter()
+            .filter(|(_, member)| member.is_live());
         live.map(|(id, member)| {
-            let place = before.binary_search_by(|earlier| earlier.node_id.cmp(id)).ok();
+            let place = before
+                .binary_search_by(|earlier| earlier.node_id.cmp(id))
+                .ok();
             member.as_live(place.map(|place| &before[place]))
         })
         .collect()
@@ -341,7 +379,11 @@ impl Protocol {
             since: ago(member.since),
             last_heard: member.heard.map(ago),
             connected: member.linked,
-            accusers: member.suspicion.iter().flat_map(|suspicion| suspicion.accusers().cloned()).collect(),
+            accusers: member
+                .suspicion
+                .iter()
+                .flat_map(|suspicion| suspicion.accusers().cloned())
+                .collect(),
             sees_this_node_at: self.cx.members.seen_elsewhere_by(id),
             suspicion_ends_in: member
                 .suspicion
@@ -353,7 +395,11 @@ impl Protocol {
     pub(crate) fn counters(&self) -> ProtoCounters {
         let health_score = self.swim.health_score();
         let records_held = self.store.len();
-        ProtoCounters { health_score, records_held, ..self.cx.io.counters.clone() }
+        ProtoCounters {
+            health_score,
+            records_held,
+            ..self.cx.io.counters.clone()
+        }
     }
 
     /// The number of records received, whether accepted or not.
@@ -374,7 +420,10 @@ impl Protocol {
     /// The epoch and incarnation of each member.
     #[cfg(any(test, feature = "sim", feature = "fuzzing"))]
     pub(crate) fn lives(&self) -> impl Iterator<Item = (&NodeId, (u64, u64))> {
-        self.cx.members.iter().map(|(id, member)| (id, (member.body.epoch, member.body.incarnation)))
+        self.cx
+            .members
+            .iter()
+            .map(|(id, member)| (id, (member.body.epoch, member.body.incarnation)))
     }
 
     /// The name and length of each queue that peers or time can grow.

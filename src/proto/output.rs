@@ -10,7 +10,8 @@ use crate::proto::{
 };
 use crate::wire::{CloseCode, StreamId};
 use crate::{
-    ClusterEvent, Holders, NodeId, ProbeOutcome, ReviewedOrder, StateChange, StateType, SyncableState,
+    ClusterEvent, Holders, NodeId, ProbeOutcome, ReviewedOrder, StateChange, StateType,
+    SyncableState,
 };
 
 /// An effect for the host to perform.
@@ -29,13 +30,21 @@ pub(crate) enum Output {
     /// the dial is repeated. Only a refusal goes to `handle_dial_failed`.
     DialMissing { to: NodeId, address: SocketAddr },
     /// Find out whether a member's port is open, and pass the answer to `handle_port` if there is one.
-    ProbePort { of: NodeId, address: SocketAddr, probe: u64 },
+    ProbePort {
+        of: NodeId,
+        address: SocketAddr,
+        probe: u64,
+    },
     /// Contact a seed, then call `seed_answered`.
     AskSeed { number: u64 },
     /// A peer sees this node at an address other than the advertised one.
     SeenAt { by: NodeId, address: SocketAddr },
     /// A node's wall clock is, or was at a write, ahead of this node's or behind it.
-    ClockDiffers { node: NodeId, by: Duration, is_ahead: bool },
+    ClockDiffers {
+        node: NodeId,
+        by: Duration,
+        is_ahead: bool,
+    },
     /// The node is synced with a restored state of this age, older than deletions are remembered, that no peer has checked.
     OldState(Duration),
     /// Log a decision on orders.
@@ -51,12 +60,21 @@ pub(crate) enum Output {
     /// Abort the stream in both directions, and report no more events for it.
     Reset { stream: StreamId },
     /// Close the connection to a peer.
-    Close { peer: NodeId, code: CloseCode, reason: &'static str },
+    Close {
+        peer: NodeId,
+        code: CloseCode,
+        reason: &'static str,
+    },
     /// Close a connection that the core does not need, unless the peer dialled it, an exchange is running, or it has
     /// carried direct messages.
     Release { peer: NodeId },
     /// One of this node's probes has ended.
-    Probed { peer: NodeId, probe: u64, took: Duration, outcome: ProbeOutcome },
+    Probed {
+        peer: NodeId,
+        probe: u64,
+        took: Duration,
+        outcome: ProbeOutcome,
+    },
     /// Notify the subscribers.
     Event(ClusterEvent),
     /// Pass accepted or expired records to their type's provider.
@@ -68,7 +86,11 @@ pub(crate) enum Output {
     /// Notify tables of a change and its epoch, visible or not, for types that a writer's death hides.
     Stored(StateChange, u64),
     /// So many records of a peer have arrived, the last of which it wrote at this time.
-    Arrived { source: NodeId, written_ms: u64, records: usize },
+    Arrived {
+        source: NodeId,
+        written_ms: u64,
+        records: usize,
+    },
     /// Notify the providers that a node is dead.
     NodeFailed(NodeId),
     /// A member was removed from the table: drop all that is kept about it.
@@ -90,11 +112,21 @@ pub(crate) enum Output {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CoreDecision {
     /// A hand-off to `relay` was sent again, to `next`.
-    HandoffRepeated { relay: NodeId, next: NodeId, why: &'static str },
+    HandoffRepeated {
+        relay: NodeId,
+        next: NodeId,
+        why: &'static str,
+    },
     /// A hand-off that `relay` has not acknowledged is left to gossip and push-pull.
     HandoffGivenUp { relay: NodeId, why: &'static str },
     /// An order of `writer`, which `peer` has sent, was not stored.
-    OrderRefused { peer: NodeId, writer: NodeId, state_type: StateType, key: String, why: &'static str },
+    OrderRefused {
+        peer: NodeId,
+        writer: NodeId,
+        state_type: StateType,
+        key: String,
+        why: &'static str,
+    },
 }
 
 /// A decision on orders that lack a valid signer.

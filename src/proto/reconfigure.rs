@@ -41,7 +41,8 @@ impl Protocol {
             roles: old.roles,
             ..*new
         };
-        self.store.reconfigure(self.cx.config.tombstone_ttl, self.cx.config.max_batch_size);
+        self.store
+            .reconfigure(self.cx.config.tombstone_ttl, self.cx.config.max_batch_size);
         for ((timer, interval), (_, before)) in self.cx.config.ticks().into_iter().zip(ticks) {
             if interval != before {
                 // A longer interval takes effect after the tick that is already scheduled.
@@ -56,7 +57,10 @@ impl Protocol {
             }
         }
         if (old.kept_connections, old.max_connections)
-            != (self.cx.config.kept_connections, self.cx.config.max_connections)
+            != (
+                self.cx.config.kept_connections,
+                self.cx.config.max_connections,
+            )
         {
             self.plan_overlay();
         }

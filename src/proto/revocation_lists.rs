@@ -143,7 +143,9 @@ impl Protocol {
 impl Lists {
     /// Replaces the lists in force, and returns whether any is newer.
     fn replace(&mut self, lists: Vec<List>) -> bool {
-        let is_news = lists.iter().any(|list| self.is_newer(list.issuer, &list.age));
+        let is_news = lists
+            .iter()
+            .any(|list| self.is_newer(list.issuer, &list.age));
         self.held = lists.into_iter().map(|list| (list.issuer, list)).collect();
         is_news
     }
@@ -158,7 +160,10 @@ impl Lists {
 
     fn advertise(&self, cx: &mut Context, fanout: usize) {
         let Some(heads) = self.heads() else { return };
-        for peer in cx.members.some_alive(&mut cx.io.rng, fanout, &BTreeSet::new()) {
+        for peer in cx
+            .members
+            .some_alive(&mut cx.io.rng, fanout, &BTreeSet::new())
+        {
             cx.send_part(&peer, kind::LISTS, &heads);
         }
     }
@@ -178,20 +183,40 @@ impl Lists {
     }
 
     fn heads(&self) -> Option<ListHeads> {
-        let lists = self.held.values().filter(|list| !list.is_alias).take(ISSUERS_MAX);
-        let heads: Vec<_> =
-            lists.map(|list| ListHead { issuer: list.issuer, age: list.age.clone() }).collect();
+        let lists = self
+            .held
+            .values()
+            .filter(|list| !list.is_alias)
+            .take(ISSUERS_MAX);
+        let heads: Vec<_> = lists
+            .map(|list| ListHead {
+                issuer: list.issuer,
+                age: list.age.clone(),
+            })
+            .collect();
         (!heads.is_empty()).then_some(ListHeads { heads })
     }
 
     pub(super) fn on_need_list(&mut self, cx: &mut Context, peer: &NodeId, need: NeedList) {
-        self.on_need_piece(cx, peer, NeedPiece { issuer: need.issuer, index: 0 });
+        self.on_need_piece(
+            cx,
+            peer,
+            NeedPiece {
+                issuer: need.issuer,
+                index: 0,
+            },
+        );
     }
 
     /// Sends a piece of a long list, or all of a short one.
     pub(super) fn on_need_piece(&mut self, cx: &mut Context, peer: &NodeId, need: NeedPiece) {
         let NeedPiece { issuer, index } = need;
-        let Some(List { age, bytes: list, .. }) = self.held.get(&issuer).cloned() else { return };
+        let Some(List {
+            age, bytes: list, ..
+        }) = self.held.get(&issuer).cloned()
+        else {
+            return;
+        };
         let key = (issuer, peer.clone());
         let is_long = list.len() > limits::LIST_LEN_MAX;
         let is_repeated = self.served.get(&key).is_some_and(|(sent, piece, at)| {
@@ -211,7 +236,17 @@ impl Lists {
         } else if let Some(piece) = pieces.nth(index as usize) {
             let is_last = pieces.next().is_none();
             let bytes = list.slice_ref(piece);
-            cx.send_part(peer, kind::LIST_PIECE, &ListPiece { issuer, age, index, last: is_last, bytes });
+            cx.send_part(
+                peer,
+                kind::LIST_PIECE,
+                &ListPiece {
+                    issuer,
+                    age,
+                    index,
+                    last: is_last,
+                    bytes,
+                },
+            );
         }
     }
 }
@@ -226,7 +261,9 @@ impl Lists {
         crypto: &dyn CoreCrypto,
         offer: &ListHeads,
     ) -> Result<(), Malformed> {
-        if offer.heads.len() > ISSUERS_MAX || offer.heads.iter().any(|head| head.age.len() > AGE_LEN_MAX) {
+        if offer.heads.len() > ISSUERS_MAX
+            || offer.heads.iter().any(|head| head.age.len() > AGE_LEN_MAX)
+        {
             return Err(Malformed(
                 "more revocation lists than a node may have, or one with too long a number",
             ));
@@ -246,23 +283,44 @@ impl Lists {
         let is_awaited = |((issuer, _), asked): (&(u64, NodeId), &Asked)| {
             *issuer == head.issuer && cx.now.time.since(asked.first) < WAIT
         };
-        let is_distrusted = self.distrusted.get(peer).is_some_and(|at| cx.now.time.since(*at) < DISTRUST);
-        if is_distrusted || is_asked || self.asked.iter().any(is_awaited) || self.asked.len() >= ISSUERS_MAX {
+        let is_distrusted = self
+            .distrusted
+            .get(peer)
+            .is_some_and(|at| cx.now.time.since(*at) < DISTRUST);
+        if is_distrusted
+            || is_asked
+            || self.asked.iter().any(is_awaited)
+            || self.asked.len() >= ISSUERS_MAX
+        {
             return;
         }
         let asked = Asked::new(head.age.clone(), cx.now);
         self.asked.insert((head.issuer, peer.clone()), asked);
-        cx.send_part(peer, kind::NEED_LIST, &NeedList { issuer: head.issuer });
+        cx.send_part(
+            peer,
+            kind::NEED_LIST,
+            &NeedList {
+                issuer: head.issuer,
+            },
+        );
         cx.plan_gossip();
     }
 
     fn ask_again(&mut self, cx: &mut Context) {
         for (&(issuer, ref peer), asked) in self.asked.iter_mut() {
-            let is_lacking = self.held.get(&issuer).is_none_or(|held| held.age < asked.promised);
+            let is_lacking = self
+                .held
+                .get(&issuer)
+                .is_none_or(|held| held.age < asked.promised);
             let wait = if asked.pieces == 0 { WAIT } else { PIECE_WAIT };
             // A second copy would only queue behind the first.
-            let is_arriving = asked.arriving.is_some_and(|at| cx.now.time.since(at) < limits::FRAME);
-            if is_lacking && !is_arriving && asked.times < TIMES_MAX && cx.now.time.since(asked.last) >= wait
+            let is_arriving = asked
+                .arriving
+                .is_some_and(|at| cx.now.time.since(at) < limits::FRAME);
+            if is_lacking
+                && !is_arriving
+                && asked.times < TIMES_MAX
+                && cx.now.time.since(asked.last) >= wait
             {
                 asked.last = cx.now.time;
                 asked.times += 1;
@@ -286,18 +344,24 @@ impl Lists {
     pub(super) fn on_piece(&mut self, cx: &mut Context, peer: &NodeId, piece: &ListPiece) {
         let issuer = piece.issuer;
         let key = (piece.issuer, peer.clone());
-        let is_next = self.asked.get(&key).is_some_and(|of| of.is_open(cx.now) && of.pieces == piece.index);
+        let is_next = self
+            .asked
+            .get(&key)
+            .is_some_and(|of| of.is_open(cx.now) && of.pieces == piece.index);
         if !is_next {
             cx.io.counters.lists_unasked += 1;
             return;
         }
-        let Some(mut asked) = self.asked.remove(&key) else { return };
+        let Some(mut asked) = self.asked.remove(&key) else {
+            return;
+        };
         if piece.bytes.len() > PIECE_LEN || piece.index >= PIECES_MAX {
             self.distrust(cx, peer);
             return;
         }
         let mut downloads = self.asked.iter().filter(|(_, other)| other.pieces > 0);
-        let is_busy = downloads.clone().count() >= DOWNLOADS_MAX || downloads.any(|((_, of), _)| of == peer);
+        let is_busy =
+            downloads.clone().count() >= DOWNLOADS_MAX || downloads.any(|((_, of), _)| of == peer);
         let is_replaced = piece.age != asked.promised;
         if is_busy || is_replaced {
             // A busy node asks again. Otherwise the request lapses, so that the peer cannot start over at will.
@@ -313,8 +377,14 @@ impl Lists {
             return;
         }
         let index = piece.index + 1;
-        self.asked
-            .insert(key, Asked { pieces: index, bytes: asked.bytes, ..Asked::new(asked.promised, cx.now) });
+        self.asked.insert(
+            key,
+            Asked {
+                pieces: index,
+                bytes: asked.bytes,
+                ..Asked::new(asked.promised, cx.now)
+            },
+        );
         cx.send_part(peer, kind::NEED_PIECE, &NeedPiece { issuer, index });
     }
 
@@ -335,8 +405,16 @@ impl Lists {
     fn pass_to_host(&self, cx: &mut Context, peer: &NodeId, issuer: u64, age: Bytes, bytes: Bytes) {
         // Another peer may have sent it meanwhile.
         if self.is_newer(issuer, &age) {
-            let list = List { issuer, age, bytes, is_alias: false };
-            cx.io.outputs.push_back(Output::List { from: peer.clone(), list });
+            let list = List {
+                issuer,
+                age,
+                bytes,
+                is_alias: false,
+            };
+            cx.io.outputs.push_back(Output::List {
+                from: peer.clone(),
+                list,
+            });
         } else {
             cx.io.counters.lists_known += 1;
         }
@@ -356,8 +434,10 @@ impl Lists {
 
     pub(super) fn sweep(&mut self, now: Now) {
         self.asked.retain(|_, asked| asked.is_open(now));
-        self.distrusted.retain(|_, at| now.time.since(*at) < DISTRUST);
-        self.served.retain(|_, (.., at)| now.time.since(*at) < SERVE_EVERY);
+        self.distrusted
+            .retain(|_, at| now.time.since(*at) < DISTRUST);
+        self.served
+            .retain(|_, (.., at)| now.time.since(*at) < SERVE_EVERY);
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]

@@ -27,12 +27,16 @@ impl RoleRules {
     /// The names of the types whose records are orders once roles are on.
     pub(crate) fn guarded(&self) -> impl Iterator<Item = &str> {
         let built_in = BuiltIn::ALL.iter().filter(|of| of.is_guarded());
-        built_in.map(|of| of.name()).chain(self.further.iter().map(String::as_str))
+        built_in
+            .map(|of| of.name())
+            .chain(self.further.iter().map(String::as_str))
     }
 
     #[inline]
     pub(crate) fn guards(&self, name: &str) -> bool {
-        self.is_on() && (BuiltIn::named(name).is_some_and(BuiltIn::is_guarded) || self.further.contains(name))
+        self.is_on()
+            && (BuiltIn::named(name).is_some_and(BuiltIn::is_guarded)
+                || self.further.contains(name))
     }
 
     /// Whether only signed records tell this node anything about a type: a peer's coverage of its dots does not count.
@@ -43,12 +47,16 @@ impl RoleRules {
 
     #[inline]
     pub(crate) fn signs(&self, name: &str) -> bool {
-        self.is_on() && (BuiltIn::named(name).is_some_and(BuiltIn::is_signed) || self.further.contains(name))
+        self.is_on()
+            && (BuiltIn::named(name).is_some_and(BuiltIn::is_signed) || self.further.contains(name))
     }
 
     /// Whether coverage counts. A false one would hide orders, and would later make them look deleted.
     pub(crate) fn believes(&self, covers: &Covers) -> bool {
-        !covers.vectors.iter().any(|dots| self.enforces(&dots.state_type.name))
+        !covers
+            .vectors
+            .iter()
+            .any(|dots| self.enforces(&dots.state_type.name))
     }
 
     /// Adds the types that roles sign.
@@ -58,7 +66,12 @@ impl RoleRules {
             Signed::Types(names) if self.is_on() => names,
             signed => return signed,
         };
-        names.extend(BuiltIn::ALL.iter().filter(|of| of.is_signed()).map(|of| of.name().into()));
+        names.extend(
+            BuiltIn::ALL
+                .iter()
+                .filter(|of| of.is_signed())
+                .map(|of| of.name().into()),
+        );
         names.extend(self.further.iter().cloned());
         Signed::Types(names)
     }
@@ -67,7 +80,9 @@ impl RoleRules {
 /// Whether grants allow records of a guarded type. The records that accompany an order need only that order's grant.
 pub(crate) fn permits(grants: &Grants, name: &str) -> bool {
     match BuiltIn::named(name).map(BuiltIn::writer) {
-        Some(Writer::GrantedFor(orders)) => orders.iter().any(|order| grants.may_write(order.name())),
+        Some(Writer::GrantedFor(orders)) => {
+            orders.iter().any(|order| grants.may_write(order.name()))
+        }
         Some(Writer::Operator) => grants.is_operator(),
         // A type that any member may write is guarded only by `guard-types`.
         Some(Writer::Granted | Writer::Member) | None => grants.may_write(name),

@@ -67,7 +67,10 @@ impl Refused {
         let mut effects = Vec::new();
         left.extend(store.merge(&batch, cx.now, &mut effects).refused);
         if !left.is_empty() {
-            self.dots.entry(batch.entry_key()).or_default().union(&left.into_iter().collect());
+            self.dots
+                .entry(batch.entry_key())
+                .or_default()
+                .union(&left.into_iter().collect());
         }
         Some(effects)
     }
@@ -75,15 +78,25 @@ impl Refused {
     /// Restores a version vector, without the dots of refused records.
     fn restore_covers(&self, store: &mut Store, covers: &Covers, spent: &SpentDates, now: Now) {
         // No peer may have the records of a wrong epoch. Those that they superseded would count as deleted.
-        let wrong = self.dots.keys().filter(|(.., epoch)| is_future(*epoch, now.wall_ms));
+        let wrong = self
+            .dots
+            .keys()
+            .filter(|(.., epoch)| is_future(*epoch, now.wall_ms));
         let wrong: BTreeSet<_> = wrong.map(|(of, ..)| of.clone()).collect();
         for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
-            let Some((of, known)) = store.kept_dots(dots).filter(|(of, _)| !wrong.contains(of)) else {
+            let Some((of, known)) = store.kept_dots(dots).filter(|(of, _)| !wrong.contains(of))
+            else {
                 continue;
             };
-            let known =
-                self.dots.get(&dots.entry_key()).map_or(known.clone(), |refused| known.minus(refused));
-            store.cover(&of, &Vector::from([((dots.source.clone(), dots.epoch), known)]), now);
+            let known = self
+                .dots
+                .get(&dots.entry_key())
+                .map_or(known.clone(), |refused| known.minus(refused));
+            store.cover(
+                &of,
+                &Vector::from([((dots.source.clone(), dots.epoch), known)]),
+                now,
+            );
             store.raise_floor(&of, &dots.source, dots.epoch, *floor);
         }
         store.take_spent(&covers.vectors, spent, now);
@@ -95,7 +108,9 @@ fn coverage(store: &Store, of: &StateType) -> Covers {
     let mut covers = Covers::default();
     for ((source, epoch), ranges) in store.vector(of) {
         covers.floors.push(store.floor(of, &source, epoch));
-        covers.vectors.push(Dots::new(of, &source, epoch, ranges.to_wire()));
+        covers
+            .vectors
+            .push(Dots::new(of, &source, epoch, ranges.to_wire()));
     }
     covers
 }
@@ -103,7 +118,11 @@ fn coverage(store: &Store, of: &StateType) -> Covers {
 impl Protocol {
     /// The addresses of the other live members.
     pub(crate) fn peer_addresses(&self) -> BTreeSet<SocketAddr> {
-        let live = self.cx.members.others().filter(|(_, member)| member.is_live());
+        let live = self
+            .cx
+            .members
+            .others()
+            .filter(|(_, member)| member.is_live());
         live.map(|(_, member)| member.body.address).collect()
     }
 
@@ -113,7 +132,11 @@ impl Protocol {
         if self.swim.leave.has_begun() {
             return BTreeSet::new();
         }
-        let left = self.cx.members.others().filter(|(_, member)| member.body.left);
+        let left = self
+            .cx
+            .members
+            .others()
+            .filter(|(_, member)| member.body.left);
         left.map(|(_, member)| member.body.address).collect()
     }
 
@@ -124,7 +147,10 @@ impl Protocol {
 
     /// Hashes of the member table and the store, to detect whether a snapshot is stale.
     pub(crate) fn hashes(&self) -> (u64, u64) {
-        (self.cx.members.hash(), self.store.digest_all(&BTreeSet::new()))
+        (
+            self.cx.members.hash(),
+            self.store.digest_all(&BTreeSet::new()),
+        )
     }
 
     pub(crate) fn kept_types(&self) -> Vec<StateType> {
@@ -142,8 +168,15 @@ impl Protocol {
         for batch in &batches {
             // Gaps below the last record were superseded by records in this snapshot.
             let last = batch.records.last().map_or(1, |record| record.seq);
-            let known = self.store.ranges(of, &batch.source, batch.epoch).within(1, last);
-            written.dots.entry((batch.source.clone(), batch.epoch)).or_default().union(&known);
+            let known = self
+                .store
+                .ranges(of, &batch.source, batch.epoch)
+                .within(1, last);
+            written
+                .dots
+                .entry((batch.source.clone(), batch.epoch))
+                .or_default()
+                .union(&known);
             let chains = &self.signatures.chains;
             chains.add_all(&self.cx, batch, &mut written.chains, &mut packet);
             packet.push(kind::RECORDS, batch);
@@ -163,10 +196,15 @@ impl Protocol {
         let mut packet = Packet::new();
         let mut chains = BTreeSet::new();
         for batch in self.restored.guesses.lapsed(&self.store) {
-            self.signatures.chains.add_all(&self.cx, &batch, &mut chains, &mut packet);
+            self.signatures
+                .chains
+                .add_all(&self.cx, &batch, &mut chains, &mut packet);
             packet.push(kind::LAPSED, &batch);
         }
-        let retired = self.restored.file.retired(&self.cx.io, &self.store, &self.sync_state, now);
+        let retired = self
+            .restored
+            .file
+            .retired(&self.cx.io, &self.store, &self.sync_state, now);
         packet.push(kind::RETIRED, &retired);
         packet.into_bytes()
     }
@@ -210,7 +248,9 @@ impl Protocol {
                     let Chain { node_id, chain } = codec::decode(&body)?;
                     if self.crypto.has_issued(&node_id, &chain) {
                         let place = (node_id, chain_hash(&chain));
-                        self.signatures.chains.keep(&self.store, &self.cx.members, &place, chain);
+                        self.signatures
+                            .chains
+                            .keep(&self.store, &self.cx.members, &place, chain);
                     }
                 }
                 kind::SPENT => spent = codec::decode(&body)?,
@@ -234,7 +274,11 @@ impl Protocol {
                     }
                 }
                 kind::RETIRED => {
-                    self.restored.file.restore(&mut self.store, &codec::decode(&body)?, self.cx.now);
+                    self.restored.file.restore(
+                        &mut self.store,
+                        &codec::decode(&body)?,
+                        self.cx.now,
+                    );
                 }
                 _ if kind >= codec::OPTIONAL_FROM => {}
                 _ => return Err(Malformed("a part that does not belong in a snapshot")),
@@ -260,19 +304,28 @@ mod tests {
     }
 
     fn write(core: &mut Protocol, key: &str, value: &str, ms: u64) {
-        core.broadcast(&"routes".into(), key, text(value), Options::default(), at(ms)).unwrap();
+        core.broadcast(
+            &"routes".into(),
+            key,
+            text(value),
+            Options::default(),
+            at(ms),
+        )
+        .unwrap();
     }
 
     /// Restores one core's snapshot into another.
     fn pass_on(from: &Protocol, to: &mut Protocol, ms: u64) {
-        let (of, mut written, mut refused) = ("routes".into(), Written::default(), Refused::default());
+        let (of, mut written, mut refused) =
+            ("routes".into(), Written::default(), Refused::default());
         loop {
             let (slice, is_last) = match from.snapshot_slice(&of, &mut written, at(ms)) {
                 Slice::Some(slice) => (slice, false),
                 Slice::Last(slice) => (slice, true),
                 Slice::Void => panic!("nothing was dropped"),
             };
-            to.restore(&slice, at(ms).wall_ms, &mut refused, at(ms)).unwrap();
+            to.restore(&slice, at(ms).wall_ms, &mut refused, at(ms))
+                .unwrap();
             if is_last {
                 return;
             }
@@ -283,14 +336,23 @@ mod tests {
     fn a_restored_snapshot_has_the_same_records_and_version_vector() {
         let mut before = core("a");
         for number in 0..10_000 {
-            write(&mut before, &format!("k{}", number % 3_000), &format!("v{number}"), 1);
+            write(
+                &mut before,
+                &format!("k{}", number % 3_000),
+                &format!("v{number}"),
+                1,
+            );
         }
         before.remove(&"routes".into(), "k7", at(2));
         let mut after = core_with("a", |config| config.epoch += 5_000);
         pass_on(&before, &mut after, 6_000);
         drain(&mut after);
         assert_eq!(after.states(&"routes".into()).len(), 2_999);
-        assert_eq!(after.fingerprint().1, before.fingerprint().1, "no peer would find a difference");
+        assert_eq!(
+            after.fingerprint().1,
+            before.fingerprint().1,
+            "no peer would find a difference"
+        );
         // The restored node writes under its own dots.
         write(&mut after, "k7", "again", 6_001);
         assert_eq!(after.states(&"routes".into()).len(), 3_000);
@@ -337,14 +399,24 @@ mod tests {
     fn a_write_during_a_snapshot_is_either_included_or_not_covered() {
         let (mut before, mut after) = (core("a"), core("b"));
         for number in 0..9_000 {
-            write(&mut before, &format!("k{number}"), &format!("{number:0100}"), 1);
+            write(
+                &mut before,
+                &format!("k{number}"),
+                &format!("{number:0100}"),
+                1,
+            );
         }
-        let (of, mut written, mut refused) = ("routes".into(), Written::default(), Refused::default());
+        let (of, mut written, mut refused) =
+            ("routes".into(), Written::default(), Refused::default());
         let mut slices = 0;
         loop {
             let slice = before.snapshot_slice(&of, &mut written, at(2));
-            let (Slice::Some(bytes) | Slice::Last(bytes)) = &slice else { panic!("nothing was dropped") };
-            after.restore(bytes, at(2).wall_ms, &mut refused, at(2)).unwrap();
+            let (Slice::Some(bytes) | Slice::Last(bytes)) = &slice else {
+                panic!("nothing was dropped")
+            };
+            after
+                .restore(bytes, at(2).wall_ms, &mut refused, at(2))
+                .unwrap();
             if matches!(slice, Slice::Last(_)) {
                 break;
             }

@@ -18,7 +18,12 @@ pub(crate) struct SyncState {
 
 impl SyncState {
     pub(super) fn new(now: Time) -> Self {
-        Self { is_synced: false, is_introduced: false, changed: now, purges: VecDeque::new() }
+        Self {
+            is_synced: false,
+            is_introduced: false,
+            changed: now,
+            purges: VecDeque::new(),
+        }
     }
 
     /// Whether the initial sync is complete.

@@ -32,7 +32,11 @@ impl Time {
 
     /// Time elapsed since `earlier`; zero if that is in the future.
     pub(crate) const fn since(self, earlier: Self) -> Duration {
-        Duration::from_micros(if self.0 > earlier.0 { self.0.abs_diff(earlier.0) } else { 0 })
+        Duration::from_micros(if self.0 > earlier.0 {
+            self.0.abs_diff(earlier.0)
+        } else {
+            0
+        })
     }
 }
 
@@ -40,7 +44,10 @@ impl Add<Duration> for Time {
     type Output = Self;
 
     fn add(self, wait: Duration) -> Self {
-        Self(self.0.saturating_add(i64::try_from(wait.as_micros()).unwrap_or(i64::MAX)))
+        Self(
+            self.0
+                .saturating_add(i64::try_from(wait.as_micros()).unwrap_or(i64::MAX)),
+        )
     }
 }
 
@@ -54,7 +61,10 @@ impl Sub<Duration> for Time {
     type Output = Self;
 
     fn sub(self, wait: Duration) -> Self {
-        Self(self.0.saturating_sub(i64::try_from(wait.as_micros()).unwrap_or(i64::MAX)))
+        Self(
+            self.0
+                .saturating_sub(i64::try_from(wait.as_micros()).unwrap_or(i64::MAX)),
+        )
     }
 }
 
@@ -83,7 +93,9 @@ impl Now {
 
 pub(crate) fn wall_time(wall_ms: u64) -> SystemTime {
     // A peer's number may be beyond what the platform can represent.
-    UNIX_EPOCH.checked_add(Duration::from_millis(wall_ms)).unwrap_or(UNIX_EPOCH)
+    UNIX_EPOCH
+        .checked_add(Duration::from_millis(wall_ms))
+        .unwrap_or(UNIX_EPOCH)
 }
 
 /// Milliseconds since 1970; zero for earlier times.

@@ -123,7 +123,9 @@ impl Timers {
     }
 
     pub(crate) fn at(&self, timer: &Timer) -> Option<Time> {
-        self.place(timer).map(|place| self.few[place].0).or_else(|| self.at.get(timer).copied())
+        self.place(timer)
+            .map(|place| self.few[place].0)
+            .or_else(|| self.at.get(timer).copied())
     }
 
     fn place(&self, timer: &Timer) -> Option<usize> {
@@ -131,14 +133,21 @@ impl Timers {
     }
 
     pub(crate) fn next(&self) -> Option<Time> {
-        self.few.last().into_iter().chain(self.due.first()).map(|(at, _)| *at).min()
+        self.few
+            .last()
+            .into_iter()
+            .chain(self.due.first())
+            .map(|(at, _)| *at)
+            .min()
     }
 
     pub(crate) fn pop_due(&mut self, now: Time) -> Option<Timer> {
         if self.next()? > now {
             return None;
         }
-        if let Some((_, timer)) = self.few.pop_if(|last| self.due.first().is_none_or(|first| *last < *first))
+        if let Some((_, timer)) = self
+            .few
+            .pop_if(|last| self.due.first().is_none_or(|first| *last < *first))
         {
             return Some(timer);
         }
@@ -149,8 +158,13 @@ impl Timers {
 
     /// Postpones the matching timers.
     pub(crate) fn put_off(&mut self, delay: Duration, which: impl Fn(&Timer) -> bool) {
-        let moved: Vec<_> =
-            self.few.iter().chain(&self.due).filter(|(_, timer)| which(timer)).cloned().collect();
+        let moved: Vec<_> = self
+            .few
+            .iter()
+            .chain(&self.due)
+            .filter(|(_, timer)| which(timer))
+            .cloned()
+            .collect();
         for (at, timer) in moved {
             self.set(timer, at + delay);
         }
@@ -189,7 +203,9 @@ mod tests {
             if rng.u8(..3) > 0 {
                 timers.set(timer.clone(), at);
                 model.insert(timer, at);
-            } else if let Some((at, first)) = model.iter().map(|(timer, at)| (*at, timer.clone())).min() {
+            } else if let Some((at, first)) =
+                model.iter().map(|(timer, at)| (*at, timer.clone())).min()
+            {
                 model.remove(&first);
                 assert_eq!((timers.next(), timers.pop_due(at)), (Some(at), Some(first)));
             }
@@ -202,6 +218,9 @@ mod tests {
         timers.set(Timer::Gossip, ms(1));
         timers.set(Timer::Leave, ms(1));
         timers.put_off(Duration::from_millis(4), |timer| *timer == Timer::Leave);
-        assert_eq!((timers.at(&Timer::Gossip), timers.at(&Timer::Leave)), (Some(ms(1)), Some(ms(5))));
+        assert_eq!(
+            (timers.at(&Timer::Gossip), timers.at(&Timer::Leave)),
+            (Some(ms(1)), Some(ms(5)))
+        );
     }
 }

@@ -44,7 +44,10 @@ impl UnknownRoots {
         now: Now,
     ) {
         let id = &claim.body.node_id;
-        if !(claim.names_chain() && crypto.is_of_unknown_root(id, claim.chain) && claim.is_by_key(crypto)) {
+        if !(claim.names_chain()
+            && crypto.is_of_unknown_root(id, claim.chain)
+            && claim.is_by_key(crypto))
+        {
             io.counters.claims_forged += 1;
         } else if self.note_chain((id.clone(), claim.signed.chain_hash), now.time) {
             io.counters.claims_unknown += 1;
@@ -66,10 +69,20 @@ impl UnknownRoots {
     }
 
     /// Notes a refused record and returns whether it is new.
-    pub(super) fn note_record(&mut self, peer: &NodeId, place: EntryKey, seq: u64, now: Time) -> bool {
+    pub(super) fn note_record(
+        &mut self,
+        peer: &NodeId,
+        place: EntryKey,
+        seq: u64,
+        now: Time,
+    ) -> bool {
         let sent = (peer.clone(), place.clone());
         if self.refused.len() < REMEMBERED_MAX || self.refused.contains_key(&sent) {
-            let fresh = || Refused { dots: Ranges::default(), since: now, stays: None };
+            let fresh = || Refused {
+                dots: Ranges::default(),
+                since: now,
+                stays: None,
+            };
             let refused = self.refused.entry(sent).or_insert_with(fresh);
             refused.dots.insert(seq);
             refused.dots.truncate(RANGES_MAX);
@@ -84,8 +97,14 @@ impl UnknownRoots {
     }
 
     /// The dots that a peer need not resend yet, with the hash to echo so that it sees no divergence.
-    pub(super) fn spared_by(&self, peer: &NodeId) -> impl Iterator<Item = (&EntryKey, &Ranges, u64)> {
-        let of_peer = self.refused.iter().filter(move |((sender, _), _)| sender == peer);
+    pub(super) fn spared_by(
+        &self,
+        peer: &NodeId,
+    ) -> impl Iterator<Item = (&EntryKey, &Ranges, u64)> {
+        let of_peer = self
+            .refused
+            .iter()
+            .filter(move |((sender, _), _)| sender == peer);
         of_peer.filter_map(|((_, place), refused)| Some((place, &refused.dots, refused.stays?)))
     }
 
@@ -103,7 +122,8 @@ impl UnknownRoots {
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
-        self.refused.retain(|_, refused| now.since(refused.since) < ASK_AGAIN);
+        self.refused
+            .retain(|_, refused| now.since(refused.since) < ASK_AGAIN);
     }
 }
 
@@ -113,12 +133,14 @@ impl Protocol {
     pub(super) fn on_roots_changed(&mut self) {
         self.unknown = UnknownRoots::default();
         let is_lost = |id: &NodeId, hash: u64| {
-            self.cx.members.chain(hash).is_some_and(|chain| self.crypto.is_of_unknown_root(id, &chain))
+            self.cx
+                .members
+                .chain(hash)
+                .is_some_and(|chain| self.crypto.is_of_unknown_root(id, &chain))
         };
-        let lost = self
-            .cx
-            .members
-            .ids_where(|m| !m.is_live() && m.body.left && is_lost(&m.body.node_id, m.signed.chain_hash));
+        let lost = self.cx.members.ids_where(|m| {
+            !m.is_live() && m.body.left && is_lost(&m.body.node_id, m.signed.chain_hash)
+        });
         for id in lost {
             self.remove_member(&id);
         }
@@ -134,12 +156,30 @@ mod tests {
     fn refused_records_are_suppressed_only_for_their_sender_and_for_a_time() {
         let mut unknown = UnknownRoots::default();
         let place = (StateType::shared("routes"), id("a"), 7);
-        assert!(unknown.note_record(&id("m"), place.clone(), 1, Time::ZERO), "it counts");
-        assert!(!unknown.note_record(&id("b"), place.clone(), 1, Time::ZERO), "once");
+        assert!(
+            unknown.note_record(&id("m"), place.clone(), 1, Time::ZERO),
+            "it counts"
+        );
+        assert!(
+            !unknown.note_record(&id("b"), place.clone(), 1, Time::ZERO),
+            "once"
+        );
         let spared = |unknown: &UnknownRoots, peer: &str| unknown.spared_by(&id(peer)).count();
         assert_eq!(spared(&unknown, "m"), 0, "it has not sent its hash yet");
-        let dots = Dots { state_type: (&place.0).into(), source: id("a"), epoch: 7, ranges: vec![(1, 1)] };
-        unknown.note_stays(&id("m"), &Wants { vectors: vec![dots], stays: vec![5], ..Wants::default() });
+        let dots = Dots {
+            state_type: (&place.0).into(),
+            source: id("a"),
+            epoch: 7,
+            ranges: vec![(1, 1)],
+        };
+        unknown.note_stays(
+            &id("m"),
+            &Wants {
+                vectors: vec![dots],
+                stays: vec![5],
+                ..Wants::default()
+            },
+        );
         assert_eq!((spared(&unknown, "m"), spared(&unknown, "b")), (1, 0));
         unknown.sweep(Time::ZERO + ASK_AGAIN);
         assert_eq!(spared(&unknown, "m"), 0);

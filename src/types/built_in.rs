@@ -173,7 +173,10 @@ mod tests {
             Granted => "its own grant".into(),
             Operator => "`operator`".into(),
             GrantedFor(orders) => {
-                let names: Vec<_> = orders.iter().map(|order| format!("`{}`", order.name())).collect();
+                let names: Vec<_> = orders
+                    .iter()
+                    .map(|order| format!("`{}`", order.name()))
+                    .collect();
                 format!("the grant for {}", names.join(" or "))
             }
         }
@@ -182,7 +185,12 @@ mod tests {
     fn in_the_manual(of: BuiltIn) -> String {
         let cells = [
             format!("`{}`", of.name()),
-            if of.is_per_node() { "per-node" } else { "shared" }.into(),
+            if of.is_per_node() {
+                "per-node"
+            } else {
+                "shared"
+            }
+            .into(),
             in_words(of.writer()),
             yes_or_no(of.is_signed()).into(),
             format!("{:?}", of.priority()).to_lowercase(),
@@ -194,8 +202,13 @@ mod tests {
     #[test]
     fn the_manual_has_the_same_table() {
         let page = include_str!("../../docs/internals/protocol/state.md");
-        let below_head = page.lines().skip_while(|line| !line.starts_with("| type | kind |")).skip(2);
-        let rows: Vec<_> = below_head.take_while(|line| line.starts_with('|')).collect();
+        let below_head = page
+            .lines()
+            .skip_while(|line| !line.starts_with("| type | kind |"))
+            .skip(2);
+        let rows: Vec<_> = below_head
+            .take_while(|line| line.starts_with('|'))
+            .collect();
         let expected: Vec<_> = BuiltIn::ALL.iter().copied().map(in_the_manual).collect();
         assert_eq!(rows, expected);
     }

@@ -21,7 +21,8 @@ pub(crate) fn key_of(target: &str, name: &str) -> String {
 
 /// Splits a key into target and order name. The name is empty for an order written as a plain record.
 pub(crate) fn parts_of(key: &str) -> (&str, &str) {
-    let is_name = |name: &str| name.len() == NAME_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_name =
+        |name: &str| name.len() == NAME_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     match key.rsplit_once(DIVIDER) {
         Some((target, name)) if !target.is_empty() && is_name(name) => (target, name),
         _ => (key, ""),

@@ -123,7 +123,9 @@ pub enum Error {
         reason: String,
     },
     /// An address did not answer in time.
-    #[error("{address} did not answer: {reason}; check the address, the port and the firewall (UDP)")]
+    #[error(
+        "{address} did not answer: {reason}; check the address, the port and the firewall (UDP)"
+    )]
     Unreachable {
         /// The address that was dialled.
         address: String,
@@ -169,7 +171,9 @@ pub enum Error {
         state_type: String,
     },
     /// A table of this type is already attached.
-    #[error("a table of {state_type} is attached to this cluster; clone that one, or drop it first")]
+    #[error(
+        "a table of {state_type} is attached to this cluster; clone that one, or drop it first"
+    )]
     TableAttached {
         /// The type.
         state_type: String,
@@ -216,7 +220,9 @@ pub enum Error {
         fault: String,
     },
     /// A value is over the size limit.
-    #[error("value of at least {size} bytes: the limit is {limit}; split it, or share a reference to it")]
+    #[error(
+        "value of at least {size} bytes: the limit is {limit}; split it, or share a reference to it"
+    )]
     ValueTooLarge {
         /// How many bytes it had when the limit was passed.
         size: usize,
@@ -278,7 +284,9 @@ pub enum Error {
         limit: usize,
     },
     /// A [table](crate::lb) that is attached to this node cannot read the value. Nothing was written.
-    #[error("record {state_type}/{key:?}: no load balancer can read its value ({fault}); write {expected}")]
+    #[error(
+        "record {state_type}/{key:?}: no load balancer can read its value ({fault}); write {expected}"
+    )]
     #[non_exhaustive]
     Unreadable {
         /// The type.
@@ -333,7 +341,9 @@ pub enum Error {
         name: String,
     },
     /// A channel has a reader already.
-    #[error("channel {channel:?} has a handler or a reader already; unsubscribe or drop that one first")]
+    #[error(
+        "channel {channel:?} has a handler or a reader already; unsubscribe or drop that one first"
+    )]
     HandlerExists {
         /// The channel.
         channel: String,
@@ -452,8 +462,17 @@ impl Error {
         source: std::io::Error,
         remedy: impl Into<String>,
     ) -> Self {
-        let path = if shown::may_be_key(&path.to_string_lossy()) { Path::new(shown::HIDDEN) } else { path };
-        Self::File { action, path: path.into(), source, remedy: remedy.into() }
+        let path = if shown::may_be_key(&path.to_string_lossy()) {
+            Path::new(shown::HIDDEN)
+        } else {
+            path
+        };
+        Self::File {
+            action,
+            path: path.into(),
+            source,
+            remedy: remedy.into(),
+        }
     }
 }
 
@@ -509,7 +528,10 @@ impl DirectFault {
     #[must_use]
     pub const fn may_have_arrived(&self) -> bool {
         match self {
-            Self::TimedOut { may_have_arrived, .. } | Self::Lost { may_have_arrived } => *may_have_arrived,
+            Self::TimedOut {
+                may_have_arrived, ..
+            }
+            | Self::Lost { may_have_arrived } => *may_have_arrived,
             Self::Failed { .. } => true,
             _ => false,
         }
@@ -517,20 +539,35 @@ impl DirectFault {
 }
 
 const fn arrived(may: bool) -> &'static str {
-    if may { "may have arrived, and be handled" } else { "has not arrived" }
+    if may {
+        "may have arrived, and be handled"
+    } else {
+        "has not arrived"
+    }
 }
 
 /// Formats a count of faults, then one per line.
 fn listed(faults: &[ConfigFault]) -> String {
-    let count = format!("{} fault{}:", faults.len(), if faults.len() == 1 { "" } else { "s" });
-    faults.iter().fold(count, |text, fault| text + "\n  " + &fault.to_string())
+    let count = format!(
+        "{} fault{}:",
+        faults.len(),
+        if faults.len() == 1 { "" } else { "s" }
+    );
+    faults
+        .iter()
+        .fold(count, |text, fault| text + "\n  " + &fault.to_string())
 }
 
 /// Formats a count of changes that need a restart, then one per line.
 fn kept(changes: &[ConfigChange]) -> String {
     let plural = if changes.len() == 1 { "" } else { "s" };
-    let count = format!("{} setting{plural} cannot change while the node runs:", changes.len());
-    changes.iter().fold(count, |text, change| text + "\n  " + &change.to_string())
+    let count = format!(
+        "{} setting{plural} cannot change while the node runs:",
+        changes.len()
+    );
+    changes
+        .iter()
+        .fold(count, |text, change| text + "\n  " + &change.to_string())
 }
 
 /// An applied or requested change of a setting.
@@ -561,7 +598,11 @@ impl fmt::Write for Escaping<'_, '_> {
         // The last two end a line as well (Unicode Standard Annex 14).
         let is_break = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
         for piece in text.split_inclusive(is_break) {
-            match piece.char_indices().next_back().filter(|(_, last)| is_break(*last)) {
+            match piece
+                .char_indices()
+                .next_back()
+                .filter(|(_, last)| is_break(*last))
+            {
                 Some((at, last)) => write!(self.0, "{}{}", &piece[..at], last.escape_default())?,
                 None => self.0.write_str(piece)?,
             }
@@ -572,7 +613,11 @@ impl fmt::Write for Escaping<'_, '_> {
 
 impl ConfigChange {
     pub(crate) fn new(key: impl Into<String>, old: String, new: String) -> Self {
-        Self { key: key.into(), old: shown::whole(old), new: shown::whole(new) }
+        Self {
+            key: key.into(),
+            old: shown::whole(old),
+            new: shown::whole(new),
+        }
     }
 }
 
@@ -605,13 +650,22 @@ impl ConfigFault {
     ) -> Self {
         let [key, value, fault, remedy] =
             [key.into(), value.to_string(), fault.into(), remedy.into()].map(shown::whole);
-        Self { key, value, fault, remedy }
+        Self {
+            key,
+            value,
+            fault,
+            remedy,
+        }
     }
 }
 
 impl std::fmt::Display for ConfigFault {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} = {}: {}; {}", self.key, self.value, self.fault, self.remedy)
+        write!(
+            f,
+            "{} = {}: {}; {}",
+            self.key, self.value, self.fault, self.remedy
+        )
     }
 }
 

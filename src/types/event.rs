@@ -212,13 +212,21 @@ impl ClusterEvent {
     /// Returns the member that the event describes, whichever variant of [`EventData`] carries it.
     #[must_use]
     pub fn member(&self) -> Option<&NodeInfo> {
-        if let EventData::Member { info, .. } = &self.data { Some(info) } else { None }
+        if let EventData::Member { info, .. } = &self.data {
+            Some(info)
+        } else {
+            None
+        }
     }
 
     /// Returns the record that the event describes, whichever variant carries it.
     #[must_use]
     pub fn record(&self) -> Option<&SyncableState> {
-        if let EventData::State { record, .. } = &self.data { Some(record) } else { None }
+        if let EventData::State { record, .. } = &self.data {
+            Some(record)
+        } else {
+            None
+        }
     }
 
     /// Returns the cause of the event, for people to read, whichever variant carries it.
@@ -236,7 +244,12 @@ impl ClusterEvent {
         timestamp: SystemTime,
         data: EventData,
     ) -> Self {
-        Self { kind, node_id, timestamp, data }
+        Self {
+            kind,
+            node_id,
+            timestamp,
+            data,
+        }
     }
 }
 
@@ -251,11 +264,19 @@ impl fmt::Display for ClusterEvent {
             EventData::Member { cause, info } => write!(f, " at {}: {cause}", info.address),
             EventData::State { record, removed } => {
                 let what = if *removed { " removed" } else { "" };
-                write!(f, " {}/{:?} version {}{what}", record.state_type, record.key, record.version)
+                write!(
+                    f,
+                    " {}/{:?} version {}{what}",
+                    record.state_type, record.key, record.version
+                )
             }
             EventData::Started { address } => write!(f, " at {address}"),
             EventData::Switched { state_type, on } => {
-                write!(f, ": {state_type} is switched {}", if *on { "on" } else { "off" })
+                write!(
+                    f,
+                    ": {state_type} is switched {}",
+                    if *on { "on" } else { "off" }
+                )
             }
             EventData::Synced { peers } => write!(f, " with {peers} peers"),
             EventData::Isolation { alive, before } => {
@@ -291,7 +312,10 @@ mod tests {
             EventKind::StateFileFault,
             EventKind::Lagged,
         ] {
-            assert_eq!(serde_json::to_string(&kind).unwrap(), format!("{:?}", kind.as_str()));
+            assert_eq!(
+                serde_json::to_string(&kind).unwrap(),
+                format!("{:?}", kind.as_str())
+            );
         }
     }
 }

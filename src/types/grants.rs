@@ -51,7 +51,10 @@ impl Grants {
     /// Returns the grant to write every type.
     #[must_use]
     pub fn operator() -> Self {
-        Self { is_operator: true, types: BTreeSet::new() }
+        Self {
+            is_operator: true,
+            types: BTreeSet::new(),
+        }
     }
 
     /// Returns the grant to write one type.
@@ -65,10 +68,18 @@ impl Grants {
             && type_name.trim() == type_name
             && !type_name.contains(|c: char| c.is_control() || c == ',');
         if !is_valid {
-            let remedy = "use 1 to 64 bytes without control characters, commas, or spaces at either end";
-            return Err(invalid(&format!("{WRITES}{type_name}"), "its type's name is invalid", remedy));
+            let remedy =
+                "use 1 to 64 bytes without control characters, commas, or spaces at either end";
+            return Err(invalid(
+                &format!("{WRITES}{type_name}"),
+                "its type's name is invalid",
+                remedy,
+            ));
         }
-        Ok(Self { is_operator: false, types: [type_name.into()].into() })
+        Ok(Self {
+            is_operator: false,
+            types: [type_name.into()].into(),
+        })
     }
 
     /// Returns the grants that either side has.
@@ -77,7 +88,10 @@ impl Grants {
         if self.is_operator || other.is_operator {
             return Self::operator();
         }
-        Self { is_operator: false, types: &self.types | &other.types }
+        Self {
+            is_operator: false,
+            types: &self.types | &other.types,
+        }
     }
 
     /// Returns whether these grants allow everything that `other` allows.
@@ -109,7 +123,10 @@ impl Grants {
         match (self.is_operator, other.is_operator) {
             (true, _) => other.clone(),
             (_, true) => self.clone(),
-            _ => Self { is_operator: false, types: &self.types & &other.types },
+            _ => Self {
+                is_operator: false,
+                types: &self.types & &other.types,
+            },
         }
     }
 
@@ -117,26 +134,41 @@ impl Grants {
         if self.is_operator {
             return vec![OPERATOR.into()];
         }
-        self.types.iter().map(|name| format!("{WRITES}{name}")).collect()
+        self.types
+            .iter()
+            .map(|name| format!("{WRITES}{name}"))
+            .collect()
     }
 
     /// Reads one grant from each word. An unknown word grants nothing.
     pub(crate) fn of_words(words: impl IntoIterator<Item = String>) -> Self {
-        words.into_iter().filter_map(|word| Self::of_word(&word).ok()).collect()
+        words
+            .into_iter()
+            .filter_map(|word| Self::of_word(&word).ok())
+            .collect()
     }
 
     fn of_word(word: &str) -> Result<Self, Error> {
         match word.strip_prefix(WRITES) {
             Some(type_name) => Self::writes(type_name),
             None if word == OPERATOR => Ok(Self::operator()),
-            None => Err(invalid(word, "it is unknown", "use operator, or writes:TYPE")),
+            None => Err(invalid(
+                word,
+                "it is unknown",
+                "use operator, or writes:TYPE",
+            )),
         }
     }
 }
 
 fn invalid(word: &str, fault: &str, remedy: &str) -> Error {
     let what = format!("grant {}", shown::quoted(word));
-    Error::Identity { what, fault: fault.into(), remedy: remedy.into(), source: None }
+    Error::Identity {
+        what,
+        fault: fault.into(),
+        remedy: remedy.into(),
+        source: None,
+    }
 }
 
 /// Collects the union.
@@ -149,13 +181,20 @@ impl FromIterator<Self> for Grants {
             }
             types.extend(grants.types);
         }
-        Self { is_operator: false, types }
+        Self {
+            is_operator: false,
+            types,
+        }
     }
 }
 
 impl fmt::Display for Grants {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_empty() { f.pad(NONE) } else { f.pad(&self.words().join(", ")) }
+        if self.is_empty() {
+            f.pad(NONE)
+        } else {
+            f.pad(&self.words().join(", "))
+        }
     }
 }
 
@@ -167,7 +206,10 @@ impl FromStr for Grants {
         if text.trim() == NONE {
             return Ok(Self::default());
         }
-        let all: Result<Vec<_>, _> = text.split(',').map(|word| Self::of_word(word.trim())).collect();
+        let all: Result<Vec<_>, _> = text
+            .split(',')
+            .map(|word| Self::of_word(word.trim()))
+            .collect();
         all.map(Self::from_iter)
     }
 }
@@ -188,20 +230,41 @@ impl<'de> Deserialize<'de> for Grants {
 mod tests {
     use super::*;
 
-    const ALL: [&str; 5] = ["none", "writes:a", "writes:b", "writes:a, writes:b", "operator"];
+    const ALL: [&str; 5] = [
+        "none",
+        "writes:a",
+        "writes:b",
+        "writes:a, writes:b",
+        "operator",
+    ];
 
     #[test]
     fn grants_combine_like_the_sets_of_types_that_they_allow() {
         let all = ALL.map(|text| text.parse::<Grants>().unwrap());
         let allowed = |grants: &Grants| -> BTreeSet<_> {
-            ["a", "b", "c"].into_iter().filter(|name| grants.may_write(name)).collect()
+            ["a", "b", "c"]
+                .into_iter()
+                .filter(|name| grants.may_write(name))
+                .collect()
         };
-        assert_eq!(all.each_ref().map(|grants| allowed(grants).len()), [0, 1, 1, 2, 3]);
-        for (one, other) in all.iter().flat_map(|one| all.iter().map(move |other| (one, other))) {
+        assert_eq!(
+            all.each_ref().map(|grants| allowed(grants).len()),
+            [0, 1, 1, 2, 3]
+        );
+        for (one, other) in all
+            .iter()
+            .flat_map(|one| all.iter().map(move |other| (one, other)))
+        {
             assert_eq!(allowed(&one.union(other)), &allowed(one) | &allowed(other));
-            assert_eq!(allowed(&one.intersection(other)), &allowed(one) & &allowed(other));
+            assert_eq!(
+                allowed(&one.intersection(other)),
+                &allowed(one) & &allowed(other)
+            );
             assert_eq!(one.covers(other), allowed(one).is_superset(&allowed(other)));
-            assert_eq!(Grants::from_iter([one.clone(), other.clone()]), one.union(other));
+            assert_eq!(
+                Grants::from_iter([one.clone(), other.clone()]),
+                one.union(other)
+            );
         }
     }
 
@@ -209,15 +272,29 @@ mod tests {
     fn grants_survive_text_and_serialisation_which_skips_unknown_words() {
         for text in ALL {
             let bytes = rmp_serde::to_vec(&text.parse::<Grants>().unwrap()).unwrap();
-            assert_eq!(rmp_serde::from_slice::<Grants>(&bytes).unwrap().to_string(), text);
+            assert_eq!(
+                rmp_serde::from_slice::<Grants>(&bytes).unwrap().to_string(),
+                text
+            );
         }
         let later = rmp_serde::to_vec(&["reads:a", "writes:b"]).unwrap();
-        assert_eq!(rmp_serde::from_slice::<Grants>(&later).unwrap().to_string(), "writes:b");
+        assert_eq!(
+            rmp_serde::from_slice::<Grants>(&later).unwrap().to_string(),
+            "writes:b"
+        );
     }
 
     #[test]
     fn malformed_grants_are_refused() {
-        for text in ["", "Operator", "operator, admin", "writes", "writes:", "writes: a", "writes:a\nb"] {
+        for text in [
+            "",
+            "Operator",
+            "operator, admin",
+            "writes",
+            "writes:",
+            "writes: a",
+            "writes:a\nb",
+        ] {
             assert!(text.parse::<Grants>().is_err(), "{text:?}");
         }
         assert!(Grants::writes("a, operator").is_err() && Grants::writes(&"a".repeat(65)).is_err());

@@ -77,7 +77,11 @@ pub struct Membership {
 impl Membership {
     pub(crate) fn new(mut latest: watch::Receiver<MemberSnapshot>) -> Self {
         let MemberSnapshot { members, jobs } = latest.borrow_and_update().clone();
-        Self { members, jobs, latest }
+        Self {
+            members,
+            jobs,
+            latest,
+        }
     }
 
     /// Returns the members, in the order of their ids.
@@ -89,7 +93,10 @@ impl Membership {
     /// Returns the member with this id, if it is alive or suspect.
     #[must_use]
     pub fn get(&self, node: &NodeId) -> Option<&LiveMember> {
-        let place = self.members.binary_search_by(|member| member.node_id.cmp(node)).ok()?;
+        let place = self
+            .members
+            .binary_search_by(|member| member.node_id.cmp(node))
+            .ok()?;
         Some(&self.members[place])
     }
 
@@ -127,7 +134,9 @@ impl Membership {
     ) -> Option<&NodeId> {
         let key = owner_hash(key.as_ref());
         let eligible = self.iter().filter(|member| is_eligible(member));
-        eligible.max_by_key(|member| mix(member.hash.wrapping_add(key))).map(|member| &member.node_id)
+        eligible
+            .max_by_key(|member| mix(member.hash.wrapping_add(key)))
+            .map(|member| &member.node_id)
     }
 
     /// Returns whether this node should do a job. It should if it is the job's [`owner`](Self::owner) and is
@@ -143,7 +152,11 @@ impl Membership {
     /// Returns whether this node should do a job, as [`is_mine`](Self::is_mine) does, but chooses the owner with
     /// [`owner_where`](Self::owner_where).
     #[must_use]
-    pub fn is_mine_where(&self, job: impl AsRef<[u8]>, is_eligible: impl FnMut(&LiveMember) -> bool) -> bool {
+    pub fn is_mine_where(
+        &self,
+        job: impl AsRef<[u8]>,
+        is_eligible: impl FnMut(&LiveMember) -> bool,
+    ) -> bool {
         match &self.jobs {
             JobShare::Nothing => false,
             JobShare::OwnedBy(me) => self.owner_where(job, is_eligible) == Some(me),
@@ -161,17 +174,22 @@ impl Membership {
 
     /// The latest snapshot, unless this is it.
     pub(crate) fn newer(&self) -> Option<Self> {
-        self.latest.has_changed().unwrap_or(true).then(|| Self::new(self.latest.clone()))
+        self.latest
+            .has_changed()
+            .unwrap_or(true)
+            .then(|| Self::new(self.latest.clone()))
     }
 
     pub(crate) fn alive(&self) -> impl Iterator<Item = &LiveMember> {
-        self.iter().filter(|member| member.status == NodeStatus::Alive)
+        self.iter()
+            .filter(|member| member.status == NodeStatus::Alive)
     }
 }
 
 impl<'a> IntoIterator for &'a Membership {
     type Item = &'a LiveMember;
-    type IntoIter = iter::Map<slice::Iter<'a, Arc<LiveMember>>, fn(&Arc<LiveMember>) -> &LiveMember>;
+    type IntoIter =
+        iter::Map<slice::Iter<'a, Arc<LiveMember>>, fn(&Arc<LiveMember>) -> &LiveMember>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.members.iter().map(|member| member)
@@ -180,7 +198,9 @@ impl<'a> IntoIterator for &'a Membership {
 
 impl fmt::Debug for Membership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map().entries(self.iter().map(|member| (&member.node_id, member.status))).finish()
+        f.debug_map()
+            .entries(self.iter().map(|member| (&member.node_id, member.status)))
+            .finish()
     }
 }
 
@@ -213,12 +233,18 @@ mod tests {
             })
         });
         Membership::new(
-            watch::channel(MemberSnapshot { members: members.collect(), jobs: JobShare::Nothing }).1,
+            watch::channel(MemberSnapshot {
+                members: members.collect(),
+                jobs: JobShare::Nothing,
+            })
+            .1,
         )
     }
 
     fn owners(members: &Membership, keys: usize) -> Vec<String> {
-        (0..keys).map(|job| members.owner(format!("job-{job}")).unwrap().to_string()).collect()
+        (0..keys)
+            .map(|job| members.owner(format!("job-{job}")).unwrap().to_string())
+            .collect()
     }
 
     /// The expected owners were computed with `openssl mac SIPHASH`.
@@ -235,9 +261,17 @@ mod tests {
     fn a_join_moves_an_even_share_of_the_keys_and_only_to_the_newcomer() {
         let before = owners(&members(8), 18_000);
         let after = owners(&members(9), 18_000);
-        assert!(before.iter().zip(&after).all(|(old, new)| old == new || new == "lb-9"));
+        assert!(
+            before
+                .iter()
+                .zip(&after)
+                .all(|(old, new)| old == new || new == "lb-9")
+        );
         for member in &members(9) {
-            let share = after.iter().filter(|owner| *owner == member.node_id.as_str()).count();
+            let share = after
+                .iter()
+                .filter(|owner| *owner == member.node_id.as_str())
+                .count();
             assert!((1_850..2_150).contains(&share), "{share}");
         }
     }

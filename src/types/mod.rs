@@ -1,6 +1,9 @@
 //! The data that the API and all modules share: nodes, records, events, providers and errors.
 
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, dead_code, reason = "`for_command` exports it"))]
+#[cfg_attr(
+    not(feature = "cli"),
+    allow(unreachable_pub, dead_code, reason = "`for_command` exports it")
+)]
 pub(crate) mod built_in;
 pub(crate) mod drain_key;
 pub(crate) mod error;

@@ -46,9 +46,10 @@ impl NodeId {
         let id = id.into();
         match fault_in(&id) {
             None => Ok(Self::of_checked(id.into())),
-            Some(fault) => {
-                Err(Error::InvalidNodeId { id: shown::beginning(&id, NODE_ID_LEN_MAX + 1), fault })
-            }
+            Some(fault) => Err(Error::InvalidNodeId {
+                id: shown::beginning(&id, NODE_ID_LEN_MAX + 1),
+                fault,
+            }),
         }
     }
 
@@ -73,7 +74,10 @@ impl NodeId {
         let mut head = [0; HEAD_LEN];
         let len = text.len().min(HEAD_LEN);
         head[..len].copy_from_slice(&text.as_bytes()[..len]);
-        Self { head: u64::from_be_bytes(head), text }
+        Self {
+            head: u64::from_be_bytes(head),
+            text,
+        }
     }
 }
 
@@ -84,7 +88,10 @@ fn fault_in(id: &str) -> Option<String> {
     if id == "." || id == ".." {
         return Some("it is a relative path".into());
     }
-    if let Some(wrong) = id.chars().find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))) {
+    if let Some(wrong) = id
+        .chars()
+        .find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')))
+    {
         return Some(format!("{wrong:?} is not allowed"));
     }
     (id.len() > NODE_ID_LEN_MAX).then(|| format!("it has {} characters", id.len()))
@@ -96,7 +103,11 @@ impl Ord for NodeId {
         self.head.cmp(&other.head).then_with(|| {
             // No id contains a NUL, so short ids with equal heads are equal.
             let are_short = self.text.len().max(other.text.len()) <= HEAD_LEN;
-            if are_short { Ordering::Equal } else { self.text.cmp(&other.text) }
+            if are_short {
+                Ordering::Equal
+            } else {
+                self.text.cmp(&other.text)
+            }
         })
     }
 }
@@ -169,7 +180,10 @@ impl<'de> Deserialize<'de> for NodeId {
 /// A member's status, as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[expect(clippy::exhaustive_enums, reason = "users match on every variant; SWIM knows no more")]
+#[expect(
+    clippy::exhaustive_enums,
+    reason = "users match on every variant; SWIM knows no more"
+)]
 pub enum NodeStatus {
     /// The member is not under suspicion.
     Alive,
@@ -380,8 +394,19 @@ mod tests {
             let error = NodeId::new(bad).unwrap_err().to_string();
             assert!(error.contains(says), "{bad:?}: {error}");
         }
-        assert!(NodeId::new("x".repeat(129)).unwrap_err().to_string().contains("129 characters"));
-        assert!(NodeId::new("x".repeat(1 << 20)).unwrap_err().to_string().len() < 400);
+        assert!(
+            NodeId::new("x".repeat(129))
+                .unwrap_err()
+                .to_string()
+                .contains("129 characters")
+        );
+        assert!(
+            NodeId::new("x".repeat(1 << 20))
+                .unwrap_err()
+                .to_string()
+                .len()
+                < 400
+        );
     }
 
     #[test]
@@ -417,6 +442,9 @@ mod tests {
     #[test]
     fn serde_checks_what_new_checks() {
         assert!(serde_json::from_str::<NodeId>("\"..\"").is_err());
-        assert_eq!(serde_json::from_str::<NodeId>("\"a\"").unwrap(), NodeId::new("a").unwrap());
+        assert_eq!(
+            serde_json::from_str::<NodeId>("\"a\"").unwrap(),
+            NodeId::new("a").unwrap()
+        );
     }
 }

@@ -6,7 +6,10 @@ use crate::{NodeId, StateKey, StateType, SyncableState};
 
 /// The counts that a provider reports for a batch of records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[expect(clippy::exhaustive_structs, reason = "users build it as the answer of `apply_remote_state`")]
+#[expect(
+    clippy::exhaustive_structs,
+    reason = "users build it as the answer of `apply_remote_state`"
+)]
 pub struct Applied {
     /// Records applied.
     pub applied: usize,
@@ -120,7 +123,15 @@ pub trait StateProvider: Send + Sync + 'static {
     fn state_digest(&self) -> HashMap<StateKey, u64> {
         self.sync_state()
             .into_iter()
-            .map(|record| (StateKey { state_type: record.state_type, key: record.key }, record.version))
+            .map(|record| {
+                (
+                    StateKey {
+                        state_type: record.state_type,
+                        key: record.key,
+                    },
+                    record.version,
+                )
+            })
             .collect()
     }
 

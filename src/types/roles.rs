@@ -13,7 +13,9 @@ use super::{grants::Grants, node::NodeId};
 ///
 /// An *order* is a record of a guarded type: `backend`, `drain`, `lb-limit-rule`, and those in
 /// [`Config::guard_types`](crate::Config::guard_types).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Roles {
@@ -29,7 +31,9 @@ pub enum Roles {
 
 impl Roles {
     pub(crate) fn named(name: &str) -> Option<Self> {
-        [Self::Off, Self::Report, Self::Enforce].into_iter().find(|roles| roles.to_string() == name)
+        [Self::Off, Self::Report, Self::Enforce]
+            .into_iter()
+            .find(|roles| roles.to_string() == name)
     }
 }
 
@@ -111,8 +115,14 @@ impl RolesStatus {
         if !is_synced {
             found.push("this node is not synced, so it may not know all members and orders".into());
         }
-        if !self.members.values().any(|member| member.is_live && member.grants.is_operator()) {
-            found.push("no operator is alive; start an agent whose certificate has that grant".into());
+        if !self
+            .members
+            .values()
+            .any(|member| member.is_live && member.grants.is_operator())
+        {
+            found.push(
+                "no operator is alive; start an agent whose certificate has that grant".into(),
+            );
         }
         let by_member = [
             (
@@ -143,6 +153,9 @@ impl RolesStatus {
     /// The ids of the members that meet a condition, separated by commas.
     fn ids_where(&self, condition: impl Fn(&MemberRole) -> bool) -> String {
         let members = self.members.iter().filter(|(_, member)| condition(member));
-        members.map(|(id, _)| id.as_str()).collect::<Vec<_>>().join(", ")
+        members
+            .map(|(id, _)| id.as_str())
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 }

@@ -85,9 +85,15 @@ impl StateType {
     }
 
     fn with_kind(name: String, per_node: bool) -> Self {
-        match Self::BUILT_IN.into_iter().find(|built_in| built_in.as_str() == name) {
+        match Self::BUILT_IN
+            .into_iter()
+            .find(|built_in| built_in.as_str() == name)
+        {
             Some(built_in) => built_in,
-            None => Self { name: Name::Owned(name.into()), per_node },
+            None => Self {
+                name: Name::Owned(name.into()),
+                per_node,
+            },
         }
     }
 
@@ -105,7 +111,8 @@ impl StateType {
 
     /// Whether phalanx itself writes this type.
     pub(crate) fn is_built_in(&self) -> bool {
-        BuiltIn::named(self.as_str()).is_some_and(|built_in| built_in.is_per_node() == self.per_node)
+        BuiltIn::named(self.as_str())
+            .is_some_and(|built_in| built_in.is_per_node() == self.per_node)
     }
 
     /// Whether phalanx itself uses the name, or may come to use it.
@@ -116,26 +123,44 @@ impl StateType {
 
     /// The error for a call that means this type, but names the other kind.
     pub(crate) fn missed(&self) -> Error {
-        Error::WrongKind { state_type: self.to_string(), is_per_node: self.per_node }
+        Error::WrongKind {
+            state_type: self.to_string(),
+            is_per_node: self.per_node,
+        }
     }
 
     /// The type with the same name and the other kind.
     pub(crate) fn of_other_kind(&self) -> Self {
-        Self { name: self.name.clone(), per_node: !self.per_node }
+        Self {
+            name: self.name.clone(),
+            per_node: !self.per_node,
+        }
     }
 
     /// Whether a dead node's registers are ignored.
     pub(crate) fn stops_counting_at_death(&self) -> bool {
-        [Self::HEALTH, Self::CIRCUIT_BREAKER, Self::DRAIN_PROGRESS, Self::COUNTER].contains(self)
+        [
+            Self::HEALTH,
+            Self::CIRCUIT_BREAKER,
+            Self::DRAIN_PROGRESS,
+            Self::COUNTER,
+        ]
+        .contains(self)
     }
 }
 
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
+#[cfg_attr(
+    not(feature = "cli"),
+    allow(unreachable_pub, reason = "only `for_command` exports it")
+)]
 impl BuiltIn {
     /// The type, with its kind.
     #[must_use]
     pub const fn state_type(self) -> StateType {
-        StateType { name: Name::Static(self.name()), per_node: self.is_per_node() }
+        StateType {
+            name: Name::Static(self.name()),
+            per_node: self.is_per_node(),
+        }
     }
 }
 
@@ -212,7 +237,12 @@ impl fmt::Display for StateType {
 
 impl fmt::Debug for StateType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}{}", self.as_str(), if self.per_node { " (per node)" } else { "" })
+        write!(
+            f,
+            "{:?}{}",
+            self.as_str(),
+            if self.per_node { " (per node)" } else { "" }
+        )
     }
 }
 
@@ -264,19 +294,29 @@ impl Value {
     /// `flatten` and `untagged`.
     pub(crate) fn encode_readable<T: Serialize>(value: &T) -> Result<Self, Error> {
         let mut sink = limits::Capped::new(limits::VALUE_LEN_MAX);
-        let mut serializer = rmp_serde::Serializer::new(&mut sink).with_struct_map().with_human_readable();
+        let mut serializer = rmp_serde::Serializer::new(&mut sink)
+            .with_struct_map()
+            .with_human_readable();
         let result = value.serialize(&mut serializer);
         Self::of_sink(sink, result)?.unwrapped::<T>()
     }
 
-    fn of_sink(sink: limits::Capped, result: Result<(), rmp_serde::encode::Error>) -> Result<Self, Error> {
+    fn of_sink(
+        sink: limits::Capped,
+        result: Result<(), rmp_serde::encode::Error>,
+    ) -> Result<Self, Error> {
         if let Some(size) = sink.overflow() {
-            return Err(Error::ValueTooLarge { size, limit: limits::VALUE_LEN_MAX });
+            return Err(Error::ValueTooLarge {
+                size,
+                limit: limits::VALUE_LEN_MAX,
+            });
         }
         if let Some(error) = sink.too_deep() {
             return Err(error);
         }
-        result.map_err(|source| Error::Encode { source: source.into() })?;
+        result.map_err(|source| Error::Encode {
+            source: source.into(),
+        })?;
         Self::from_bytes(sink.into_bytes())
     }
 
@@ -329,21 +369,30 @@ impl Value {
     /// Returns [`Error::Decode`] if the bytes are not a `T`.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
         // Releases up to 0.1.1 wrap a `Value` in a byte string, and their programs decode it as a `Value` again.
-        let is_wrapped = || self.byte_string().is_some_and(|inner| limits::check_value(&inner).is_ok());
+        let is_wrapped = || {
+            self.byte_string()
+                .is_some_and(|inner| limits::check_value(&inner).is_ok())
+        };
         let decoded = if is_value::<T>() && !is_wrapped() {
-            let wrapped =
-                rmp_serde::to_vec(self).map_err(|source| Error::Encode { source: source.into() })?;
+            let wrapped = rmp_serde::to_vec(self).map_err(|source| Error::Encode {
+                source: source.into(),
+            })?;
             rmp_serde::from_slice(&wrapped)
         } else {
-            rmp_serde::from_slice(&self.0).or_else(|compact| Self::readable(&self.0).map_err(|_| compact))
+            rmp_serde::from_slice(&self.0)
+                .or_else(|compact| Self::readable(&self.0).map_err(|_| compact))
         };
-        decoded.map_err(|source| Error::Decode { source: source.into() })
+        decoded.map_err(|source| Error::Decode {
+            source: source.into(),
+        })
     }
 
     /// Decodes a type whose compact and human-readable forms are equal, as those of all built-in records are. `decode` would
     /// compile a second decoder for it.
     pub(crate) fn decode_compact<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        rmp_serde::from_slice(&self.0).map_err(|source| Error::Decode { source: source.into() })
+        rmp_serde::from_slice(&self.0).map_err(|source| Error::Decode {
+            source: source.into(),
+        })
     }
 
     /// Like `decode`, but tries the human-readable forms first.
@@ -351,9 +400,11 @@ impl Value {
         if is_value::<T>() {
             return Self(Bytes::copy_from_slice(bytes)).decode();
         }
-        let decoded =
-            Self::readable(bytes).or_else(|readable| rmp_serde::from_slice(bytes).map_err(|_| readable));
-        decoded.map_err(|source| Error::Decode { source: source.into() })
+        let decoded = Self::readable(bytes)
+            .or_else(|readable| rmp_serde::from_slice(bytes).map_err(|_| readable));
+        decoded.map_err(|source| Error::Decode {
+            source: source.into(),
+        })
     }
 
     fn readable<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, rmp_serde::decode::Error> {
@@ -440,7 +491,11 @@ impl SyncableState {
 
     /// The deletion of this record, as providers receive it.
     pub(crate) fn gone(&self) -> Self {
-        Self { value: Value::NIL, deleted: true, ..self.clone() }
+        Self {
+            value: Value::NIL,
+            deleted: true,
+            ..self.clone()
+        }
     }
 }
 
@@ -548,9 +603,9 @@ impl StateChange {
     #[must_use]
     pub const fn record(&self) -> Option<&SyncableState> {
         match self {
-            Self::Put { new: record, .. } | Self::Removed { old: record } | Self::Expired { old: record } => {
-                Some(record)
-            }
+            Self::Put { new: record, .. }
+            | Self::Removed { old: record }
+            | Self::Expired { old: record } => Some(record),
             Self::Lagged { .. } => None,
         }
     }
@@ -558,7 +613,10 @@ impl StateChange {
 
 /// The result of a confirmed write, such as [`Map::insert_confirmed`](crate::Map::insert_confirmed).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::exhaustive_structs, reason = "an alive node is in one of the two")]
+#[expect(
+    clippy::exhaustive_structs,
+    reason = "an alive node is in one of the two"
+)]
 pub struct Spread {
     /// The alive nodes that confirmed the record, this node included.
     pub reached: std::collections::BTreeSet<NodeId>,
@@ -585,7 +643,17 @@ pub struct Holders {
 }
 
 impl From<Holders> for Spread {
-    fn from(Holders { confirmed, lacking, silent, .. }: Holders) -> Self {
-        Self { reached: confirmed, missing: lacking.into_iter().chain(silent).collect() }
+    fn from(
+        Holders {
+            confirmed,
+            lacking,
+            silent,
+            ..
+        }: Holders,
+    ) -> Self {
+        Self {
+            reached: confirmed,
+            missing: lacking.into_iter().chain(silent).collect(),
+        }
     }
 }

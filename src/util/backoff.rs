@@ -11,7 +11,9 @@ pub fn doubled(pause: Duration, longest: Duration) -> Duration {
 /// The pause after that many doublings of `first`.
 #[must_use]
 pub fn after(doublings: u32, first: Duration, longest: Duration) -> Duration {
-    first.saturating_mul(2_u32.saturating_pow(doublings)).min(longest)
+    first
+        .saturating_mul(2_u32.saturating_pow(doublings))
+        .min(longest)
 }
 
 #[cfg(test)]
@@ -21,7 +23,8 @@ mod tests {
     #[test]
     fn a_pause_doubles_up_to_its_limit_and_never_overflows() {
         let seconds = Duration::from_secs;
-        let pauses = [0, 1, 2, 5, 6, 32, u32::MAX].map(|doublings| after(doublings, seconds(1), seconds(60)));
+        let pauses = [0, 1, 2, 5, 6, 32, u32::MAX]
+            .map(|doublings| after(doublings, seconds(1), seconds(60)));
         assert_eq!(pauses, [1, 2, 4, 32, 60, 60, 60].map(seconds));
         assert_eq!(doubled(Duration::MAX, Duration::MAX), Duration::MAX);
     }

@@ -1,6 +1,9 @@
 //! The library's only source of time and entropy, so that everything else can be replayed.
 
-#![expect(clippy::disallowed_methods, reason = "this is the one place where time and chance enter")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "this is the one place where time and chance enter"
+)]
 
 use std::pin::Pin;
 use std::time::{Duration, SystemTime};

@@ -43,7 +43,11 @@ impl Replacement {
         let draft = target.sibling(&hidden_name(target.path(), ".phalanx-new"));
         let _ = draft.remove(); // if it stays, creating it fails
         let file = target.create_successor(&draft, mode)?;
-        Ok(Self { file, draft: Some(draft), target })
+        Ok(Self {
+            file,
+            draft: Some(draft),
+            target,
+        })
     }
 
     /// Begins a file that takes nothing from its predecessor, and replaces a link and not its target. Whoever has planted
@@ -53,9 +57,16 @@ impl Replacement {
     /// If the draft cannot be made.
     pub fn anew(path: &Path, mode: u32) -> io::Result<Self> {
         let target = Place::of_name(path)?;
-        let draft = target.sibling(&hidden_name(path, &format!(".{}.tmp", uuid::Uuid::new_v4().simple())));
+        let draft = target.sibling(&hidden_name(
+            path,
+            &format!(".{}.tmp", uuid::Uuid::new_v4().simple()),
+        ));
         let file = draft.create_new(mode)?;
-        Ok(Self { file, draft: Some(draft), target })
+        Ok(Self {
+            file,
+            draft: Some(draft),
+            target,
+        })
     }
 
     /// Flushes the contents to disk. Publishing does that too.
@@ -85,7 +96,9 @@ impl Replacement {
     /// If the file exists, or the file system has no hard links.
     pub fn publish_if_absent(&self) -> io::Result<()> {
         self.sync()?;
-        self.draft.as_ref().map_or(Ok(()), |draft| draft.link_to(&self.target))
+        self.draft
+            .as_ref()
+            .map_or(Ok(()), |draft| draft.link_to(&self.target))
     }
 }
 
@@ -281,7 +294,10 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Flushes a directory's entries to disk.
-#[cfg_attr(not(unix), allow(unused_variables, reason = "only Unix can flush a directory"))]
+#[cfg_attr(
+    not(unix),
+    allow(unused_variables, reason = "only Unix can flush a directory")
+)]
 pub(crate) fn sync(dir: &Path) -> io::Result<()> {
     #[cfg(test)]
     tests::SYNCED.with_borrow_mut(|synced| synced.push(dir.into()));
@@ -289,14 +305,20 @@ pub(crate) fn sync(dir: &Path) -> io::Result<()> {
     #[cfg(unix)]
     match fs::File::open(dir).and_then(|dir| dir.sync_all()) {
         // Some file systems cannot sync a directory.
-        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {}
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported
+            ) => {}
         synced => return synced,
     }
     Ok(())
 }
 
 fn parent(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent()
+        .filter(|dir| !dir.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
 #[cfg(test)]
@@ -322,12 +344,23 @@ pub(crate) mod tests {
         replace(&link, b"1").unwrap(); // the link leads nowhere yet
         let _ = chown(&path, Some(4_321), Some(1_234)); // only root may
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
-        let rights = || fs::metadata(&path).map(|file| (file.mode(), file.uid(), file.gid())).unwrap();
+        let rights = || {
+            fs::metadata(&path)
+                .map(|file| (file.mode(), file.uid(), file.gid()))
+                .unwrap()
+        };
         let before = rights();
         replace(&link, b"2").unwrap();
-        assert_eq!((fs::read(&path).unwrap(), rights()), (b"2".to_vec(), before));
+        assert_eq!(
+            (fs::read(&path).unwrap(), rights()),
+            (b"2".to_vec(), before)
+        );
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "nothing else is left");
+        assert_eq!(
+            fs::read_dir(dir.path()).unwrap().count(),
+            2,
+            "nothing else is left"
+        );
     }
 
     #[cfg(unix)]
@@ -367,11 +400,28 @@ pub(crate) mod tests {
         use rustix::fs::{XattrFlags, getxattr, setxattr};
 
         // Version 2, then tag, rights and id: the owner, the user 33, the group, the mask and the others.
-        let entries = [(1, 6, u32::MAX), (2, 4, 33), (4, 0, u32::MAX), (16, 4, u32::MAX), (32, 0, u32::MAX)];
-        let words = entries.into_iter().flat_map(|(tag, rights, id)| [tag | rights << 16, id]);
-        let list: Vec<u8> = std::iter::once(2).chain(words).flat_map(u32::to_le_bytes).collect();
+        let entries = [
+            (1, 6, u32::MAX),
+            (2, 4, 33),
+            (4, 0, u32::MAX),
+            (16, 4, u32::MAX),
+            (32, 0, u32::MAX),
+        ];
+        let words = entries
+            .into_iter()
+            .flat_map(|(tag, rights, id)| [tag | rights << 16, id]);
+        let list: Vec<u8> = std::iter::once(2)
+            .chain(words)
+            .flat_map(u32::to_le_bytes)
+            .collect();
         let file = tempfile::NamedTempFile::new().unwrap();
-        setxattr(file.path(), "system.posix_acl_access", &list, XattrFlags::empty()).unwrap();
+        setxattr(
+            file.path(),
+            "system.posix_acl_access",
+            &list,
+            XattrFlags::empty(),
+        )
+        .unwrap();
         replace(file.path(), b"new").unwrap();
         let mut kept = [0_u8; 256];
         let len = getxattr(file.path(), "system.posix_acl_access", &mut kept[..]).unwrap();
@@ -386,9 +436,15 @@ pub(crate) mod tests {
         let stamp = FileStamp::of(&path);
         let mut replacement = Replacement::anew(&path, 0o600).unwrap();
         replacement.write_all(b"new").unwrap();
-        assert_eq!(replacement.publish_if_absent().unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(
+            replacement.publish_if_absent().unwrap_err().kind(),
+            io::ErrorKind::AlreadyExists
+        );
         drop(replacement);
-        assert_eq!((fs::read(&path).unwrap(), FileStamp::of(&path)), (b"old".to_vec(), stamp));
+        assert_eq!(
+            (fs::read(&path).unwrap(), FileStamp::of(&path)),
+            (b"old".to_vec(), stamp)
+        );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         replace(&path, b"new").unwrap();
         assert_ne!(FileStamp::of(&path), stamp);
@@ -404,7 +460,10 @@ pub(crate) mod tests {
         assert_eq!(SYNCED.take(), [""; 0].map(PathBuf::from), "it was there");
         fs::write(below.join("new"), "x").unwrap();
         rename(&below.join("new"), &below.join("old")).unwrap();
-        assert_eq!((SYNCED.take(), fs::read(below.join("old")).unwrap()), (vec![below], b"x".to_vec()));
+        assert_eq!(
+            (SYNCED.take(), fs::read(below.join("old")).unwrap()),
+            (vec![below], b"x".to_vec())
+        );
         assert_eq!(parent(Path::new("old")), Path::new("."));
     }
 }

@@ -7,7 +7,11 @@ use tokio::time::Instant;
 use crate::util::small_map::SmallMap;
 
 /// The pauses after the first, the second and each later line.
-const PAUSES: [Duration; 3] = [Duration::from_secs(60), Duration::from_secs(600), Duration::from_secs(3_600)];
+const PAUSES: [Duration; 3] = [
+    Duration::from_secs(60),
+    Duration::from_secs(600),
+    Duration::from_secs(3_600),
+];
 /// A fault absent for this long counts as new.
 const FORGOTTEN: Duration = PAUSES[2];
 /// The most faults tracked separately. Peers can invent more, which then share one back-off.
@@ -28,7 +32,12 @@ pub(crate) struct Repeats {
 
 impl Repeats {
     const fn new() -> Self {
-        Self { lines: 0, next: None, last: None, since_line: 0 }
+        Self {
+            lines: 0,
+            next: None,
+            last: None,
+            since_line: 0,
+        }
     }
 
     /// Records an occurrence. If a line is due, returns the count since the last one.
@@ -47,7 +56,8 @@ impl Repeats {
     }
 
     fn is_over(&self, now: Instant) -> bool {
-        self.last.is_none_or(|last| now.saturating_duration_since(last) >= FORGOTTEN)
+        self.last
+            .is_none_or(|last| now.saturating_duration_since(last) >= FORGOTTEN)
     }
 }
 
@@ -66,7 +76,10 @@ impl<K> Default for Faults<K> {
 
 impl<K> Faults<K> {
     pub(crate) const fn new() -> Self {
-        Self { each: SmallMap::new(), others: Repeats::new() }
+        Self {
+            each: SmallMap::new(),
+            others: Repeats::new(),
+        }
     }
 }
 
@@ -77,7 +90,11 @@ impl<K: Ord> Faults<K> {
             self.each.retain(|_, repeats| !repeats.is_over(now));
         }
         let is_full = self.each.len() >= FAULTS_MAX && !self.each.contains_key(&fault);
-        let repeats = if is_full { &mut self.others } else { self.each.entry(fault).or_default() };
+        let repeats = if is_full {
+            &mut self.others
+        } else {
+            self.each.entry(fault).or_default()
+        };
         repeats.note(now)
     }
 }
@@ -97,14 +114,27 @@ mod tests {
         assert_eq!(lines[..4], [(0, 1), (60, 60), (660, 600), (4_260, 3_600)]);
         assert_eq!(lines.len(), 26, "{lines:?}");
         // After an hour's absence it is logged at once.
-        assert_eq!(repeats.note(begun + Duration::from_secs(day + 3_600)), Some(1));
+        assert_eq!(
+            repeats.note(begun + Duration::from_secs(day + 3_600)),
+            Some(1)
+        );
     }
 
     #[test]
     fn each_fault_has_its_first_line_until_there_are_too_many() {
         let (now, mut faults) = (clock::monotonic(), Faults::default());
-        assert_eq!((0..1_000).filter(|fault| faults.note(*fault, now).is_some()).count(), FAULTS_MAX + 1);
-        assert_eq!((0..1_000).filter(|fault| faults.note(*fault, now).is_some()).count(), 0);
+        assert_eq!(
+            (0..1_000)
+                .filter(|fault| faults.note(*fault, now).is_some())
+                .count(),
+            FAULTS_MAX + 1
+        );
+        assert_eq!(
+            (0..1_000)
+                .filter(|fault| faults.note(*fault, now).is_some())
+                .count(),
+            0
+        );
         // Expired faults free their entries.
         assert_eq!(faults.note(1_000, now + FORGOTTEN), Some(1));
         assert_eq!(faults.each.len(), 1);

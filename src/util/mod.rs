@@ -1,24 +1,42 @@
 //! Small tools that know nothing of the protocol: clocks, locks, files, back-offs, and text for people.
 
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
+#[cfg_attr(
+    not(feature = "cli"),
+    allow(unreachable_pub, reason = "only `for_command` exports it")
+)]
 pub mod backoff;
 pub(crate) mod clock;
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
+#[cfg_attr(
+    not(feature = "cli"),
+    allow(unreachable_pub, reason = "only `for_command` exports it")
+)]
 pub mod cold;
 pub(crate) mod debug_log;
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, dead_code, reason = "`for_command` exports it"))]
+#[cfg_attr(
+    not(feature = "cli"),
+    allow(unreachable_pub, dead_code, reason = "`for_command` exports it")
+)]
 pub mod files;
 #[cfg(feature = "bench")]
 pub(crate) mod hold_probe;
 pub(crate) mod human;
 pub(crate) mod log_backoff;
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
+#[cfg_attr(
+    not(feature = "cli"),
+    allow(unreachable_pub, reason = "only `for_command` exports it")
+)]
 pub mod shown;
 pub(crate) mod small_map;
 pub(crate) mod step_lock;
 pub(crate) mod sync;
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
+#[cfg_attr(
+    not(feature = "cli"),
+    allow(unreachable_pub, reason = "only `for_command` exports it")
+)]
 pub mod task;
 #[cfg(any(feature = "cli", all(feature = "control", unix)))]
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
+#[cfg_attr(
+    not(feature = "cli"),
+    allow(unreachable_pub, reason = "only `for_command` exports it")
+)]
 pub mod utc;

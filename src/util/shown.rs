@@ -62,7 +62,11 @@ pub(crate) fn beginning(text: &str, max: usize) -> String {
 /// The whole text, unless it may be a key.
 #[must_use]
 pub fn whole(text: String) -> String {
-    if may_be_key(&text) { HIDDEN.into() } else { text }
+    if may_be_key(&text) {
+        HIDDEN.into()
+    } else {
+        text
+    }
 }
 
 /// A path, unless it may be a pasted key.
@@ -74,13 +78,22 @@ pub fn path(path: &Path) -> String {
     if !text.contains(char::is_control) {
         return text;
     }
-    text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.into() }).collect()
+    text.chars()
+        .map(|c| {
+            if c.is_control() {
+                c.escape_default().to_string()
+            } else {
+                c.into()
+            }
+        })
+        .collect()
 }
 
 /// Whether a text certainly contains a private key, as PEM, in a token, as a JWK, or as DER in base64 or hexadecimal.
 pub(crate) fn is_key(text: &str) -> bool {
     // Matches truncated PEM too.
-    let is_pem = text.contains("PRIVATE KEY-") || text.contains("-BEGIN ") && text.contains("PRIVATE KEY");
+    let is_pem =
+        text.contains("PRIVATE KEY-") || text.contains("-BEGIN ") && text.contains("PRIVATE KEY");
     is_pem
         || is_token(text)
         || text.contains('{') && is_jwk(text)
@@ -92,7 +105,11 @@ pub(crate) fn is_key(text: &str) -> bool {
 /// Whether a text contains at least the beginning of a token. A file's name such as `phalanx-token-1.txt` does not count.
 #[must_use]
 pub fn is_token(text: &str) -> bool {
-    let is_payload = |rest: &str| words(rest).nth(1).is_some_and(|payload| payload.len() >= RUN_MIN);
+    let is_payload = |rest: &str| {
+        words(rest)
+            .nth(1)
+            .is_some_and(|payload| payload.len() >= RUN_MIN)
+    };
     text.split(TOKEN_PREFIX)
         .skip(1)
         .any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()) && is_payload(rest))
@@ -100,7 +117,9 @@ pub fn is_token(text: &str) -> bool {
 
 /// Whether a text has the members of a private JSON Web Key (RFC 7518 §6), however they are quoted.
 fn is_jwk(text: &str) -> bool {
-    ["kty", "d"].iter().all(|name| words(text).any(|word| word == *name))
+    ["kty", "d"]
+        .iter()
+        .all(|name| words(text).any(|word| word == *name))
 }
 
 /// The runs of base64url characters.
@@ -111,8 +130,11 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 /// Decodes the runs of at least `HEX_MIN` hexadecimal digits, which may be grouped as in a dump. Skips those that are
 /// labelled as a hash or a container's id.
 fn hex_runs(text: &str) -> Vec<Vec<u8>> {
-    let text =
-        text.replace("\\n", " ").replace("0x", " ").replace("sha256:", "x").replace("containers/", "x");
+    let text = text
+        .replace("\\n", " ")
+        .replace("0x", " ")
+        .replace("sha256:", "x")
+        .replace("containers/", "x");
     let is_gap = |c: char| c.is_whitespace() || matches!(c, ':' | ',');
     let mut runs = Vec::new();
     for stretch in text.split(|c: char| !c.is_ascii_alphanumeric() && !is_gap(c)) {
@@ -153,7 +175,9 @@ pub fn may_be_key(text: &str) -> bool {
 /// The runs of at least `RUN_MIN` base64 characters.
 fn runs(text: &str) -> impl Iterator<Item = &[u8]> {
     let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
-    text.as_bytes().split(move |byte| !is_base64(byte)).filter(|run| run.len() >= RUN_MIN)
+    text.as_bytes()
+        .split(move |byte| !is_base64(byte))
+        .filter(|run| run.len() >= RUN_MIN)
 }
 
 /// Whether base64 looks like random bytes, where the character class changes at two of three positions. It changes far
@@ -166,7 +190,10 @@ pub(crate) fn is_random(run: &[u8]) -> bool {
         _ => 4,
     };
     let has = |wanted| run.iter().any(|byte| kind(*byte) == wanted);
-    let changes = run.windows(2).filter(|pair| kind(pair[0]) != kind(pair[1])).count();
+    let changes = run
+        .windows(2)
+        .filter(|pair| kind(pair[0]) != kind(pair[1]))
+        .count();
     // The temporary folder of macOS has a random name in lower case, and then `/T/`.
     let capitals = run.iter().filter(|byte| byte.is_ascii_uppercase()).count();
     run.len() >= RUN_MIN && capitals > 1 && has(2) && has(3) && changes * 5 >= run.len() * 2
@@ -175,17 +202,24 @@ pub(crate) fn is_random(run: &[u8]) -> bool {
 /// Whether bytes begin as a private key does.
 fn is_head_of_key(bytes: &[u8]) -> bool {
     // Kubernetes shows secrets as base64-encoded PEM.
-    let is_pem = bytes.starts_with(b"-----BEGIN ") && bytes.windows(11).any(|part| part == b"PRIVATE KEY");
+    let is_pem =
+        bytes.starts_with(b"-----BEGIN ") && bytes.windows(11).any(|part| part == b"PRIVATE KEY");
     if is_pem || bytes.starts_with(b"openssh-key-v1") {
         return true;
     }
-    let Some(inner) = contents(bytes) else { return false };
+    let Some(inner) = contents(bytes) else {
+        return false;
+    };
     match inner {
         // A version; then an algorithm (PKCS#8), the key (SEC1), or a modulus (PKCS#1).
         [2, 1, 0 | 1, 0x30 | 4, ..] | [2, 1, 0, 2, ..] => true,
         // Encrypted: the algorithm comes first, one of PKCS#5 or PKCS#12.
-        [0x30, ..] => contents(inner)
-            .is_some_and(|inner| matches!(inner, [6, _, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 5 | 12, ..])),
+        [0x30, ..] => contents(inner).is_some_and(|inner| {
+            matches!(
+                inner,
+                [6, _, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 5 | 12, ..]
+            )
+        }),
         _ => false,
     }
 }
@@ -205,7 +239,9 @@ fn decoded(run: &[u8]) -> Vec<u8> {
     const HEAD: usize = 64;
     let mut bytes = Vec::new();
     for group in run[..run.len().min(HEAD)].chunks_exact(4) {
-        let bits = group.iter().fold(0_u32, |bits, digit| bits << 6 | u32::from(base64_value(*digit)));
+        let bits = group.iter().fold(0_u32, |bits, digit| {
+            bits << 6 | u32::from(base64_value(*digit))
+        });
         bytes.extend_from_slice(&bits.to_be_bytes()[1..]);
     }
     bytes
@@ -225,7 +261,11 @@ fn base64_value(digit: u8) -> u8 {
 #[cfg(any(feature = "authority", all(feature = "control", unix)))]
 pub(crate) fn listed(names: impl IntoIterator<Item: AsRef<str>>) -> String {
     let mut names = names.into_iter();
-    let first: Vec<_> = names.by_ref().take(5).map(|name| name.as_ref().to_owned()).collect();
+    let first: Vec<_> = names
+        .by_ref()
+        .take(5)
+        .map(|name| name.as_ref().to_owned())
+        .collect();
     match names.count() {
         0 => first.join(", "),
         more => format!("{} and {more} more", first.join(", ")),
@@ -240,26 +280,44 @@ mod tests {
     const HEADS: [(&str, &[u8]); 7] = [
         (
             "P-256 in PKCS#8",
-            &[0x30, 0x81, 0x87, 2, 1, 0, 0x30, 0x13, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1],
+            &[
+                0x30, 0x81, 0x87, 2, 1, 0, 0x30, 0x13, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1,
+            ],
         ),
-        ("Ed25519 in PKCS#8", &[0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20]),
+        (
+            "Ed25519 in PKCS#8",
+            &[
+                0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20,
+            ],
+        ),
         (
             "RSA in PKCS#8",
-            &[0x30, 0x82, 4, 0xbe, 2, 1, 0, 0x30, 0x0d, 6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d],
+            &[
+                0x30, 0x82, 4, 0xbe, 2, 1, 0, 0x30, 0x0d, 6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d,
+            ],
         ),
-        ("RSA in PKCS#1", &[0x30, 0x82, 4, 0xa4, 2, 1, 0, 2, 0x82, 1, 1, 0]),
+        (
+            "RSA in PKCS#1",
+            &[0x30, 0x82, 4, 0xa4, 2, 1, 0, 2, 0x82, 1, 1, 0],
+        ),
         ("P-256 in SEC1", &[0x30, 0x77, 2, 1, 1, 4, 0x20]),
         (
             "encrypted",
-            &[0x30, 0x81, 0xec, 0x30, 0x57, 6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 5, 0x0d, 0x30],
+            &[
+                0x30, 0x81, 0xec, 0x30, 0x57, 6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 5, 0x0d,
+                0x30,
+            ],
         ),
         ("of OpenSSH", b"openssh-key-v1\0\0\0\0\x04none"),
     ];
 
     fn base64(bytes: &[u8]) -> String {
-        const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+        const ALPHABET: &[u8; 64] =
+            b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
         let digits = bytes.chunks_exact(3).flat_map(|group| {
-            let bits = group.iter().fold(0, |bits, byte| bits << 8 | usize::from(*byte));
+            let bits = group
+                .iter()
+                .fold(0, |bits, byte| bits << 8 | usize::from(*byte));
             [18, 12, 6, 0].map(|shift| char::from(ALPHABET[bits >> shift & 63]))
         });
         digits.collect()
@@ -268,24 +326,40 @@ mod tests {
     #[test]
     fn a_key_in_hexadecimal_or_as_a_jwk_is_never_shown() {
         let mut random = fastrand::Rng::with_seed(2);
-        let hex =
-            |bytes: &[u8], gap| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(gap);
+        let hex = |bytes: &[u8], gap| {
+            bytes
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<Vec<_>>()
+                .join(gap)
+        };
         for (_, head) in HEADS.iter().cycle().take(70) {
             let secret: [u8; 32] = std::array::from_fn(|_| random.u8(..));
             let d = base64(&secret).replace('+', "-").replace('/', "_");
             let jwk = format!(r#"{{"kty":"OKP","crv":"Ed25519","d":"{d}"}}"#);
-            let certain = [hex(&[head, &secret[..]].concat(), ""), format!("{jwk:?}"), jwk];
+            let certain = [
+                hex(&[head, &secret[..]].concat(), ""),
+                format!("{jwk:?}"),
+                jwk,
+            ];
             assert!(certain.iter().all(|key| is_key(key)), "{certain:?}");
             let bare = ["", ":", " ", ", 0x", "\n", "\\n"].map(|gap| hex(&secret, gap));
             assert!(!is_key(&bare[0]), "a tag may hold a hash");
             for key in certain.iter().chain(&bare).chain([&bare[0].to_uppercase()]) {
-                for value in [key.clone(), format!("0x{key}"), format!("/etc/{key}/a"), format!("{key}:7946")]
-                {
+                for value in [
+                    key.clone(),
+                    format!("0x{key}"),
+                    format!("/etc/{key}/a"),
+                    format!("{key}:7946"),
+                ] {
                     assert_eq!(quoted(&value), HIDDEN);
                 }
             }
         }
-        assert!(may_be_key("q7Zr1Kx9Tb4Wm2_Ld8Vf3Hs6Jn0Pc-5Yg7Ra1Ue4Xo9"), "the `d` alone");
+        assert!(
+            may_be_key("q7Zr1Kx9Tb4Wm2_Ld8Vf3Hs6Jn0Pc-5Yg7Ra1Ue4Xo9"),
+            "the `d` alone"
+        );
     }
 
     #[test]
@@ -329,11 +403,22 @@ mod tests {
             for (name, head) in HEADS.iter().cycle().take(1_000) {
                 let secret: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(120).collect();
                 let text = base64(&[head, &secret[..]].concat());
-                let lines: Vec<_> =
-                    text.as_bytes().chunks(64).map(|line| str::from_utf8(line).unwrap()).collect();
-                let pem =
-                    format!("-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n", lines.join("\n"));
-                for key in [&text, &lines.join("\n"), &lines.join("\\n"), &pem, &base64(pem.as_bytes())] {
+                let lines: Vec<_> = text
+                    .as_bytes()
+                    .chunks(64)
+                    .map(|line| str::from_utf8(line).unwrap())
+                    .collect();
+                let pem = format!(
+                    "-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n",
+                    lines.join("\n")
+                );
+                for key in [
+                    &text,
+                    &lines.join("\n"),
+                    &lines.join("\\n"),
+                    &pem,
+                    &base64(pem.as_bytes()),
+                ] {
                     assert!(is_key(key), "{name}: {key}");
                     for value in [
                         key.clone(),

@@ -44,7 +44,11 @@ impl<K, V> SmallMap<K, V> {
     }
 
     pub(crate) fn pop_first(&mut self) -> Option<(K, V)> {
-        if self.is_empty() { None } else { Some(self.remove_at(0)) }
+        if self.is_empty() {
+            None
+        } else {
+            Some(self.remove_at(0))
+        }
     }
 
     pub(crate) fn iter(&self) -> Parts<'_, K, V, (&K, &V)> {
@@ -145,7 +149,8 @@ impl<K: Ord, V> SmallMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        self.0.binary_search_by(|(other, _)| other.borrow().cmp(key))
+        self.0
+            .binary_search_by(|(other, _)| other.borrow().cmp(key))
     }
 }
 
@@ -195,7 +200,8 @@ impl<K: Ord + Borrow<Q>, Q: Ord + ?Sized, V> Index<&Q> for SmallMap<K, V> {
     type Output = V;
 
     fn index(&self, key: &Q) -> &V {
-        self.get(key).expect("the caller knows that the map has the key")
+        self.get(key)
+            .expect("the caller knows that the map has the key")
     }
 }
 

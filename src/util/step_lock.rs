@@ -18,7 +18,10 @@ pub(crate) struct StepLock<T> {
 
 impl<T> StepLock<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { value: Mutex::new(value), queue: Mutex::new(()) }
+        Self {
+            value: Mutex::new(value),
+            queue: Mutex::new(()),
+        }
     }
 
     pub(crate) fn lock(&self) -> impl DerefMut<Target = T> {

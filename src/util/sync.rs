@@ -3,7 +3,9 @@
 use std::{
     any::Any,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError},
+    sync::{
+        Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError,
+    },
 };
 
 use crate::util::{clock, log_backoff::Faults, shown::one_line};
@@ -38,8 +40,12 @@ pub(crate) fn guarded<R>(what: &'static str, call: impl FnOnce() -> R) -> Option
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(result) => Some(result),
         Err(payload) => {
-            let said = payload.downcast_ref::<&str>().map(|said| (*said).to_owned());
-            let said = said.or_else(|| payload.downcast_ref::<String>().cloned()).unwrap_or_default();
+            let said = payload
+                .downcast_ref::<&str>()
+                .map(|said| (*said).to_owned());
+            let said = said
+                .or_else(|| payload.downcast_ref::<String>().cloned())
+                .unwrap_or_default();
             let times = lock(&PANICS).note((what, one_line(&said)), clock::monotonic());
             if let Some(times) = times {
                 tracing::warn!(

@@ -156,13 +156,29 @@ pub(crate) fn last_name(bytes: &[u8]) -> Option<&str> {
 /// Decodes records without copying: keys and values are slices of `body`. A frame carries a thousand records, and
 /// allocating for each takes longer than storing it.
 pub(crate) fn decode_records(body: &Bytes) -> Result<RecordBatch, Malformed> {
-    let RecordBatch { state_type, source, epoch, records, carried } = decode(body)?;
+    let RecordBatch {
+        state_type,
+        source,
+        epoch,
+        records,
+        carried,
+    } = decode(body)?;
     let keep = |record: ReadRecord<'_>| {
-        let key =
-            ByteString::try_from(body.slice_ref(record.key.as_bytes())).expect("it was just read as a text");
-        record.with_parts(key, body.slice_ref(record.value), body.slice_ref(record.proof))
+        let key = ByteString::try_from(body.slice_ref(record.key.as_bytes()))
+            .expect("it was just read as a text");
+        record.with_parts(
+            key,
+            body.slice_ref(record.value),
+            body.slice_ref(record.proof),
+        )
     };
-    Ok(RecordBatch { state_type, source, epoch, records: records.into_iter().map(keep).collect(), carried })
+    Ok(RecordBatch {
+        state_type,
+        source,
+        epoch,
+        records: records.into_iter().map(keep).collect(),
+        carried,
+    })
 }
 
 /// Splits a packet into parts. Fails as a whole if any part's framing is malformed.
@@ -173,7 +189,9 @@ pub(crate) fn parts(packet: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
 /// Like [`parts`], accepting packet versions up to `newest`.
 pub(crate) fn parts_up_to(newest: u8, packet: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
     match packet.first() {
-        Some(version) if (PACKET_VERSION..=newest).contains(version) => bare_parts(&packet.slice(1..)),
+        Some(version) if (PACKET_VERSION..=newest).contains(version) => {
+            bare_parts(&packet.slice(1..))
+        }
         Some(_) => Err(Malformed("a packet version this build does not speak")),
         None => Err(Malformed("empty")),
     }
@@ -278,13 +296,19 @@ mod tests {
         let mut body = encode(&(1_u8, "x"));
         assert_eq!(decode::<(u8, String)>(&body), Ok((1, "x".into())));
         body.push(0);
-        assert_eq!(decode::<(u8, String)>(&body), Err(Malformed("more bytes follow the message")));
+        assert_eq!(
+            decode::<(u8, String)>(&body),
+            Err(Malformed("more bytes follow the message"))
+        );
     }
 
     #[test]
     fn an_unknown_version_and_an_empty_packet_are_refused() {
         assert!(parts(&Bytes::new()).is_err());
         assert!(parts(&Bytes::from_static(&[255, 1, 0])).is_err());
-        assert_eq!(parts(&Bytes::from_static(&[PACKET_VERSION])), Ok(Vec::new()));
+        assert_eq!(
+            parts(&Bytes::from_static(&[PACKET_VERSION])),
+            Ok(Vec::new())
+        );
     }
 }

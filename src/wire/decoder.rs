@@ -14,8 +14,8 @@ mod token;
 use std::fmt::Display;
 
 use serde::de::{
-    self, Deserialize, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess,
-    Visitor,
+    self, Deserialize, DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
 };
 
 use self::token::{NIL, WireToken};
@@ -59,7 +59,11 @@ struct Decoder<'de> {
 
 impl<'de> Decoder<'de> {
     const fn new(bytes: &'de [u8]) -> Self {
-        Self { rest: bytes, depth_left: DEPTH_MAX, is_extended: false }
+        Self {
+            rest: bytes,
+            depth_left: DEPTH_MAX,
+            is_extended: false,
+        }
     }
 
     fn token(&mut self) -> Result<WireToken<'de>> {
@@ -67,7 +71,9 @@ impl<'de> Decoder<'de> {
     }
 
     fn take_nil(&mut self) -> bool {
-        let [NIL, rest @ ..] = self.rest else { return false };
+        let [NIL, rest @ ..] = self.rest else {
+            return false;
+        };
         self.rest = rest;
         true
     }
@@ -96,7 +102,10 @@ impl<'de> Decoder<'de> {
 
     fn visit_fields<V: Visitor<'de>>(&mut self, len: u32, visitor: V) -> Result<V::Value> {
         let mut left = len;
-        let known = visitor.visit_seq(Elements { decoder: self, left: &mut left })?;
+        let known = visitor.visit_seq(Elements {
+            decoder: self,
+            left: &mut left,
+        })?;
         if left > 0 {
             self.skip_fields(left)?;
         }
@@ -105,14 +114,28 @@ impl<'de> Decoder<'de> {
 
     fn visit_array<V: Visitor<'de>>(&mut self, len: u32, visitor: V) -> Result<V::Value> {
         let mut left = len;
-        let value = visitor.visit_seq(Elements { decoder: self, left: &mut left })?;
-        if left == 0 { Ok(value) } else { Err(Undecodable) }
+        let value = visitor.visit_seq(Elements {
+            decoder: self,
+            left: &mut left,
+        })?;
+        if left == 0 {
+            Ok(value)
+        } else {
+            Err(Undecodable)
+        }
     }
 
     fn visit_map<V: Visitor<'de>>(&mut self, len: u32, visitor: V) -> Result<V::Value> {
         let mut left = len;
-        let value = visitor.visit_map(Elements { decoder: self, left: &mut left })?;
-        if left == 0 { Ok(value) } else { Err(Undecodable) }
+        let value = visitor.visit_map(Elements {
+            decoder: self,
+            left: &mut left,
+        })?;
+        if left == 0 {
+            Ok(value)
+        } else {
+            Err(Undecodable)
+        }
     }
 
     fn nested<T>(&mut self, visit: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
@@ -145,11 +168,17 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if self.take_nil() { visitor.visit_none() } else { visitor.visit_some(self) }
+        if self.take_nil() {
+            visitor.visit_none()
+        } else {
+            visitor.visit_some(self)
+        }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let WireToken::Array(len) = self.token()? else { return Err(Undecodable) };
+        let WireToken::Array(len) = self.token()? else {
+            return Err(Undecodable);
+        };
         self.visit_array(len, visitor)
     }
 
@@ -158,11 +187,18 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let WireToken::Map(len) = self.token()? else { return Err(Undecodable) };
+        let WireToken::Map(len) = self.token()? else {
+            return Err(Undecodable);
+        };
         self.visit_map(len, visitor)
     }
 
-    fn deserialize_struct<V: Visitor<'de>>(self, _: &str, _: &[&str], visitor: V) -> Result<V::Value> {
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        _: &[&str],
+        visitor: V,
+    ) -> Result<V::Value> {
         match self.token()? {
             WireToken::Array(len) => self.visit_fields(len, visitor),
             WireToken::Map(len) => self.visit_map(len, visitor),
@@ -174,13 +210,26 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         visitor.visit_newtype_struct(self)
     }
 
-    fn deserialize_tuple_struct<V: Visitor<'de>>(self, _: &str, _: usize, visitor: V) -> Result<V::Value> {
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        _: usize,
+        visitor: V,
+    ) -> Result<V::Value> {
         self.deserialize_seq(visitor)
     }
 
-    fn deserialize_enum<V: Visitor<'de>>(self, _: &str, _: &[&str], visitor: V) -> Result<V::Value> {
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &str,
+        _: &[&str],
+        visitor: V,
+    ) -> Result<V::Value> {
         let has_contents = self.take_variant_map()?;
-        visitor.visit_enum(Variant { decoder: self, has_contents })
+        visitor.visit_enum(Variant {
+            decoder: self,
+            has_contents,
+        })
     }
 
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -248,7 +297,11 @@ struct Variant<'a, 'de> {
 
 impl<'a, 'de> Variant<'a, 'de> {
     const fn contents(self) -> Result<&'a mut Decoder<'de>> {
-        if self.has_contents { Ok(self.decoder) } else { Err(Undecodable) }
+        if self.has_contents {
+            Ok(self.decoder)
+        } else {
+            Err(Undecodable)
+        }
     }
 }
 
@@ -266,7 +319,11 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
     type Error = Undecodable;
 
     fn unit_variant(self) -> Result<()> {
-        if self.has_contents { <()>::deserialize(self.decoder) } else { Ok(()) }
+        if self.has_contents {
+            <()>::deserialize(self.decoder)
+        } else {
+            Ok(())
+        }
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value> {

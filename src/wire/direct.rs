@@ -27,7 +27,10 @@ impl Head {
     pub(crate) fn decode(head: &[u8]) -> Option<Self> {
         let (wants, channel) = head.split_first().filter(|(wants, _)| **wants <= 1)?;
         let channel = codec::last_name(channel).filter(|name| is_channel(name))?;
-        Some(Self { channel: channel.into(), wants_answer: *wants == 1 })
+        Some(Self {
+            channel: channel.into(),
+            wants_answer: *wants == 1,
+        })
     }
 }
 
@@ -57,8 +60,16 @@ pub(crate) enum Outcome {
 impl Outcome {
     /// Decodes statuses of later versions as `Unknown`.
     pub(crate) fn decode(byte: u8) -> Self {
-        let all = [Self::Taken, Self::Answer, Self::Failed, Self::NoHandler, Self::Busy];
-        all.into_iter().find(|outcome| *outcome as u8 == byte).unwrap_or(Self::Unknown)
+        let all = [
+            Self::Taken,
+            Self::Answer,
+            Self::Failed,
+            Self::NoHandler,
+            Self::Busy,
+        ];
+        all.into_iter()
+            .find(|outcome| *outcome as u8 == byte)
+            .unwrap_or(Self::Unknown)
     }
 }
 
@@ -69,20 +80,33 @@ mod tests {
     #[test]
     fn a_header_round_trips_and_invalid_ones_are_refused() {
         for wants_answer in [false, true] {
-            let head = Head { channel: "config/reload é".into(), wants_answer };
+            let head = Head {
+                channel: "config/reload é".into(),
+                wants_answer,
+            };
             let bytes = head.encode();
             assert_eq!(Head::decode(&bytes), Some(head));
             let long = [&bytes[..], &[b'x'; CHANNEL_LEN_MAX]].concat();
             assert_eq!(Head::decode(&long), None);
         }
-        for bad in [&b""[..], b"\x00", b"\x01", b"\x02cfg", b"\x00\xff", b"\x00a\nb"] {
+        for bad in [
+            &b""[..],
+            b"\x00",
+            b"\x01",
+            b"\x02cfg",
+            b"\x00\xff",
+            b"\x00a\nb",
+        ] {
             assert_eq!(Head::decode(bad), None, "{bad:x?}");
         }
     }
 
     #[test]
     fn unknown_fields_of_a_header_are_skipped() {
-        let head = Head { channel: "purge".into(), wants_answer: true };
+        let head = Head {
+            channel: "purge".into(),
+            wants_answer: true,
+        };
         assert_eq!(Head::decode(b"\x01purge\x00\xff\x00later"), Some(head));
         assert_eq!(Head::decode(b"\x01\x00later"), None);
     }

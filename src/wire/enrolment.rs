@@ -29,7 +29,10 @@ pub(crate) struct EnrolRequest {
 impl EnrolRequest {
     /// A request that uses up no token, since it has no key.
     pub(crate) fn trial() -> Self {
-        Self { csr: Bytes::new(), is_trial: true }
+        Self {
+            csr: Bytes::new(),
+            is_trial: true,
+        }
     }
 }
 
@@ -62,19 +65,46 @@ mod tests {
 
     #[test]
     fn the_bytes_of_version_1_stay() {
-        assert_eq!(encode(&EnrolRequest { csr: "r".into(), is_trial: false }), b"\x91\xc4\x01r");
-        let refusal = EnrolAnswer { reason: "no".into(), is_final: true, ..EnrolAnswer::default() };
+        assert_eq!(
+            encode(&EnrolRequest {
+                csr: "r".into(),
+                is_trial: false
+            }),
+            b"\x91\xc4\x01r"
+        );
+        let refusal = EnrolAnswer {
+            reason: "no".into(),
+            is_final: true,
+            ..EnrolAnswer::default()
+        };
         assert_eq!(encode(&refusal), b"\x96\x90\xa2no\xc3\x90\x90\x90");
-        assert_eq!(decode::<EnrolAnswer>(b"\x96\x90\xa2no\xc3\x90\x90\x90").unwrap(), refusal);
+        assert_eq!(
+            decode::<EnrolAnswer>(b"\x96\x90\xa2no\xc3\x90\x90\x90").unwrap(),
+            refusal
+        );
         assert!(!decode::<EnrolRequest>(b"\x91\xc4\x01r").unwrap().is_trial);
     }
 
     #[test]
     fn new_elements_come_last_where_every_reader_skips_them() {
         assert_eq!(encode(&EnrolRequest::trial()), b"\x92\xc4\x00\xc3");
-        assert_eq!(decode::<EnrolRequest>(b"\x93\xc4\x01r\xc2\xa5later").unwrap().csr, "r");
-        let roles = FleetRoles { mode: Roles::Enforce, ..FleetRoles::default() };
-        let answer = EnrolAnswer { roles: Some(roles), ..EnrolAnswer::default() };
-        assert_eq!(encode(&answer), b"\x97\x90\xa0\xc2\x90\x90\x90\x92\xa7enforce\x90");
+        assert_eq!(
+            decode::<EnrolRequest>(b"\x93\xc4\x01r\xc2\xa5later")
+                .unwrap()
+                .csr,
+            "r"
+        );
+        let roles = FleetRoles {
+            mode: Roles::Enforce,
+            ..FleetRoles::default()
+        };
+        let answer = EnrolAnswer {
+            roles: Some(roles),
+            ..EnrolAnswer::default()
+        };
+        assert_eq!(
+            encode(&answer),
+            b"\x97\x90\xa0\xc2\x90\x90\x90\x92\xa7enforce\x90"
+        );
     }
 }

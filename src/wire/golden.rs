@@ -27,14 +27,25 @@ where
     packet.push(kind, body);
     let bytes = packet.into_bytes();
     let parts = codec::parts(&bytes).unwrap();
-    assert_eq!(codec::decode::<T>(&parts[0].1).as_ref(), Ok(body), "round trip");
+    assert_eq!(
+        codec::decode::<T>(&parts[0].1).as_ref(),
+        Ok(body),
+        "round trip"
+    );
     bytes.to_vec()
 }
 
 /// A sample of each essential message of version 1.
 fn all() -> Vec<(&'static str, Vec<u8>)> {
-    let digests = Digests { state: 0x0102_0304_0506_0708, members: 300, settled: true };
-    let of = TypeName { name: "routes".into(), per_node: false };
+    let digests = Digests {
+        state: 0x0102_0304_0506_0708,
+        members: 300,
+        settled: true,
+    };
+    let of = TypeName {
+        name: "routes".into(),
+        per_node: false,
+    };
     let node_id = id("lb-1");
     let epoch = 1_767_225_600_000;
     let incarnation = 3;
@@ -70,9 +81,24 @@ fn all() -> Vec<(&'static str, Vec<u8>)> {
         records: vec![record],
         carried: vec![(1, 4)],
     };
-    let dots = Dots { state_type: of.clone(), source: node_id.clone(), epoch, ranges: vec![(1, 5), (7, 7)] };
-    let span = Span { zone: Some("fra".into()), lo: 0, hi: u64::MAX };
-    let head = SpreadHead { handoff: 1, origin: node_id.clone(), epoch, number: 2, span };
+    let dots = Dots {
+        state_type: of.clone(),
+        source: node_id.clone(),
+        epoch,
+        ranges: vec![(1, 5), (7, 7)],
+    };
+    let span = Span {
+        zone: Some("fra".into()),
+        lo: 0,
+        hi: u64::MAX,
+    };
+    let head = SpreadHead {
+        handoff: 1,
+        origin: node_id.clone(),
+        epoch,
+        number: 2,
+        span,
+    };
     let hello = Introduction {
         versions: (1, 1),
         cluster: "edge".into(),
@@ -85,31 +111,121 @@ fn all() -> Vec<(&'static str, Vec<u8>)> {
         core: Bytes::from_static(b"core"),
     };
     let accuser = id("lb-2");
-    let accusation = Accusation { node_id: node_id.clone(), epoch, incarnation, dead: false, accuser };
+    let accusation = Accusation {
+        node_id: node_id.clone(),
+        epoch,
+        incarnation,
+        dead: false,
+        accuser,
+    };
     vec![
-        ("direct-send", Head { channel: "purge".into(), wants_answer: false }.encode().to_vec()),
-        ("direct-request", Head { channel: "purge".into(), wants_answer: true }.encode().to_vec()),
+        (
+            "direct-send",
+            Head {
+                channel: "purge".into(),
+                wants_answer: false,
+            }
+            .encode()
+            .to_vec(),
+        ),
+        (
+            "direct-request",
+            Head {
+                channel: "purge".into(),
+                wants_answer: true,
+            }
+            .encode()
+            .to_vec(),
+        ),
         ("hello", codec::encode(&hello)),
         ("ping", packet(kind::PING, &Ping { seq: 1, digests })),
         ("ack", packet(kind::ACK, &Ack { seq: 1, digests })),
-        ("ping-req", packet(kind::PING_REQ, &PingReq { seq: 1, target: node_id.clone(), nack_ms: 120 })),
+        (
+            "ping-req",
+            packet(
+                kind::PING_REQ,
+                &PingReq {
+                    seq: 1,
+                    target: node_id.clone(),
+                    nack_ms: 120,
+                },
+            ),
+        ),
         ("nack", packet(kind::NACK, &Nack { seq: 1 })),
         ("reached", packet(kind::REACHED, &Reached { seq: 1 })),
         ("claim", packet(kind::CLAIM, &claim)),
-        ("need-claim", packet(kind::NEED_CLAIM, &NeedClaim { node_id: node_id.clone() })),
+        (
+            "need-claim",
+            packet(
+                kind::NEED_CLAIM,
+                &NeedClaim {
+                    node_id: node_id.clone(),
+                },
+            ),
+        ),
         ("accusation", packet(kind::ACCUSATION, &accusation)),
-        ("solicit", packet(kind::SOLICIT, &Solicit { node_id: node_id.clone(), epoch, incarnation })),
+        (
+            "solicit",
+            packet(
+                kind::SOLICIT,
+                &Solicit {
+                    node_id: node_id.clone(),
+                    epoch,
+                    incarnation,
+                },
+            ),
+        ),
         ("spread-head", codec::encode(&head)),
-        ("took", packet(kind::TOOK, &Took { handoffs: vec![1, 300] })),
-        ("news", packet(kind::NEWS, &DotList { dots: vec![dots.clone()] })),
+        (
+            "took",
+            packet(
+                kind::TOOK,
+                &Took {
+                    handoffs: vec![1, 300],
+                },
+            ),
+        ),
+        (
+            "news",
+            packet(
+                kind::NEWS,
+                &DotList {
+                    dots: vec![dots.clone()],
+                },
+            ),
+        ),
         ("records", packet(kind::RECORDS, &batch)),
-        ("forget", packet(kind::FORGET, &Forget { node_id, epoch, incarnation })),
-        ("covers", packet(kind::COVERS, &Covers { vectors: vec![dots], floors: vec![2] })),
+        (
+            "forget",
+            packet(
+                kind::FORGET,
+                &Forget {
+                    node_id,
+                    epoch,
+                    incarnation,
+                },
+            ),
+        ),
+        (
+            "covers",
+            packet(
+                kind::COVERS,
+                &Covers {
+                    vectors: vec![dots],
+                    floors: vec![2],
+                },
+            ),
+        ),
         (
             "open",
             packet(
                 kind::OPEN,
-                &ExchangeOpen { clock: 1 << 50, members: 300, types: vec![(of, 8)], disabled: Vec::new() },
+                &ExchangeOpen {
+                    clock: 1 << 50,
+                    members: 300,
+                    types: vec![(of, 8)],
+                    disabled: Vec::new(),
+                },
             ),
         ),
     ]
@@ -117,22 +233,58 @@ fn all() -> Vec<(&'static str, Vec<u8>)> {
 
 /// A sample of each message that `all` lacks, and of the other forms of claims and records.
 fn others() -> Vec<(&'static str, Vec<u8>)> {
-    let of = TypeName { name: "routes".into(), per_node: true };
+    let of = TypeName {
+        name: "routes".into(),
+        per_node: true,
+    };
     let node_id = id("lb-1");
     let epoch = 1_767_225_600_000;
     let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
-    let dots = Dots { state_type: of.clone(), source: node_id.clone(), epoch, ranges: vec![(1, 5)] };
-    let ask = AskHeld { ticket: 1, state_type: of.clone(), source: node_id.clone(), epoch, seq: 2 };
+    let dots = Dots {
+        state_type: of.clone(),
+        source: node_id.clone(),
+        epoch,
+        ranges: vec![(1, 5)],
+    };
+    let ask = AskHeld {
+        ticket: 1,
+        state_type: of.clone(),
+        source: node_id.clone(),
+        epoch,
+        seq: 2,
+    };
     let address = ([10, 0, 0, 1], 7_946).into();
     let tags = BTreeMap::new();
-    let body =
-        ClaimBody { node_id: node_id.clone(), epoch, incarnation: 3, left: true, address, zone: None, tags };
-    let claim =
-        SignedClaim { body: body.encode(2), signature: bytes("s"), chain_hash: 9, chain: Some(bytes("c")) };
+    let body = ClaimBody {
+        node_id: node_id.clone(),
+        epoch,
+        incarnation: 3,
+        left: true,
+        address,
+        zone: None,
+        tags,
+    };
+    let claim = SignedClaim {
+        body: body.encode(2),
+        signature: bytes("s"),
+        chain_hash: 9,
+        chain: Some(bytes("c")),
+    };
     let signed = Signed::Types(["routes".into()].into());
-    let hello = CoreHello { claim: claim.clone(), clock: 1, disabled: vec![of.clone()], signed };
-    let proof =
-        Proof { chain_hash: 9, lease: Some(Lease { ends_ms: 5, value: bytes("v") }), signature: bytes("s") };
+    let hello = CoreHello {
+        claim: claim.clone(),
+        clock: 1,
+        disabled: vec![of.clone()],
+        signed,
+    };
+    let proof = Proof {
+        chain_hash: 9,
+        lease: Some(Lease {
+            ends_ms: 5,
+            value: bytes("v"),
+        }),
+        signature: bytes("s"),
+    };
     let record: WireRecord = WireRecord {
         seq: 5,
         key: "k".into(),
@@ -157,47 +309,198 @@ fn others() -> Vec<(&'static str, Vec<u8>)> {
         digests: vec![1],
         compared: Vec::new(),
         held: vec![dots.clone()],
-        sums: vec![DotSums { state_type: of.clone(), source: node_id.clone(), epoch, blocks: vec![(2, 3)] }],
+        sums: vec![DotSums {
+            state_type: of.clone(),
+            source: node_id.clone(),
+            epoch,
+            blocks: vec![(2, 3)],
+        }],
         vectors: Vec::new(),
         stays: vec![4],
         members: Some(vec![row]),
         last: true,
     };
-    let piece = ListPiece { issuer: 1, age: bytes("a"), index: 2, last: true, bytes: bytes("b") };
-    let retired = Retired { types: vec![(of.clone(), vec![(1, 2)])], as_of_ms: (3, 4), is_unchecked: true };
+    let piece = ListPiece {
+        issuer: 1,
+        age: bytes("a"),
+        index: 2,
+        last: true,
+        bytes: bytes("b"),
+    };
+    let retired = Retired {
+        types: vec![(of.clone(), vec![(1, 2)])],
+        as_of_ms: (3, 4),
+        is_unchecked: true,
+    };
     vec![
         ("claim-2", packet(kind::CLAIM, &claim)),
         ("core-hello", codec::encode(&hello)),
-        ("pull", packet(kind::PULL, &DotList { dots: vec![dots.clone()] })),
+        (
+            "pull",
+            packet(
+                kind::PULL,
+                &DotList {
+                    dots: vec![dots.clone()],
+                },
+            ),
+        ),
         ("ask-held", packet(kind::ASK_HELD, &ask)),
         ("held", packet(kind::HELD, &Held { ticket: 1 })),
-        ("need-chain", packet(kind::NEED_CHAIN, &NeedChain { node_id: node_id.clone(), chain_hash: 9 })),
-        ("chain", packet(kind::CHAIN, &Chain { node_id: node_id.clone(), chain: bytes("c") })),
+        (
+            "need-chain",
+            packet(
+                kind::NEED_CHAIN,
+                &NeedChain {
+                    node_id: node_id.clone(),
+                    chain_hash: 9,
+                },
+            ),
+        ),
+        (
+            "chain",
+            packet(
+                kind::CHAIN,
+                &Chain {
+                    node_id: node_id.clone(),
+                    chain: bytes("c"),
+                },
+            ),
+        ),
         ("wants", packet(kind::WANTS, &wants)),
-        ("bygone", packet(kind::BYGONE, &Bygone { dots: vec![dots.clone()] })),
+        (
+            "bygone",
+            packet(
+                kind::BYGONE,
+                &Bygone {
+                    dots: vec![dots.clone()],
+                },
+            ),
+        ),
         ("anew", packet(kind::ANEW, &batch)),
-        ("lists", packet(kind::LISTS, &ListHeads { heads: vec![ListHead { issuer: 1, age: bytes("a") }] })),
-        ("need-list", packet(kind::NEED_LIST, &NeedList { issuer: 1 })),
-        ("list", packet(kind::LIST, &TheList { issuer: 1, list: bytes("l") })),
-        ("conflict", packet(kind::CONFLICT, &Conflict { node_id: node_id.clone() })),
+        (
+            "lists",
+            packet(
+                kind::LISTS,
+                &ListHeads {
+                    heads: vec![ListHead {
+                        issuer: 1,
+                        age: bytes("a"),
+                    }],
+                },
+            ),
+        ),
+        (
+            "need-list",
+            packet(kind::NEED_LIST, &NeedList { issuer: 1 }),
+        ),
+        (
+            "list",
+            packet(
+                kind::LIST,
+                &TheList {
+                    issuer: 1,
+                    list: bytes("l"),
+                },
+            ),
+        ),
+        (
+            "conflict",
+            packet(
+                kind::CONFLICT,
+                &Conflict {
+                    node_id: node_id.clone(),
+                },
+            ),
+        ),
         ("seen-at", packet(kind::SEEN_AT, &SeenAt { address })),
         ("synced", packet(kind::SYNCED, &SyncStatus { synced: true })),
         ("lacked", packet(kind::LACKED, &Held { ticket: 1 })),
         (
             "port-closed",
-            packet(kind::PORT_CLOSED, &Solicit { node_id: node_id.clone(), epoch, incarnation: 3 }),
+            packet(
+                kind::PORT_CLOSED,
+                &Solicit {
+                    node_id: node_id.clone(),
+                    epoch,
+                    incarnation: 3,
+                },
+            ),
         ),
-        ("spent", packet(kind::SPENT, &SpentDates { wall_ms: vec![Some(1), None] })),
-        ("absence", packet(kind::ABSENCE, &Absence { wall_ms: 1, now_ms: 2 })),
-        ("ask-held-of", packet(kind::ASK_HELD_OF, &AskHeldOf { target: id("lb-2"), ask })),
-        ("held-by", packet(kind::HELD_BY, &HeldBy { ticket: 1, node_id, holds: true })),
-        ("collected", packet(kind::COLLECTED, &Collected { buckets: vec![(1, 2)] })),
-        ("need-piece", packet(kind::NEED_PIECE, &NeedPiece { issuer: 1, index: 2 })),
+        (
+            "spent",
+            packet(
+                kind::SPENT,
+                &SpentDates {
+                    wall_ms: vec![Some(1), None],
+                },
+            ),
+        ),
+        (
+            "absence",
+            packet(
+                kind::ABSENCE,
+                &Absence {
+                    wall_ms: 1,
+                    now_ms: 2,
+                },
+            ),
+        ),
+        (
+            "ask-held-of",
+            packet(
+                kind::ASK_HELD_OF,
+                &AskHeldOf {
+                    target: id("lb-2"),
+                    ask,
+                },
+            ),
+        ),
+        (
+            "held-by",
+            packet(
+                kind::HELD_BY,
+                &HeldBy {
+                    ticket: 1,
+                    node_id,
+                    holds: true,
+                },
+            ),
+        ),
+        (
+            "collected",
+            packet(
+                kind::COLLECTED,
+                &Collected {
+                    buckets: vec![(1, 2)],
+                },
+            ),
+        ),
+        (
+            "need-piece",
+            packet(
+                kind::NEED_PIECE,
+                &NeedPiece {
+                    issuer: 1,
+                    index: 2,
+                },
+            ),
+        ),
         ("list-piece", packet(kind::LIST_PIECE, &piece)),
         ("retired", packet(kind::RETIRED, &retired)),
-        ("wall-clock", packet(kind::WALL_CLOCK, &WallClock { wall_ms: epoch })),
+        (
+            "wall-clock",
+            packet(kind::WALL_CLOCK, &WallClock { wall_ms: epoch }),
+        ),
         ("lapsed", packet(kind::LAPSED, &batch)),
-        ("leases", packet(kind::LEASES, &LeaseHashes { types: vec![(of, 8)] })),
+        (
+            "leases",
+            packet(
+                kind::LEASES,
+                &LeaseHashes {
+                    types: vec![(of, 8)],
+                },
+            ),
+        ),
         ("overrule", packet(kind::OVERRULE, &dots)),
     ]
 }
@@ -209,12 +512,23 @@ fn the_bytes_of_version_1_are_what_they_were() {
 
 #[test]
 fn the_other_bytes_of_0_1_1_are_what_they_were() {
-    assert_golden(&others(), "golden-0.1.1.txt", include_str!("golden-0.1.1.txt"));
+    assert_golden(
+        &others(),
+        "golden-0.1.1.txt",
+        include_str!("golden-0.1.1.txt"),
+    );
 }
 
 #[test]
 fn a_notice_of_a_backlog_keeps_its_bytes() {
-    let bytes = packet(kind::IN_TRANSIT, &Span { zone: Some("z".into()), lo: 1, hi: 2 });
+    let bytes = packet(
+        kind::IN_TRANSIT,
+        &Span {
+            zone: Some("z".into()),
+            lo: 1,
+            hi: 2,
+        },
+    );
     assert_eq!(bytes[1..], [173, 5, 0x93, 0xa1, b'z', 1, 2]);
 }
 
@@ -222,13 +536,22 @@ fn a_notice_of_a_backlog_keeps_its_bytes() {
 fn further_types_keep_their_bytes() {
     let types = vec![((&crate::StateType::shared("t")).into(), 8)];
     let bytes = packet(kind::MORE_TYPES, &MoreTypes { types });
-    assert_eq!(bytes[1..], [174, 8, 0x91, 0x91, 0x92, 0x92, 0xa1, b't', 0xc2, 8]);
+    assert_eq!(
+        bytes[1..],
+        [174, 8, 0x91, 0x91, 0x92, 0x92, 0xa1, b't', 0xc2, 8]
+    );
 }
 
 #[test]
 fn the_messages_without_a_body_keep_their_kinds() {
-    let kinds =
-        [kind::GONE, kind::DONE, kind::HANDING_OVER, kind::BACKLOG, kind::ACK_LATER, kind::NEEDS_HELP];
+    let kinds = [
+        kind::GONE,
+        kind::DONE,
+        kind::HANDING_OVER,
+        kind::BACKLOG,
+        kind::ACK_LATER,
+        kind::NEEDS_HELP,
+    ];
     assert_eq!(kinds, [18, 35, 137, 138, 139, 142]);
 }
 
@@ -242,7 +565,11 @@ fn assert_golden(samples: &[(&str, Vec<u8>)], file: &str, golden: &str) {
         text.push('\n');
     }
     if std::env::var_os("PHALANX_GOLDEN").is_some() {
-        std::fs::write(format!("{}/src/wire/{file}", env!("CARGO_MANIFEST_DIR")), &text).unwrap();
+        std::fs::write(
+            format!("{}/src/wire/{file}", env!("CARGO_MANIFEST_DIR")),
+            &text,
+        )
+        .unwrap();
     }
     for (now, before) in text.lines().zip(golden.lines()) {
         assert_eq!(now, before);

@@ -9,7 +9,11 @@ const MORE: &[u8] = b"\x2a\x81\xa1k\x93\xa1x\xc4\x01\xff\xc0";
 
 pub(crate) fn with_more_fields<T: Serialize>(value: &T) -> Vec<u8> {
     let mut out = Vec::new();
-    extend(&mut &codec::encode(value)[..], &mut &rmp_serde::to_vec_named(value).unwrap()[..], &mut out);
+    extend(
+        &mut &codec::encode(value)[..],
+        &mut &rmp_serde::to_vec_named(value).unwrap()[..],
+        &mut out,
+    );
     out
 }
 

@@ -55,23 +55,44 @@ pub(crate) struct RateBudget {
 }
 
 /// Datagrams received from one peer.
-pub(crate) const DATAGRAMS: RateBudget = RateBudget { per_second: 5_000, burst: 10_000 };
+pub(crate) const DATAGRAMS: RateBudget = RateBudget {
+    per_second: 5_000,
+    burst: 10_000,
+};
 /// Datagrams sent to one peer; the excess takes the message stream, which has flow control. Below [`DATAGRAMS`],
 /// because clocks differ and a path may bunch packets.
-pub(crate) const DATAGRAMS_SENT: RateBudget = RateBudget { per_second: 4_000, burst: 8_000 };
+pub(crate) const DATAGRAMS_SENT: RateBudget = RateBudget {
+    per_second: 4_000,
+    burst: 8_000,
+};
 /// Records received from one peer outside exchanges.
-pub(crate) const RECORDS: RateBudget = RateBudget { per_second: 200_000, burst: 200_000 };
+pub(crate) const RECORDS: RateBudget = RateBudget {
+    per_second: 200_000,
+    burst: 200_000,
+};
 /// Claims, accusations and requests about other members, from one peer. The burst covers a node's share of the claims
 /// when a thousand nodes start at once.
-pub(crate) const HEARSAY: RateBudget = RateBudget { per_second: 200, burst: 2_000 };
+pub(crate) const HEARSAY: RateBudget = RateBudget {
+    per_second: 200,
+    burst: 2_000,
+};
 /// Streams opened by one peer, excluding direct messages.
-pub(crate) const STREAMS: RateBudget = RateBudget { per_second: 20, burst: 40 };
+pub(crate) const STREAMS: RateBudget = RateBudget {
+    per_second: 20,
+    burst: 40,
+};
 /// Concurrent streams of one peer, excluding direct messages: one for messages, the rest for exchanges and echoes.
 pub(crate) const STREAMS_OPEN_MAX: u32 = 8;
 /// Streams of any kind that a peer opens.
-pub(crate) const STREAMS_ALL: RateBudget = RateBudget { per_second: 5_000, burst: 10_000 };
+pub(crate) const STREAMS_ALL: RateBudget = RateBudget {
+    per_second: 5_000,
+    burst: 10_000,
+};
 /// Direct messages sent to one peer. Below [`STREAMS_ALL`], so that they never delay an exchange.
-pub(crate) const DIRECT_SENT: RateBudget = RateBudget { per_second: 4_000, burst: 8_000 };
+pub(crate) const DIRECT_SENT: RateBudget = RateBudget {
+    per_second: 4_000,
+    burst: 8_000,
+};
 /// Direct messages of one channel that are in flight to one node or await its reply. Further ones wait at the sender. All
 /// channels share that many until the peer has widened the connection.
 pub(crate) const DIRECT_OPEN_MAX: u32 = 64;
@@ -98,7 +119,10 @@ pub(crate) const BACKLOG_MAX: usize = 16_384;
 /// Dots in one pull. A node that lacks more starts a push-pull.
 pub(crate) const PULL_MAX: u64 = 64;
 /// Handshakes from one address. The burst admits all nodes of one test machine at once.
-pub(crate) const HANDSHAKES: RateBudget = RateBudget { per_second: 20, burst: 160 };
+pub(crate) const HANDSHAKES: RateBudget = RateBudget {
+    per_second: 20,
+    burst: 160,
+};
 /// Handshakes from all addresses: both the rate per second and the burst.
 pub(crate) const HANDSHAKES_ALL: u32 = 500;
 /// Connections that are not welcomed yet.
@@ -136,22 +160,39 @@ pub(crate) const BAN_MAX: Duration = Duration::from_secs(60);
 /// Refuses a key that is empty or too long.
 pub(crate) fn check_key(key: &str) -> Result<(), Error> {
     if key.is_empty() || key.len() > KEY_LEN_MAX {
-        return Err(Error::InvalidKey { size: key.len(), limit: KEY_LEN_MAX });
+        return Err(Error::InvalidKey {
+            size: key.len(),
+            limit: KEY_LEN_MAX,
+        });
     }
     Ok(())
 }
 
 /// Refuses tags over a limit, and one without a name.
 pub(crate) fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), Error> {
-    let size = tags.iter().map(|(key, value)| key.len() + value.len()).sum();
+    let size = tags
+        .iter()
+        .map(|(key, value)| key.len() + value.len())
+        .sum();
     if tags.len() > TAGS_MAX {
-        return Err(Error::TooLarge { what: "number of tags", size: tags.len(), limit: TAGS_MAX });
+        return Err(Error::TooLarge {
+            what: "number of tags",
+            size: tags.len(),
+            limit: TAGS_MAX,
+        });
     }
     if size > TAGS_LEN_MAX {
-        return Err(Error::TooLarge { what: "length of all tags in bytes", size, limit: TAGS_LEN_MAX });
+        return Err(Error::TooLarge {
+            what: "length of all tags in bytes",
+            size,
+            limit: TAGS_LEN_MAX,
+        });
     }
     if tags.contains_key("") {
-        return Err(Error::InvalidKey { size: 0, limit: TAGS_LEN_MAX });
+        return Err(Error::InvalidKey {
+            size: 0,
+            limit: TAGS_LEN_MAX,
+        });
     }
     Ok(())
 }
@@ -173,7 +214,10 @@ const fn alters_layout(c: char) -> bool {
 #[inline]
 pub(crate) fn check_value(bytes: &[u8]) -> Result<(), Error> {
     if bytes.len() > VALUE_LEN_MAX {
-        return Err(Error::ValueTooLarge { size: bytes.len(), limit: VALUE_LEN_MAX });
+        return Err(Error::ValueTooLarge {
+            size: bytes.len(),
+            limit: VALUE_LEN_MAX,
+        });
     }
     if head(bytes, 0) == Ok((bytes.len(), 0)) {
         return Ok(()); // most values are scalars
@@ -211,7 +255,9 @@ pub(crate) fn scan(bytes: &[u8], depth_max: usize) -> Result<usize, (usize, &'st
             due = open[depth];
         }
         due -= 1;
-        let len = bytes.get(at).map_or(0, |marker| usize::from(plain[usize::from(*marker)]));
+        let len = bytes
+            .get(at)
+            .map_or(0, |marker| usize::from(plain[usize::from(*marker)]));
         if len > 0 && len <= bytes.len() - at {
             at += len;
             continue;
@@ -242,7 +288,8 @@ static PLAIN: LazyLock<[u8; 256]> = LazyLock::new(|| {
 #[inline]
 pub(super) fn head(bytes: &[u8], at: usize) -> Result<(usize, u64), (usize, &'static str)> {
     let marker = *bytes.get(at).ok_or((at, "it ends in the middle"))?;
-    let (header, body, children) = shape(marker, &bytes[at + 1..]).ok_or((at, "it ends in the middle"))?;
+    let (header, body, children) =
+        shape(marker, &bytes[at + 1..]).ok_or((at, "it ends in the middle"))?;
     let left = (bytes.len() - at) as u64;
     if body > left || children > left {
         return Err((at, "it claims more than follows"));
@@ -250,14 +297,23 @@ pub(super) fn head(bytes: &[u8], at: usize) -> Result<(usize, u64), (usize, &'st
     if marker == 0xc1 {
         return Err((at, "the marker 0xc1 is reserved"));
     }
-    let end = at + 1 + header + usize::try_from(body).map_err(|_| (at, "it claims more than follows"))?;
-    if end > bytes.len() { Err((end, "it ends in the middle")) } else { Ok((end, children)) }
+    let end =
+        at + 1 + header + usize::try_from(body).map_err(|_| (at, "it claims more than follows"))?;
+    if end > bytes.len() {
+        Err((end, "it ends in the middle"))
+    } else {
+        Ok((end, children))
+    }
 }
 
 /// Decodes a marker into (width of length field, bytes of body, children). `None` if the length field is truncated.
 fn shape(marker: u8, rest: &[u8]) -> Option<(usize, u64, u64)> {
     let length = |width: usize| -> Option<u64> {
-        Some(rest.get(..width)?.iter().fold(0, |length, byte| length << 8 | u64::from(*byte)))
+        Some(
+            rest.get(..width)?
+                .iter()
+                .fold(0, |length, byte| length << 8 | u64::from(*byte)),
+        )
     };
     Some(match marker {
         0x80..=0x8f => (0, 0, u64::from(marker & 0x0f) * 2),
@@ -298,14 +354,18 @@ impl Levels {
     fn allow(&mut self, mut bytes: &[u8]) -> bool {
         while let Some((first, rest)) = bytes.split_first() {
             if self.body > 0 {
-                let skipped = bytes.len().min(usize::try_from(self.body).unwrap_or(usize::MAX));
+                let skipped = bytes
+                    .len()
+                    .min(usize::try_from(self.body).unwrap_or(usize::MAX));
                 self.body -= skipped as u64;
                 bytes = &bytes[skipped..];
                 continue;
             }
             bytes = rest;
             self.head.push(*first);
-            let Some((_, body, children)) = shape(self.head[0], &self.head[1..]) else { continue };
+            let Some((_, body, children)) = shape(self.head[0], &self.head[1..]) else {
+                continue;
+            };
             self.head.clear();
             self.body = body;
             while self.open.last() == Some(&0) {
@@ -337,12 +397,19 @@ pub(crate) struct Capped {
 
 impl Capped {
     pub(crate) fn new(max: usize) -> Self {
-        Self { bytes: Vec::new(), max, overflow: None, levels: Levels::default(), is_too_deep: false }
+        Self {
+            bytes: Vec::new(),
+            max,
+            overflow: None,
+            levels: Levels::default(),
+            is_too_deep: false,
+        }
     }
 
     /// The error, if encoding stopped at the depth limit.
     pub(crate) fn too_deep(&self) -> Option<Error> {
-        self.is_too_deep.then(|| malformed(self.bytes.len(), TOO_DEEP))
+        self.is_too_deep
+            .then(|| malformed(self.bytes.len(), TOO_DEEP))
     }
 
     /// How large the value had become when it passed the bound.
@@ -425,15 +492,26 @@ mod tests {
         for sample in samples {
             assert!(check_value(sample).is_ok(), "{sample:x?}");
             for cut in 0..sample.len() {
-                assert!(check_value(&sample[..cut]).is_err(), "{sample:x?} cut at {cut}");
+                assert!(
+                    check_value(&sample[..cut]).is_err(),
+                    "{sample:x?} cut at {cut}"
+                );
             }
             let longer = [sample, &b"\x00"[..]].concat();
             assert!(
-                check_value(&longer).unwrap_err().to_string().contains("more bytes follow"),
+                check_value(&longer)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("more bytes follow"),
                 "{sample:x?}"
             );
         }
-        assert!(check_value(b"\xc1").unwrap_err().to_string().contains("0xc1"));
+        assert!(
+            check_value(b"\xc1")
+                .unwrap_err()
+                .to_string()
+                .contains("0xc1")
+        );
     }
 
     #[test]
@@ -448,7 +526,12 @@ mod tests {
 
     #[test]
     fn depth_is_tracked_across_chunks_of_any_size() {
-        for shell in [&b"\x91"[..], b"\x81\x00", b"\xdc\x00\x02\xa2ab", b"\xdf\0\0\0\x01\xc4\x03abc"] {
+        for shell in [
+            &b"\x91"[..],
+            b"\x81\x00",
+            b"\xdc\x00\x02\xa2ab",
+            b"\xdf\0\0\0\x01\xc4\x03abc",
+        ] {
             for (depth, fits) in [(32, true), (33, false)] {
                 let value = [shell.repeat(depth), vec![0xc0; 40]].concat();
                 for piece in [1, 2, 3, 7, 1_000] {

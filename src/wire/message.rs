@@ -233,13 +233,20 @@ pub(crate) struct TypeName {
 
 impl From<&StateType> for TypeName {
     fn from(state_type: &StateType) -> Self {
-        Self { name: state_type.as_str().into(), per_node: state_type.is_per_node() }
+        Self {
+            name: state_type.as_str().into(),
+            per_node: state_type.is_per_node(),
+        }
     }
 }
 
 impl From<&TypeName> for StateType {
     fn from(name: &TypeName) -> Self {
-        if name.per_node { Self::per_node(name.name.as_str()) } else { Self::shared(name.name.as_str()) }
+        if name.per_node {
+            Self::per_node(name.name.as_str())
+        } else {
+            Self::shared(name.name.as_str())
+        }
     }
 }
 
@@ -257,7 +264,12 @@ pub(crate) struct Dots {
 
 impl Dots {
     pub(crate) fn new(of: &StateType, source: &NodeId, epoch: u64, ranges: WireRanges) -> Self {
-        Self { state_type: of.into(), source: source.clone(), epoch, ranges }
+        Self {
+            state_type: of.into(),
+            source: source.clone(),
+            epoch,
+            ranges,
+        }
     }
 
     /// The version vector entry that these dots belong to.
@@ -296,7 +308,10 @@ pub(crate) struct WireRecord<K = ByteString, B = Bytes> {
     #[serde(
         default = "B::default",
         skip_serializing_if = "is_empty",
-        bound(deserialize = "B: Deserialize<'de> + Default", serialize = "B: Serialize + AsRef<[u8]>")
+        bound(
+            deserialize = "B: Deserialize<'de> + Default",
+            serialize = "B: Serialize + AsRef<[u8]>"
+        )
     )]
     pub(crate) proof: B,
 }
@@ -304,8 +319,24 @@ pub(crate) struct WireRecord<K = ByteString, B = Bytes> {
 impl<K, B> WireRecord<K, B> {
     /// Copies the record, with its key, value and proof in another form.
     pub(crate) fn with_parts<L, C>(&self, key: L, value: C, proof: C) -> WireRecord<L, C> {
-        let Self { seq, version, timestamp_ms, deleted, ttl_ms, .. } = *self;
-        WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, proof }
+        let Self {
+            seq,
+            version,
+            timestamp_ms,
+            deleted,
+            ttl_ms,
+            ..
+        } = *self;
+        WireRecord {
+            seq,
+            key,
+            version,
+            timestamp_ms,
+            deleted,
+            ttl_ms,
+            value,
+            proof,
+        }
     }
 }
 
@@ -389,7 +420,13 @@ pub(crate) struct RecordBatch<R = WireRecord> {
 impl<R> RecordBatch<R> {
     /// A batch that carries no further dots.
     pub(crate) fn new(of: &StateType, source: &NodeId, epoch: u64, records: Vec<R>) -> Self {
-        Self { state_type: of.into(), source: source.clone(), epoch, records, carried: Vec::new() }
+        Self {
+            state_type: of.into(),
+            source: source.clone(),
+            epoch,
+            records,
+            carried: Vec::new(),
+        }
     }
 
     /// The version vector entry that the records belong to.

@@ -48,8 +48,18 @@ pub(crate) fn push<K: AsRef<str>, B: AsRef<[u8]>>(
     packet: &mut Packet,
     batch: &RecordBatch<WireRecord<K, B>>,
 ) -> bool {
-    let RecordBatch { state_type, source, epoch, records, carried } = batch;
-    if records.len() < RECORDS_MIN || records.iter().any(|record| !record.proof.as_ref().is_empty()) {
+    let RecordBatch {
+        state_type,
+        source,
+        epoch,
+        records,
+        carried,
+    } = batch;
+    if records.len() < RECORDS_MIN
+        || records
+            .iter()
+            .any(|record| !record.proof.as_ref().is_empty())
+    {
         return false;
     }
     let bytes = pack(records);
@@ -75,12 +85,19 @@ fn pack<K: AsRef<str>, B: AsRef<[u8]>>(records: &[WireRecord<K, B>]) -> Vec<u8> 
         let key = record.key.as_ref().as_bytes();
         let value = record.value.as_ref();
         let ttl_ms = record.ttl_ms.unwrap_or(0);
-        let numbers =
-            [record.seq, record.version, record.timestamp_ms, ttl_ms, key.len() as u64, value.len() as u64];
+        let numbers = [
+            record.seq,
+            record.version,
+            record.timestamp_ms,
+            ttl_ms,
+            key.len() as u64,
+            value.len() as u64,
+        ];
         let prefix = shared_prefix(key, last_key);
         let flags_at = bytes.len();
         bytes.extend_from_slice(&[0, prefix]);
-        let mut flags = (u8::from(record.deleted) * DELETED) | (u8::from(record.ttl_ms.is_some()) * HAS_TTL);
+        let mut flags =
+            (u8::from(record.deleted) * DELETED) | (u8::from(record.ttl_ms.is_some()) * HAS_TTL);
         for at in 0..STEPS.len() {
             let step = numbers[at].wrapping_sub(last[at]);
             if step != STEPS[at] {
@@ -100,9 +117,17 @@ fn pack<K: AsRef<str>, B: AsRef<[u8]>>(records: &[WireRecord<K, B>]) -> Vec<u8> 
 /// The number of leading bytes that two keys share, up to `PREFIX_MAX`.
 fn shared_prefix(one: &[u8], other: &[u8]) -> u8 {
     const WORD: usize = size_of::<u64>();
-    let words = one.as_chunks::<WORD>().0.iter().zip(other.as_chunks::<WORD>().0);
+    let words = one
+        .as_chunks::<WORD>()
+        .0
+        .iter()
+        .zip(other.as_chunks::<WORD>().0);
     let whole = WORD * words.take_while(|(one, other)| one == other).count();
-    let rest = one[whole..].iter().zip(&other[whole..]).take_while(|(one, other)| one == other).count();
+    let rest = one[whole..]
+        .iter()
+        .zip(&other[whole..])
+        .take_while(|(one, other)| one == other)
+        .count();
     u8::try_from(whole + rest).map_or(PREFIX_MAX, |len| len.min(PREFIX_MAX))
 }
 
@@ -129,7 +154,9 @@ fn take_step(bytes: &mut &[u8]) -> Result<u64, Malformed> {
 }
 
 fn take<'a>(bytes: &mut &'a [u8], len: u64) -> Result<&'a [u8], Malformed> {
-    let Ok(len) = usize::try_from(len) else { return Err(CUT) };
+    let Ok(len) = usize::try_from(len) else {
+        return Err(CUT);
+    };
     bytes.split_off(..len).ok_or(CUT)
 }
 
@@ -137,7 +164,11 @@ fn take<'a>(bytes: &mut &'a [u8], len: u64) -> Result<&'a [u8], Malformed> {
 pub(crate) fn decode(body: &Bytes) -> Result<RecordBatch, Malformed> {
     let (batch, keys) = unpack(body)?;
     let keys = ByteString::from(keys);
-    resolve(batch, |at| Some(keys.slice_ref(keys.get(at)?)), |value| body.slice_ref(value))
+    resolve(
+        batch,
+        |at| Some(keys.slice_ref(keys.get(at)?)),
+        |value| body.slice_ref(value),
+    )
 }
 
 /// Decodes a packed batch into records that borrow from it, and from `keys`.
@@ -155,7 +186,13 @@ pub(crate) fn decode_in_place<'a>(
 type Unpacked<'a> = RecordBatch<WireRecord<Range<usize>, &'a [u8]>>;
 
 fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
-    let PackedBatch { state_type, source, epoch, records: bytes, carried } = codec::decode(body)?;
+    let PackedBatch {
+        state_type,
+        source,
+        epoch,
+        records: bytes,
+        carried,
+    } = codec::decode(body)?;
     let mut rest: &[u8] = bytes;
     let most = bytes.len() / MEAN_LEN_MIN;
     let mut records = Vec::with_capacity(most / 4);
@@ -166,9 +203,15 @@ fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
         if records.len() == most {
             return Err(Malformed("more packed records than their size allows"));
         }
-        let &[flags, prefix] = take(&mut rest, 2)? else { return Err(CUT) };
+        let &[flags, prefix] = take(&mut rest, 2)? else {
+            return Err(CUT);
+        };
         for (at, number) in numbers.iter_mut().enumerate() {
-            let step = if flags & (1 << at) == 0 { STEPS[at] } else { take_step(&mut rest)? };
+            let step = if flags & (1 << at) == 0 {
+                STEPS[at]
+            } else {
+                take_step(&mut rest)?
+            };
             *number = number.wrapping_add(step);
         }
         let [seq, version, timestamp_ms, ttl_ms, key_len, value_len] = numbers;
@@ -182,14 +225,38 @@ fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
         let ttl_ms = (flags & HAS_TTL != 0).then_some(ttl_ms);
         let key = key.clone();
         let value = take(&mut rest, value_len)?;
-        records.push(WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, proof: &[] });
+        records.push(WireRecord {
+            seq,
+            key,
+            version,
+            timestamp_ms,
+            deleted,
+            ttl_ms,
+            value,
+            proof: &[],
+        });
     }
     let keys = String::from_utf8(keys).map_err(|_| BAD_KEY)?;
-    Ok((RecordBatch { state_type, source, epoch, records, carried }, keys))
+    Ok((
+        RecordBatch {
+            state_type,
+            source,
+            epoch,
+            records,
+            carried,
+        },
+        keys,
+    ))
 }
 
 fn resolve<'a, K, B: Default>(
-    RecordBatch { state_type, source, epoch, records, carried }: Unpacked<'a>,
+    RecordBatch {
+        state_type,
+        source,
+        epoch,
+        records,
+        carried,
+    }: Unpacked<'a>,
     key_at: impl Fn(Range<usize>) -> Option<K>,
     value_of: impl Fn(&'a [u8]) -> B,
 ) -> Result<RecordBatch<WireRecord<K, B>>, Malformed> {
@@ -198,7 +265,13 @@ fn resolve<'a, K, B: Default>(
         let key = key_at(record.key.clone()).ok_or(BAD_KEY)?;
         Ok(record.with_parts(key, value_of(record.value), B::default()))
     });
-    Ok(RecordBatch { state_type, source, epoch, records: records.collect::<Result<_, _>>()?, carried })
+    Ok(RecordBatch {
+        state_type,
+        source,
+        epoch,
+        records: records.collect::<Result<_, _>>()?,
+        carried,
+    })
 }
 
 #[cfg(test)]
@@ -210,11 +283,23 @@ mod tests {
 
     fn record(seq: u64, key: &str, value: Vec<u8>) -> WireRecord {
         let (key, value, proof) = (key.into(), value.into(), Bytes::new());
-        WireRecord { seq, key, version: seq, timestamp_ms: 5, deleted: false, ttl_ms: None, value, proof }
+        WireRecord {
+            seq,
+            key,
+            version: seq,
+            timestamp_ms: 5,
+            deleted: false,
+            ttl_ms: None,
+            value,
+            proof,
+        }
     }
 
     fn batch(records: Vec<WireRecord>) -> RecordBatch {
-        let state_type = TypeName { name: "routes".into(), per_node: false };
+        let state_type = TypeName {
+            name: "routes".into(),
+            per_node: false,
+        };
         RecordBatch {
             state_type,
             source: NodeId::new("a").unwrap(),
@@ -225,7 +310,11 @@ mod tests {
     }
 
     fn run(value_len: usize) -> RecordBatch {
-        batch((0..100).map(|seq| record(seq, &format!("{seq:016x}"), vec![1; value_len])).collect())
+        batch(
+            (0..100)
+                .map(|seq| record(seq, &format!("{seq:016x}"), vec![1; value_len]))
+                .collect(),
+        )
     }
 
     fn parts_of(batch: &RecordBatch) -> Option<Bytes> {
@@ -235,16 +324,39 @@ mod tests {
 
     /// A body with these packed bytes, and a field of a later version.
     fn body_with(records: &[u8]) -> Bytes {
-        let RecordBatch { state_type, source, epoch, carried, .. } = batch(Vec::new());
-        codec::encode(&(state_type, source, epoch, serde_bytes::Bytes::new(records), carried, "later")).into()
+        let RecordBatch {
+            state_type,
+            source,
+            epoch,
+            carried,
+            ..
+        } = batch(Vec::new());
+        codec::encode(&(
+            state_type,
+            source,
+            epoch,
+            serde_bytes::Bytes::new(records),
+            carried,
+            "later",
+        ))
+        .into()
     }
 
     #[test]
     fn any_records_are_unpacked_as_they_were() {
-        let fields = (any::<([u64; 3], bool, Option<u64>, Vec<u8>)>(), "(k{70})?[aäö]{0,4}");
-        let records = fields.prop_map(|(([seq, version, timestamp_ms], deleted, ttl_ms, value), key)| {
-            WireRecord { version, timestamp_ms, deleted, ttl_ms, ..record(seq, &key, value) }
-        });
+        let fields = (
+            any::<([u64; 3], bool, Option<u64>, Vec<u8>)>(),
+            "(k{70})?[aäö]{0,4}",
+        );
+        let records = fields.prop_map(
+            |(([seq, version, timestamp_ms], deleted, ttl_ms, value), key)| WireRecord {
+                version,
+                timestamp_ms,
+                deleted,
+                ttl_ms,
+                ..record(seq, &key, value)
+            },
+        );
         proptest!(ProptestConfig::with_cases(32), |(records in prop::collection::vec(records, 0..20))| {
             prop_assert_eq!(decode(&body_with(&pack(&records))), Ok(batch(records)));
         });
@@ -252,7 +364,11 @@ mod tests {
 
     #[test]
     fn the_packed_bytes_are_as_specified() {
-        let second = WireRecord { ttl_ms: Some(64), timestamp_ms: 4, ..record(2, "ac", vec![8]) };
+        let second = WireRecord {
+            ttl_ms: Some(64),
+            timestamp_ms: 4,
+            ..record(2, "ac", vec![8])
+        };
         assert_eq!(
             pack(&[record(1, "ab", vec![7]), second]),
             b"\x34\0\x0a\x04\x02ab\x07\x8c\x01\x01\x80\x01c\x08"
@@ -264,21 +380,32 @@ mod tests {
         let (mut signed, mut short) = (run(32), run(32));
         signed.records[99].proof = Bytes::from_static(b"proof");
         short.records.truncate(RECORDS_MIN - 1);
-        assert_eq!([signed, short, run(1)].map(|batch| parts_of(&batch)), [None, None, None]);
+        assert_eq!(
+            [signed, short, run(1)].map(|batch| parts_of(&batch)),
+            [None, None, None]
+        );
         assert!(parts_of(&run(32)).unwrap().len() < 100 * 36);
     }
 
     #[test]
     fn a_relay_unpacks_for_wire_version_1() {
         let relayed = version_1::without_unknown_fields(&parts_of(&run(32)).unwrap());
-        assert_eq!(codec::bare_parts(&relayed), Ok(vec![(kind::RECORDS, codec::encode(&run(32)).into())]));
+        assert_eq!(
+            codec::bare_parts(&relayed),
+            Ok(vec![(kind::RECORDS, codec::encode(&run(32)).into())])
+        );
     }
 
     #[test]
     fn malformed_runs_are_refused() {
         let split_character = b"\x30\0\x02\x0a\xc3value\0\0\xa4value";
-        for bytes in [&[0; 64][..], &[0xff; 64], b"\x10\x01\x10abcdefg", b"\x20\0\x7eshort", split_character]
-        {
+        for bytes in [
+            &[0; 64][..],
+            &[0xff; 64],
+            b"\x10\x01\x10abcdefg",
+            b"\x20\0\x7eshort",
+            split_character,
+        ] {
             assert!(decode(&body_with(bytes)).is_err(), "{bytes:x?}");
         }
         let good = pack(&run(9).records);

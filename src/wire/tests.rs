@@ -69,25 +69,36 @@ fn address() -> impl Strategy<Value = SocketAddr> {
 
 fn claim_body() -> impl Strategy<Value = ClaimBody> {
     let tags = prop::collection::btree_map(".{0,9}", ".{0,9}", 0..4);
-    (node(), number(), number(), any::<bool>(), address(), some(".{0,9}"), tags).prop_map(
-        |(node_id, epoch, incarnation, left, address, zone, tags)| ClaimBody {
-            node_id,
-            epoch,
-            incarnation,
-            left,
-            address,
-            zone,
-            tags,
-        },
+    (
+        node(),
+        number(),
+        number(),
+        any::<bool>(),
+        address(),
+        some(".{0,9}"),
+        tags,
     )
+        .prop_map(
+            |(node_id, epoch, incarnation, left, address, zone, tags)| ClaimBody {
+                node_id,
+                epoch,
+                incarnation,
+                left,
+                address,
+                zone,
+                tags,
+            },
+        )
 }
 
 fn signed() -> impl Strategy<Value = SignedClaim> {
-    (bytes(), bytes(), number(), some(bytes())).prop_map(|(body, signature, chain_hash, chain)| SignedClaim {
-        body,
-        signature,
-        chain_hash,
-        chain,
+    (bytes(), bytes(), number(), some(bytes())).prop_map(|(body, signature, chain_hash, chain)| {
+        SignedClaim {
+            body,
+            signature,
+            chain_hash,
+            chain,
+        }
     })
 }
 
@@ -104,34 +115,53 @@ fn accusation() -> impl Strategy<Value = Accusation> {
 }
 
 fn head() -> impl Strategy<Value = SpreadHead> {
-    let span = (some(".{0,9}"), number(), number()).prop_map(|(zone, lo, hi)| Span { zone, lo, hi });
-    (number(), node(), number(), number(), span).prop_map(|(handoff, origin, epoch, number, span)| {
-        SpreadHead { handoff, origin, epoch, number, span }
-    })
+    let span =
+        (some(".{0,9}"), number(), number()).prop_map(|(zone, lo, hi)| Span { zone, lo, hi });
+    (number(), node(), number(), number(), span).prop_map(
+        |(handoff, origin, epoch, number, span)| SpreadHead {
+            handoff,
+            origin,
+            epoch,
+            number,
+            span,
+        },
+    )
 }
 
 fn dots() -> impl Strategy<Value = Vec<Dots>> {
-    many((type_name(), node(), number(), ranges()).prop_map(|(state_type, source, epoch, ranges)| Dots {
-        state_type,
-        source,
-        epoch,
-        ranges,
-    }))
+    many((type_name(), node(), number(), ranges()).prop_map(
+        |(state_type, source, epoch, ranges)| Dots {
+            state_type,
+            source,
+            epoch,
+            ranges,
+        },
+    ))
 }
 
 fn record() -> impl Strategy<Value = WireRecord> {
-    (number(), ".{0,20}", number(), number(), any::<bool>(), some(number()), bytes(), bytes()).prop_map(
-        |(seq, key, version, timestamp_ms, deleted, ttl_ms, value, proof)| WireRecord {
-            seq,
-            key: key.into(),
-            version,
-            timestamp_ms,
-            deleted,
-            ttl_ms,
-            value,
-            proof,
-        },
+    (
+        number(),
+        ".{0,20}",
+        number(),
+        number(),
+        any::<bool>(),
+        some(number()),
+        bytes(),
+        bytes(),
     )
+        .prop_map(
+            |(seq, key, version, timestamp_ms, deleted, ttl_ms, value, proof)| WireRecord {
+                seq,
+                key: key.into(),
+                version,
+                timestamp_ms,
+                deleted,
+                ttl_ms,
+                value,
+                proof,
+            },
+        )
 }
 
 fn batch() -> impl Strategy<Value = RecordBatch> {
@@ -154,27 +184,36 @@ fn rows() -> impl Strategy<Value = Vec<MemberRow>> {
         RowStatus::Left,
         RowStatus::Closed,
     ]);
-    many((node(), number(), number(), number(), standing, number()).prop_map(
-        |(node_id, epoch, incarnation, claim, standing, since_ms)| MemberRow {
-            node_id,
-            epoch,
-            incarnation,
-            claim,
-            standing,
-            since_ms,
-        },
-    ))
+    many(
+        (node(), number(), number(), number(), standing, number()).prop_map(
+            |(node_id, epoch, incarnation, claim, standing, since_ms)| MemberRow {
+                node_id,
+                epoch,
+                incarnation,
+                claim,
+                standing,
+                since_ms,
+            },
+        ),
+    )
 }
 
 fn wants() -> impl Strategy<Value = Wants> {
-    let types = (many(type_name()), many(number()), many(type_name()), many(number()));
+    let types = (
+        many(type_name()),
+        many(number()),
+        many(type_name()),
+        many(number()),
+    );
     let sums = (type_name(), node(), number(), ranges());
-    let sums = many(sums.prop_map(|(state_type, source, epoch, blocks)| DotSums {
-        state_type,
-        source,
-        epoch,
-        blocks,
-    }));
+    let sums = many(
+        sums.prop_map(|(state_type, source, epoch, blocks)| DotSums {
+            state_type,
+            source,
+            epoch,
+            blocks,
+        }),
+    );
     (types, dots(), sums, dots(), some(rows()), any::<bool>()).prop_map(
         |((types, digests, compared, stays), held, sums, vectors, members, last)| Wants {
             types,
@@ -192,19 +231,30 @@ fn wants() -> impl Strategy<Value = Wants> {
 
 fn introduction() -> impl Strategy<Value = Introduction> {
     let numbers = (number(), number(), number());
-    (any::<(u16, u16)>(), ".{0,9}", node(), numbers, some(".{0,9}"), some(address()), bytes()).prop_map(
-        |(versions, cluster, node_id, (epoch, incarnation, your_epoch), zone, listen, core)| Introduction {
-            versions,
-            cluster,
-            node_id,
-            epoch,
-            incarnation,
-            zone,
-            listen,
-            your_epoch,
-            core,
-        },
+    (
+        any::<(u16, u16)>(),
+        ".{0,9}",
+        node(),
+        numbers,
+        some(".{0,9}"),
+        some(address()),
+        bytes(),
     )
+        .prop_map(
+            |(versions, cluster, node_id, (epoch, incarnation, your_epoch), zone, listen, core)| {
+                Introduction {
+                    versions,
+                    cluster,
+                    node_id,
+                    epoch,
+                    incarnation,
+                    zone,
+                    listen,
+                    your_epoch,
+                    core,
+                }
+            },
+        )
 }
 
 /// A corruption of encoded bytes.
@@ -229,7 +279,10 @@ fn damage() -> impl Strategy<Value = Damage> {
     .iter()
     .map(|claim| claim.to_vec())
     .collect();
-    let put = prop_oneof![prop::sample::select(claims), prop::collection::vec(any::<u8>(), 1..6)];
+    let put = prop_oneof![
+        prop::sample::select(claims),
+        prop::collection::vec(any::<u8>(), 1..6)
+    ];
     let flip = (any::<prop::sample::Index>(), any::<u8>());
     (
         prop::option::weighted(0.3, any::<prop::sample::Index>()),
@@ -237,7 +290,12 @@ fn damage() -> impl Strategy<Value = Damage> {
         prop::option::weighted(0.3, (any::<prop::sample::Index>(), put)),
         prop::collection::vec(any::<u8>(), 0..3),
     )
-        .prop_map(|(cut, flips, put, tail)| Damage { cut, flips, put, tail })
+        .prop_map(|(cut, flips, put, tail)| Damage {
+            cut,
+            flips,
+            put,
+            tail,
+        })
 }
 
 impl Damage {
@@ -269,7 +327,12 @@ where
     if let Ok(value) = codec::decode::<T>(bytes) {
         let again = codec::encode(&value);
         // A struct that came as a map may lack its optional fields: one byte each.
-        prop_assert!(again.len() <= bytes.len() + 3, "{} bytes out of {}", again.len(), bytes.len());
+        prop_assert!(
+            again.len() <= bytes.len() + 3,
+            "{} bytes out of {}",
+            again.len(),
+            bytes.len()
+        );
         prop_assert_eq!(codec::decode::<T>(&again), Ok(value));
     }
     Ok(())
@@ -308,8 +371,19 @@ fn records_decoded_without_copying_round_trip() {
 #[test]
 fn a_missing_field_and_a_longer_tuple_are_refused() {
     assert!(codec::decode::<Ping>(&codec::encode(&(1, (2, 3), "later"))).is_err());
-    assert!(codec::decode::<Dots>(&codec::encode(&(("t", false), "a", 1, [(1, 2)], "later"))).is_ok());
-    assert!(codec::decode::<Dots>(&codec::encode(&(("t", false), "a", 1, [(1, 2, 3)], "later"))).is_err());
+    assert!(
+        codec::decode::<Dots>(&codec::encode(&(("t", false), "a", 1, [(1, 2)], "later"))).is_ok()
+    );
+    assert!(
+        codec::decode::<Dots>(&codec::encode(&(
+            ("t", false),
+            "a",
+            1,
+            [(1, 2, 3)],
+            "later"
+        )))
+        .is_err()
+    );
 }
 
 #[test]
@@ -323,7 +397,10 @@ fn a_claim_shows_its_wire_version_and_version_1_reads_it() {
 
 #[test]
 fn a_packet_cut_within_a_part_is_refused_and_the_parts_of_a_damaged_one_are_within_it() {
-    let part = (any::<u8>(), prop_oneof![Just(0), Just(127), Just(128), 0..20_usize, Just(16_384)]);
+    let part = (
+        any::<u8>(),
+        prop_oneof![Just(0), Just(127), Just(128), 0..20_usize, Just(16_384)],
+    );
     proptest!(|(
         sizes in prop::collection::vec(part, 0..6),
         damages in prop::collection::vec(damage(), 16),
@@ -367,38 +444,52 @@ mod slow {
     fn every_message_round_trips_and_a_damaged_one_is_refused_or_small() {
         check((number(), digests()).prop_map(|(seq, digests)| Ping { seq, digests }));
         check((number(), digests()).prop_map(|(seq, digests)| Ack { seq, digests }));
-        check((number(), node(), any::<u32>()).prop_map(|(seq, target, nack_ms)| PingReq {
-            seq,
-            target,
-            nack_ms,
-        }));
+        check(
+            (number(), node(), any::<u32>()).prop_map(|(seq, target, nack_ms)| PingReq {
+                seq,
+                target,
+                nack_ms,
+            }),
+        );
         check(number().prop_map(|seq| Nack { seq }));
         check(number().prop_map(|seq| Reached { seq }));
         check(node().prop_map(|node_id| NeedClaim { node_id }));
         check(number().prop_map(|ticket| Held { ticket }));
         check(prop::collection::vec(number(), 0..9).prop_map(|handoffs| Took { handoffs }));
-        check((node(), number(), number()).prop_map(|(node_id, epoch, incarnation)| Solicit {
-            node_id,
-            epoch,
-            incarnation,
-        }));
-        check((node(), number(), number()).prop_map(|(node_id, epoch, incarnation)| Forget {
-            node_id,
-            epoch,
-            incarnation,
-        }));
+        check(
+            (node(), number(), number()).prop_map(|(node_id, epoch, incarnation)| Solicit {
+                node_id,
+                epoch,
+                incarnation,
+            }),
+        );
+        check(
+            (node(), number(), number()).prop_map(|(node_id, epoch, incarnation)| Forget {
+                node_id,
+                epoch,
+                incarnation,
+            }),
+        );
         let ask_held = || {
             (number(), type_name(), node(), number(), number()).prop_map(
-                |(ticket, state_type, source, epoch, seq)| AskHeld { ticket, state_type, source, epoch, seq },
+                |(ticket, state_type, source, epoch, seq)| AskHeld {
+                    ticket,
+                    state_type,
+                    source,
+                    epoch,
+                    seq,
+                },
             )
         };
         check(ask_held());
         check((node(), ask_held()).prop_map(|(target, ask)| AskHeldOf { target, ask }));
-        check((number(), node(), any::<bool>()).prop_map(|(ticket, node_id, holds)| HeldBy {
-            ticket,
-            node_id,
-            holds,
-        }));
+        check(
+            (number(), node(), any::<bool>()).prop_map(|(ticket, node_id, holds)| HeldBy {
+                ticket,
+                node_id,
+                holds,
+            }),
+        );
         check(node().prop_map(|node_id| Conflict { node_id }));
         check(address().prop_map(|address| SeenAt { address }));
         check(any::<bool>().prop_map(|synced| SyncStatus { synced }));
@@ -409,16 +500,38 @@ mod slow {
         check(number().prop_map(|issuer| NeedList { issuer }));
         check((number(), bytes()).prop_map(|(issuer, list)| TheList { issuer, list }));
         check((number(), any::<u32>()).prop_map(|(issuer, index)| NeedPiece { issuer, index }));
-        let piece = |(issuer, age, (index, last), bytes)| ListPiece { issuer, age, index, last, bytes };
+        let piece = |(issuer, age, (index, last), bytes)| ListPiece {
+            issuer,
+            age,
+            index,
+            last,
+            bytes,
+        };
         check((number(), bytes(), any::<(u32, bool)>(), bytes()).prop_map(piece));
         check(any::<Vec<(u16, u64)>>().prop_map(|buckets| Collected { buckets }));
-        let types = |times| vec![(TypeName { name: "routes".into(), per_node: false }, times)];
-        let retired =
-            move |(times, as_of_ms, is_unchecked)| Retired { types: types(times), as_of_ms, is_unchecked };
+        let types = |times| {
+            vec![(
+                TypeName {
+                    name: "routes".into(),
+                    per_node: false,
+                },
+                times,
+            )]
+        };
+        let retired = move |(times, as_of_ms, is_unchecked)| Retired {
+            types: types(times),
+            as_of_ms,
+            is_unchecked,
+        };
         check(any::<(Vec<(u64, u64)>, (u64, u64), bool)>().prop_map(retired));
         check(number().prop_map(|wall_ms| WallClock { wall_ms }));
-        let of = || TypeName { name: "routes".into(), per_node: false };
-        check(number().prop_map(move |hash| LeaseHashes { types: vec![(of(), hash)] }));
+        let of = || TypeName {
+            name: "routes".into(),
+            per_node: false,
+        };
+        check(number().prop_map(move |hash| LeaseHashes {
+            types: vec![(of(), hash)],
+        }));
     }
 
     #[test]
@@ -431,27 +544,41 @@ mod slow {
         check((dots(), many(number())).prop_map(|(vectors, floors)| Covers { vectors, floors }));
         check(dots().prop_map(|dots| Bygone { dots }));
         let types = many((type_name(), number()));
-        check(
-            (number(), number(), types, many(type_name())).prop_map(|(clock, members, types, disabled)| {
-                ExchangeOpen { clock, members, types, disabled }
-            }),
-        );
+        check((number(), number(), types, many(type_name())).prop_map(
+            |(clock, members, types, disabled)| ExchangeOpen {
+                clock,
+                members,
+                types,
+                disabled,
+            },
+        ));
         let wanted = prop_oneof![
             Just(Signed::None),
             Just(Signed::All),
             prop::collection::btree_set(".{0,9}", 0..4).prop_map(Signed::Types),
         ];
-        check(
-            (signed(), number(), many(type_name()), wanted)
-                .prop_map(|(claim, clock, disabled, signed)| CoreHello { claim, clock, disabled, signed }),
-        );
+        check((signed(), number(), many(type_name()), wanted).prop_map(
+            |(claim, clock, disabled, signed)| CoreHello {
+                claim,
+                clock,
+                disabled,
+                signed,
+            },
+        ));
         let lease = some((number(), bytes()).prop_map(|(ends_ms, value)| Lease { ends_ms, value }));
-        check((number(), lease, bytes()).prop_map(|(chain_hash, lease, signature)| Proof {
-            chain_hash,
-            lease,
-            signature,
-        }));
-        check((node(), number()).prop_map(|(node_id, chain_hash)| NeedChain { node_id, chain_hash }));
+        check(
+            (number(), lease, bytes()).prop_map(|(chain_hash, lease, signature)| Proof {
+                chain_hash,
+                lease,
+                signature,
+            }),
+        );
+        check(
+            (node(), number()).prop_map(|(node_id, chain_hash)| NeedChain {
+                node_id,
+                chain_hash,
+            }),
+        );
         check((node(), bytes()).prop_map(|(node_id, chain)| Chain { node_id, chain }));
         check(introduction());
     }

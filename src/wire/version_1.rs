@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 use crate::wire::{
     codec::{self, Packet},
     decoder,
-    message::{Accusation, ClaimBody, Conflict, Forget, ReadRecord, RecordBatch, SignedClaim, kind},
+    message::{
+        Accusation, ClaimBody, Conflict, Forget, ReadRecord, RecordBatch, SignedClaim, kind,
+    },
     packed,
 };
 

@@ -45,9 +45,19 @@ async fn a_damaged_state_file_is_set_aside_and_the_node_serves() {
         }
     });
     cluster.start().await.unwrap().unwrap();
-    until("it says so", || faults.lock().unwrap().iter().any(|fault| fault.contains("damaged"))).await;
+    until("it says so", || {
+        faults
+            .lock()
+            .unwrap()
+            .iter()
+            .any(|fault| fault.contains("damaged"))
+    })
+    .await;
     assert!(cluster.get(&routes(), "k").is_none());
-    assert_eq!(fs::read(dir.path().join("n0.damaged")).unwrap().len(), whole.len() - 3);
+    assert_eq!(
+        fs::read(dir.path().join("n0.damaged")).unwrap().len(),
+        whole.len() - 3
+    );
     until("it writes a new one", || file.exists()).await;
 }
 
@@ -88,8 +98,11 @@ async fn seeds_come_from_a_file_that_may_change_and_from_a_programs_own_source()
     config.seeds_file = Some(file.clone());
     let second = started(config).await;
     assert_eq!(second.cluster_size(), 1, "there is no such file yet");
-    fs::write(&file, format!("# written by the fleet's inventory\n\n{address} # n0\nnot an address\n"))
-        .unwrap();
+    fs::write(
+        &file,
+        format!("# written by the fleet's inventory\n\n{address} # n0\nnot an address\n"),
+    )
+    .unwrap();
     until("the file is heeded", || first.cluster_size() == 2).await;
 
     let third = started(node(&authority, "n2", &[])).await;
@@ -109,18 +122,37 @@ async fn a_write_before_rejoining_wins_over_the_previous_run() {
         }
     }
     let at_first = |of: &StateType| -> Vec<String> {
-        first.states(of).iter().map(|record| record.value.decode().unwrap()).collect()
+        first
+            .states(of)
+            .iter()
+            .map(|record| record.value.decode().unwrap())
+            .collect()
     };
-    until("the first has them", || of.iter().all(|of| at_first(of) == ["old 5"])).await;
+    until("the first has them", || {
+        of.iter().all(|of| at_first(of) == ["old 5"])
+    })
+    .await;
     drop(second); // a crash
 
     let second = started(node(&authority, "n1", &[])).await; // it cannot reach anybody yet
     for of in &of {
         second.broadcast(of, "k", "new").unwrap();
     }
-    assert_eq!(second.join(&[first.local_node().address.to_string()]).await.unwrap(), 1);
-    until("the first has what was written last", || of.iter().all(|of| at_first(of) == ["new"])).await;
-    assert!(of.iter().all(|of| text(&second, of, "k").as_deref() == Some("new")));
+    assert_eq!(
+        second
+            .join(&[first.local_node().address.to_string()])
+            .await
+            .unwrap(),
+        1
+    );
+    until("the first has what was written last", || {
+        of.iter().all(|of| at_first(of) == ["new"])
+    })
+    .await;
+    assert!(
+        of.iter()
+            .all(|of| text(&second, of, "k").as_deref() == Some("new"))
+    );
 }
 
 mod slow {
@@ -133,14 +165,28 @@ mod slow {
         let mut fleet: Vec<Cluster> = Vec::new();
         for name in names {
             let mut config = kept(&authority, name, dir.path(), 0);
-            config.seeds = fleet.iter().take(1).map(|seed| seed.local_node().address.to_string()).collect();
+            config.seeds = fleet
+                .iter()
+                .take(1)
+                .map(|seed| seed.local_node().address.to_string())
+                .collect();
             fleet.push(started(config).await);
         }
-        until("all see all", || fleet.iter().all(|node| node.cluster_size() == 3)).await;
+        until("all see all", || {
+            fleet.iter().all(|node| node.cluster_size() == 3)
+        })
+        .await;
         for number in 0..2_000 {
-            fleet[0].broadcast(routes(), format!("k{number}"), &format!("v{number}")).unwrap();
+            fleet[0]
+                .broadcast(routes(), format!("k{number}"), &format!("v{number}"))
+                .unwrap();
         }
-        until("all have them", || fleet.iter().all(|node| node.states(&routes()).len() == 2_000)).await;
+        until("all have them", || {
+            fleet
+                .iter()
+                .all(|node| node.states(&routes()).len() == 2_000)
+        })
+        .await;
         fleet[1].broadcast(routes(), "k7", "again").unwrap();
         fleet[2].remove(routes(), "k8").unwrap();
         let is_there = |node: &Cluster| {
@@ -149,8 +195,11 @@ mod slow {
                 && node.states(&routes()).len() == 1_999
         };
         until("all have all", || fleet.iter().all(is_there)).await;
-        let (ports, epochs): (Vec<_>, Vec<_>) =
-            fleet.iter().map(Cluster::local_node).map(|info| (info.address.port(), info.epoch)).unzip();
+        let (ports, epochs): (Vec<_>, Vec<_>) = fleet
+            .iter()
+            .map(Cluster::local_node)
+            .map(|info| (info.address.port(), info.epoch))
+            .unzip();
         for node in &fleet {
             node.stop().await.unwrap();
         }
@@ -159,13 +208,30 @@ mod slow {
         let mut fleet = Vec::new();
         for (name, port) in names.into_iter().zip(ports) {
             let node = started(kept(&authority, name, dir.path(), port)).await;
-            assert!(is_there(&node), "{name} begins with {} records", node.states(&routes()).len());
+            assert!(
+                is_there(&node),
+                "{name} begins with {} records",
+                node.states(&routes()).len()
+            );
             fleet.push(node);
         }
-        until("all see all again", || fleet.iter().all(|node| node.cluster_size() == 3)).await;
+        until("all see all again", || {
+            fleet.iter().all(|node| node.cluster_size() == 3)
+        })
+        .await;
         assert!(fleet.iter().all(is_there));
-        assert!(fleet.iter().zip(epochs).all(|(node, before)| node.local_node().epoch > before));
+        assert!(
+            fleet
+                .iter()
+                .zip(epochs)
+                .all(|(node, before)| node.local_node().epoch > before)
+        );
         fleet[0].broadcast(routes(), "k8", "new").unwrap();
-        until("it goes on", || fleet.iter().all(|node| text(node, &routes(), "k8").is_some())).await;
+        until("it goes on", || {
+            fleet
+                .iter()
+                .all(|node| text(node, &routes(), "k8").is_some())
+        })
+        .await;
     }
 }

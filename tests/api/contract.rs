@@ -16,11 +16,11 @@ use std::{
 
 use futures_util::Stream;
 use phalanx::{
-    Applied, Authority, Cluster, ClusterEvent, Config, DirectFault, Error, ErrorKind, EventData, EventKind,
-    EventStream, Explanation, Identity, IdentityStats, ListStats, NodeId, NodeInfo, NodeStatus, Options,
-    Paths, ProbeOutcome, SignatureScheme, SigningKey, Spread, Started, StateChange, StateKey, StateProvider,
-    StateStream, StateType, Stats, Status, Subscription, SyncableState, Synced, TlsConfig, TlsOptions,
-    Validity, Value, WriteOptions,
+    Applied, Authority, Cluster, ClusterEvent, Config, DirectFault, Error, ErrorKind, EventData,
+    EventKind, EventStream, Explanation, Identity, IdentityStats, ListStats, NodeId, NodeInfo,
+    NodeStatus, Options, Paths, ProbeOutcome, SignatureScheme, SigningKey, Spread, Started,
+    StateChange, StateKey, StateProvider, StateStream, StateType, Stats, Status, Subscription,
+    SyncableState, Synced, TlsConfig, TlsOptions, Validity, Value, WriteOptions,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -44,7 +44,8 @@ fn methods(cluster: &Cluster, id: &NodeId, of: &StateType, identity: Identity) {
     let _: usize = cluster.cluster_size();
     let _: bool = cluster.is_alive(id) || cluster.is_suspected(id) || cluster.is_dead(id);
     let _: Fallible<Option<SyncableState>> = cluster.broadcast("type", "key", &"up");
-    let _: Fallible<Option<SyncableState>> = cluster.broadcast(StateType::HEALTH, String::new(), &vec![1]);
+    let _: Fallible<Option<SyncableState>> =
+        cluster.broadcast(StateType::HEALTH, String::new(), &vec![1]);
     let _: Fallible<Option<SyncableState>> = cluster.broadcast(String::new(), "key", "unsized");
     let _: Fallible<usize> = cluster.broadcast_many(Vec::<SyncableState>::new());
     let _: Fallible<Option<SyncableState>> = cluster.remove("type", "key");
@@ -65,7 +66,8 @@ fn methods(cluster: &Cluster, id: &NodeId, of: &StateType, identity: Identity) {
     returns::<Fallible<Synced>>(cluster.wait_synced(Duration::ZERO));
     let _: Option<Explanation> = cluster.explain(id);
     let _: Fallible<()> = cluster.forget(id);
-    let _: Fallible<Option<SyncableState>> = cluster.broadcast_with(of, "key", &1, Options::default());
+    let _: Fallible<Option<SyncableState>> =
+        cluster.broadcast_with(of, "key", &1, Options::default());
     let _: Fallible<Option<SyncableState>> = cluster.write(of, "key", &1, WriteOptions::new());
     returns::<Fallible<Spread>>(cluster.broadcast_confirmed("type", "key", &1, Duration::ZERO));
     let _: StateStream = cluster.watch(of);
@@ -76,9 +78,16 @@ fn control(cluster: &Cluster, fleet: &phalanx::lb::Fleet) {
     use phalanx::control::{Control, Reloaded, Serving, serve};
 
     returns::<Fallible<Serving>>(serve(cluster, Some(fleet), "path"));
-    let control: Control = Control::new(cluster).with_fleet(fleet).with_config_file("path");
-    let control = control.on_reload(|| async { Ok(Reloaded::new(vec![String::new()], Vec::new())) });
-    returns::<Fallible<Serving>>(control.on_leave(|| async { Err(String::new()) }).serve("path"));
+    let control: Control = Control::new(cluster)
+        .with_fleet(fleet)
+        .with_config_file("path");
+    let control =
+        control.on_reload(|| async { Ok(Reloaded::new(vec![String::new()], Vec::new())) });
+    returns::<Fallible<Serving>>(
+        control
+            .on_leave(|| async { Err(String::new()) })
+            .serve("path"),
+    );
     let _: fn(Serving) = |serving| returns::<()>(serving.close());
 }
 
@@ -87,8 +96,12 @@ fn constructors(id: &NodeId, identity: &Identity, authority: &Authority) {
     let _: Fallible<NodeId> = NodeId::new(String::new());
     let _: NodeId = NodeId::random();
     let _: &str = id.as_str();
-    let _: [StateType; 4] =
-        [StateType::HEALTH, StateType::CIRCUIT_BREAKER, StateType::DRAIN, StateType::CONNTRACK];
+    let _: [StateType; 4] = [
+        StateType::HEALTH,
+        StateType::CIRCUIT_BREAKER,
+        StateType::DRAIN,
+        StateType::CONNTRACK,
+    ];
     let _: [StateType; 2] = [StateType::shared("a"), StateType::per_node("a")];
     let _: [StateType; 2] = ["a".into(), String::from("a").into()];
     let value: Fallible<Value> = Value::encode(&1);
@@ -119,7 +132,13 @@ fn constructors(id: &NodeId, identity: &Identity, authority: &Authority) {
     let _: Vec<u8> = authority.crl_pem();
 }
 
-fn fields(config: Config, node: NodeInfo, record: SyncableState, event: ClusterEvent, stats: &Stats) {
+fn fields(
+    config: Config,
+    node: NodeInfo,
+    record: SyncableState,
+    event: ClusterEvent,
+    stats: &Stats,
+) {
     let _: bool = config.fast_detection;
     let _: (bool, bool, bool, bool, bool) = (
         config.enabled,
@@ -128,8 +147,12 @@ fn fields(config: Config, node: NodeInfo, record: SyncableState, event: ClusterE
         config.sync_drain,
         config.sync_conntrack,
     );
-    let _: (String, IpAddr, u16, Vec<String>) =
-        (config.node_id, config.bind_address, config.bind_port, config.seeds);
+    let _: (String, IpAddr, u16, Vec<String>) = (
+        config.node_id,
+        config.bind_address,
+        config.bind_port,
+        config.seeds,
+    );
     let _: [Duration; 6] = [
         config.gossip_interval,
         config.push_pull_interval,
@@ -138,39 +161,79 @@ fn fields(config: Config, node: NodeInfo, record: SyncableState, event: ClusterE
         config.dead_node_reclaim,
         config.tombstone_ttl,
     ];
-    let _: [usize; 3] = [config.gossip_fanout, config.ping_req_count, config.max_batch_size];
+    let _: [usize; 3] = [
+        config.gossip_fanout,
+        config.ping_req_count,
+        config.max_batch_size,
+    ];
     let _: (u32, Option<String>, Option<String>) =
         (config.suspicion_mult, config.advertise_address, config.zone);
     let _: (BTreeMap<String, String>, Option<Identity>) = (config.tags, config.identity);
-    let TlsConfig { ca, cert, key, crl, shared_certificate, .. } = config.tls;
-    let _: (bool, bool, Duration) = (config.tls.crl_required, config.tls.watch, config.tls.watch_interval);
+    let TlsConfig {
+        ca,
+        cert,
+        key,
+        crl,
+        shared_certificate,
+        ..
+    } = config.tls;
+    let _: (bool, bool, Duration) = (
+        config.tls.crl_required,
+        config.tls.watch,
+        config.tls.watch_interval,
+    );
     let _: ([Option<PathBuf>; 4], bool) = ([ca, cert, key, crl], shared_certificate);
     let _: (NodeId, SocketAddr, u64, NodeStatus) =
         (node.node_id, node.address, node.incarnation, node.status);
     let _: (SystemTime, SystemTime, Option<String>) = (node.join_time, node.last_seen, node.zone);
     let _: (BTreeMap<String, String>, Option<Duration>) = (node.tags, node.rtt);
     let _: Option<SystemTime> = node.certificate_end;
-    let _: Option<(ProbeOutcome, SystemTime)> = node.last_probe.map(|probe| (probe.outcome, probe.at));
-    let IdentityStats { not_after, days_left, revocation_lists, .. } = &stats.identity;
-    let _: (&Option<SystemTime>, &Option<i64>, &Vec<ListStats>) = (not_after, days_left, revocation_lists);
+    let _: Option<(ProbeOutcome, SystemTime)> =
+        node.last_probe.map(|probe| (probe.outcome, probe.at));
+    let IdentityStats {
+        not_after,
+        days_left,
+        revocation_lists,
+        ..
+    } = &stats.identity;
+    let _: (&Option<SystemTime>, &Option<i64>, &Vec<ListStats>) =
+        (not_after, days_left, revocation_lists);
     let _: (StateType, String, Value) = (record.state_type, record.key, record.value);
     let _: (u64, NodeId, SystemTime) = (record.version, record.source_node, record.timestamp);
     let _: (EventKind, Option<NodeId>, SystemTime, EventData) =
         (event.kind, event.node_id, event.timestamp, event.data);
     let _: (Status, &NodeId) = (stats.status, &stats.membership.node_id);
-    let _: [usize; 3] =
-        [stats.membership.alive_count, stats.membership.suspected_count, stats.membership.dead_count];
-    let _: (bool, usize, &Config, &Config) =
-        (stats.gossip.running, stats.gossip.provider_count, &stats.gossip.config, &stats.config);
+    let _: [usize; 3] = [
+        stats.membership.alive_count,
+        stats.membership.suspected_count,
+        stats.membership.dead_count,
+    ];
+    let _: (bool, usize, &Config, &Config) = (
+        stats.gossip.running,
+        stats.gossip.provider_count,
+        &stats.gossip.config,
+        &stats.config,
+    );
 }
 
 /// What the contract tells without `..` is built, taken apart and matched without.
 fn smaller_types(started: &Started, spread: Spread, event: &ClusterEvent, change: &StateChange) {
-    let Started { node_id: _, address: _ } = started;
-    let _: Options = Options { ttl: Some(Duration::ZERO), urgent: false };
+    let Started {
+        node_id: _,
+        address: _,
+    } = started;
+    let _: Options = Options {
+        ttl: Some(Duration::ZERO),
+        urgent: false,
+    };
     let Spread { reached, missing } = spread;
     let _: [BTreeSet<NodeId>; 2] = [reached, missing];
-    let ClusterEvent { kind: _, node_id: _, timestamp: _, data: _ } = event;
+    let ClusterEvent {
+        kind: _,
+        node_id: _,
+        timestamp: _,
+        data: _,
+    } = event;
     match change {
         StateChange::Put { new: _, old: _ }
         | StateChange::Removed { old: _ }
@@ -209,7 +272,11 @@ impl StateProvider for Least {
     }
 
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
-        Applied { applied: states.len(), conflicts: 0, rejected: 0 }
+        Applied {
+            applied: states.len(),
+            conflicts: 0,
+            rejected: 0,
+        }
     }
 }
 
@@ -304,14 +371,24 @@ fn events_have_the_names_of_the_contract() {
         (StateType::CONNTRACK, "conntrack", true),
     ];
     for (state_type, name, per_node) in types {
-        assert_eq!((state_type.as_str(), state_type.is_per_node()), (name, per_node));
+        assert_eq!(
+            (state_type.as_str(), state_type.is_per_node()),
+            (name, per_node)
+        );
         assert_eq!(StateType::from(name), state_type);
     }
 }
 
 #[test]
 fn a_name_of_the_users_own_is_a_shared_type() {
-    for name in ["counter", "counters", "drain-progress", "drains", "routes", "progress"] {
+    for name in [
+        "counter",
+        "counters",
+        "drain-progress",
+        "drains",
+        "routes",
+        "progress",
+    ] {
         assert_eq!(StateType::from(name), StateType::shared(name));
         assert!(!StateType::from(name).is_per_node(), "{name}");
         assert!(StateType::per_node(name).is_per_node(), "{name}");
@@ -321,9 +398,13 @@ fn a_name_of_the_users_own_is_a_shared_type() {
 #[test]
 fn alerts_use_only_stable_counters() {
     let page = include_str!("../../docs/metrics.md");
-    let words = include_str!("../../contrib/alerts.yml").split(|c: char| !c.is_alphanumeric() && c != '_');
+    let words =
+        include_str!("../../contrib/alerts.yml").split(|c: char| !c.is_alphanumeric() && c != '_');
     for name in words.filter(|word| word.starts_with("phalanx_") && word.ends_with("_total")) {
-        assert!(page.contains(&format!("`{name}")), "an alert uses {name}: list it in docs/metrics.md");
+        assert!(
+            page.contains(&format!("`{name}")),
+            "an alert uses {name}: list it in docs/metrics.md"
+        );
     }
 }
 
@@ -332,15 +413,58 @@ fn events_and_errors_are_read_without_naming_a_variant() {
     let info = Cluster::new(Config::default()).unwrap().local_node();
     let record = SyncableState::new("type", "key", Value::default(), 1, info.node_id.clone());
     let [member, state] = [
-        (EventKind::NodeJoin, EventData::Member { info: info.clone().into(), cause: "why".into() }),
-        (EventKind::StateChanged, EventData::State { record: record.clone().into(), removed: false }),
+        (
+            EventKind::NodeJoin,
+            EventData::Member {
+                info: info.clone().into(),
+                cause: "why".into(),
+            },
+        ),
+        (
+            EventKind::StateChanged,
+            EventData::State {
+                record: record.clone().into(),
+                removed: false,
+            },
+        ),
     ]
-    .map(|(kind, data)| ClusterEvent { kind, node_id: None, timestamp: SystemTime::UNIX_EPOCH, data });
-    assert_eq!((member.member(), member.record(), member.reason()), (Some(&info), None, Some("why")));
-    assert_eq!((state.member(), state.record(), state.reason()), (None, Some(&record), None));
-    assert_eq!(StateChange::Expired { old: record.clone() }.record(), Some(&record));
-    let busy = Error::Direct { node_id: info.node_id, channel: "jobs".into(), fault: DirectFault::Busy };
-    assert_eq!([busy.kind(), Error::Overloaded { waiting: 2, limit: 1 }.kind()], [ErrorKind::Overloaded; 2]);
+    .map(|(kind, data)| ClusterEvent {
+        kind,
+        node_id: None,
+        timestamp: SystemTime::UNIX_EPOCH,
+        data,
+    });
+    assert_eq!(
+        (member.member(), member.record(), member.reason()),
+        (Some(&info), None, Some("why"))
+    );
+    assert_eq!(
+        (state.member(), state.record(), state.reason()),
+        (None, Some(&record), None)
+    );
+    assert_eq!(
+        StateChange::Expired {
+            old: record.clone()
+        }
+        .record(),
+        Some(&record)
+    );
+    let busy = Error::Direct {
+        node_id: info.node_id,
+        channel: "jobs".into(),
+        fault: DirectFault::Busy,
+    };
+    assert_eq!(
+        [
+            busy.kind(),
+            Error::Overloaded {
+                waiting: 2,
+                limit: 1
+            }
+            .kind()
+        ],
+        [ErrorKind::Overloaded; 2]
+    );
 }
 
 #[test]

@@ -35,7 +35,12 @@ async fn a_request_is_answered_and_the_sender_is_whom_its_certificate_names() {
         let me = node.node_id();
         node.on_message("who", move |from, bytes| {
             let me = me.clone();
-            async move { Ok(format!("{me} heard {} of {from}", String::from_utf8(bytes.to_vec())?)) }
+            async move {
+                Ok(format!(
+                    "{me} heard {} of {from}",
+                    String::from_utf8(bytes.to_vec())?
+                ))
+            }
         })
         .unwrap();
     }
@@ -45,7 +50,10 @@ async fn a_request_is_answered_and_the_sender_is_whom_its_certificate_names() {
         assert_eq!(answer, format!("{to} heard hello of {}", from.node_id()));
     }
     let error = fault(fleet[0].request(&id("n1"), "who", vec![0xff], SOON).await);
-    assert!(matches!(&error, DirectFault::Failed { reason } if reason.contains("invalid utf-8")), "{error}");
+    assert!(
+        matches!(&error, DirectFault::Failed { reason } if reason.contains("invalid utf-8")),
+        "{error}"
+    );
     assert!(error.may_have_arrived());
 }
 
@@ -54,36 +62,80 @@ async fn each_refusal_has_its_own_fault() {
     let authority = authority();
     let fleet = fleet(&authority, 3).await;
     let (a, to) = (&fleet[0], id("n1"));
-    assert_eq!(fault(a.send(&id("nobody"), "x", "").await), DirectFault::UnknownNode);
+    assert_eq!(
+        fault(a.send(&id("nobody"), "x", "").await),
+        DirectFault::UnknownNode
+    );
     assert_eq!(fault(a.send(&to, "x", "").await), DirectFault::NoHandler);
-    assert_eq!(fault(a.send(&a.node_id(), "x", "").await), DirectFault::NoHandler);
+    assert_eq!(
+        fault(a.send(&a.node_id(), "x", "").await),
+        DirectFault::NoHandler
+    );
     assert_eq!(fleet[1].stats().net.directs_refused, 1);
     fleet[2].stop().await.unwrap();
     until("it has left", || !a.is_alive(&id("n2"))).await;
     let left = fault(a.send(&id("n2"), "x", "").await);
-    assert_eq!(left.to_string(), "the node is left; send only to alive nodes");
+    assert_eq!(
+        left.to_string(),
+        "the node is left; send only to alive nodes"
+    );
     for name in ["", "a\nb", &"x".repeat(65)] {
-        assert!(matches!(a.send(&to, name, "").await, Err(Error::InvalidChannel { .. })), "{name:?}");
-        assert!(matches!(a.messages(name), Err(Error::InvalidChannel { .. })), "{name:?}");
+        assert!(
+            matches!(
+                a.send(&to, name, "").await,
+                Err(Error::InvalidChannel { .. })
+            ),
+            "{name:?}"
+        );
+        assert!(
+            matches!(a.messages(name), Err(Error::InvalidChannel { .. })),
+            "{name:?}"
+        );
     }
-    let large = a.send(&to, "x", vec![0; (1 << 20) + 1]).await.unwrap_err().to_string();
-    assert_eq!(large, "length of a direct message in bytes: 1048577 is over the limit of 1048576");
-    assert!(matches!(fleet[2].send(&to, "x", "").await, Err(Error::NotRunning)));
+    let large = a
+        .send(&to, "x", vec![0; (1 << 20) + 1])
+        .await
+        .unwrap_err()
+        .to_string();
+    assert_eq!(
+        large,
+        "length of a direct message in bytes: 1048577 is over the limit of 1048576"
+    );
+    assert!(matches!(
+        fleet[2].send(&to, "x", "").await,
+        Err(Error::NotRunning)
+    ));
     let _silent = fleet[1].messages("silent").unwrap();
     let limit = Duration::from_millis(200);
     let late = fault(a.request(&to, "silent", "", limit).await);
-    assert_eq!(late, DirectFault::TimedOut { limit, may_have_arrived: true });
+    assert_eq!(
+        late,
+        DirectFault::TimedOut {
+            limit,
+            may_have_arrived: true
+        }
+    );
 }
 
 #[tokio::test]
 async fn the_largest_message_and_answer_pass_and_a_larger_answer_is_a_fault() {
     let fleet = fleet(&authority(), 2).await;
-    fleet[1].on_message("echo", |_, bytes| async move { Ok([&bytes[..], &bytes[..1]].concat()) }).unwrap();
+    fleet[1]
+        .on_message("echo", |_, bytes| async move {
+            Ok([&bytes[..], &bytes[..1]].concat())
+        })
+        .unwrap();
     let largest = vec![7; 1 << 20];
-    let answer = fleet[0].request(&id("n1"), "echo", largest[1..].to_vec(), SOON).await.unwrap();
+    let answer = fleet[0]
+        .request(&id("n1"), "echo", largest[1..].to_vec(), SOON)
+        .await
+        .unwrap();
     assert!(answer == largest);
     let error = fault(fleet[0].request(&id("n1"), "echo", largest, SOON).await).to_string();
-    assert_eq!(error, "its handler failed: its answer has 1048577 bytes; the limit is 1048576");
+    assert_eq!(
+        error,
+        "its handler failed: its answer has 1048577 bytes; the limit is 1048576"
+    );
 }
 
 #[tokio::test]
@@ -92,7 +144,10 @@ async fn a_channel_has_one_reader_and_its_place_is_free_again_afterwards() {
     let (a, b, to) = (&fleet[0], &fleet[1], id("n1"));
     let first = b.on_message("x", |_, _| async { Ok("first") }).unwrap();
     let error = b.messages("x").unwrap_err().to_string();
-    assert_eq!(error, "channel \"x\" has a handler or a reader already; unsubscribe or drop that one first");
+    assert_eq!(
+        error,
+        "channel \"x\" has a handler or a reader already; unsubscribe or drop that one first"
+    );
     assert!(b.on_message("x", |_, _| async { Ok("second") }).is_err());
     assert_eq!(a.request(&to, "x", "", SOON).await.unwrap(), "first");
     first.unsubscribe();
@@ -114,7 +169,10 @@ async fn a_reader_takes_messages_one_by_one_and_may_refuse() {
     let mut messages = fleet[1].messages("jobs").unwrap();
     a.send(&to, "jobs", "one").await.unwrap();
     let one = messages.next().await.unwrap();
-    assert_eq!((one.from(), &one.bytes()[..], one.wants_answer()), (&id("n0"), &b"one"[..], false));
+    assert_eq!(
+        (one.from(), &one.bytes()[..], one.wants_answer()),
+        (&id("n0"), &b"one"[..], false)
+    );
     one.answer("nobody reads this");
     let serve = async {
         messages.next().await.unwrap().answer("done");
@@ -140,18 +198,36 @@ async fn a_reader_takes_messages_one_by_one_and_may_refuse() {
 async fn values_round_trip_and_mismatches_are_reported() {
     let fleet = fleet(&authority(), 2).await;
     let (a, to) = (&fleet[0], id("n1"));
-    fleet[1].on_value("sum", |_, numbers: Vec<u64>| async move { Ok(numbers.iter().sum::<u64>()) }).unwrap();
-    assert_eq!(a.request_value::<u64>(&to, "sum", &[1, 2, 3], SOON).await.unwrap(), 6);
-    assert!(matches!(a.request_value::<String>(&to, "sum", &[1], SOON).await, Err(Error::Decode { .. })));
+    fleet[1]
+        .on_value("sum", |_, numbers: Vec<u64>| async move {
+            Ok(numbers.iter().sum::<u64>())
+        })
+        .unwrap();
+    assert_eq!(
+        a.request_value::<u64>(&to, "sum", &[1, 2, 3], SOON)
+            .await
+            .unwrap(),
+        6
+    );
+    assert!(matches!(
+        a.request_value::<String>(&to, "sum", &[1], SOON).await,
+        Err(Error::Decode { .. })
+    ));
     let refused = fault(a.request_value::<u64>(&to, "sum", "text", SOON).await).to_string();
-    assert!(refused.contains("does not decode into the type asked for"), "{refused}");
+    assert!(
+        refused.contains("does not decode into the type asked for"),
+        "{refused}"
+    );
     let malformed = fault(a.request(&to, "sum", vec![0xc1], SOON).await).to_string();
     assert!(malformed.contains("0xc1 is reserved"), "{malformed}");
 
     let mut messages = fleet[1].messages("plain").unwrap();
     a.send_value(&to, "plain", &("x", 7)).await.unwrap();
     let message = messages.next().await.unwrap();
-    let value: (String, u8) = Value::from_bytes(message.bytes().clone()).unwrap().decode().unwrap();
+    let value: (String, u8) = Value::from_bytes(message.bytes().clone())
+        .unwrap()
+        .decode()
+        .unwrap();
     assert_eq!(value, ("x".into(), 7));
 }
 
@@ -174,7 +250,12 @@ async fn a_handler_that_panics_or_blocks_harms_no_one_else() {
     let blocked = a.request(&to, "blocks", "", SOON);
     let others = async {
         let panicked = fault(a.request(&to, "panics", "", SOON).await);
-        assert_eq!(panicked, DirectFault::Failed { reason: "it ended without an answer".into() });
+        assert_eq!(
+            panicked,
+            DirectFault::Failed {
+                reason: "it ended without an answer".into()
+            }
+        );
         assert_eq!(a.request(&to, "panics", "x", SOON).await.unwrap(), "fine");
         until("it is counted", || b.stats().handler_panics == 1).await;
         a.broadcast("routes", "x", "y").unwrap();
@@ -192,7 +273,11 @@ async fn a_full_handler_reports_busy_and_nothing_is_handled_twice() {
     let mut messages = b.messages("slow").unwrap();
     let sends = (0..400_u32).map(|n| a.send(&to, "slow", n.to_be_bytes().to_vec()));
     let results = join_all(sends).await;
-    let taken: Vec<u32> = (0..).zip(&results).filter(|(_, result)| result.is_ok()).map(|(n, _)| n).collect();
+    let taken: Vec<u32> = (0..)
+        .zip(&results)
+        .filter(|(_, result)| result.is_ok())
+        .map(|(n, _)| n)
+        .collect();
     assert_eq!(taken.len(), 256, "of each peer so many may wait");
     for result in results.into_iter().filter(Result::is_err) {
         assert_eq!(fault(result), DirectFault::Busy);
@@ -244,11 +329,19 @@ async fn a_message_dials_a_connection_and_reports_its_loss() {
     let (gone, before) = (id("b"), others[0].stats().net.directs_received);
     let asked = a.request(&gone, "gone", "", SOON);
     let crash = async {
-        until("it has the message", || others[0].stats().net.directs_received > before).await;
+        until("it has the message", || {
+            others[0].stats().net.directs_received > before
+        })
+        .await;
         others[0].stop().await.unwrap();
     };
     let (lost, ()) = tokio::join!(asked, crash);
-    assert_eq!(fault(lost), DirectFault::Lost { may_have_arrived: true });
+    assert_eq!(
+        fault(lost),
+        DirectFault::Lost {
+            may_have_arrived: true
+        }
+    );
     drop(messages);
     still_serves(&a, &authority, "e").await;
 }
@@ -256,11 +349,16 @@ async fn a_message_dials_a_connection_and_reports_its_loss() {
 #[tokio::test]
 async fn handlers_stay_through_a_restart() {
     let fleet = fleet(&authority(), 2).await;
-    fleet[1].on_message("x", |_, _| async { Ok("here") }).unwrap();
+    fleet[1]
+        .on_message("x", |_, _| async { Ok("here") })
+        .unwrap();
     fleet[1].stop().await.unwrap();
     fleet[1].start().await.unwrap();
     until("it is back", || fleet[0].is_alive(&id("n1"))).await;
-    assert_eq!(fleet[0].request(&id("n1"), "x", "", SOON).await.unwrap(), "here");
+    assert_eq!(
+        fleet[0].request(&id("n1"), "x", "", SOON).await.unwrap(),
+        "here"
+    );
 }
 
 mod slow {
@@ -285,13 +383,17 @@ mod slow {
         .unwrap();
         let asks = (0..1_000_u32).map(|n| async move {
             let body = n.to_be_bytes().repeat(2_000);
-            assert!(a.request(to, "work", body.clone(), SOON).await.unwrap() == body, "{n}");
+            assert!(
+                a.request(to, "work", body.clone(), SOON).await.unwrap() == body,
+                "{n}"
+            );
         });
         let writes = async {
             for n in 0..20 {
                 a.broadcast("routes", "x", &n).unwrap();
                 until("state arrives", || {
-                    b.get(&"routes".into(), "x").is_some_and(|r| r.value.decode::<i32>().unwrap() == n)
+                    b.get(&"routes".into(), "x")
+                        .is_some_and(|r| r.value.decode::<i32>().unwrap() == n)
                 })
                 .await;
             }

@@ -35,8 +35,15 @@ impl Program {
         let cluster = Cluster::new(config.clone()).unwrap();
         let fleet = Fleet::attach(&cluster).unwrap();
         let pool = fleet.pool("web");
-        cluster.take_over(dir.path().join(cluster.node_id().as_str())).await.unwrap();
-        Self { cluster, fleet, pool }
+        cluster
+            .take_over(dir.path().join(cluster.node_id().as_str()))
+            .await
+            .unwrap();
+        Self {
+            cluster,
+            fleet,
+            pool,
+        }
     }
 
     fn pick(&self, name: &str) -> Option<Picked> {
@@ -54,7 +61,12 @@ impl Site {
             operator.fleet.backends().set(name, entry).unwrap();
         }
         let config = node(&authority, "lb-2", &[&operator.cluster]);
-        Self { operator, config, authority, dir }
+        Self {
+            operator,
+            config,
+            authority,
+            dir,
+        }
     }
 
     /// Starts `lb-2`, or upgrades it, and waits until it is ready.
@@ -65,18 +77,28 @@ impl Site {
     }
 
     fn drain(&self, name: &str) {
-        self.operator.fleet.drains().start(name, Drain::new("web", "alice", "kernel update")).unwrap();
+        self.operator
+            .fleet
+            .drains()
+            .start(name, Drain::new("web", "alice", "kernel update"))
+            .unwrap();
     }
 
     async fn drained(&self, name: &str) {
-        self.operator.fleet.drains().wait_drained(name, LIMIT).await.unwrap();
+        self.operator
+            .fleet
+            .drains()
+            .wait_drained(name, LIMIT)
+            .await
+            .unwrap();
     }
 
     /// Waits until the drain counts so many requests at the process that has `lb-2`. It must not complete before.
     async fn waits_for(&self, name: &str, open: u64, program: &Program) {
         let epoch = program.cluster.local_node().epoch;
         until("the drain counts the requests", || {
-            let is_known = self.operator.cluster.all_nodes()[&program.cluster.node_id()].epoch == epoch;
+            let is_known =
+                self.operator.cluster.all_nodes()[&program.cluster.node_id()].epoch == epoch;
             let view = self.operator.fleet.drains().status(name);
             assert_eq!(view.state, DrainState::Draining);
             is_known && view.open == open && program.fleet.drains().status(name).open == open
@@ -98,18 +120,32 @@ async fn a_provider_gets_what_an_operator_writes_at_its_own_node() {
     let weights = Weights::of_type(cluster, phalanx::StateType::per_node("weights"));
     let orders = Weights::of_type(cluster, phalanx::StateType::DRAIN);
     let path = site.dir.path().join("control");
-    let _control = phalanx::control::serve(cluster, Some(fleet), &path).await.unwrap();
+    let _control = phalanx::control::serve(cluster, Some(fleet), &path)
+        .await
+        .unwrap();
     let mut socket = BufReader::new(tokio::net::UnixStream::connect(&path).await.unwrap());
     let mut ask = async |request: &str| {
-        socket.write_all(format!("{request}\n").as_bytes()).await.unwrap();
+        socket
+            .write_all(format!("{request}\n").as_bytes())
+            .await
+            .unwrap();
         let mut answer = String::new();
         socket.read_line(&mut answer).await.unwrap();
         assert!(answer.contains(r#""ok":true"#), "{answer}");
     };
     cluster.wait_synced(LIMIT).await.unwrap();
-    cluster.broadcast(phalanx::StateType::per_node("weights"), "the program's own", &1).unwrap();
+    cluster
+        .broadcast(
+            phalanx::StateType::per_node("weights"),
+            "the program's own",
+            &1,
+        )
+        .unwrap();
     ask(r#"{"command":"set","state_type":"weights","key":"web-1","value":5}"#).await;
-    until("the write arrives", || weights.all() == [("web-1".into(), 5)].into()).await;
+    until("the write arrives", || {
+        weights.all() == [("web-1".into(), 5)].into()
+    })
+    .await;
     ask(r#"{"command":"remove","state_type":"weights","key":"web-1"}"#).await;
     until("the removal arrives", || weights.all().is_empty()).await;
     ask(r#"{"command":"drain","backend":"web-1"}"#).await;
@@ -121,7 +157,10 @@ mod slow {
 
     #[test]
     fn a_node_whose_runtime_stands_still_is_not_current() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         let site = runtime.block_on(Site::new());
         let is_current = || site.operator.fleet.is_current();
         runtime.block_on(until("it is current", is_current));
@@ -138,7 +177,12 @@ mod slow {
             let site = Site::new().await;
             site.drain("web-2");
             let old = site.serve().await;
-            let Site { operator, config, dir, .. } = site;
+            let Site {
+                operator,
+                config,
+                dir,
+                ..
+            } = site;
             if has_left {
                 operator.cluster.stop().await.unwrap();
             }
@@ -147,8 +191,14 @@ mod slow {
             let new = Program::start(&config, &dir).await;
             new.pool.wait_ready(LIMIT).await.unwrap();
             assert_eq!(new.cluster.wait_synced(LIMIT).await.unwrap().peers, 0);
-            assert!(new.fleet.is_synced() && new.pick("web-1").is_some() && new.pick("web-2").is_none());
-            assert_eq!(new.fleet.is_current(), has_left, "a lost peer may have changed something");
+            assert!(
+                new.fleet.is_synced() && new.pick("web-1").is_some() && new.pick("web-2").is_none()
+            );
+            assert_eq!(
+                new.fleet.is_current(),
+                has_left,
+                "a lost peer may have changed something"
+            );
         }
     }
 
@@ -170,7 +220,10 @@ mod slow {
         let third = site.serve().await;
         site.drain("web-2");
         site.waits_for("web-2", 2, &third).await;
-        assert!(first.pick("web-2").is_none() && second.pick("web-2").is_none(), "they obey a later drain");
+        assert!(
+            first.pick("web-2").is_none() && second.pick("web-2").is_none(),
+            "they obey a later drain"
+        );
         drop(second); // its process exits
         site.waits_for("web-2", 1, &third).await;
         drop(downloads);
@@ -180,10 +233,15 @@ mod slow {
         site.drained("web-1").await;
 
         site.operator.fleet.drains().cancel("web-1").unwrap();
-        until("the first process uses it again", || first.pick("web-1").is_some()).await;
+        until("the first process uses it again", || {
+            first.pick("web-1").is_some()
+        })
+        .await;
         drop(first);
-        until("only the upgrade sockets are left", || std::fs::read_dir(&site.dir).unwrap().count() == 2)
-            .await;
+        until("only the upgrade sockets are left", || {
+            std::fs::read_dir(&site.dir).unwrap().count() == 2
+        })
+        .await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -195,12 +253,26 @@ mod slow {
         old.take_over(site.dir.path().join("lb-2")).await.unwrap();
         assert!(old_fleet.takes_requests("web-1"));
         let new = site.serve().await;
-        until("the operator knows the node", || site.operator.fleet.health().checkers("web-1").len() == 2)
-            .await;
+        until("the operator knows the node", || {
+            site.operator.fleet.health().checkers("web-1").len() == 2
+        })
+        .await;
         site.drain("web-1");
-        until("the old process obeys", || !old_fleet.takes_requests("web-1")).await;
-        let late = new.fleet.drains().wait_drained("web-1", Duration::from_millis(500)).await.unwrap_err();
-        assert!(late.to_string().contains("the process that had the node before"), "{late}");
+        until("the old process obeys", || {
+            !old_fleet.takes_requests("web-1")
+        })
+        .await;
+        let late = new
+            .fleet
+            .drains()
+            .wait_drained("web-1", Duration::from_millis(500))
+            .await
+            .unwrap_err();
+        assert!(
+            late.to_string()
+                .contains("the process that had the node before"),
+            "{late}"
+        );
         old.stop().await.unwrap();
         site.drained("web-1").await;
     }
@@ -216,7 +288,12 @@ mod slow {
         let mut never_synced = site.config.clone();
         never_synced.identity = node(&site.authority, "lb-3", &[]).identity;
         site.operator.cluster.stop().await.unwrap();
-        Program::start(&never_synced, &site.dir).await.cluster.stop().await.unwrap();
+        Program::start(&never_synced, &site.dir)
+            .await
+            .cluster
+            .stop()
+            .await
+            .unwrap();
 
         let partial = Program::start(&never_synced, &site.dir).await;
         for _ in 0..2 {
@@ -240,7 +317,9 @@ mod slow {
         let old = site.serve().await;
         let mut events = old.cluster.events();
         for number in 0..1_100 {
-            old.cluster.broadcast("sessions", format!("session-{number}"), "web-1").unwrap();
+            old.cluster
+                .broadcast("sessions", format!("session-{number}"), "web-1")
+                .unwrap();
         }
         assert!(old.cluster.handed_over().now_or_never().is_none());
         let _new = site.serve().await;

@@ -8,8 +8,8 @@ use std::{
 };
 
 use phalanx::{
-    Applied, Authority, Cluster, ClusterEvent, EventKind, NodeId, NodeStatus, StateKey, StateProvider,
-    StateType, Status, SyncableState, Value,
+    Applied, Authority, Cluster, ClusterEvent, EventKind, NodeId, NodeStatus, StateKey,
+    StateProvider, StateType, Status, SyncableState, Value,
 };
 
 use crate::support::{
@@ -26,7 +26,10 @@ async fn pair() -> (Cluster, Cluster) {
     let authority = authority();
     let a = start(&authority, "a", &[]).await;
     let b = start(&authority, "b", &[&a]).await;
-    until("they see one another", || a.cluster_size() == 2 && b.cluster_size() == 2).await;
+    until("they see one another", || {
+        a.cluster_size() == 2 && b.cluster_size() == 2
+    })
+    .await;
     (a, b)
 }
 
@@ -42,7 +45,10 @@ async fn start_returns_the_address_and_a_second_start_changes_nothing() {
     assert_eq!(cluster.status(), Status::Running);
     assert_eq!(cluster.start().await.unwrap(), None);
     let peer = start(&authority, "b", &[&cluster]).await;
-    until("it comes to pass", || cluster.cluster_size() == 2 && peer.cluster_size() == 2).await;
+    until("it comes to pass", || {
+        cluster.cluster_size() == 2 && peer.cluster_size() == 2
+    })
+    .await;
     let mut off = node(&authority, "c", &[]);
     off.enabled = false;
     assert_eq!(Cluster::new(off).unwrap().start().await.unwrap(), None);
@@ -55,9 +61,15 @@ async fn stop_leaves_and_may_be_repeated_and_followed_by_a_start() {
     b.stop().await.unwrap();
     b.stop().await.unwrap();
     assert_eq!(b.status(), Status::Stopped);
-    until("it comes to pass", || a.all_nodes()[&id("b")].status == NodeStatus::Left).await;
+    until("it comes to pass", || {
+        a.all_nodes()[&id("b")].status == NodeStatus::Left
+    })
+    .await;
     assert!(b.start().await.unwrap().is_some());
-    until("it comes to pass", || a.is_alive(&id("b")) && b.cluster_size() == 2).await;
+    until("it comes to pass", || {
+        a.is_alive(&id("b")) && b.cluster_size() == 2
+    })
+    .await;
 }
 
 // original: running?
@@ -90,8 +102,14 @@ async fn local_node_tells_of_this_node() {
     let cluster = Cluster::new(config).unwrap();
     let started = cluster.start().await.unwrap().unwrap();
     let node = cluster.local_node();
-    assert_eq!((node.node_id, node.address, node.status), (id("a"), started.address, NodeStatus::Alive));
-    assert_eq!((node.zone.as_deref(), &node.tags["role"][..]), (Some("fra"), "edge"));
+    assert_eq!(
+        (node.node_id, node.address, node.status),
+        (id("a"), started.address, NodeStatus::Alive)
+    );
+    assert_eq!(
+        (node.zone.as_deref(), &node.tags["role"][..]),
+        (Some("fra"), "edge")
+    );
     cluster.set_tags(BTreeMap::new()).unwrap();
     assert_eq!(cluster.local_node().tags, BTreeMap::new());
 }
@@ -103,8 +121,14 @@ async fn all_nodes_has_every_known_node_the_gone_ones_too() {
     b.stop().await.unwrap();
     until("it comes to pass", || a.cluster_size() == 1).await;
     let nodes = a.all_nodes();
-    assert_eq!(nodes.keys().cloned().collect::<Vec<_>>(), [id("a"), id("b")]);
-    assert_eq!((nodes[&id("a")].status, nodes[&id("b")].status), (NodeStatus::Alive, NodeStatus::Left));
+    assert_eq!(
+        nodes.keys().cloned().collect::<Vec<_>>(),
+        [id("a"), id("b")]
+    );
+    assert_eq!(
+        (nodes[&id("a")].status, nodes[&id("b")].status),
+        (NodeStatus::Alive, NodeStatus::Left)
+    );
     a.forget(&id("b")).unwrap();
     assert_eq!(a.all_nodes().len(), 1);
 }
@@ -151,7 +175,10 @@ async fn is_suspected_then_is_dead_of_a_node_that_vanished() {
     assert!(!a.is_alive(&id("b")) && !a.is_dead(&id("b")));
     until("it comes to pass", || a.is_dead(&id("b"))).await;
     assert!(!a.is_suspected(&id("b")));
-    until("it comes to pass", || kinds.lock().unwrap().contains(&EventKind::NodeDead)).await;
+    until("it comes to pass", || {
+        kinds.lock().unwrap().contains(&EventKind::NodeDead)
+    })
+    .await;
     let kinds = kinds.lock().unwrap();
     assert!(kinds.contains(&EventKind::NodeSuspect) && !kinds.contains(&EventKind::NodeLeave));
 }
@@ -168,20 +195,44 @@ fn opinions() -> StateType {
 #[tokio::test]
 async fn broadcast_is_stored_here_and_arrives_there() {
     let (a, b) = pair().await;
-    let first = a.broadcast(orders(), "backend-1", "draining").unwrap().expect("it runs");
-    assert_eq!((first.source_node.clone(), first.key.as_str()), (id("a"), "backend-1"));
-    assert_eq!(text(&a, &orders(), "backend-1").as_deref(), Some("draining"));
-    until("it comes to pass", || text(&b, &orders(), "backend-1").as_deref() == Some("draining")).await;
-    let second = b.broadcast(orders(), "backend-1", "active").unwrap().unwrap();
+    let first = a
+        .broadcast(orders(), "backend-1", "draining")
+        .unwrap()
+        .expect("it runs");
+    assert_eq!(
+        (first.source_node.clone(), first.key.as_str()),
+        (id("a"), "backend-1")
+    );
+    assert_eq!(
+        text(&a, &orders(), "backend-1").as_deref(),
+        Some("draining")
+    );
+    until("it comes to pass", || {
+        text(&b, &orders(), "backend-1").as_deref() == Some("draining")
+    })
+    .await;
+    let second = b
+        .broadcast(orders(), "backend-1", "active")
+        .unwrap()
+        .unwrap();
     assert!(second.version > first.version);
-    until("it comes to pass", || text(&a, &orders(), "backend-1").as_deref() == Some("active")).await;
+    until("it comes to pass", || {
+        text(&a, &orders(), "backend-1").as_deref() == Some("active")
+    })
+    .await;
     // Of a per-node type each node has a register of its own.
     a.broadcast(opinions(), "backend-1", "up").unwrap();
     b.broadcast(opinions(), "backend-1", "down").unwrap();
-    until("it comes to pass", || a.states(&opinions()).len() == 2 && b.states(&opinions()).len() == 2).await;
+    until("it comes to pass", || {
+        a.states(&opinions()).len() == 2 && b.states(&opinions()).len() == 2
+    })
+    .await;
     assert_eq!(text(&a, &opinions(), "backend-1").as_deref(), Some("up"));
     assert!(a.remove(orders(), "backend-1").unwrap().is_some());
-    until("it comes to pass", || b.get(&orders(), "backend-1").is_none()).await;
+    until("it comes to pass", || {
+        b.get(&orders(), "backend-1").is_none()
+    })
+    .await;
     a.stop().await.unwrap();
     assert_eq!(a.broadcast(orders(), "backend-1", "x").unwrap(), None);
 }
@@ -194,15 +245,33 @@ async fn broadcast_many_takes_a_batch_and_counts_what_it_accepted() {
         let value = Value::encode(&number).unwrap();
         SyncableState::new("routes", format!("r{number}"), value, version, id("a"))
     };
-    let states: Vec<_> = (0..500).map(|number| record(number, a.next_version())).collect();
+    let states: Vec<_> = (0..500)
+        .map(|number| record(number, a.next_version()))
+        .collect();
     assert_eq!(a.broadcast_many(states).unwrap(), 500);
-    assert_eq!(a.broadcast_many(vec![record(3, 1)]).unwrap(), 0, "an old version loses as anywhere");
-    until("it comes to pass", || b.states(&"routes".into()).len() == 500).await;
+    assert_eq!(
+        a.broadcast_many(vec![record(3, 1)]).unwrap(),
+        0,
+        "an old version loses as anywhere"
+    );
+    until("it comes to pass", || {
+        b.states(&"routes".into()).len() == 500
+    })
+    .await;
     let mut foreign = record(7, 9);
     foreign.source_node = id("b");
-    let error = a.broadcast_many(vec![record(600, a.next_version()), foreign]).unwrap_err();
-    assert!(error.to_string().contains("names b as its source"), "{error}");
-    assert_eq!(a.states(&"routes".into()).len(), 500, "nothing of a bad batch is taken");
+    let error = a
+        .broadcast_many(vec![record(600, a.next_version()), foreign])
+        .unwrap_err();
+    assert!(
+        error.to_string().contains("names b as its source"),
+        "{error}"
+    );
+    assert_eq!(
+        a.states(&"routes".into()).len(),
+        500,
+        "nothing of a bad batch is taken"
+    );
 }
 
 // original: make-syncable-state
@@ -211,8 +280,14 @@ fn a_record_is_made_of_its_parts() {
     let value = Value::encode(&("up", 3)).unwrap();
     let record = SyncableState::new("health", "backend-7", value, 4, id("a"));
     assert_eq!(record.state_type, StateType::HEALTH);
-    assert_eq!((record.key.as_str(), record.version, &record.source_node), ("backend-7", 4, &id("a")));
-    assert_eq!(record.value.decode::<(String, u32)>().unwrap(), ("up".into(), 3));
+    assert_eq!(
+        (record.key.as_str(), record.version, &record.source_node),
+        ("backend-7", 4, &id("a"))
+    );
+    assert_eq!(
+        record.value.decode::<(String, u32)>().unwrap(),
+        ("up".into(), 3)
+    );
 }
 
 // original: next Lamport timestamp
@@ -225,10 +300,16 @@ async fn next_version_is_above_every_version_written_or_seen() {
         let _ = b.next_version();
     }
     let written = b.broadcast("routes", "x", &1).unwrap().unwrap();
-    until("it comes to pass", || a.get(&"routes".into(), "x").is_some()).await;
+    until("it comes to pass", || {
+        a.get(&"routes".into(), "x").is_some()
+    })
+    .await;
     assert!(a.next_version() > written.version);
     a.stop().await.unwrap();
-    assert!(a.next_version() > written.version, "it goes on where it stood");
+    assert!(
+        a.next_version() > written.version,
+        "it goes on where it stood"
+    );
 }
 
 // original: next Lamport timestamp
@@ -243,9 +324,16 @@ async fn records_may_be_prepared_before_the_start_and_the_node_writes_above_them
     assert!(records.is_sorted_by(|one, next| one.version < next.version));
     let last = records[2].version;
     cluster.start().await.unwrap();
-    let written = cluster.broadcast("routes", "x", "written").unwrap().unwrap();
+    let written = cluster
+        .broadcast("routes", "x", "written")
+        .unwrap()
+        .unwrap();
     assert!(written.version > last);
-    assert_eq!(cluster.broadcast_many(records).unwrap(), 1, "what was written since wins");
+    assert_eq!(
+        cluster.broadcast_many(records).unwrap(),
+        1,
+        "what was written since wins"
+    );
 }
 
 /// A provider that stores the records it receives.
@@ -266,7 +354,10 @@ impl StateProvider for Table {
     }
 
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
-        let applied = Applied { applied: states.len(), ..Applied::default() };
+        let applied = Applied {
+            applied: states.len(),
+            ..Applied::default()
+        };
         self.applied.lock().unwrap().extend(states);
         applied
     }
@@ -281,17 +372,37 @@ impl StateProvider for Table {
 async fn a_provider_is_handed_what_is_known_and_what_comes() {
     let (a, b) = pair().await;
     b.broadcast("routes", "before", &1).unwrap();
-    until("it comes to pass", || a.get(&"routes".into(), "before").is_some()).await;
+    until("it comes to pass", || {
+        a.get(&"routes".into(), "before").is_some()
+    })
+    .await;
     let table = Arc::new(Table::default());
     a.register_provider(Arc::clone(&table) as _).unwrap();
     let again = a.register_provider(Arc::new(Table::default())).unwrap_err();
-    assert!(again.to_string().contains("routes has a provider already; unregister it first"), "{again}");
+    assert!(
+        again
+            .to_string()
+            .contains("routes has a provider already; unregister it first"),
+        "{again}"
+    );
     b.broadcast("routes", "after", &2).unwrap();
-    until("it comes to pass", || table.applied.lock().unwrap().len() == 2).await;
-    let keys: Vec<_> = table.applied.lock().unwrap().iter().map(|record| record.key.clone()).collect();
+    until("it comes to pass", || {
+        table.applied.lock().unwrap().len() == 2
+    })
+    .await;
+    let keys: Vec<_> = table
+        .applied
+        .lock()
+        .unwrap()
+        .iter()
+        .map(|record| record.key.clone())
+        .collect();
     assert_eq!(keys, ["before", "after"]);
     b.remove("routes", "after").unwrap();
-    until("it comes to pass", || table.applied.lock().unwrap().len() == 3).await;
+    until("it comes to pass", || {
+        table.applied.lock().unwrap().len() == 3
+    })
+    .await;
     assert!(table.applied.lock().unwrap()[2].deleted);
     assert_eq!(a.stats().providers["routes"].applied, 3);
 }
@@ -303,11 +414,17 @@ async fn an_unregistered_provider_is_handed_nothing_more() {
     let table = Arc::new(Table::default());
     a.register_provider(Arc::clone(&table) as _).unwrap();
     b.broadcast("routes", "x", &1).unwrap();
-    until("it comes to pass", || table.applied.lock().unwrap().len() == 1).await;
+    until("it comes to pass", || {
+        table.applied.lock().unwrap().len() == 1
+    })
+    .await;
     assert!(a.unregister_provider(&"routes".into()));
     assert!(!a.unregister_provider(&"routes".into()));
     b.broadcast("routes", "y", &2).unwrap();
-    until("it comes to pass", || a.get(&"routes".into(), "y").is_some()).await;
+    until("it comes to pass", || {
+        a.get(&"routes".into(), "y").is_some()
+    })
+    .await;
     assert_eq!(table.applied.lock().unwrap().len(), 1);
     a.register_provider(table).unwrap();
 }
@@ -322,13 +439,22 @@ async fn a_provider_shares_its_records_and_is_notified_of_deaths() {
     let held = SyncableState::new("routes", "own", value, a.next_version(), id("a"));
     table.own.lock().unwrap().push(held.clone());
     let digest: HashMap<StateKey, u64> = table.state_digest();
-    let key = StateKey { state_type: "routes".into(), key: "own".into() };
+    let key = StateKey {
+        state_type: "routes".into(),
+        key: "own".into(),
+    };
     assert_eq!(digest, HashMap::from([(key, held.version)]));
     a.register_provider(Arc::clone(&table) as _).unwrap();
     let b = start(&authority, "b", &[&a]).await;
-    until("it comes to pass", || text(&b, &"routes".into(), "own").as_deref() == Some("held")).await;
+    until("it comes to pass", || {
+        text(&b, &"routes".into(), "own").as_deref() == Some("held")
+    })
+    .await;
     drop(b);
-    until("it comes to pass", || *table.failed.lock().unwrap() == [id("b")]).await;
+    until("it comes to pass", || {
+        *table.failed.lock().unwrap() == [id("b")]
+    })
+    .await;
 }
 
 // original: subscribe!
@@ -339,19 +465,31 @@ async fn subscribers_hear_of_everything_in_order() {
     let heard = Arc::new(Mutex::new(Vec::new()));
     let log = Arc::clone(&heard);
     a.subscribe(move |event: &ClusterEvent| {
-        log.lock().unwrap().push((event.kind, event.node_id.clone()));
+        log.lock()
+            .unwrap()
+            .push((event.kind, event.node_id.clone()));
     });
     a.start().await.unwrap();
     let b = start(&authority, "b", &[&a]).await;
     until("it comes to pass", || a.cluster_size() == 2).await;
     b.broadcast("routes", "x", &1).unwrap();
     until("it comes to pass", || {
-        heard.lock().unwrap().iter().any(|(kind, _)| *kind == EventKind::StateChanged)
+        heard
+            .lock()
+            .unwrap()
+            .iter()
+            .any(|(kind, _)| *kind == EventKind::StateChanged)
     })
     .await;
     b.stop().await.unwrap();
-    until("it comes to pass", || heard.lock().unwrap().iter().any(|(kind, _)| *kind == EventKind::NodeLeave))
-        .await;
+    until("it comes to pass", || {
+        heard
+            .lock()
+            .unwrap()
+            .iter()
+            .any(|(kind, _)| *kind == EventKind::NodeLeave)
+    })
+    .await;
     a.stop().await.unwrap();
     until("it comes to pass", || {
         heard.lock().unwrap().last() == Some(&(EventKind::ClusterStopped, Some(id("a"))))
@@ -399,13 +537,26 @@ async fn stats_count_and_serialise() {
     a.register_provider(Arc::new(Table::default())).unwrap();
     let stats = a.stats();
     assert_eq!(
-        (stats.status, stats.membership.node_id, stats.membership.alive_count),
+        (
+            stats.status,
+            stats.membership.node_id,
+            stats.membership.alive_count
+        ),
         (Status::Running, id("a"), 2)
     );
-    assert_eq!((stats.membership.suspected_count, stats.membership.dead_count), (0, 0));
+    assert_eq!(
+        (
+            stats.membership.suspected_count,
+            stats.membership.dead_count
+        ),
+        (0, 0)
+    );
     assert!(stats.gossip.running);
     assert_eq!(stats.gossip.provider_count, 1);
-    assert_eq!(stats.gossip.config.ping_interval, Duration::from_millis(200));
+    assert_eq!(
+        stats.gossip.config.ping_interval,
+        Duration::from_millis(200)
+    );
     let json = serde_json::to_value(a.stats()).unwrap();
     assert_eq!(json["status"], "running");
     assert_eq!(json["membership"]["alive_count"], 2);
@@ -421,9 +572,24 @@ async fn config_is_as_in_force_and_shows_no_secret() {
     let authority = authority();
     let a = start(&authority, "a", &[]).await;
     let config = a.config();
-    assert_eq!((config.gossip_fanout, config.max_batch_size, config.suspicion_mult), (2, 100, 15));
-    a.set_tags(BTreeMap::from([("role".into(), "edge".into())])).unwrap();
+    assert_eq!(
+        (
+            config.gossip_fanout,
+            config.max_batch_size,
+            config.suspicion_mult
+        ),
+        (2, 100, 15)
+    );
+    a.set_tags(BTreeMap::from([("role".into(), "edge".into())]))
+        .unwrap();
     assert_eq!(a.config().tags["role"], "edge");
-    let shown = format!("{:?} {}", a.config(), serde_json::to_string(&a.config()).unwrap());
-    assert!(!shown.contains("PRIVATE") && !shown.contains("BEGIN"), "{shown}");
+    let shown = format!(
+        "{:?} {}",
+        a.config(),
+        serde_json::to_string(&a.config()).unwrap()
+    );
+    assert!(
+        !shown.contains("PRIVATE") && !shown.contains("BEGIN"),
+        "{shown}"
+    );
 }

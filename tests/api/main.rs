@@ -1,6 +1,10 @@
 //! Tests the library's public API: with nodes on real sockets, and the tables with nodes in memory on paused time.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and waits on real time")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "a test may fail, and waits on real time"
+)]
 
 mod cluster;
 mod coming_back;

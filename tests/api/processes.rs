@@ -44,7 +44,11 @@ fn process(role: &str, dir: &Path) -> Command {
 fn succeeds(role: &str) {
     let dir = tempfile::tempdir().unwrap();
     let output = process(role, dir.path()).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 #[test]
@@ -66,7 +70,11 @@ struct Notes(Mutex<fs::File>);
 
 impl Notes {
     fn note(&self, heard: &str) {
-        self.0.lock().unwrap().write_all(format!("{heard}\n").as_bytes()).unwrap();
+        self.0
+            .lock()
+            .unwrap()
+            .write_all(format!("{heard}\n").as_bytes())
+            .unwrap();
     }
 }
 
@@ -81,7 +89,10 @@ impl StateProvider for Weights {
         Vec::new()
     }
 
-    #[allow(clippy::field_reassign_with_default, reason = "`Applied` may grow: it has no other way")]
+    #[allow(
+        clippy::field_reassign_with_default,
+        reason = "`Applied` may grow: it has no other way"
+    )]
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
         for state in &states {
             self.0.note(&format!("weight {}", state.key));
@@ -105,10 +116,17 @@ async fn thrifty() {
     let tables = phalanx::lb::Fleet::attach(&nodes[0]).unwrap();
     let pool = tables.pool("web");
     for number in 0..10 {
-        nodes[0].map::<u8>(format!("map-{number}").as_str()).unwrap().insert("key", &1).unwrap();
+        nodes[0]
+            .map::<u8>(format!("map-{number}").as_str())
+            .unwrap()
+            .insert("key", &1)
+            .unwrap();
     }
     pool.wait_ready(SOON).await.unwrap();
-    tables.drains().start("web-1", Drain::new("web", "alice", "")).unwrap();
+    tables
+        .drains()
+        .start("web-1", Drain::new("web", "alice", ""))
+        .unwrap();
     tables.drains().wait_drained("web-1", SOON).await.unwrap();
     until("the threads have their names", || threads().len() >= 2).await;
     assert_eq!(threads(), ["phalanx-tasks\n", "phalanx-map\n"]);
@@ -132,7 +150,9 @@ fn daemon() {
         EventKind::NodeJoin => heard.note(&format!("joined {}", event.node_id.as_ref().unwrap())),
         _ => {}
     });
-    cluster.register_provider(Arc::new(Weights(Arc::clone(&notes)))).unwrap();
+    cluster
+        .register_provider(Arc::new(Weights(Arc::clone(&notes))))
+        .unwrap();
     let (health, heard) = (HealthTable::attach(&cluster).unwrap(), Arc::clone(&notes));
     health.on_change(move |change| heard.note(&format!("health {}", key(change))));
     let (drains, heard) = (Drains::attach(&cluster).unwrap(), Arc::clone(&notes));
@@ -184,7 +204,10 @@ impl Daemon {
     /// Waits until it has heard each of that so many times.
     async fn hears(&self, what: &[&str], times: usize) {
         let heard = || fs::read_to_string(&self.0).unwrap_or_default();
-        let all = || what.iter().all(|line| heard().lines().filter(|heard| heard == line).count() >= times);
+        let all = || {
+            what.iter()
+                .all(|line| heard().lines().filter(|heard| heard == line).count() >= times)
+        };
         until(&format!("it hears {what:?}; so far {:?}", heard()), all).await;
     }
 }
@@ -193,14 +216,21 @@ impl Daemon {
 async fn a_program_that_goes_into_the_background_after_its_set_up_misses_nothing() {
     let (authority, dir) = (authority(), tempfile::tempdir().unwrap());
     let fleet = fleet(&authority, 2).await;
-    authority.issue(&id("daemon")).unwrap().write_to(dir.path().join("daemon")).unwrap();
+    authority
+        .issue(&id("daemon"))
+        .unwrap()
+        .write_to(dir.path().join("daemon"))
+        .unwrap();
     let seed = fleet[0].local_node().address;
     let config = format!(
         "[cluster]\nenabled = true\nbind-address = \"127.0.0.1\"\nbind-port = 0\nseeds = [\"{seed}\"]\n\
          state-dir = \"state\"\ntls.ca = \"daemon/ca.pem\"\ntls.cert = \"daemon/cert.pem\"\ntls.key = \"daemon/key.pem\"\n"
     );
     fs::write(dir.path().join("daemon.toml"), config).unwrap();
-    let tables = (HealthTable::attach(&fleet[0]).unwrap(), Drains::attach(&fleet[0]).unwrap());
+    let tables = (
+        HealthTable::attach(&fleet[0]).unwrap(),
+        Drains::attach(&fleet[0]).unwrap(),
+    );
     let daemon = Daemon(dir.path().join("heard"));
 
     let forked = tokio::task::spawn_blocking({
@@ -208,17 +238,33 @@ async fn a_program_that_goes_into_the_background_after_its_set_up_misses_nothing
         move || process.output().unwrap()
     });
     let forked = forked.await.unwrap();
-    assert!(forked.status.success(), "{}", String::from_utf8_lossy(&forked.stderr));
+    assert!(
+        forked.status.success(),
+        "{}",
+        String::from_utf8_lossy(&forked.stderr)
+    );
     daemon.hears(&["health own"], 1).await;
     for (life, times) in [("first", 1), ("second", 2)] {
-        daemon.hears(&["started", "joined n0", "joined n1"], times).await;
-        until("it is there", || fleet.iter().all(|node| node.is_alive(&id("daemon")))).await;
+        daemon
+            .hears(&["started", "joined n0", "joined n1"], times)
+            .await;
+        until("it is there", || {
+            fleet.iter().all(|node| node.is_alive(&id("daemon")))
+        })
+        .await;
         fleet[1].broadcast("weights", life, &1).unwrap();
         tables.0.report(life, Health::unhealthy("down")).unwrap();
-        tables.1.start(life, Drain::new("web", "alice", "")).unwrap();
-        let [weight, health, drain] = ["weight", "health", "drain"].map(|what| format!("{what} {life}"));
+        tables
+            .1
+            .start(life, Drain::new("web", "alice", ""))
+            .unwrap();
+        let [weight, health, drain] =
+            ["weight", "health", "drain"].map(|what| format!("{what} {life}"));
         daemon.hears(&[&weight, &health, &drain], 1).await;
-        assert!(dir.path().join("state").exists(), "relative paths are those of the set-up");
+        assert!(
+            dir.path().join("state").exists(),
+            "relative paths are those of the set-up"
+        );
         let _ = fleet[0].request(&id("daemon"), "again", "", SOON).await; // it may leave before it has answered
         until("it has left", || !fleet[0].is_alive(&id("daemon"))).await;
     }
@@ -257,7 +303,11 @@ fn write_on(cluster: &Cluster) -> std::thread::JoinHandle<u64> {
     let cluster = cluster.clone();
     std::thread::spawn(move || {
         let mut written = 0_u64;
-        while cluster.broadcast("orders", written.to_string(), &written).unwrap().is_some() {
+        while cluster
+            .broadcast("orders", written.to_string(), &written)
+            .unwrap()
+            .is_some()
+        {
             written += 1;
             std::thread::park_timeout(Duration::from_millis(1)); // as fast as orders come
         }
@@ -272,7 +322,10 @@ async fn the_next_process_takes_a_node_over_and_nobody_sees_it_go() {
     let news = BadNews::of(&fleet, "lb");
     let mut running = Cluster::new(node(&authority, "lb", &[&fleet[0]])).unwrap();
     let first = running.take_over(&socket).await.unwrap().unwrap();
-    until("it is there", || fleet.iter().all(|node| node.is_alive(&id("lb")))).await;
+    until("it is there", || {
+        fleet.iter().all(|node| node.is_alive(&id("lb")))
+    })
+    .await;
     let mut written = 0;
     for web in ["web-1", "web-2", "web-3"] {
         let (old, told) = (running, Drains::attach(&fleet[0]).unwrap());
@@ -284,20 +337,36 @@ async fn the_next_process_takes_a_node_over_and_nobody_sees_it_go() {
         running = Cluster::new(node(&authority, "lb", &[&fleet[0]])).unwrap();
         let started = running.take_over(&socket).await.unwrap().unwrap();
         assert_eq!(started, first, "it has the port");
-        written = written.max(tokio::task::spawn_blocking(|| writing.join().unwrap()).await.unwrap());
+        written = written.max(
+            tokio::task::spawn_blocking(|| writing.join().unwrap())
+                .await
+                .unwrap(),
+        );
         assert!(running.is_running() && !old.is_running());
-        let has_all =
-            |node: &Cluster| (0..written).all(|key| node.get(&"orders".into(), &key.to_string()).is_some());
-        until("every write is everywhere", || has_all(&running) && fleet.iter().all(has_all)).await;
+        let has_all = |node: &Cluster| {
+            (0..written).all(|key| node.get(&"orders".into(), &key.to_string()).is_some())
+        };
+        until("every write is everywhere", || {
+            has_all(&running) && fleet.iter().all(has_all)
+        })
+        .await;
         // The old process can still read, and still honours the drain.
         assert!(old.get(&"orders".into(), "0").is_some());
-        assert!(!drains.is_active(web), "{:?} {:?}", old.states(&StateType::DRAIN), drains.all());
+        assert!(
+            !drains.is_active(web),
+            "{:?} {:?}",
+            old.states(&StateType::DRAIN),
+            drains.all()
+        );
         assert_eq!(old.broadcast("orders", "late", &0).unwrap(), None);
         old.stop().await.unwrap();
         assert!(old.get(&"orders".into(), "0").is_none());
     }
     assert!(written > 0);
-    until("it is there", || fleet.iter().all(|node| node.is_alive(&id("lb")))).await;
+    until("it is there", || {
+        fleet.iter().all(|node| node.is_alive(&id("lb")))
+    })
+    .await;
     news.is_none();
 }
 
@@ -308,7 +377,10 @@ async fn a_node_may_be_taken_over_on_another_port() {
     let news = BadNews::of(&fleet, "lb");
     let old = Cluster::new(node(&authority, "lb", &[&fleet[0]])).unwrap();
     let first = old.take_over(&socket).await.unwrap().unwrap();
-    until("it is there", || fleet.iter().all(|node| node.is_alive(&id("lb")))).await;
+    until("it is there", || {
+        fleet.iter().all(|node| node.is_alive(&id("lb")))
+    })
+    .await;
     let free = reserved_udp_port();
     let mut config = node(&authority, "lb", &[&fleet[0]]);
     config.bind_port = free.port();
@@ -316,7 +388,9 @@ async fn a_node_may_be_taken_over_on_another_port() {
     let started = new.take_over(&socket).await.unwrap().unwrap();
     assert!(started.address == free && free != first.address);
     until("all know where it is", || {
-        fleet.iter().all(|node| node.all_nodes()[&id("lb")].address == free && node.is_alive(&id("lb")))
+        fleet
+            .iter()
+            .all(|node| node.all_nodes()[&id("lb")].address == free && node.is_alive(&id("lb")))
     })
     .await;
     news.is_none();
@@ -333,13 +407,27 @@ async fn a_node_that_the_next_process_does_not_take_over_goes_on() {
     let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut config = node(&authority, "lb", &[&fleet[0]]);
     config.bind_port = taken.local_addr().unwrap().port();
-    let error = Cluster::new(config).unwrap().take_over(&socket).await.unwrap_err();
+    let error = Cluster::new(config)
+        .unwrap()
+        .take_over(&socket)
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("cannot listen on"), "{error}");
-    until("it runs again", || old.is_running() && old.local_node().address == first.address).await;
-    until("it has what it had", || old.get(&"orders".into(), "kept").is_some()).await;
+    until("it runs again", || {
+        old.is_running() && old.local_node().address == first.address
+    })
+    .await;
+    until("it has what it had", || {
+        old.get(&"orders".into(), "kept").is_some()
+    })
+    .await;
     let life = || old.local_node().epoch;
-    until("all know its new life", || fleet.iter().all(|node| node.all_nodes()[&id("lb")].epoch == life()))
-        .await;
+    until("all know its new life", || {
+        fleet
+            .iter()
+            .all(|node| node.all_nodes()[&id("lb")].epoch == life())
+    })
+    .await;
     news.is_none();
     // A process with the certificate but without the socket is refused.
     let stranger = Cluster::new(node(&authority, "lb", &[&fleet[0]])).unwrap();
@@ -367,7 +455,9 @@ async fn a_cluster_of_one_keeps_its_quotas_through_upgrades() {
         let limits = early.unwrap_or_else(|| Limits::attach(&process).unwrap());
         assert!(limits.wait_ready(Duration::from_secs(60)).await);
         for rate in [Rate::per_day(10), Rate::per_day(10).strict()] {
-            let decision = limits.check_within("ann", rate, 3, Duration::from_secs(2)).await;
+            let decision = limits
+                .check_within("ann", rate, 3, Duration::from_secs(2))
+                .await;
             assert_eq!(decision, Decision::Allowed { remaining }, "{rate}");
         }
         processes.push((process, limits));
@@ -378,13 +468,20 @@ async fn a_cluster_of_one_keeps_its_quotas_through_upgrades() {
 fn fragile() {
     static EXPECTED: AtomicUsize = AtomicUsize::new(0);
     std::panic::set_hook(Box::new(|panic| {
-        if EXPECTED.fetch_update(SeqCst, SeqCst, |count| count.checked_sub(1)).is_err() {
+        if EXPECTED
+            .fetch_update(SeqCst, SeqCst, |count| count.checked_sub(1))
+            .is_err()
+        {
             eprintln!("ends the process: {panic}");
             exit(101);
         }
     }));
     let runtime = |build: fn(&mut Builder) -> &mut Builder, threads: bool| {
-        let mut builder = if threads { Builder::new_multi_thread() } else { Builder::new_current_thread() };
+        let mut builder = if threads {
+            Builder::new_multi_thread()
+        } else {
+            Builder::new_current_thread()
+        };
         build(&mut builder).build().unwrap()
     };
     let mut config = node(&authority(), "lb", &[]);
@@ -392,13 +489,20 @@ fn fragile() {
     config.advertise_address = Some("localhost".into());
     let cluster = Cluster::new(config).unwrap();
     for threads in [false, true] {
-        for lacking in [|of: &mut Builder| of, Builder::enable_io, Builder::enable_time]
-            as [fn(&mut Builder) -> &mut Builder; 3]
+        for lacking in [
+            |of: &mut Builder| of,
+            Builder::enable_io,
+            Builder::enable_time,
+        ] as [fn(&mut Builder) -> &mut Builder; 3]
         {
             EXPECTED.store(2, SeqCst);
-            let error = runtime(lacking, threads).block_on(cluster.start()).unwrap_err();
+            let error = runtime(lacking, threads)
+                .block_on(cluster.start())
+                .unwrap_err();
             assert!(matches!(error, Error::NoRuntime), "{error}");
-            let error = runtime(lacking, threads).block_on(cluster.take_over("upgrade")).unwrap_err();
+            let error = runtime(lacking, threads)
+                .block_on(cluster.take_over("upgrade"))
+                .unwrap_err();
             assert!(matches!(error, Error::NoRuntime), "{error}");
             assert_eq!(
                 EXPECTED.swap(0, SeqCst),
@@ -457,7 +561,8 @@ fn impatient() {
                     () = waited => {}
                 }
                 assert!(!cluster.is_running());
-                UdpSocket::bind(address).unwrap_or_else(|error| panic!("after {turns} turns: {error}"));
+                UdpSocket::bind(address)
+                    .unwrap_or_else(|error| panic!("after {turns} turns: {error}"));
             }
         });
     }
@@ -467,7 +572,10 @@ fn impatient() {
 /// Starts and stops one node again and again, with everything that has a thread.
 fn lives() {
     let cluster = Cluster::new(node(&authority(), "lb", &[])).unwrap();
-    let (health, heard) = (HealthTable::attach(&cluster).unwrap(), Arc::new(AtomicUsize::new(0)));
+    let (health, heard) = (
+        HealthTable::attach(&cluster).unwrap(),
+        Arc::new(AtomicUsize::new(0)),
+    );
     let counted = Arc::clone(&heard);
     cluster.subscribe(move |event| {
         _ = counted.fetch_add(usize::from(event.kind == EventKind::ClusterStarted), SeqCst);
@@ -475,20 +583,27 @@ fn lives() {
     health.on_change(|_| ());
     cluster.on_message("x", |_, _| async { Ok("y") }).unwrap();
     let open = || threads().len() + fs::read_dir("/proc/self/fd").unwrap().count();
-    Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-        let mut after_two = 0;
-        for life in 1..=60 {
-            cluster.start().await.unwrap().unwrap();
-            assert_eq!(cluster.request(&id("lb"), "x", "", SOON).await.unwrap(), "y");
-            health.report("web", Health::healthy()).unwrap();
-            until("the subscriber hears of it", || heard.load(SeqCst) == life).await;
-            cluster.stop().await.unwrap();
-            if life == 2 {
-                after_two = open();
+    Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+        .block_on(async {
+            let mut after_two = 0;
+            for life in 1..=60 {
+                cluster.start().await.unwrap().unwrap();
+                assert_eq!(
+                    cluster.request(&id("lb"), "x", "", SOON).await.unwrap(),
+                    "y"
+                );
+                health.report("web", Health::healthy()).unwrap();
+                until("the subscriber hears of it", || heard.load(SeqCst) == life).await;
+                cluster.stop().await.unwrap();
+                if life == 2 {
+                    after_two = open();
+                }
             }
-        }
-        until("no more is open than after two", || open() <= after_two).await;
-    });
+            until("no more is open than after two", || open() <= after_two).await;
+        });
     exit(0);
 }
 
@@ -504,7 +619,10 @@ fn generation() {
             let me = std::process::id();
             let write = |number: &u32| {
                 std::thread::park_timeout(Duration::from_millis(1)); // as fast as orders come
-                cluster.broadcast("orders", format!("{me}-{number}"), number).unwrap().is_some()
+                cluster
+                    .broadcast("orders", format!("{me}-{number}"), number)
+                    .unwrap()
+                    .is_some()
             };
             (0..u32::MAX).take_while(write).count()
         });
@@ -521,7 +639,10 @@ fn said(process: &mut BufReader<ChildStdout>, word: &str) -> String {
     let mut line = String::new();
     while !line.contains(word) {
         line.clear();
-        assert!(process.read_line(&mut line).unwrap() > 0, "it ended without {word:?}");
+        assert!(
+            process.read_line(&mut line).unwrap() > 0,
+            "it ended without {word:?}"
+        );
     }
     line
 }
@@ -531,7 +652,11 @@ async fn versions_of_a_program_replace_one_another_and_lose_no_write() {
     let (authority, dir) = (authority(), tempfile::tempdir().unwrap());
     let fleet = fleet(&authority, 2).await;
     let news = BadNews::of(&fleet, "lb");
-    authority.issue(&id("lb")).unwrap().write_to(dir.path().join("lb")).unwrap();
+    authority
+        .issue(&id("lb"))
+        .unwrap()
+        .write_to(dir.path().join("lb"))
+        .unwrap();
     let config = format!(
         "[cluster]\nenabled = true\nbind-address = \"127.0.0.1\"\nbind-port = 0\nseeds = [\"{}\"]\n\
          tls.ca = \"lb/ca.pem\"\ntls.cert = \"lb/cert.pem\"\ntls.key = \"lb/key.pem\"\n",
@@ -539,7 +664,10 @@ async fn versions_of_a_program_replace_one_another_and_lose_no_write() {
     );
     fs::write(dir.path().join("lb.toml"), config).unwrap();
     let start = || {
-        let mut child = process("generation", dir.path()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = process("generation", dir.path())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         let mut says = BufReader::new(child.stdout.take().unwrap());
         tokio::task::block_in_place(|| said(&mut says, "serves"));
         (child, says)
@@ -549,12 +677,20 @@ async fn versions_of_a_program_replace_one_another_and_lose_no_write() {
         let (mut old, mut says) = std::mem::replace(&mut running, start());
         let wrote = tokio::task::block_in_place(|| said(&mut says, "wrote "));
         let written: u32 = wrote.trim().rsplit(' ').next().unwrap().parse().unwrap();
-        let keys: Vec<_> = (0..written).map(|number| format!("{}-{number}", old.id())).collect();
-        let has_all = |node: &Cluster| keys.iter().all(|key| node.get(&"orders".into(), key).is_some());
+        let keys: Vec<_> = (0..written)
+            .map(|number| format!("{}-{number}", old.id()))
+            .collect();
+        let has_all = |node: &Cluster| {
+            keys.iter()
+                .all(|key| node.get(&"orders".into(), key).is_some())
+        };
         until("all that it wrote is there", || fleet.iter().all(has_all)).await;
         assert!(old.wait().unwrap().success());
     }
-    until("it is there", || fleet.iter().all(|node| node.is_alive(&id("lb")))).await;
+    until("it is there", || {
+        fleet.iter().all(|node| node.is_alive(&id("lb")))
+    })
+    .await;
     news.is_none();
     running.0.kill().unwrap();
     running.0.wait().unwrap();

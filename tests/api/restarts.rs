@@ -18,12 +18,18 @@ async fn a_node_without_seeds_comes_back_to_its_peers_in_the_same_process() {
     let authority = authority();
     let first = started(node(&authority, "lb-1", &[])).await;
     let second = started(node(&authority, "lb-2", &[&first])).await;
-    second.broadcast_confirmed("routes", "web", "backend-3", SOON).await.unwrap();
+    second
+        .broadcast_confirmed("routes", "web", "backend-3", SOON)
+        .await
+        .unwrap();
     for _ in 0..3 {
         first.stop().await.unwrap();
         first.start().await.unwrap(); // on another port, and without a seed
         assert_eq!(first.wait_synced(SOON).await.unwrap().peers, 1);
-        assert_eq!(text(&first, &"routes".into(), "web").as_deref(), Some("backend-3"));
+        assert_eq!(
+            text(&first, &"routes".into(), "web").as_deref(),
+            Some("backend-3")
+        );
     }
     until("the second sees it", || second.is_alive(&id("lb-1"))).await;
 }
@@ -32,16 +38,31 @@ async fn a_node_without_seeds_comes_back_to_its_peers_in_the_same_process() {
 async fn the_first_node_confirms_nothing_before_it_knows_that_it_is_alone() {
     let first = started(node(&authority(), "lb-1", &[])).await;
     let log = Log::of(&first);
-    let early = first.broadcast_confirmed("routes", "web", "backend-3", Duration::ZERO).await.unwrap();
-    assert!(early.reached.is_empty() && early.missing.iter().eq([&id("lb-1")]), "{early:?}");
-    let spread = first.broadcast_confirmed("routes", "web", "backend-4", SOON).await.unwrap();
-    assert!(spread.missing.is_empty() && spread.reached.iter().eq([&id("lb-1")]), "{spread:?}");
+    let early = first
+        .broadcast_confirmed("routes", "web", "backend-3", Duration::ZERO)
+        .await
+        .unwrap();
+    assert!(
+        early.reached.is_empty() && early.missing.iter().eq([&id("lb-1")]),
+        "{early:?}"
+    );
+    let spread = first
+        .broadcast_confirmed("routes", "web", "backend-4", SOON)
+        .await
+        .unwrap();
+    assert!(
+        spread.missing.is_empty() && spread.reached.iter().eq([&id("lb-1")]),
+        "{spread:?}"
+    );
     assert_eq!(first.wait_synced(Duration::ZERO).await.unwrap().peers, 0);
     until("it is told", || log.kinds().contains(&EventKind::Synced)).await;
 }
 
 async fn is_in_sync(cluster: &Cluster) -> bool {
-    !matches!(cluster.wait_synced(Duration::ZERO).await, Err(Error::Timeout { .. }))
+    !matches!(
+        cluster.wait_synced(Duration::ZERO).await,
+        Err(Error::Timeout { .. })
+    )
 }
 
 mod slow {

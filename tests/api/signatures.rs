@@ -33,9 +33,17 @@ async fn what_a_revoked_node_wrote_is_the_same_for_later_joiners() {
     let has = |node: &Cluster| text(node, &routes(), "x").as_deref() == Some("of the lost");
     until("all have it", || fleet.iter().all(has)).await;
     ours.revoke(&lost).unwrap();
-    let listed = |name: &str| ours.issue(&id(name)).unwrap().with_crl_pem(&ours.crl_pem()).unwrap();
+    let listed = |name: &str| {
+        ours.issue(&id(name))
+            .unwrap()
+            .with_crl_pem(&ours.crl_pem())
+            .unwrap()
+    };
     fleet[0].reload_identity(listed("n0")).unwrap();
-    until("it is out", || fleet.iter().all(|node| !node.is_alive(&id("lost")))).await;
+    until("it is out", || {
+        fleet.iter().all(|node| !node.is_alive(&id("lost")))
+    })
+    .await;
     let late = started(signing(config(listed("late"), &[&fleet[0]]))).await;
     until("the joiner has it too", || has(&late)).await;
     fleet.push(late);
@@ -47,13 +55,27 @@ async fn a_node_that_was_not_configured_to_sign_is_a_member_and_its_records_are_
     let ours = authority();
     let fleet = fleet_of(&ours, 2, signing).await;
     let plain = started(node(&ours, "plain", &[&fleet[0]])).await;
-    until("it is a member", || fleet.iter().all(|node| node.cluster_size() == 3)).await;
+    until("it is a member", || {
+        fleet.iter().all(|node| node.cluster_size() == 3)
+    })
+    .await;
     plain.broadcast(routes(), "x", &"unsigned").unwrap();
-    until("it is refused", || fleet.iter().any(|node| node.stats().gossip.counters.records_unsigned > 0))
-        .await;
+    until("it is refused", || {
+        fleet
+            .iter()
+            .any(|node| node.stats().gossip.counters.records_unsigned > 0)
+    })
+    .await;
     fleet[1].broadcast(routes(), "y", &"signed").unwrap();
-    until("it takes theirs", || text(&plain, &routes(), "y").as_deref() == Some("signed")).await;
-    assert!(fleet.iter().all(|node| text(node, &routes(), "x").is_none()));
+    until("it takes theirs", || {
+        text(&plain, &routes(), "y").as_deref() == Some("signed")
+    })
+    .await;
+    assert!(
+        fleet
+            .iter()
+            .all(|node| text(node, &routes(), "x").is_none())
+    );
 }
 
 /// Gives a certificate other trust roots.
@@ -69,24 +91,36 @@ async fn a_node_that_trusts_only_the_new_root_takes_what_was_written_under_the_o
     let mut ours = authority();
     let old = ["n0", "n1"].map(|name| ours.issue(&id(name)).unwrap());
     let first = started(signing(config(old[0].clone(), &[]))).await;
-    let fleet = [started(signing(config(old[1].clone(), &[&first]))).await, first];
+    let fleet = [
+        started(signing(config(old[1].clone(), &[&first]))).await,
+        first,
+    ];
     let [other, writer] = &fleet;
     for number in 0..100 {
-        writer.broadcast(routes(), format!("k{number}"), &number.to_string()).unwrap();
+        writer
+            .broadcast(routes(), format!("k{number}"), &number.to_string())
+            .unwrap();
     }
     until("both have all", || other.states(&routes()).len() == 100).await;
     ours.begin_rotation().unwrap();
     for (node, identity) in fleet.iter().zip(old.iter().rev()) {
-        node.reload_identity(beside(identity, &ours.ca_pem())).unwrap();
+        node.reload_identity(beside(identity, &ours.ca_pem()))
+            .unwrap();
     }
     for (node, identity) in fleet.iter().zip(old.iter().rev()) {
-        node.reload_identity(ours.renew(&node.node_id()).unwrap()).unwrap();
+        node.reload_identity(ours.renew(&node.node_id()).unwrap())
+            .unwrap();
         ours.revoke(identity).unwrap();
     }
-    until("all are signed again", || other.stats().gossip.counters.records_renewed == 100).await;
+    until("all are signed again", || {
+        other.stats().gossip.counters.records_renewed == 100
+    })
+    .await;
     ours.finish_rotation(&Shown::default()).unwrap();
     writer.stop().await.unwrap();
-    other.reload_identity(ours.renew(&other.node_id()).unwrap()).unwrap();
+    other
+        .reload_identity(ours.renew(&other.node_id()).unwrap())
+        .unwrap();
     let late = started(signing(node(&ours, "late", &[other]))).await;
     until("the joiner has all", || late.states(&routes()).len() == 100).await;
     assert!(is_clean(&late) && is_clean(other));
@@ -101,24 +135,38 @@ mod slow {
         let fleet = fleet_of(&ours, 3, signing).await;
         let logs: Vec<_> = fleet.iter().map(Log::of).collect();
         for number in 0..700 {
-            fleet[0].broadcast(routes(), format!("k{number}"), &number.to_string()).unwrap();
+            fleet[0]
+                .broadcast(routes(), format!("k{number}"), &number.to_string())
+                .unwrap();
         }
         fleet[0].remove(routes(), "k3").unwrap();
-        let lease = Options { ttl: Some(Duration::from_secs(600)), urgent: false };
-        fleet[0].broadcast_with(routes(), "lease", &"held", lease).unwrap();
+        let lease = Options {
+            ttl: Some(Duration::from_secs(600)),
+            urgent: false,
+        };
+        fleet[0]
+            .broadcast_with(routes(), "lease", &"held", lease)
+            .unwrap();
         let has_all = |node: &Cluster| {
-            node.states(&routes()).len() == 700 && text(node, &routes(), "lease").as_deref() == Some("held")
+            node.states(&routes()).len() == 700
+                && text(node, &routes(), "lease").as_deref() == Some("held")
         };
         until("all have all", || fleet.iter().all(has_all)).await;
         let version = fleet[2].get(&routes(), "k5").unwrap().version;
         let signed = fleet[0].stats().gossip.counters.records_signed;
-        fleet[0].reload_identity(ours.renew(&id("n0")).unwrap()).unwrap();
+        fleet[0]
+            .reload_identity(ours.renew(&id("n0")).unwrap())
+            .unwrap();
         // The live records and one tombstone.
-        until("each is signed anew", || fleet[0].stats().gossip.counters.records_signed >= signed + 701)
-            .await;
+        until("each is signed anew", || {
+            fleet[0].stats().gossip.counters.records_signed >= signed + 701
+        })
+        .await;
         fleet[0].broadcast(routes(), "after", &"it").unwrap();
         until("new ones are taken", || {
-            fleet.iter().all(|node| text(node, &routes(), "after").as_deref() == Some("it"))
+            fleet
+                .iter()
+                .all(|node| text(node, &routes(), "after").as_deref() == Some("it"))
         })
         .await;
         assert_eq!(fleet[2].get(&routes(), "k5").unwrap().version, version);
@@ -128,7 +176,11 @@ mod slow {
         until("the joiner has all", || late.states(&routes()).len() == 701).await;
         assert!(text(&late, &routes(), "k3").is_none());
         assert!(fleet.iter().chain([&late]).all(is_clean));
-        assert!(logs.iter().all(|log| log.kinds().iter().all(|kind| *kind != EventKind::RecordForged)));
+        assert!(logs.iter().all(|log| {
+            log.kinds()
+                .iter()
+                .all(|kind| *kind != EventKind::RecordForged)
+        }));
     }
 
     #[tokio::test]
@@ -138,14 +190,21 @@ mod slow {
         let other = started(signing(config(old[1].clone(), &[]))).await;
         let writer = started(signing(config(old[0].clone(), &[&other]))).await;
         for number in 0..100 {
-            writer.broadcast(routes(), format!("k{number}"), &number.to_string()).unwrap();
+            writer
+                .broadcast(routes(), format!("k{number}"), &number.to_string())
+                .unwrap();
         }
         until("both have all", || other.states(&routes()).len() == 100).await;
         writer.stop().await.unwrap();
         ours.begin_rotation().unwrap();
-        other.reload_identity(ours.renew(&id("n1")).unwrap()).unwrap();
+        other
+            .reload_identity(ours.renew(&id("n1")).unwrap())
+            .unwrap();
         let writer = started(signing(config(ours.renew(&id("n0")).unwrap(), &[&other]))).await;
-        until("all are signed again", || other.stats().gossip.counters.records_renewed == 100).await;
+        until("all are signed again", || {
+            other.stats().gossip.counters.records_renewed == 100
+        })
+        .await;
         for identity in &old {
             ours.revoke(identity).unwrap();
         }

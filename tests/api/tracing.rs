@@ -29,7 +29,10 @@ async fn facts_and_spans_have_the_promised_targets_and_fields() {
     let _messages = fleet[1].messages("news").unwrap();
     fleet[0].send(&id("n1"), "news", "hello").await.unwrap();
     for parts in [
-        ["phalanx::node: the node serves node=n0 zone=\"fra\" address=", "cluster=\"test\" epoch="],
+        [
+            "phalanx::node: the node serves node=n0 zone=\"fra\" address=",
+            "cluster=\"test\" epoch=",
+        ],
         [
             "INFO membership{node=n0 peer=n1 zone=\"fra\"}: phalanx::membership: cluster event",
             "event node=n0 peer=n1 zone=\"fra\" event=node-join n1",
@@ -38,12 +41,27 @@ async fn facts_and_spans_have_the_promised_targets_and_fields() {
             "DEBUG probe{node=n0 peer=n1 zone=\"fra\" probe=",
             "}: phalanx::membership: a probe has ended node=n0 peer=n1 zone=\"fra\" probe=",
         ],
-        ["}: phalanx::membership: a probe has ended", "outcome=Answered ms="],
-        ["DEBUG handshake{node=n0", "peer=n1 zone=\"fra\" result=\"admitted\"}: phalanx::net: close"],
-        ["DEBUG exchange{node=n0 peer=n1 zone=\"fra\" bytes=", "}: phalanx::net: close"],
-        ["DEBUG message{node=n0 peer=n1 zone=\"fra\"}", "phalanx::net: close"],
+        [
+            "}: phalanx::membership: a probe has ended",
+            "outcome=Answered ms=",
+        ],
+        [
+            "DEBUG handshake{node=n0",
+            "peer=n1 zone=\"fra\" result=\"admitted\"}: phalanx::net: close",
+        ],
+        [
+            "DEBUG exchange{node=n0 peer=n1 zone=\"fra\" bytes=",
+            "}: phalanx::net: close",
+        ],
+        [
+            "DEBUG message{node=n0 peer=n1 zone=\"fra\"}",
+            "phalanx::net: close",
+        ],
     ] {
-        until(&format!("{parts:?} in the log"), || !lines.with(&parts).is_empty()).await;
+        until(&format!("{parts:?} in the log"), || {
+            !lines.with(&parts).is_empty()
+        })
+        .await;
     }
 }
 
@@ -53,10 +71,19 @@ async fn a_departure_is_one_line_and_why_its_connection_ended_another_at_debug()
     let fleet = fleet_of(&authority(), 2, |config| config).await;
     fleet[1].stop().await.unwrap();
     let closed = "DEBUG phalanx::net: connection closed node=n0 peer=n1 code=";
-    until("the connection is gone", || !lines.with(&[closed]).is_empty()).await;
-    until("it is known to have left", || !lines.with(&["node=n0", "event=node-leave n1"]).is_empty()).await;
+    until("the connection is gone", || {
+        !lines.with(&[closed]).is_empty()
+    })
+    .await;
+    until("it is known to have left", || {
+        !lines.with(&["node=n0", "event=node-leave n1"]).is_empty()
+    })
+    .await;
     let told = lines.with(&[" INFO ", " event=node-"]);
-    let told: Vec<_> = told.into_iter().filter(|line| line.contains(" node=n0 ")).collect();
+    let told: Vec<_> = told
+        .into_iter()
+        .filter(|line| line.contains(" node=n0 "))
+        .collect();
     assert_eq!(told.len(), 2, "it came and it went: {told:#?}");
 }
 
@@ -80,19 +107,29 @@ fn a_log_subscriber_may_read_from_the_cluster() {
         let filter = Targets::new().with_target("phalanx", LevelFilter::DEBUG);
         let layer = Curious(Arc::clone(&asked)).with_filter(filter);
         let _kept = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(async {
             let authority = authority();
             let cluster = Cluster::new(node(&authority, "a", &[])).unwrap();
             asked.set(cluster.clone()).unwrap();
             cluster.start().await.unwrap();
             let peer = started(node(&authority, "b", &[&cluster])).await;
-            until("probes and events were logged", || cluster.stats().membership.alive_count == 2).await;
-            cluster.reload_identity(authority.issue(&id("a")).unwrap()).unwrap();
+            until("probes and events were logged", || {
+                cluster.stats().membership.alive_count == 2
+            })
+            .await;
+            cluster
+                .reload_identity(authority.issue(&id("a")).unwrap())
+                .unwrap();
             peer.stop().await.unwrap();
             cluster.stop().await.unwrap();
         });
         done.send(()).unwrap();
     });
-    result.recv_timeout(Duration::from_secs(60)).expect("it asks, and waits for an answer for ever");
+    result
+        .recv_timeout(Duration::from_secs(60))
+        .expect("it asks, and waits for an answer for ever");
 }

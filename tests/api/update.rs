@@ -8,7 +8,8 @@ use std::{
 };
 
 use phalanx::{
-    Applied, Cluster, Config, Error, EventKind, StateProvider, StateType, SyncableState, Updated, Value,
+    Applied, Cluster, Config, Error, EventKind, StateProvider, StateType, SyncableState, Updated,
+    Value,
 };
 
 use crate::support::{
@@ -17,7 +18,11 @@ use crate::support::{
 };
 
 fn keys(updated: &Updated) -> Vec<&str> {
-    updated.changes.iter().map(|change| change.key.as_str()).collect()
+    updated
+        .changes
+        .iter()
+        .map(|change| change.key.as_str())
+        .collect()
 }
 
 #[tokio::test]
@@ -25,29 +30,52 @@ async fn changes_apply_at_once_and_survive_a_restart() {
     let authority = authority();
     let fleet = fleet(&authority, 2).await;
     let mut config = fleet[1].config();
-    assert_eq!(fleet[1].update_config(config.clone()).unwrap().changes, [], "nothing is another");
+    assert_eq!(
+        fleet[1].update_config(config.clone()).unwrap().changes,
+        [],
+        "nothing is another"
+    );
     config.ping_interval = Duration::from_millis(400);
     config.tags = [("rack".to_owned(), "r7".to_owned())].into();
     config.sync_drain = false;
     config.max_batch_size = 7;
     let updated = fleet[1].update_config(config).unwrap();
-    assert_eq!(keys(&updated), ["max-batch-size", "tags", "ping-interval-ms", "sync-drain"]);
-    assert_eq!(updated.changes[2].to_string(), "ping-interval-ms: 200 to 400");
+    assert_eq!(
+        keys(&updated),
+        ["max-batch-size", "tags", "ping-interval-ms", "sync-drain"]
+    );
+    assert_eq!(
+        updated.changes[2].to_string(),
+        "ping-interval-ms: 200 to 400"
+    );
     let tagged = |tag: &str| {
         let nodes = fleet[0].all_nodes();
-        nodes.get(&id("n1")).and_then(|node| node.tags.get("rack")).is_some_and(|rack| rack == tag)
+        nodes
+            .get(&id("n1"))
+            .and_then(|node| node.tags.get("rack"))
+            .is_some_and(|rack| rack == tag)
     };
     until("the other hears of the tags", || tagged("r7")).await;
-    assert!(matches!(fleet[1].broadcast(StateType::DRAIN, "x", &1), Err(Error::TypeDisabled { .. })));
+    assert!(matches!(
+        fleet[1].broadcast(StateType::DRAIN, "x", &1),
+        Err(Error::TypeDisabled { .. })
+    ));
     for restarted in [false, true] {
         if restarted {
             fleet[1].stop().await.unwrap();
             fleet[1].start().await.unwrap();
         }
         let config = fleet[1].config();
-        assert_eq!((config.ping_interval.as_millis(), config.sync_drain), (400, false), "{restarted}");
+        assert_eq!(
+            (config.ping_interval.as_millis(), config.sync_drain),
+            (400, false),
+            "{restarted}"
+        );
         assert_eq!(fleet[1].stats().config.max_batch_size, 7);
-        until("it is back with its tags", || tagged("r7") && fleet[0].is_alive(&id("n1"))).await;
+        until("it is back with its tags", || {
+            tagged("r7") && fleet[0].is_alive(&id("n1"))
+        })
+        .await;
     }
 }
 
@@ -80,7 +108,10 @@ async fn every_setting_that_needs_a_restart_is_named_and_nothing_changes() {
     config.gossip_fanout = 9;
     config.suspicion_mult = before.suspicion_mult;
     config.bind_port = 0;
-    assert_eq!(keys(&cluster.update_config(config).unwrap()), ["gossip-fanout", "zone"]);
+    assert_eq!(
+        keys(&cluster.update_config(config).unwrap()),
+        ["gossip-fanout", "zone"]
+    );
     cluster.start().await.unwrap();
     assert_eq!(cluster.local_node().zone.as_deref(), Some("fra"));
 }
@@ -89,11 +120,20 @@ async fn every_setting_that_needs_a_restart_is_named_and_nothing_changes() {
 async fn a_handle_stays_the_node_it_is() {
     let authority = authority();
     let cluster = Cluster::new(node(&authority, "a", &[])).unwrap();
-    let error = cluster.update_config(node(&authority, "b", &[])).unwrap_err().to_string();
-    assert!(error.contains("node-id = \"b\": this handle is a, and its id cannot change"), "{error}");
+    let error = cluster
+        .update_config(node(&authority, "b", &[]))
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("node-id = \"b\": this handle is a, and its id cannot change"),
+        "{error}"
+    );
     let mut config = node(&authority, "a", &[]);
     config.node_id = "a".into();
-    assert_eq!(keys(&cluster.update_config(config).unwrap()), ["node-id", "identity"]);
+    assert_eq!(
+        keys(&cluster.update_config(config).unwrap()),
+        ["node-id", "identity"]
+    );
 }
 
 #[tokio::test]
@@ -140,21 +180,43 @@ async fn an_identity_and_what_is_asked_of_peers_change_with_the_rest_or_nothing_
     let error = cluster.update_config(config.clone()).unwrap_err();
     assert!(matches!(error, Error::Identity { .. }), "{error}");
     assert_eq!(cluster.config().gossip_fanout, 2);
-    until("an event tells of it", || log.reasons(EventKind::IdentityReloadFailed).len() == 1).await;
+    until("an event tells of it", || {
+        log.reasons(EventKind::IdentityReloadFailed).len() == 1
+    })
+    .await;
 
     let list = authority.refresh_crl().unwrap();
-    config.identity = Some(authority.issue(&id("a")).unwrap().with_crl_pem(&list).unwrap());
+    config.identity = Some(
+        authority
+            .issue(&id("a"))
+            .unwrap()
+            .with_crl_pem(&list)
+            .unwrap(),
+    );
     let updated = cluster.update_config(config.clone()).unwrap();
-    assert_eq!(keys(&updated), ["gossip-fanout", "tls.crl-required", "identity"]);
+    assert_eq!(
+        keys(&updated),
+        ["gossip-fanout", "tls.crl-required", "identity"]
+    );
     let second = cluster.stats().identity;
-    assert_eq!((first.renewals, second.renewals, second.revocation_lists.len()), (0, 1, 1));
+    assert_eq!(
+        (
+            first.renewals,
+            second.renewals,
+            second.revocation_lists.len()
+        ),
+        (0, 1, 1)
+    );
 
     // Changing an interval with a stale copy does not undo a reload.
     let third = authority.issue(&id("a")).unwrap();
     let serial = third.serial().to_owned();
     cluster.reload_identity(third).unwrap();
     config.gossip_fanout = 6;
-    assert_eq!(keys(&cluster.update_config(config).unwrap()), ["gossip-fanout"]);
+    assert_eq!(
+        keys(&cluster.update_config(config).unwrap()),
+        ["gossip-fanout"]
+    );
     assert_eq!(cluster.config().identity.unwrap().serial(), serial);
 }
 
@@ -182,15 +244,26 @@ async fn providers_are_handed_batches_of_the_new_size() {
     let authority = authority();
     let fleet = fleet(&authority, 2).await;
     let batches = Arc::new(Batches::default());
-    fleet[0].register_provider(Arc::clone(&batches) as _).unwrap();
+    fleet[0]
+        .register_provider(Arc::clone(&batches) as _)
+        .unwrap();
     let mut config: Config = fleet[0].config();
     config.max_batch_size = 3;
     fleet[0].update_config(config).unwrap();
     let records = (0..100).map(|n| {
         let value = Value::encode(&n).unwrap();
-        SyncableState::new("many", n.to_string(), value, fleet[1].next_version(), fleet[1].node_id())
+        SyncableState::new(
+            "many",
+            n.to_string(),
+            value,
+            fleet[1].next_version(),
+            fleet[1].node_id(),
+        )
     });
     fleet[1].broadcast_many(records.collect()).unwrap();
-    until("all are handed over", || batches.0.lock().unwrap().iter().sum::<usize>() == 100).await;
+    until("all are handed over", || {
+        batches.0.lock().unwrap().iter().sum::<usize>() == 100
+    })
+    .await;
     assert!(batches.0.lock().unwrap().iter().all(|len| *len <= 3));
 }

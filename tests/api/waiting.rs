@@ -39,7 +39,10 @@ fn assert_nobody_waits_at(cluster: &Cluster, drains: &Drains) {
     }
     for ttl in [None, Some(Duration::ZERO), Some(Duration::MAX)] {
         let options = Options { ttl, urgent: false };
-        assert_eq!(cluster.broadcast_with("routes", "x", &1, options).unwrap(), None);
+        assert_eq!(
+            cluster.broadcast_with("routes", "x", &1, options).unwrap(),
+            None
+        );
     }
 }
 
@@ -58,9 +61,18 @@ async fn the_longest_limit_is_no_mistake() {
     let authority = authority();
     let fleet = fleet(&authority, 2).await;
     assert!(fleet[1].wait_synced(Duration::MAX).await.is_ok());
-    let spread = fleet[0].broadcast_confirmed("routes", "x", &1, Duration::MAX).await.unwrap();
+    let spread = fleet[0]
+        .broadcast_confirmed("routes", "x", &1, Duration::MAX)
+        .await
+        .unwrap();
     assert_eq!((spread.reached.len(), spread.missing.len()), (2, 0));
-    assert_eq!(fleet[0].broadcast_many_flushed(Vec::new(), Duration::MAX).await.unwrap(), 0);
+    assert_eq!(
+        fleet[0]
+            .broadcast_many_flushed(Vec::new(), Duration::MAX)
+            .await
+            .unwrap(),
+        0
+    );
 }
 
 /// Calls that wait at a node whose peers are silent.
@@ -70,14 +82,23 @@ fn waiting_at(
 ) -> Vec<(&'static str, tokio::task::JoinHandle<Result<(), Error>>)> {
     let (synced, confirmed, drained) = (cluster.clone(), cluster.clone(), drains.clone());
     vec![
-        ("wait_synced", tokio::spawn(async move { synced.wait_synced(HOURS).await.map(drop) })),
+        (
+            "wait_synced",
+            tokio::spawn(async move { synced.wait_synced(HOURS).await.map(drop) }),
+        ),
         (
             "broadcast_confirmed",
-            tokio::spawn(
-                async move { confirmed.broadcast_confirmed("routes", "x", &1, HOURS).await.map(drop) },
-            ),
+            tokio::spawn(async move {
+                confirmed
+                    .broadcast_confirmed("routes", "x", &1, HOURS)
+                    .await
+                    .map(drop)
+            }),
         ),
-        ("wait_drained", tokio::spawn(async move { drained.wait_drained("b7", HOURS).await.map(drop) })),
+        (
+            "wait_drained",
+            tokio::spawn(async move { drained.wait_drained("b7", HOURS).await.map(drop) }),
+        ),
     ]
 }
 
@@ -94,13 +115,28 @@ async fn waits_fail_as_soon_as_the_node_begins_to_stop() {
     // Nobody answers any more, and nobody has found that out yet.
     drop(seed);
     let waiting = waiting_at(&cluster, &drains);
-    until("it is written", || cluster.get(&"routes".into(), "x").is_some()).await;
+    until("it is written", || {
+        cluster.get(&"routes".into(), "x").is_some()
+    })
+    .await;
     let stopping = cluster.clone();
     let stop = tokio::spawn(async move { stopping.stop().await });
-    for (what, waiting) in waiting.into_iter().filter(|(what, _)| *what != "wait_synced") {
-        let result = tokio::time::timeout(SOON, waiting).await.expect(what).unwrap();
-        assert!(matches!(result, Err(Error::NotRunning)), "{what}: {result:?}");
-        assert!(!stop.is_finished(), "{what} waited for the end of a stop that nobody answers");
+    for (what, waiting) in waiting
+        .into_iter()
+        .filter(|(what, _)| *what != "wait_synced")
+    {
+        let result = tokio::time::timeout(SOON, waiting)
+            .await
+            .expect(what)
+            .unwrap();
+        assert!(
+            matches!(result, Err(Error::NotRunning)),
+            "{what}: {result:?}"
+        );
+        assert!(
+            !stop.is_finished(),
+            "{what} waited for the end of a stop that nobody answers"
+        );
     }
     stop.await.unwrap().unwrap();
 }
@@ -115,7 +151,10 @@ async fn a_sync_that_is_waited_for_ends_with_the_node() {
     let waiting = tokio::spawn(async move { waiting.wait_synced(HOURS).await });
     tokio::task::yield_now().await;
     cluster.stop().await.unwrap();
-    let result = tokio::time::timeout(SOON, waiting).await.expect("it is told").unwrap();
+    let result = tokio::time::timeout(SOON, waiting)
+        .await
+        .expect("it is told")
+        .unwrap();
     assert!(matches!(result, Err(Error::NotRunning)), "{result:?}");
 }
 
@@ -128,7 +167,10 @@ async fn a_drain_that_is_waited_for_ends_with_the_last_handle() {
     let waiting = tokio::spawn(async move { waiting.wait_drained("b7", HOURS).await });
     tokio::task::yield_now().await;
     drop(cluster);
-    let result = tokio::time::timeout(SOON, waiting).await.expect("it is told").unwrap();
+    let result = tokio::time::timeout(SOON, waiting)
+        .await
+        .expect("it is told")
+        .unwrap();
     assert!(matches!(result, Err(Error::NotRunning)), "{result:?}");
 }
 
@@ -138,15 +180,32 @@ async fn a_record_with_zero_ttl_is_delivered_and_expires_everywhere() {
     let fleet = fleet(&authority, 2).await;
     let of = StateType::shared("routes");
     let mut changes = fleet[0].watch(&of);
-    let lives_for = |ttl| Options { ttl: Some(ttl), urgent: false };
-    let written = fleet[0].broadcast_with(&of, "x", &1, lives_for(Duration::ZERO)).unwrap().unwrap();
+    let lives_for = |ttl| Options {
+        ttl: Some(ttl),
+        urgent: false,
+    };
+    let written = fleet[0]
+        .broadcast_with(&of, "x", &1, lives_for(Duration::ZERO))
+        .unwrap()
+        .unwrap();
     let told = [changes.next().await.unwrap(), changes.next().await.unwrap()];
-    assert!(matches!(&told[0], StateChange::Put { new, .. } if *new == written), "{told:?}");
-    assert!(matches!(&told[1], StateChange::Expired { old } if *old == written), "{told:?}");
+    assert!(
+        matches!(&told[0], StateChange::Put { new, .. } if *new == written),
+        "{told:?}"
+    );
+    assert!(
+        matches!(&told[1], StateChange::Expired { old } if *old == written),
+        "{told:?}"
+    );
     // What comes after it has come, and it has not stayed.
-    fleet[0].broadcast_with(&of, "y", &1, lives_for(Duration::MAX)).unwrap();
+    fleet[0]
+        .broadcast_with(&of, "y", &1, lives_for(Duration::MAX))
+        .unwrap();
     until("the next one arrives", || fleet[1].get(&of, "y").is_some()).await;
-    until("it has ended", || fleet.iter().all(|node| node.get(&of, "x").is_none())).await;
+    until("it has ended", || {
+        fleet.iter().all(|node| node.get(&of, "x").is_none())
+    })
+    .await;
     assert!(fleet.iter().all(|node| node.get(&of, "y").is_some()));
 }
 
@@ -158,32 +217,68 @@ mod slow {
         let authority = authority();
         let fleet = fleet(&authority, 3).await;
         fleet[0].wait_synced(SOON).await.unwrap();
-        assert!(fleet[0].wait_synced(Duration::ZERO).await.is_ok(), "it is synced already");
+        assert!(
+            fleet[0].wait_synced(Duration::ZERO).await.is_ok(),
+            "it is synced already"
+        );
         let mut lost = node(&authority, "lost", &[]);
         lost.seeds = vec!["127.0.0.1:1".into()];
         let lost = started(lost).await;
         let late = lost.wait_synced(Duration::ZERO).await.unwrap_err();
-        assert!(matches!(&late, Error::Timeout { limit, .. } if limit.is_zero()), "{late}");
+        assert!(
+            matches!(&late, Error::Timeout { limit, .. } if limit.is_zero()),
+            "{late}"
+        );
 
-        let spread = fleet[0].broadcast_confirmed("routes", "x", &1, Duration::ZERO).await.unwrap();
+        let spread = fleet[0]
+            .broadcast_confirmed("routes", "x", &1, Duration::ZERO)
+            .await
+            .unwrap();
         assert!(spread.reached.contains(&id("n0")));
-        assert_eq!(&spread.reached | &spread.missing, fleet[0].alive_nodes(), "each is in one of the two");
-        assert!(fleet[0].get(&"routes".into(), "x").is_some(), "it was written all the same");
-        let alone = lost.broadcast_confirmed("routes", "x", &1, Duration::ZERO).await.unwrap();
-        assert!(alone.reached.is_empty() && alone.missing.iter().eq([&id("lost")]), "it may not be alone");
+        assert_eq!(
+            &spread.reached | &spread.missing,
+            fleet[0].alive_nodes(),
+            "each is in one of the two"
+        );
+        assert!(
+            fleet[0].get(&"routes".into(), "x").is_some(),
+            "it was written all the same"
+        );
+        let alone = lost
+            .broadcast_confirmed("routes", "x", &1, Duration::ZERO)
+            .await
+            .unwrap();
+        assert!(
+            alone.reached.is_empty() && alone.missing.iter().eq([&id("lost")]),
+            "it may not be alone"
+        );
 
-        let drains: Vec<_> = fleet.iter().map(|node| Drains::attach(node).unwrap()).collect();
+        let drains: Vec<_> = fleet
+            .iter()
+            .map(|node| Drains::attach(node).unwrap())
+            .collect();
         let wait = async || drains[0].wait_drained("b7", Duration::ZERO).await;
         let late = wait().await.unwrap_err().to_string();
-        assert!(late.contains("within 0ns; no order is in force; start one"), "{late}");
-        drains[0].start("b7", Drain::new("web", "alice", "")).unwrap();
+        assert!(
+            late.contains("within 0ns; no order is in force; start one"),
+            "{late}"
+        );
+        drains[0]
+            .start("b7", Drain::new("web", "alice", ""))
+            .unwrap();
         let late = wait().await.unwrap_err().to_string();
         assert!(late.contains("waiting for n0, n1, n2"), "{late}");
-        until("all know", || drains.iter().all(|table| !table.is_active("b7"))).await;
+        until("all know", || {
+            drains.iter().all(|table| !table.is_active("b7"))
+        })
+        .await;
         for table in &drains {
             table.complete("b7").unwrap();
         }
-        until("all are done", || drains[0].status("b7").waiting_for.is_empty()).await;
+        until("all are done", || {
+            drains[0].status("b7").waiting_for.is_empty()
+        })
+        .await;
         assert!(wait().await.is_ok(), "it is drained already");
     }
 }

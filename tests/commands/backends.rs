@@ -22,13 +22,24 @@ use crate::support::{
 };
 
 fn run(desk: &Desk, socket: &str, arguments: &[&str]) -> Outcome {
-    outcome(&desk.command(&[arguments, &["--socket", socket]].concat()).output().unwrap())
+    outcome(
+        &desk
+            .command(&[arguments, &["--socket", socket]].concat())
+            .output()
+            .unwrap(),
+    )
 }
 
 #[track_caller]
 fn output(desk: &Desk, socket: &str, arguments: &[&str], code: i32) -> String {
     let outcome = run(desk, socket, arguments);
-    assert_eq!(outcome.code, Some(code), "{arguments:?}: {}{}", outcome.out, outcome.err);
+    assert_eq!(
+        outcome.code,
+        Some(code),
+        "{arguments:?}: {}{}",
+        outcome.out,
+        outcome.err
+    );
     outcome.out + &outcome.err
 }
 
@@ -39,23 +50,39 @@ async fn a_program_opens_the_socket_and_the_commands_work_there() {
     let fleet = Fleet::attach(&cluster).unwrap();
     cluster.start().await.unwrap();
     let socket = "run/program.sock";
-    let control = control::serve(&cluster, Some(&fleet), desk.path(socket)).await.unwrap();
+    let control = control::serve(&cluster, Some(&fleet), desk.path(socket))
+        .await
+        .unwrap();
     let command = |arguments: &[&str], code| output(&desk, socket, arguments, code);
 
     assert!(command(&["members"], 0).starts_with("1 alive\n"));
-    for (order, what) in [("leave", "leaves the cluster when it ends"), ("reload", "reads its configuration")]
-    {
+    for (order, what) in [
+        ("leave", "leaves the cluster when it ends"),
+        ("reload", "reads its configuration"),
+    ] {
         let refusal = command(&[order], 3);
-        assert!(refusal.contains("part of a program") && refusal.contains(what), "{refusal}");
+        assert!(
+            refusal.contains("part of a program") && refusal.contains(what),
+            "{refusal}"
+        );
     }
     assert!(cluster.is_running());
 
     cluster.wait_synced(Duration::from_secs(60)).await.unwrap();
     let request = fleet.opened("web-1");
     let unknown = command(&["drain", "webb-1"], 1);
-    assert!(unknown.contains("no backend webb-1; did you mean web-1?"), "{unknown}");
-    assert!(fleet.drains().all().is_empty(), "nobody else's name was drained in its place");
-    let waiting = command(&["drain", "web-1", "--why", "kernel update", "--wait", "0.3"], 1);
+    assert!(
+        unknown.contains("no backend webb-1; did you mean web-1?"),
+        "{unknown}"
+    );
+    assert!(
+        fleet.drains().all().is_empty(),
+        "nobody else's name was drained in its place"
+    );
+    let waiting = command(
+        &["drain", "web-1", "--why", "kernel update", "--wait", "0.3"],
+        1,
+    );
     assert!(waiting.contains("lb-1/program: 1 open"), "{waiting}");
     assert!(!fleet.takes_requests("web-1"));
     let ended = tokio::task::spawn_blocking({
@@ -71,9 +98,15 @@ async fn a_program_opens_the_socket_and_the_commands_work_there() {
             "web-1 is drained: no balancer has a connection left in use; a program may keep idle ones\n"
         )
     );
-    assert!(fleet.view("web-1").why.starts_with("kernel update"), "to wait again gives no new order");
+    assert!(
+        fleet.view("web-1").why.starts_with("kernel update"),
+        "to wait again gives no new order"
+    );
 
-    fleet.drains().start("web-2", Drain::new("web", "deploy", "new release")).unwrap();
+    fleet
+        .drains()
+        .start("web-2", Drain::new("web", "deploy", "new release"))
+        .unwrap();
     assert!(command(&["undrain", "web-2"], 0).contains("takes requests again"));
     assert_eq!(fleet.view("web-2").state, BackendState::Ready);
     assert!(command(&["undrain", "web-2"], 1).contains("no backend web-2"));
@@ -89,11 +122,16 @@ async fn a_condition_that_balancers_has_shown_is_in_the_nodes_record() {
     let desk = Desk::new();
     let cluster = started(node(&authority(), "lb-1", &[])).await;
     let fleet = Fleet::attach(&cluster).unwrap();
-    let _control = control::serve(&cluster, Some(&fleet), desk.path("sock")).await.unwrap();
+    let _control = control::serve(&cluster, Some(&fleet), desk.path("sock"))
+        .await
+        .unwrap();
     let balancer = fleet.balancer("haproxy");
     for why in ["first reason", "second reason"] {
         balancer.report_silence(BalancerStatus::new(BalancerCondition::Stopped, why));
-        until("it is shown", || run(&desk, "sock", &["balancers"]).out.contains(why)).await;
+        until("it is shown", || {
+            run(&desk, "sock", &["balancers"]).out.contains(why)
+        })
+        .await;
         let record = output(&desk, "sock", &["get", "lb-balancers", "--json"], 0);
         assert!(record.contains(why), "{record}");
     }
@@ -109,7 +147,10 @@ async fn a_process_that_takes_the_node_over_has_the_socket_too() {
     let _old = control::serve(&one, None, desk.path("sock")).await.unwrap();
     let other = started(node(&authority, "lb-2", &[&one])).await;
     let taken = control::serve(&other, None, desk.path("sock")).await;
-    assert!(matches!(taken, Err(phalanx::Error::SocketTaken { .. })), "another node does not get it");
+    assert!(
+        matches!(taken, Err(phalanx::Error::SocketTaken { .. })),
+        "another node does not get it"
+    );
     two.take_over(desk.path("upgrade")).await.unwrap();
     let _new = control::serve(&two, None, desk.path("sock")).await.unwrap();
     assert!(output(&desk, "sock", &["members"], 0).contains("2 alive"));
@@ -124,25 +165,58 @@ async fn set_stores_a_value_that_its_table_cannot_read_and_warns() {
     let desk = Desk::new();
     let one = desk.start("lb-1", &[]).await;
     let two = desk.start("lb-2", &[&one]).await;
-    let listed = |agent| desk.json(agent, &["backends"])["backends"].as_array().unwrap().len();
+    let listed = |agent| {
+        desk.json(agent, &["backends"])["backends"]
+            .as_array()
+            .unwrap()
+            .len()
+    };
     desk.ok(&one, &["set", "backend", "web-1", "10.0.0.1:80"]); // also asserts that there is no warning
     until("the entry is listed", || listed(&two) == 1).await;
 
     for of in ["backend", "health", "circuit-breaker", "lb-limit-rule"] {
         let Outcome { code, out, err } = desk.run(&one, &["set", of, "web-1", "up"], "");
-        assert_eq!((code, out), (Some(0), format!("{of}/web-1 = up\n")), "{err}");
-        assert!(err.starts_with("warning: the record is stored, but "), "{err}");
-        assert_eq!(err.contains("the shared list of backends cannot read it"), of == "backend", "{err}");
+        assert_eq!(
+            (code, out),
+            (Some(0), format!("{of}/web-1 = up\n")),
+            "{err}"
+        );
+        assert!(
+            err.starts_with("warning: the record is stored, but "),
+            "{err}"
+        );
+        assert_eq!(
+            err.contains("the shared list of backends cannot read it"),
+            of == "backend",
+            "{err}"
+        );
         let stored = || desk.run(&two, &["get", of, "web-1", "--json"], "").out;
         until(of, || stored().contains(r#""value":"up""#)).await;
     }
-    until("the list leaves the entry out, as the warning says", || listed(&two) == 0).await;
+    until("the list leaves the entry out, as the warning says", || {
+        listed(&two) == 0
+    })
+    .await;
 
-    let waited = desk.run(&one, &["set", "backend", "web-2", "7", "--json", "--wait", "30"], "");
+    let waited = desk.run(
+        &one,
+        &["set", "backend", "web-2", "7", "--json", "--wait", "30"],
+        "",
+    );
     let answer: Value = serde_json::from_str(&waited.out).unwrap();
-    assert_eq!((waited.code, &answer["reached"]), (Some(0), &json!(["lb-1", "lb-2"])), "{answer}");
-    assert!(answer["warning"].as_str().unwrap().contains("10.0.0.4:80"), "{answer}");
-    assert!(desk.fails(&one, &["set", "drain", "web-1", "{}", "--json"], 3).contains("proxy_name"));
+    assert_eq!(
+        (waited.code, &answer["reached"]),
+        (Some(0), &json!(["lb-1", "lb-2"])),
+        "{answer}"
+    );
+    assert!(
+        answer["warning"].as_str().unwrap().contains("10.0.0.4:80"),
+        "{answer}"
+    );
+    assert!(
+        desk.fails(&one, &["set", "drain", "web-1", "{}", "--json"], 3)
+            .contains("proxy_name")
+    );
 }
 
 #[tokio::test]
@@ -150,7 +224,10 @@ async fn an_agent_without_a_balancer_keeps_no_drain_waiting() {
     let desk = Desk::new();
     let one = desk.start("lb-1", &[]).await;
     desk.ok(&one, &["backends", "add", "web-1", "10.0.0.1:80"]);
-    assert!(desk.ok(&one, &["drain", "web-1", "--wait", "60"]).contains("no balancer has it"));
+    assert!(
+        desk.ok(&one, &["drain", "web-1", "--wait", "60"])
+            .contains("no balancer has it")
+    );
 }
 
 #[tokio::test]
@@ -170,7 +247,10 @@ async fn odd_names_and_reasons_stay_text_in_every_command() {
         &["backends", "remove", odd],
     ] {
         let text = desk.ok(&one, command);
-        assert!(!text.contains(['\x1b', '\u{202e}']) && !text.contains("a\nb"), "{command:?}: {text:?}");
+        assert!(
+            !text.contains(['\x1b', '\u{202e}']) && !text.contains("a\nb"),
+            "{command:?}: {text:?}"
+        );
     }
 }
 
@@ -178,17 +258,43 @@ async fn odd_names_and_reasons_stay_text_in_every_command() {
 async fn commands_report_what_an_order_did_and_did_not_change() {
     let desk = Desk::new();
     let one = desk.start("lb-1", &[]).await;
-    assert!(desk.fails(&one, &["backends", "add", "web-1"], 3).contains("nothing to add"));
+    assert!(
+        desk.fails(&one, &["backends", "add", "web-1"], 3)
+            .contains("nothing to add")
+    );
     for number in [10, 2, 3] {
-        desk.ok(&one, &["backends", "add", &format!("web-{number}"), &format!("127.0.0.1:{number}")]);
+        desk.ok(
+            &one,
+            &[
+                "backends",
+                "add",
+                &format!("web-{number}"),
+                &format!("127.0.0.1:{number}"),
+            ],
+        );
     }
-    assert!(!desk.ok(&one, &["drain", "web-3", "--why", "kernel update"]).contains("waiting for \n"));
+    assert!(
+        !desk
+            .ok(&one, &["drain", "web-3", "--why", "kernel update"])
+            .contains("waiting for \n")
+    );
     desk.ok(&one, &["drain", "web-3", "--for", "600"]);
     let shown = desk.ok(&one, &["backends", "show", "web-3"]);
-    assert!(shown.contains("for 10 min: kernel update") && shown.contains("\n  since "), "{shown}");
-    assert!(desk.ok(&one, &["enable", "web-3"]).contains("it takes no requests: it is drain"));
+    assert!(
+        shown.contains("for 10 min: kernel update") && shown.contains("\n  since "),
+        "{shown}"
+    );
+    assert!(
+        desk.ok(&one, &["enable", "web-3"])
+            .contains("it takes no requests: it is drain")
+    );
     let list = desk.ok(&one, &["backends"]);
-    assert!(["web-3", "web-2", "web-10"].map(|name| list.find(name).unwrap()).is_sorted(), "{list}");
+    assert!(
+        ["web-3", "web-2", "web-10"]
+            .map(|name| list.find(name).unwrap())
+            .is_sorted(),
+        "{list}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -196,12 +302,22 @@ async fn watchers_that_give_up_on_an_unsynced_node_free_their_connections() {
     let desk = Desk::new();
     let cluster = Cluster::new(node(&authority(), "lb-1", &[])).unwrap(); // never started, so never synced
     let fleet = Fleet::attach(&cluster).unwrap();
-    let _control = control::serve(&cluster, Some(&fleet), desk.path("sock")).await.unwrap();
+    let _control = control::serve(&cluster, Some(&fleet), desk.path("sock"))
+        .await
+        .unwrap();
     for _ in 0..64 {
         let mut watcher = UnixStream::connect(desk.path("sock")).unwrap();
-        writeln!(watcher, "{}", json!({ "command": "watch", "backends": true })).unwrap();
+        writeln!(
+            watcher,
+            "{}",
+            json!({ "command": "watch", "backends": true })
+        )
+        .unwrap();
     }
-    until("commands are answered again", || run(&desk, "sock", &["events"]).code == Some(0)).await;
+    until("commands are answered again", || {
+        run(&desk, "sock", &["events"]).code == Some(0)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -214,12 +330,25 @@ async fn a_node_that_has_never_joined_confirms_no_drain() {
     let mut rules = FleetRules::default();
     rules.drains.absence = Duration::from_millis(100);
     let fleet = Fleet::attach_with(&cluster, rules).unwrap();
-    let _control = control::serve(&cluster, Some(&fleet), desk.path("sock")).await.unwrap();
+    let _control = control::serve(&cluster, Some(&fleet), desk.path("sock"))
+        .await
+        .unwrap();
 
-    let answer = output(&desk, "sock", &["drain", "web-1", "--force", "--wait", "60"], 1);
-    assert!(answer.contains("this node has not joined its cluster"), "{answer}");
+    let answer = output(
+        &desk,
+        "sock",
+        &["drain", "web-1", "--force", "--wait", "60"],
+        1,
+    );
+    assert!(
+        answer.contains("this node has not joined its cluster"),
+        "{answer}"
+    );
     let refusal = output(&desk, "sock", &["drain", "api-2"], 1);
-    assert!(refusal.contains("not in sync") && !refusal.contains("--force"), "{refusal}");
+    assert!(
+        refusal.contains("not in sync") && !refusal.contains("--force"),
+        "{refusal}"
+    );
     cluster.stop().await.unwrap();
 }
 
@@ -241,16 +370,37 @@ mod slow {
                 .cloned()
                 .unwrap_or_default()
         };
-        assert!(desk.ok(&one, &["backends"]).contains("phalanx backends add"));
-        desk.ok(&one, &["backends", "add", "web-1", "10.0.0.1:80", "--weight", "5", "--pool", "web"]);
-        until("the other has it", || entry(&two, "web-1")["entry"]["address"] == "10.0.0.1:80").await;
+        assert!(
+            desk.ok(&one, &["backends"])
+                .contains("phalanx backends add")
+        );
+        desk.ok(
+            &one,
+            &[
+                "backends",
+                "add",
+                "web-1",
+                "10.0.0.1:80",
+                "--weight",
+                "5",
+                "--pool",
+                "web",
+            ],
+        );
+        until("the other has it", || {
+            entry(&two, "web-1")["entry"]["address"] == "10.0.0.1:80"
+        })
+        .await;
         desk.ok(&two, &["backends", "add", "web-1", "--zone", "fra"]);
         until("what was left out stays", || {
             let entry = &entry(&one, "web-1")["entry"];
             entry["zone"] == "fra" && entry["weight"] == 5 && entry["address"] == "10.0.0.1:80"
         })
         .await;
-        assert!(desk.fails(&one, &["backends", "add", "web-2", "10.0.0.1"], 3).contains("ip:port"));
+        assert!(
+            desk.fails(&one, &["backends", "add", "web-2", "10.0.0.1"], 3)
+                .contains("ip:port")
+        );
 
         let mut command = desk.command(&["watch", "--backends", "--json", "--socket", "lb-1.sock"]);
         let mut watch = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -263,11 +413,24 @@ mod slow {
             "{first}"
         );
         let complete = next();
-        assert_eq!((&complete["kind"], &complete["backends"]), (&json!("complete"), &json!(1)));
+        assert_eq!(
+            (&complete["kind"], &complete["backends"]),
+            (&json!("complete"), &json!(1))
+        );
         desk.ok(&two, &["disable", "web-1", "--why", "wrong release"]);
         let off = next();
-        assert_eq!((&off["was"], &off["backend"]["state"]), (&json!("ready"), &json!("disabled")), "{off}");
-        assert!(off["backend"]["why"].as_str().unwrap().starts_with("wrong release"), "{off}");
+        assert_eq!(
+            (&off["was"], &off["backend"]["state"]),
+            (&json!("ready"), &json!("disabled")),
+            "{off}"
+        );
+        assert!(
+            off["backend"]["why"]
+                .as_str()
+                .unwrap()
+                .starts_with("wrong release"),
+            "{off}"
+        );
         watch.kill().unwrap();
         watch.wait().unwrap();
 
@@ -279,13 +442,29 @@ mod slow {
             shown["state"] == "ready" && shown["entry"]["weight"].is_null()
         })
         .await;
-        assert!(desk.fails(&one, &["weight", "wbe-1", "3"], 1).contains("did you mean web-1?"));
-        assert!(desk.ok(&one, &["disable", "db-1", "--force"]).contains("db-1: disabled"));
+        assert!(
+            desk.fails(&one, &["weight", "wbe-1", "3"], 1)
+                .contains("did you mean web-1?")
+        );
+        assert!(
+            desk.ok(&one, &["disable", "db-1", "--force"])
+                .contains("db-1: disabled")
+        );
         desk.ok(&one, &["enable", "db-1"]);
-        assert_eq!(entry(&one, "db-1"), Value::Null, "nothing is left to say of it");
+        assert_eq!(
+            entry(&one, "db-1"),
+            Value::Null,
+            "nothing is left to say of it"
+        );
         let happened = desk.ok(&one, &["events"]);
-        assert!(happened.contains("backend web-1 is disabled: wrong release"), "{happened}");
+        assert!(
+            happened.contains("backend web-1 is disabled: wrong release"),
+            "{happened}"
+        );
         desk.ok(&one, &["backends", "remove", "web-1"]);
-        assert!(desk.fails(&one, &["backends", "remove", "web-1"], 1).contains("no backend web-1"));
+        assert!(
+            desk.fails(&one, &["backends", "remove", "web-1"], 1)
+                .contains("no backend web-1")
+        );
     }
 }

@@ -7,7 +7,11 @@ use crate::support::{agents::Desk, process::outcome};
 #[test]
 fn tables_that_name_no_balancer_are_refused_with_their_line() {
     let desk = Desk::new();
-    fs::write(desk.path("good.tmpl"), "{% for b in backends %}{{ b.name }}{% endfor %}").unwrap();
+    fs::write(
+        desk.path("good.tmpl"),
+        "{% for b in backends %}{{ b.name }}{% endfor %}",
+    )
+    .unwrap();
     fs::write(desk.path("bad.tmpl"), "\n{{ backend.name }}").unwrap();
     fs::write(desk.path("empty.tmpl"), "").unwrap();
     let template = |source: &str| format!("[[template]]\nsource = \"{source}\"\ntarget = \"out\"");

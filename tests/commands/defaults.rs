@@ -16,7 +16,10 @@ fn without_the_default_file_agent_and_doctor_ask_for_a_configuration() {
     }
     for command in ["agent", "agent --token-file token", "doctor"] {
         let error = Desk::new().line(command, 2);
-        assert!(error.contains("no /etc/phalanx/agent.toml") && error.contains("--config"), "{error}");
+        assert!(
+            error.contains("no /etc/phalanx/agent.toml") && error.contains("--config"),
+            "{error}"
+        );
     }
 }
 
@@ -25,15 +28,30 @@ async fn an_issuers_agent_can_be_an_operator_that_passes_no_grant_on() {
     let desk = Desk::new();
     desk.line("ca init edge", 0);
     desk.line(
-        &format!("issuer create one --address {} --zone fra --operator --out one", reserved_udp_port()),
+        &format!(
+            "issuer create one --address {} --zone fra --operator --out one",
+            reserved_udp_port()
+        ),
         0,
     );
     let agent = desk.start_in("one", &[], "127.0.0.1:0").await;
     assert_eq!(desk.json(&agent, &["members"])["members"][0]["zone"], "fra");
-    assert!(desk.line("token lb-1 --grant operator --out token", 3).contains("grant"));
-    assert!(desk.line("issuer revoke one", 3).contains("the last operator (issuer-one)"));
-    desk.line("issuer create two --address 127.0.0.2:7947 --operator --out two", 0);
-    assert!(desk.line("issuer revoke one", 0).contains("operators on record: issuer-two)"));
+    assert!(
+        desk.line("token lb-1 --grant operator --out token", 3)
+            .contains("grant")
+    );
+    assert!(
+        desk.line("issuer revoke one", 3)
+            .contains("the last operator (issuer-one)")
+    );
+    desk.line(
+        "issuer create two --address 127.0.0.2:7947 --operator --out two",
+        0,
+    );
+    assert!(
+        desk.line("issuer revoke one", 0)
+            .contains("operators on record: issuer-two)")
+    );
 }
 
 #[test]
@@ -42,8 +60,17 @@ fn the_manual_has_the_subcommands_with_their_examples() {
     desk.line("manual --out man", 0);
     let page = |name: &str| fs::read_to_string(desk.path("man").join(name)).unwrap();
     assert!(page("phalanx.1").contains("EXIT CODES"));
-    assert!(page("phalanx-ca-init.1").split_once(".SH EXAMPLE").unwrap().1.contains("phalanx ca init edge"));
-    assert!(desk.line("manual --out man/phalanx.1", 3).contains("choose another directory"));
+    assert!(
+        page("phalanx-ca-init.1")
+            .split_once(".SH EXAMPLE")
+            .unwrap()
+            .1
+            .contains("phalanx ca init edge")
+    );
+    assert!(
+        desk.line("manual --out man/phalanx.1", 3)
+            .contains("choose another directory")
+    );
 }
 
 mod slow {
@@ -60,11 +87,20 @@ mod slow {
             fs::create_dir(desk.path(name)).unwrap();
             fs::write(desk.path(name).join("agent.toml"), &sample).unwrap();
             desk.line(&format!("token {name} --out {name}/token"), 0);
-            agents.push(desk.start_in(name, &[], &reserved_udp_port().to_string()).await);
+            agents.push(
+                desk.start_in(name, &[], &reserved_udp_port().to_string())
+                    .await,
+            );
         }
-        desk.ok(&agents[0], &["drain", "web-1", "--force", "--why", "kernel update"]);
-        let has_drain =
-            |agent: &Agent| desk.run(agent, &["get", "drain", "--json"], "").out.contains("kernel update");
+        desk.ok(
+            &agents[0],
+            &["drain", "web-1", "--force", "--why", "kernel update"],
+        );
+        let has_drain = |agent: &Agent| {
+            desk.run(agent, &["get", "drain", "--json"], "")
+                .out
+                .contains("kernel update")
+        };
         until("both nodes have the drain", || agents.iter().all(has_drain)).await;
         for agent in &mut agents {
             agent.signal("TERM");

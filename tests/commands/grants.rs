@@ -18,7 +18,10 @@ fn with_authority() -> Desk {
 
 fn grants_in(desk: &Desk, dir: &str) -> String {
     let [ca, cert, key] = ["ca.pem", "cert.pem", "key.pem"].map(|file| desk.path(dir).join(file));
-    Identity::from_pem_files(ca, cert, key).unwrap().grants().to_string()
+    Identity::from_pem_files(ca, cert, key)
+        .unwrap()
+        .grants()
+        .to_string()
 }
 
 #[track_caller]
@@ -34,20 +37,47 @@ fn json_of(desk: &Desk, line: &str) -> Value {
 #[test]
 fn the_commands_give_keep_and_show_grants_and_demote_only_after_a_revocation() {
     let desk = with_authority();
-    says(&desk, "node issue job --grant admin --out job", 2, "use operator, or writes:TYPE");
+    says(
+        &desk,
+        "node issue job --grant admin --out job",
+        2,
+        "use operator, or writes:TYPE",
+    );
     desk.line("node csr job --out job", 0);
-    desk.line(&format!("node sign job/node.csr --id job {THREE} --out job"), 0);
+    desk.line(
+        &format!("node sign job/node.csr --id job {THREE} --out job"),
+        0,
+    );
     let all = "writes:a, writes:b, writes:c";
-    for line in ["node renew job --out job", "node list", "inspect job/cert.pem"] {
+    for line in [
+        "node renew job --out job",
+        "node list",
+        "inspect job/cert.pem",
+    ] {
         says(&desk, line, 0, all);
     }
     assert_eq!(grants_in(&desk, "job"), all);
     let first = &json_of(&desk, "node list")["issued"][0];
     assert_eq!(first["grants"], json!(["writes:a", "writes:b", "writes:c"]));
 
-    says(&desk, "node issue job --grant operator --out new", 3, "node renew job --grant operator --out new");
-    says(&desk, "node renew job --grant writes:a --out job", 3, "phalanx node revoke job");
-    says(&desk, &format!("node revoke {}", first["serial"].as_str().unwrap()), 0, "job keeps its grants");
+    says(
+        &desk,
+        "node issue job --grant operator --out new",
+        3,
+        "node renew job --grant operator --out new",
+    );
+    says(
+        &desk,
+        "node renew job --grant writes:a --out job",
+        3,
+        "phalanx node revoke job",
+    );
+    says(
+        &desk,
+        &format!("node revoke {}", first["serial"].as_str().unwrap()),
+        0,
+        "job keeps its grants",
+    );
     says(&desk, "node revoke job", 0, ADOPTION);
     desk.line("node issue job --out plain", 0);
     assert_eq!(grants_in(&desk, "plain"), "none");
@@ -58,7 +88,10 @@ fn the_commands_give_keep_and_show_grants_and_demote_only_after_a_revocation() {
 fn revoking_an_operator_names_those_that_can_adopt_its_orders() {
     let desk = with_authority();
     for name in ["ops-1", "ops-2"] {
-        desk.line(&format!("node issue {name} --grant operator --out {name}"), 0);
+        desk.line(
+            &format!("node issue {name} --grant operator --out {name}"),
+            0,
+        );
     }
     says(
         &desk,
@@ -73,15 +106,20 @@ mod slow {
 
     #[test]
     fn the_last_operator_is_revoked_only_with_the_flag() {
-        let (issue, token) =
-            ("node issue ops --grant operator --out ops", "token ops --grant operator --out token");
+        let (issue, token) = (
+            "node issue ops --grant operator --out ops",
+            "token ops --grant operator --out token",
+        );
         for (make, revoke) in [
             (issue, "node revoke ops"),
             (issue, "node revoke SERIAL"),
             (issue, "node revoke --cert ops/cert.pem"),
             (token, "node revoke ops"),
             (token, "issuer revoke fra"),
-            ("token --group ops --grant operator --out token", "token revoke ops --with-nodes"),
+            (
+                "token --group ops --grant operator --out token",
+                "token revoke ops --with-nodes",
+            ),
         ] {
             let desk = with_authority();
             for name in ["lon", "fra"] {
@@ -103,19 +141,31 @@ mod slow {
 
     #[tokio::test]
     async fn a_host_enrols_with_several_grants_and_openssl_accepts_its_chain_and_lists() {
-        let (desk, create) =
-            (with_authority(), format!("issuer create fra --address {}", reserved_udp_port()));
+        let (desk, create) = (
+            with_authority(),
+            format!("issuer create fra --address {}", reserved_udp_port()),
+        );
         desk.line(&format!("{create} {THREE} --out fra"), 0);
         let _issuer = desk.start_in("fra", &[], "127.0.0.1:0").await;
         desk.line("token job --grant writes:a --grant writes:c --out token", 0);
         desk.line("enrol --token-file token --out job", 0);
-        assert_eq!([grants_in(&desk, "job"), grants_in(&desk, "fra")], ["writes:a, writes:c", "none"]);
+        assert_eq!(
+            [grants_in(&desk, "job"), grants_in(&desk, "fra")],
+            ["writes:a, writes:c", "none"]
+        );
         for line in ["token list", "issuer list", "inspect token"] {
             says(&desk, line, 0, ", writes:c");
         }
-        says(&desk, &format!("{create} --out next"), 0, "its predecessor may grant writes:a");
+        says(
+            &desk,
+            &format!("{create} --out next"),
+            0,
+            "its predecessor may grant writes:a",
+        );
 
-        let Some(openssl) = OpenSsl::new() else { return };
+        let Some(openssl) = OpenSsl::new() else {
+            return;
+        };
         for file in ["ca.pem", "cert.pem", "crl.pem"] {
             fs::copy(desk.path("job").join(file), openssl.path(file)).unwrap();
         }
@@ -126,6 +176,9 @@ mod slow {
             openssl.run(&line.split(' ').collect::<Vec<_>>());
         }
         let subject = String::from_utf8(openssl.read(&["subject"])).unwrap();
-        assert!(subject.contains("OU=phalanx:writes:c,OU=phalanx:writes:a,"), "{subject}");
+        assert!(
+            subject.contains("OU=phalanx:writes:c,OU=phalanx:writes:a,"),
+            "{subject}"
+        );
     }
 }

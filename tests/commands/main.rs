@@ -1,7 +1,11 @@
 //! Tests the `phalanx` program as a process, without balancers: its commands, the agent, and files as people save them.
 
 #![cfg(unix)]
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and waits on real time")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "a test may fail, and waits on real time"
+)]
 
 mod agent;
 mod apply;

@@ -15,31 +15,71 @@ fn doctor(desk: &Desk, tables: &str) -> (Option<i32>, String) {
 #[test]
 fn doctor_tries_what_the_agent_will_do() {
     let (desk, port) = (Desk::new(), reserved_port().port());
-    fs::write(desk.path("good"), "{% for backend in backends %}{{ backend.name }}{% endfor %}").unwrap();
+    fs::write(
+        desk.path("good"),
+        "{% for backend in backends %}{{ backend.name }}{% endfor %}",
+    )
+    .unwrap();
     fs::write(desk.path("bad"), "{% for backend in backends %}").unwrap();
     let envoy = "[envoy]\nendpoints = '.'\npools = ['web']\nadmin";
     let home = desk.path("home/run/haproxy.sock").display().to_string();
     for (tables, code, words) in [
-        (format!("limits-http = {port}\n[haproxy-peer]\nlisten = {port}"), 1, "limits-http"),
-        (format!("limits-http = '0.0.0.0:{port}'"), 0, "without authentication"),
+        (
+            format!("limits-http = {port}\n[haproxy-peer]\nlisten = {port}"),
+            1,
+            "limits-http",
+        ),
+        (
+            format!("limits-http = '0.0.0.0:{port}'"),
+            0,
+            "without authentication",
+        ),
         ("[haproxy]\nsocket = 'none.sock'".into(), 0, "none.sock"),
         ("[haproxy]\nsocket = '~/run/haproxy.sock'".into(), 0, &home),
-        ("[haproxy]\nsocket = 'h.sock'\nstate-file = 'missing/h.state'".into(), 0, "missing"),
-        (format!("{envoy} = '127.0.0.1:{port}'"), 0, &port.to_string()),
-        ("[[template]]\nsource = 'bad'\ntarget = 'out'".into(), -1, "endfor"),
-        ("[[template]]\nsource = 'good'\ntarget = 'good'".into(), -1, "target"),
-        ("[[check]]\ntcp = true\ninterval = 2000".into(), -1, "2000ms"),
-        ("[[check]]\ntcp = true\ninterval = 'soon'".into(), 1, "is no duration"),
+        (
+            "[haproxy]\nsocket = 'h.sock'\nstate-file = 'missing/h.state'".into(),
+            0,
+            "missing",
+        ),
+        (
+            format!("{envoy} = '127.0.0.1:{port}'"),
+            0,
+            &port.to_string(),
+        ),
+        (
+            "[[template]]\nsource = 'bad'\ntarget = 'out'".into(),
+            -1,
+            "endfor",
+        ),
+        (
+            "[[template]]\nsource = 'good'\ntarget = 'good'".into(),
+            -1,
+            "target",
+        ),
+        (
+            "[[check]]\ntcp = true\ninterval = 2000".into(),
+            -1,
+            "2000ms",
+        ),
+        (
+            "[[check]]\ntcp = true\ninterval = 'soon'".into(),
+            1,
+            "is no duration",
+        ),
     ] {
         let (exit, said) = doctor(&desk, &tables);
-        let mut findings =
-            said.lines().filter(|line| line.starts_with("  fault") || line.starts_with("  warning"));
+        let mut findings = said
+            .lines()
+            .filter(|line| line.starts_with("  fault") || line.starts_with("  warning"));
         assert!(
             findings.any(|line| line.contains(words)) && (code < 0 || exit == Some(code)),
             "{tables}\n{said}"
         );
     }
-    let (exit, said) = doctor(&desk, "[[check]]\ntcp = true\ninterval = '2s'\ntimeout = '500ms'");
+    let (exit, said) = doctor(
+        &desk,
+        "[[check]]\ntcp = true\ninterval = '2s'\ntimeout = '500ms'",
+    );
     assert!(exit == Some(0) && !said.contains("interval"), "{said}");
 }
 
@@ -49,16 +89,38 @@ async fn commands_read_units_and_refuse_addresses_that_would_become_others() {
     let agent = desk.start("lb-1", &[]).await;
     for address in ["127.0.0.010:80", "10.1:80", "0x7f.0.0.1:80"] {
         let ran = desk.run(&agent, &["backends", "add", "web-1", address], "");
-        assert!(ran.code != Some(0) && (ran.out + &ran.err).contains(address.split(':').next().unwrap()));
+        assert!(
+            ran.code != Some(0)
+                && (ran.out + &ran.err).contains(address.split(':').next().unwrap())
+        );
     }
-    desk.run(&agent, &["backends", "add", "web-1", "10.0.0.1:80", "--pool", "web"], "");
-    for (typed, millis) in [("90", 90_000), ("1.5m", 90_000), ("2h", 7_200_000), ("60000ms", 60_000)] {
+    desk.run(
+        &agent,
+        &["backends", "add", "web-1", "10.0.0.1:80", "--pool", "web"],
+        "",
+    );
+    for (typed, millis) in [
+        ("90", 90_000),
+        ("1.5m", 90_000),
+        ("2h", 7_200_000),
+        ("60000ms", 60_000),
+    ] {
         desk.run(&agent, &["drain", "web-1", "--for", typed], "");
         let order = desk.json(&agent, &["get", "drain"])["records"][0]["value"].take();
         assert_eq!(order["deadline_ms"], millis, "{typed}: {order}");
         desk.run(&agent, &["undrain", "web-1"], "");
     }
-    assert!(desk.fails(&agent, &["drain", "web-1", "--for", "5x"], 2).contains("5x"));
-    let moved = desk.run(&agent, &["backends", "add", "web-1", "10.0.0.1:80", "--pool", "api"], "");
-    assert!((moved.out + &moved.err).contains("pool web"), "the backend leaves its first pool");
+    assert!(
+        desk.fails(&agent, &["drain", "web-1", "--for", "5x"], 2)
+            .contains("5x")
+    );
+    let moved = desk.run(
+        &agent,
+        &["backends", "add", "web-1", "10.0.0.1:80", "--pool", "api"],
+        "",
+    );
+    assert!(
+        (moved.out + &moved.err).contains("pool web"),
+        "the backend leaves its first pool"
+    );
 }

@@ -12,14 +12,20 @@ use crate::support::wait::{LIMIT, until};
 fn sets(numbers: Range<usize>) -> String {
     let mut lines = String::new();
     for number in numbers {
-        writeln!(lines, r#"{{"command":"set","state_type":"t","key":"k{number}","value":{number}}}"#)
-            .unwrap();
+        writeln!(
+            lines,
+            r#"{{"command":"set","state_type":"t","key":"k{number}","value":{number}}}"#
+        )
+        .unwrap();
     }
     lines
 }
 
 async fn answers(agent: &Agent, requests: &str, count: usize) -> Vec<Value> {
-    let (input, mut output) = UnixStream::connect(&agent.socket).await.unwrap().into_split();
+    let (input, mut output) = UnixStream::connect(&agent.socket)
+        .await
+        .unwrap()
+        .into_split();
     let reading = async {
         let mut lines = BufReader::new(input).lines();
         let mut answers = Vec::new();
@@ -37,15 +43,29 @@ async fn answers_keep_their_order_and_wait_for_no_later_request_and_their_writes
     let desk = Desk::new();
     let first = desk.start("lb-1", &[]).await;
     let second = desk.start("lb-2", &[&first]).await;
-    let refused = json!({ "command": "set", "state_type": "t", "key": "k".repeat(70_000), "value": 1 });
-    let requests = format!("{}{refused}\n{}{{\"command\":", sets(0..300), sets(301..5_000));
+    let refused =
+        json!({ "command": "set", "state_type": "t", "key": "k".repeat(70_000), "value": 1 });
+    let requests = format!(
+        "{}{refused}\n{}{{\"command\":",
+        sets(0..300),
+        sets(301..5_000)
+    );
     for (number, answer) in answers(&first, &requests, 5_000).await.iter().enumerate() {
         assert_eq!(answer["ok"], number != 300, "{answer}");
-        assert!(number == 300 || answer["record"]["value"] == number, "{answer}");
+        assert!(
+            number == 300 || answer["record"]["value"] == number,
+            "{answer}"
+        );
     }
     let has_all = |of: &Value| of["state_type"] == "t" && of["records"] == 4_999;
-    until("all arrive", || desk.json(&second, &["keys"])["types"].as_array().unwrap().iter().any(has_all))
-        .await;
+    until("all arrive", || {
+        desk.json(&second, &["keys"])["types"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(has_all)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -55,12 +75,17 @@ async fn a_client_that_never_reads_is_stopped_and_holds_up_no_drain() {
     let mut deaf = UnixStream::connect(&agent.socket).await.unwrap();
     let requests = sets(0..1_000);
     let mut sent = 0;
-    while let Ok(written) = timeout(Duration::from_secs(1), deaf.write_all(requests.as_bytes())).await {
+    while let Ok(written) =
+        timeout(Duration::from_secs(1), deaf.write_all(requests.as_bytes())).await
+    {
         written.unwrap();
         sent += requests.len();
         assert!(sent < 16 << 20, "the agent keeps answers without a bound");
     }
-    for order in [&["backends", "add", "web-1", "127.0.0.1:1"][..], &["drain", "web-1"]] {
+    for order in [
+        &["backends", "add", "web-1", "127.0.0.1:1"][..],
+        &["drain", "web-1"],
+    ] {
         let outcome = desk.run(&agent, order, "");
         assert_eq!(outcome.code, Some(0), "{}", outcome.err);
     }

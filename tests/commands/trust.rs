@@ -31,12 +31,15 @@ async fn is_let_in(identity: Identity, member: &Cluster) -> bool {
 }
 
 fn connected(node: &Cluster, peer: &str) -> bool {
-    node.explain(&id(peer)).is_some_and(|why| why.connection.is_some())
+    node.explain(&id(peer))
+        .is_some_and(|why| why.connection.is_some())
 }
 
 #[tokio::test]
 async fn the_list_of_another_issuing_authority_reaches_those_who_know_only_the_root() {
-    let Some(openssl) = OpenSsl::new() else { return };
+    let Some(openssl) = OpenSsl::new() else {
+        return;
+    };
     openssl.issue("root", "root", AUTHORITY);
     for (issuer, nodes) in [("one", ["a", "b"]), ("two", ["lost", "kept"])] {
         openssl.issue(issuer, "root", AUTHORITY);
@@ -44,30 +47,54 @@ async fn the_list_of_another_issuing_authority_reaches_those_who_know_only_the_r
             openssl.node(node, issuer, "");
         }
     }
-    openssl.list("two.crl", "two", &["lost"], "authorityKeyIdentifier=keyid:always\n");
+    openssl.list(
+        "two.crl",
+        "two",
+        &["lost"],
+        "authorityKeyIdentifier=keyid:always\n",
+    );
     let identity = |name: &str, issuer: &str| openssl.identity(name, &[issuer], &["root"]);
-    let given = identity("a", "one").with_crl_file(openssl.path("two.crl")).unwrap();
+    let given = identity("a", "one")
+        .with_crl_file(openssl.path("two.crl"))
+        .unwrap();
     let a = started(config(given, &[])).await;
     let b = started(config(identity("b", "one"), &[&a])).await;
     // It gets in where nobody has heard of that list, nor of its authority.
     let lost = started(config(identity("lost", "two"), &[&b])).await;
     let has_list = |node: &Cluster| !node.stats().identity.revocation_lists.is_empty();
     until("both go by the list", || has_list(&a) && has_list(&b)).await;
-    until("nobody is connected to it", || !connected(&a, "lost") && !connected(&b, "lost")).await;
-    assert_eq!(lost.join(&[b.local_node().address.to_string()]).await.unwrap(), 0);
+    until("nobody is connected to it", || {
+        !connected(&a, "lost") && !connected(&b, "lost")
+    })
+    .await;
+    assert_eq!(
+        lost.join(&[b.local_node().address.to_string()])
+            .await
+            .unwrap(),
+        0
+    );
     assert!(is_let_in(identity("kept", "two"), &b).await);
 }
 
 /// The identity of `name`, certified by the last of `issuers`, which follow one another from below `roots`.
 fn identity(name: &str, issuers: &[&Mint], roots: &[&Mint]) -> Identity {
-    let shown = issuers[issuers.len() - 1].certificate(&format!("spiffe://test/node/{name}"), |_| {});
+    let shown =
+        issuers[issuers.len() - 1].certificate(&format!("spiffe://test/node/{name}"), |_| {});
     identity_of(&shown, issuers, roots).unwrap()
 }
 
-fn identity_of(shown: &Certificate, issuers: &[&Mint], roots: &[&Mint]) -> Result<Identity, phalanx::Error> {
+fn identity_of(
+    shown: &Certificate,
+    issuers: &[&Mint],
+    roots: &[&Mint],
+) -> Result<Identity, phalanx::Error> {
     let pem = |mints: &[&Mint]| mints.iter().map(|mint| mint.roots()).collect::<String>();
     let chain = shown.pem.clone() + &pem(issuers);
-    Identity::from_pem(pem(roots).as_bytes(), chain.as_bytes(), shown.key.serialize_pem().as_bytes())
+    Identity::from_pem(
+        pem(roots).as_bytes(),
+        chain.as_bytes(),
+        shown.key.serialize_pem().as_bytes(),
+    )
 }
 
 fn expired(authority: &mut CertificateParams) {
@@ -86,7 +113,11 @@ async fn nobody_is_let_in_by_an_authority_that_has_expired() {
         let (code, _, reason) = knock(member.local_node().address, Some(&shown), ALPN).await;
         assert_eq!(code, 0x12d, "certificate_expired: {reason}");
         // Nor does such a node start.
-        let node = Cluster::new(config(identity_of(&shown, &[authority], &roots).unwrap(), &[])).unwrap();
+        let node = Cluster::new(config(
+            identity_of(&shown, &[authority], &roots).unwrap(),
+            &[],
+        ))
+        .unwrap();
         let error = node.start().await.unwrap_err().to_string();
         assert!(error.contains("it expired at"), "{error}");
     }
@@ -95,7 +126,9 @@ async fn nobody_is_let_in_by_an_authority_that_has_expired() {
 
 #[tokio::test]
 async fn nodes_of_two_issuing_authorities_meet_whatever_else_their_ca_files_have() {
-    let Some(openssl) = OpenSsl::new() else { return };
+    let Some(openssl) = OpenSsl::new() else {
+        return;
+    };
     openssl.issue("root", "root", AUTHORITY);
     for (node, issuer) in [("a", "one"), ("b", "two")] {
         openssl.issue(issuer, "root", AUTHORITY);
@@ -103,8 +136,15 @@ async fn nodes_of_two_issuing_authorities_meet_whatever_else_their_ca_files_have
     }
     for issuers in [[&["one"][..], &["two"]], [&[], &[]]] {
         // Each has its own issuing authority in its CA file, as many tools write it.
-        let a = started(config(openssl.identity("a", issuers[0], &["root", "one"]), &[])).await;
-        assert!(is_let_in(openssl.identity("b", issuers[1], &["root", "two"]), &a).await, "{issuers:?}");
+        let a = started(config(
+            openssl.identity("a", issuers[0], &["root", "one"]),
+            &[],
+        ))
+        .await;
+        assert!(
+            is_let_in(openssl.identity("b", issuers[1], &["root", "two"]), &a).await,
+            "{issuers:?}"
+        );
     }
 }
 
@@ -125,34 +165,70 @@ async fn the_longest_chain_that_an_error_names_makes_a_node_like_any_other() {
             leaf.custom_extensions = vec![CustomExtension::from_oid_content(&[2, 25, 1], filler)];
         };
         let shown = chain[5].certificate(&format!("spiffe://test/node/{name}"), filler);
-        let mut config =
-            config(identity_of(&shown, &chain, &[&root]).unwrap(), &fleet.iter().take(1).collect::<Vec<_>>());
+        let mut config = config(
+            identity_of(&shown, &chain, &[&root]).unwrap(),
+            &fleet.iter().take(1).collect::<Vec<_>>(),
+        );
         config.sign = Sign::All;
         fleet.push(started(config).await);
     }
-    until("all see all", || fleet.iter().all(|node| node.cluster_size() == 3)).await;
+    until("all see all", || {
+        fleet.iter().all(|node| node.cluster_size() == 3)
+    })
+    .await;
     fleet[2].broadcast("routes", "x", "signed").unwrap();
-    until("it arrives", || fleet.iter().all(|node| text(node, &"routes".into(), "x").is_some())).await;
+    until("it arrives", || {
+        fleet
+            .iter()
+            .all(|node| text(node, &"routes".into(), "x").is_some())
+    })
+    .await;
     let seventh = chain[5].below("7", |_| {});
     let shown = seventh.certificate("spiffe://test/node/d", |_| {});
     let longer: Vec<_> = chain.iter().copied().chain([&seventh]).collect();
-    let error = identity_of(&shown, &longer, &[&root]).unwrap_err().to_string();
-    assert!(error.contains("its chain has 8 certificates") && error.contains("at most 7"), "{error}");
+    let error = identity_of(&shown, &longer, &[&root])
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("its chain has 8 certificates") && error.contains("at most 7"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn the_list_of_an_authority_that_has_gone_keeps_no_agent_from_starting_or_reloading() {
-    let Some(openssl) = OpenSsl::new() else { return };
+    let Some(openssl) = OpenSsl::new() else {
+        return;
+    };
     let desk = Desk::new();
     desk.configure("lb-1", "bind-port = 0\ntls.crl = \"lists.pem\"", "");
     for name in ["old", "new"] {
         openssl.issue(name, name, AUTHORITY);
-        openssl.list(&format!("{name}.crl"), name, &[], "authorityKeyIdentifier=keyid:always\n");
+        openssl.list(
+            &format!("{name}.crl"),
+            name,
+            &[],
+            "authorityKeyIdentifier=keyid:always\n",
+        );
     }
-    fs::write(desk.path("lists.pem"), openssl.read(&["old.crl", "new.crl"])).unwrap();
-    let told = outcome(&desk.command(&["doctor", "--config", "lb-1.toml"]).output().unwrap());
+    fs::write(
+        desk.path("lists.pem"),
+        openssl.read(&["old.crl", "new.crl"]),
+    )
+    .unwrap();
+    let told = outcome(
+        &desk
+            .command(&["doctor", "--config", "lb-1.toml"])
+            .output()
+            .unwrap(),
+    );
     assert_eq!(told.code, Some(0), "{}{}", told.out, told.err);
-    assert!(told.out.contains("the revocation list of \"CN=old\" has an unknown issuer"), "{}", told.out);
+    assert!(
+        told.out
+            .contains("the revocation list of \"CN=old\" has an unknown issuer"),
+        "{}",
+        told.out
+    );
     let agent = desk.start_configured("lb-1").await;
     fs::write(desk.path("lists.pem"), openssl.read(&["old.crl"])).unwrap();
     desk.ok(&agent, &["reload"]);
@@ -161,34 +237,60 @@ async fn the_list_of_an_authority_that_has_gone_keeps_no_agent_from_starting_or_
 
 #[tokio::test]
 async fn a_list_revokes_even_if_it_encodes_its_issuers_name_differently() {
-    let Some(openssl) = OpenSsl::new() else { return };
+    let Some(openssl) = OpenSsl::new() else {
+        return;
+    };
     openssl.issue("root", "root", AUTHORITY);
     openssl.node("good", "root", "");
     openssl.node("lost", "root", "");
     // The root's name and key again, as a PrintableString instead of a UTF8String.
-    fs::write(openssl.path("twin.conf"), "[req]\nstring_mask=nombstr\ndistinguished_name=dn\n[dn]\n")
-        .unwrap();
+    fs::write(
+        openssl.path("twin.conf"),
+        "[req]\nstring_mask=nombstr\ndistinguished_name=dn\n[dn]\n",
+    )
+    .unwrap();
     fs::copy(openssl.path("root.key"), openssl.path("twin.key")).unwrap();
     let twin = "req -x509 -config twin.conf -key twin.key -out twin.pem -subj /CN=root";
     openssl.run(&twin.split(' ').collect::<Vec<_>>());
     openssl.list("crl.pem", "twin", &["lost"], "");
     let identity = |name| openssl.identity(name, &[], &["root"]);
-    let with_list = |name| config(identity(name).with_crl_file(openssl.path("crl.pem")).unwrap(), &[]);
+    let with_list = |name| {
+        config(
+            identity(name)
+                .with_crl_file(openssl.path("crl.pem"))
+                .unwrap(),
+            &[],
+        )
+    };
     assert!(!is_let_in(identity("lost"), &started(with_list("good")).await).await);
-    let error = Cluster::new(with_list("lost")).unwrap().start().await.unwrap_err().to_string();
-    assert!(error.contains("revoked it; issue a new certificate"), "{error}");
+    let error = Cluster::new(with_list("lost"))
+        .unwrap()
+        .start()
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("revoked it; issue a new certificate"),
+        "{error}"
+    );
 }
 
 #[test]
 fn a_list_with_unsupported_signature_parameters_is_refused_not_ignored() {
-    let Some(openssl) = OpenSsl::new() else { return };
+    let Some(openssl) = OpenSsl::new() else {
+        return;
+    };
     let run = |line: &str| openssl.run(&line.split(' ').collect::<Vec<_>>());
     run("req -x509 -newkey rsa:2048 -nodes -keyout root.key -out root.pem -subj /CN=root");
     openssl.node("a", "root", "");
     let load = |salt: &str| {
         let pss = format!("-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:{salt}");
-        run(&format!("ca -config ca.conf -keyfile root.key -cert root.pem -gencrl -out crl.pem {pss}"));
-        openssl.identity("a", &[], &["root"]).with_crl_file(openssl.path("crl.pem"))
+        run(&format!(
+            "ca -config ca.conf -keyfile root.key -cert root.pem -gencrl -out crl.pem {pss}"
+        ));
+        openssl
+            .identity("a", &[], &["root"])
+            .with_crl_file(openssl.path("crl.pem"))
     };
     load("digest").unwrap();
     let error = load("max").unwrap_err().to_string();
@@ -199,8 +301,11 @@ mod slow {
     use super::*;
 
     #[tokio::test]
-    async fn all_lists_of_an_authority_reach_all_nodes_and_close_the_connections_of_whom_they_revoke() {
-        let Some(openssl) = OpenSsl::new() else { return };
+    async fn all_lists_of_an_authority_reach_all_nodes_and_close_the_connections_of_whom_they_revoke()
+     {
+        let Some(openssl) = OpenSsl::new() else {
+            return;
+        };
         openssl.issue("root", "root", AUTHORITY);
         for name in ["a", "b", "x", "y"] {
             openssl.node(name, "root", "");
@@ -213,7 +318,9 @@ mod slow {
         }
         let b = &others[0];
         until("all are connected", || {
-            ["x", "y"].iter().all(|name| connected(&a, name) && connected(b, name))
+            ["x", "y"]
+                .iter()
+                .all(|name| connected(&a, name) && connected(b, name))
         })
         .await;
         // Half of the certificates in each; `openssl` writes all that it knows into one list, so each half has a database.
@@ -227,21 +334,30 @@ mod slow {
         fs::remove_file(openssl.path("root.txt")).unwrap();
         openssl.list("2.crl", "root", &["y"], &part(2));
         for list in ["1.crl", "2.crl"] {
-            a.reload_identity(identity("a").with_crl_file(openssl.path(list)).unwrap()).unwrap();
+            a.reload_identity(identity("a").with_crl_file(openssl.path(list)).unwrap())
+                .unwrap();
         }
         until("neither is connected", || {
-            ["x", "y"].iter().all(|name| !connected(&a, name) && !connected(b, name))
+            ["x", "y"]
+                .iter()
+                .all(|name| !connected(&a, name) && !connected(b, name))
         })
         .await;
         for name in ["x", "y"] {
-            assert!(!is_let_in(identity(name), b).await, "{name} at the node that was given no list");
+            assert!(
+                !is_let_in(identity(name), b).await,
+                "{name} at the node that was given no list"
+            );
         }
         assert!(connected(&a, "b"));
     }
 
     #[tokio::test]
-    async fn a_revoked_node_is_refused_whatever_its_certificate_and_the_list_say_of_where_lists_are() {
-        let Some(openssl) = OpenSsl::new() else { return };
+    async fn a_revoked_node_is_refused_whatever_its_certificate_and_the_list_say_of_where_lists_are()
+     {
+        let Some(openssl) = OpenSsl::new() else {
+            return;
+        };
         openssl.issue("root", "root", AUTHORITY);
         let at = |place: &str| format!("crlDistributionPoints=URI:{place}\n");
         openssl.node("good", "root", &at("http://ca.example.com/1.0/crl"));
@@ -251,10 +367,16 @@ mod slow {
             fullname=URI:https://ca.example.com/1.0/crl\n";
         for extensions in ["", "authorityKeyIdentifier=keyid:always\n", published] {
             openssl.list("crl.pem", "root", &[], extensions);
-            let revoked = if extensions.is_empty() { &["plain", "pointed"][..] } else { &[] };
+            let revoked = if extensions.is_empty() {
+                &["plain", "pointed"][..]
+            } else {
+                &[]
+            };
             openssl.list("crl.pem", "root", revoked, extensions);
-            let identity =
-                openssl.identity("good", &[], &["root"]).with_crl_file(openssl.path("crl.pem")).unwrap();
+            let identity = openssl
+                .identity("good", &[], &["root"])
+                .with_crl_file(openssl.path("crl.pem"))
+                .unwrap();
             let mut strict = config(identity, &[]);
             strict.tls.crl_required = true;
             let member = started(strict).await;
@@ -274,7 +396,11 @@ mod slow {
 
     #[tokio::test]
     async fn a_connection_ends_with_the_authority_above_its_certificate() {
-        let now = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
+        let now = || {
+            SystemTime::now()
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap()
+        };
         let end = now() + Duration::from_secs(10);
         let ends = |authority: &mut CertificateParams| {
             let day = Duration::from_secs(86_400);
@@ -289,10 +415,16 @@ mod slow {
         for (name, issuer) in [("stays", &root), ("of-root", &other), ("of-below", &below)] {
             nodes.push(started(config(identity(name, &[issuer], &roots), &[&member])).await);
         }
-        until("all are connected", || nodes.iter().all(|node| connected(&member, node.node_id().as_str())))
-            .await;
-        until("two are not any more", || !connected(&member, "of-root") && !connected(&member, "of-below"))
-            .await;
+        until("all are connected", || {
+            nodes
+                .iter()
+                .all(|node| connected(&member, node.node_id().as_str()))
+        })
+        .await;
+        until("two are not any more", || {
+            !connected(&member, "of-root") && !connected(&member, "of-below")
+        })
+        .await;
         assert!(now() + Duration::from_secs(1) > end, "not before its end");
         for name in ["of-root", "of-below"] {
             let why = member.explain(&id(name)).unwrap().last_close.unwrap();

@@ -20,21 +20,30 @@ use crate::support::{
 async fn start(desk: &Desk, options: &[&str]) -> Agent {
     desk.configure("a", "bind-port = 0", "");
     let mut command = desk.command(&[&["agent", "--config", "a.toml"], options].concat());
-    desk.serving("a", || desk.agent("a", desk.logged("a", &mut command))).await
+    desk.serving("a", || desk.agent("a", desk.logged("a", &mut command)))
+        .await
 }
 
 /// The rest of the log line that contains `mark`.
 fn logged(desk: &Desk, mark: &str) -> Option<String> {
     let log = desk.log("a");
     let (whole_lines, _) = log.rsplit_once('\n')?;
-    whole_lines.lines().find_map(|line| Some(line.split_once(mark)?.1.to_owned()))
+    whole_lines
+        .lines()
+        .find_map(|line| Some(line.split_once(mark)?.1.to_owned()))
 }
 
 /// Waits for the address at which `what` is served.
 async fn address_of(desk: &Desk, what: &str) -> SocketAddr {
     let mark = format!("{what} at http://");
     until("it says where it serves", || logged(desk, &mark).is_some()).await;
-    logged(desk, &mark).unwrap().split('/').next().unwrap().parse().unwrap()
+    logged(desk, &mark)
+        .unwrap()
+        .split('/')
+        .next()
+        .unwrap()
+        .parse()
+        .unwrap()
 }
 
 /// Sends bytes and reads what comes until the other side closes.
@@ -48,7 +57,10 @@ fn send(site: SocketAddr, bytes: &[u8]) -> String {
 }
 
 fn get(site: SocketAddr, path: &str) -> String {
-    send(site, format!("GET {path} HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes())
+    send(
+        site,
+        format!("GET {path} HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes(),
+    )
 }
 
 fn status(answer: &str) -> &str {
@@ -58,7 +70,10 @@ fn status(answer: &str) -> &str {
 /// Everything in a text that looks like the name of one of our metrics.
 fn names(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    words.filter(|word| word.starts_with("phalanx_")).map(Into::into).collect()
+    words
+        .filter(|word| word.starts_with("phalanx_"))
+        .map(Into::into)
+        .collect()
 }
 
 #[tokio::test]
@@ -68,14 +83,27 @@ async fn dashboard_and_alerts_name_only_what_an_agent_serves() {
     let site = address_of(&desk, "metrics").await;
     let page = get(site, "/metrics");
     assert_eq!(status(&page), "200");
-    assert!(page.contains("\r\ncontent-type: text/plain; version=0.0.4"), "{page}");
-    assert!(page.contains(r#"phalanx_members{node_id="a",zone="",status="alive"} 1"#), "{page}");
+    assert!(
+        page.contains("\r\ncontent-type: text/plain; version=0.0.4"),
+        "{page}"
+    );
+    assert!(
+        page.contains(r#"phalanx_members{node_id="a",zone="",status="alive"} 1"#),
+        "{page}"
+    );
     // Some are served only once there is a peer or a provider. The documentation lists all but the diagnostic
     // counters, which describe themselves.
-    let read = |file: &str| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap();
+    let read =
+        |file: &str| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap();
     let mut listed = names(&read("docs/metrics.md"));
-    let described = page.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' '));
-    listed.extend(described.map(|(name, _)| name.to_owned()).filter(|name| name.ends_with("_total")));
+    let described = page
+        .lines()
+        .filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' '));
+    listed.extend(
+        described
+            .map(|(name, _)| name.to_owned())
+            .filter(|name| name.ends_with("_total")),
+    );
     for (from, text) in [
         ("the agent", page),
         ("contrib/grafana.json", read("contrib/grafana.json")),
@@ -84,7 +112,9 @@ async fn dashboard_and_alerts_name_only_what_an_agent_serves() {
         let named = names(&text);
         assert!(named.len() > 10, "{from}: {named:?}");
         for name in named {
-            let of = ["_bucket", "_sum", "_count"].iter().find_map(|part| name.strip_suffix(part));
+            let of = ["_bucket", "_sum", "_count"]
+                .iter()
+                .find_map(|part| name.strip_suffix(part));
             assert!(
                 listed.contains(of.unwrap_or(&name)) || listed.contains(&name),
                 "{from}: {name} is not listed"
@@ -100,9 +130,22 @@ async fn the_series_of_a_pool_and_a_drain_leave_the_page_with_them() {
     let agent = start(&desk, &["--metrics", "127.0.0.1:0"]).await;
     let site = address_of(&desk, "metrics").await;
     let has = |series: &str| get(site, "/metrics").contains(&format!("\nphalanx_{series}"));
-    assert!(has(&format!(r#"build_info{{node_id="a",version="{}"}} 1"#, env!("CARGO_PKG_VERSION"))));
+    assert!(has(&format!(
+        r#"build_info{{node_id="a",version="{}"}} 1"#,
+        env!("CARGO_PKG_VERSION")
+    )));
     for name in ["web-1", "web-2"] {
-        desk.ok(&agent, &["backends", "add", name, &reserved_port().to_string(), "--pool", "web"]);
+        desk.ok(
+            &agent,
+            &[
+                "backends",
+                "add",
+                name,
+                &reserved_port().to_string(),
+                "--pool",
+                "web",
+            ],
+        );
     }
     desk.ok(&agent, &["drain", "web-1"]);
     desk.ok(&agent, &["limits", "set", "all", "*", "1/s"]);
@@ -119,7 +162,11 @@ async fn the_series_of_a_pool_and_a_drain_leave_the_page_with_them() {
     for name in ["web-1", "web-2"] {
         desk.ok(&agent, &["backends", "remove", name, "--below-floor"]);
     }
-    for series in ["pool_backends{", "pool_backends_ready{", "drain_oldest_timestamp_seconds{"] {
+    for series in [
+        "pool_backends{",
+        "pool_backends_ready{",
+        "drain_oldest_timestamp_seconds{",
+    ] {
         until(&format!("{series} is gone"), || !has(series)).await;
     }
 }
@@ -129,29 +176,54 @@ async fn a_page_is_served_with_a_policy_that_forbids_what_it_does_not_need() {
     let desk = Desk::new();
     let agent = start(&desk, &["--ui", "127.0.0.1:0"]).await;
     let site = address_of(&desk, "live view").await;
-    for (path, kind) in [("/", "text/html"), ("/app.js", "text/javascript"), ("/style.css", "text/css")] {
+    for (path, kind) in [
+        ("/", "text/html"),
+        ("/app.js", "text/javascript"),
+        ("/style.css", "text/css"),
+    ] {
         let answer = get(site, path);
         assert_eq!(status(&answer), "200", "{path}");
-        assert!(answer.contains(&format!("\r\ncontent-type: {kind}")), "{answer}");
+        assert!(
+            answer.contains(&format!("\r\ncontent-type: {kind}")),
+            "{answer}"
+        );
         assert!(
             answer.contains("\r\ncontent-security-policy: default-src 'none'; script-src 'self'"),
             "{answer}"
         );
-        assert!(!answer.contains("http://") || !answer.contains("https://"), "{path} names another host");
+        assert!(
+            !answer.contains("http://") || !answer.contains("https://"),
+            "{path} names another host"
+        );
     }
-    for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/bin/phalanx/agent/web/page")).unwrap()
+    for file in fs::read_dir(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/src/bin/phalanx/agent/web/page"
+    ))
+    .unwrap()
     {
-        let name = file.unwrap().file_name().into_string().unwrap().replace("index.html", "");
+        let name = file
+            .unwrap()
+            .file_name()
+            .into_string()
+            .unwrap()
+            .replace("index.html", "");
         assert_eq!(status(&get(site, &format!("/{name}"))), "200", "{name}");
     }
-    for (path, expected) in
-        [("/metrics", "404"), ("/../Cargo.toml", "404"), ("/state", "200"), ("/state?type=%", "200")]
-    {
+    for (path, expected) in [
+        ("/metrics", "404"),
+        ("/../Cargo.toml", "404"),
+        ("/state", "200"),
+        ("/state?type=%", "200"),
+    ] {
         assert_eq!(status(&get(site, path)), expected, "{path}");
     }
     desk.ok(&agent, &["set", "orders", "a b", "<b>"]);
     let table = get(site, "/state?type=orders&filter=a+b");
-    assert!(table.contains(r#""key":"a b""#) && table.contains(r#""value":"<b>""#), "{table}");
+    assert!(
+        table.contains(r#""key":"a b""#) && table.contains(r#""value":"<b>""#),
+        "{table}"
+    );
     let post = format!("POST /state HTTP/1.1\r\nHost: {site}\r\nContent-Length: 0\r\n\r\n");
     assert_eq!(status(&send(site, post.as_bytes())), "405");
 }
@@ -160,11 +232,20 @@ async fn a_page_is_served_with_a_policy_that_forbids_what_it_does_not_need() {
 async fn host_names_are_refused_to_prevent_dns_rebinding() {
     let desk = Desk::new();
     let _agent = start(&desk, &["--ui", "127.0.0.1:0", "--metrics", "127.0.0.1:0"]).await;
-    for (site, path) in
-        [(address_of(&desk, "live view").await, "/live"), (address_of(&desk, " metrics").await, "/metrics")]
-    {
-        let ask = |host: &str| send(site, format!("GET {path} HTTP/1.1\r\n{host}\r\n\r\n").as_bytes());
-        assert_eq!(status(&ask(&format!("Host: evil.example:{}", site.port()))), "421");
+    for (site, path) in [
+        (address_of(&desk, "live view").await, "/live"),
+        (address_of(&desk, " metrics").await, "/metrics"),
+    ] {
+        let ask = |host: &str| {
+            send(
+                site,
+                format!("GET {path} HTTP/1.1\r\n{host}\r\n\r\n").as_bytes(),
+            )
+        };
+        assert_eq!(
+            status(&ask(&format!("Host: evil.example:{}", site.port()))),
+            "421"
+        );
         assert_eq!(status(&ask("Accept: */*")), "400");
         assert_eq!(status(&ask("Host: a b")), "400");
     }
@@ -177,14 +258,19 @@ async fn events_come_as_they_happen() {
     let site = address_of(&desk, "live view").await;
     let mut stream = TcpStream::connect(site).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
-    stream.write_all(format!("GET /live HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes()).unwrap();
+    stream
+        .write_all(format!("GET /live HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes())
+        .unwrap();
     let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
     assert!(lines.any(|line| line == "event: view"));
     assert!(lines.next().unwrap().contains(r#""node_id":"a""#));
     desk.ok(&agent, &["set", "orders", "web-1", "draining"]);
     assert!(lines.any(|line| line == "event: event"));
     let event = lines.next().unwrap();
-    assert!(event.contains(r#""kind":"state-changed""#) && event.contains("web-1"), "{event}");
+    assert!(
+        event.contains(r#""kind":"state-changed""#) && event.contains("web-1"),
+        "{event}"
+    );
 }
 
 #[tokio::test]
@@ -192,7 +278,10 @@ async fn bad_clients_are_let_go_and_others_are_served() {
     let desk = Desk::new();
     let _agent = start(&desk, &["--metrics", "127.0.0.1:0"]).await;
     let site = address_of(&desk, "metrics").await;
-    let huge = format!("GET /metrics HTTP/1.1\r\nHost: {site}\r\nX: {}\r\n\r\n", "x".repeat(1 << 20));
+    let huge = format!(
+        "GET /metrics HTTP/1.1\r\nHost: {site}\r\nX: {}\r\n\r\n",
+        "x".repeat(1 << 20)
+    );
     let answer = send(site, huge.as_bytes());
     assert!(answer.is_empty() || status(&answer) == "431", "{answer}");
     assert_eq!(status(&send(site, b"\x16\x03\x01 no http\r\n\r\n")), "400");
@@ -219,7 +308,11 @@ async fn one_host_cannot_keep_another_from_the_numbers() {
     let mut first = &slow[0];
     first.set_nonblocking(true).unwrap();
     let waits = first.read(&mut [0]).unwrap_err();
-    assert_eq!(waits.kind(), std::io::ErrorKind::WouldBlock, "the first of the others has its place still");
+    assert_eq!(
+        waits.kind(),
+        std::io::ErrorKind::WouldBlock,
+        "the first of the others has its place still"
+    );
 }
 
 /// The link by which `/proc` names a connection that the server at `site` has accepted.
@@ -227,7 +320,9 @@ fn accepted_at(site: SocketAddr) -> Option<PathBuf> {
     const ESTABLISHED: &str = "01";
     let local = format!("0100007F:{:04X}", site.port());
     let table = fs::read_to_string("/proc/net/tcp").unwrap();
-    let mut rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let mut rows = table
+        .lines()
+        .map(|line| line.split_whitespace().collect::<Vec<_>>());
     let row = rows.find(|row| row[1] == local && row[3] == ESTABLISHED && row[9] != "0")?;
     Some(format!("socket:[{}]", row[9]).into())
 }
@@ -246,7 +341,10 @@ async fn a_scrape_during_the_end_of_the_agent_is_whole_or_not_begun() {
             return false; // it was not taken on any more
         }
         let (head, page) = answer.split_once("\r\n\r\n").unwrap();
-        let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap();
+        let length = head
+            .lines()
+            .find_map(|line| line.strip_prefix("content-length: "))
+            .unwrap();
         assert_eq!(page.len().to_string(), length);
         true
     };
@@ -266,11 +364,14 @@ mod slow {
         let desk = Desk::new();
         let agent = start(&desk, &["--ui", "127.0.0.1:0"]).await;
         let site = address_of(&desk, "live view").await;
-        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        let socket =
+            socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
         socket.set_recv_buffer_size(4_096).unwrap();
         socket.connect(&site.into()).unwrap();
         let mut stream = TcpStream::from(socket);
-        stream.write_all(format!("GET /live HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes()).unwrap();
+        stream
+            .write_all(format!("GET /live HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes())
+            .unwrap();
         if !Path::new("/proc/net/tcp").exists() {
             return skip("only Linux's /proc shows whether the agent has closed its end");
         }
@@ -283,14 +384,19 @@ mod slow {
         .await;
         let is_open = || {
             let files = fs::read_dir(format!("/proc/{}/fd", agent.process.id())).unwrap();
-            files.flatten().any(|file| fs::read_link(file.path()).ok() == link)
+            files
+                .flatten()
+                .any(|file| fs::read_link(file.path()).ok() == link)
         };
         let key = "\u{1}".repeat(500); // long once it is written down
         let output = (0..5_000)
             .take_while(|_| is_open())
             .inspect(|_| _ = desk.ok(&agent, &["set", "orders", &key, "x"]))
             .count();
-        assert!((50..5_000).contains(&output), "let go after {output} changes");
+        assert!(
+            (50..5_000).contains(&output),
+            "let go after {output} changes"
+        );
         assert_eq!(status(&get(site, "/")), "200");
     }
 
@@ -300,7 +406,10 @@ mod slow {
         let port = other.local_addr().unwrap().port().to_string();
         let desk = Desk::new();
         let agent = start(&desk, &["--metrics", &port]).await;
-        until("it says so", || logged(&desk, "no metrics").is_some_and(|said| said.contains(&port))).await;
+        until("it says so", || {
+            logged(&desk, "no metrics").is_some_and(|said| said.contains(&port))
+        })
+        .await;
         desk.ok(&agent, &["members"]);
         drop(other);
         let site = address_of(&desk, "metrics").await;

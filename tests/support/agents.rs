@@ -64,7 +64,10 @@ fn print_logs(dir: &Path) {
 
 impl Desk {
     pub(crate) fn new() -> Self {
-        Self { dir: tempfile::tempdir().unwrap(), authority: Authority::generate("edge").unwrap() }
+        Self {
+            dir: tempfile::tempdir().unwrap(),
+            authority: Authority::generate("edge").unwrap(),
+        }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -83,7 +86,11 @@ impl Desk {
     /// Issues a node's certificate into the directory of its name, unless that exists.
     pub(crate) fn certify(&self, name: &str) {
         if !self.path(name).exists() {
-            self.authority.issue(&id(name)).unwrap().write_to(self.path(name)).unwrap();
+            self.authority
+                .issue(&id(name))
+                .unwrap()
+                .write_to(self.path(name))
+                .unwrap();
         }
     }
 
@@ -102,7 +109,10 @@ impl Desk {
 
     /// Gives a node a certificate with a grant, such as `operator`. Call it before `configure`.
     pub(crate) fn grant(&self, name: &str, grant: &str) {
-        let identity = self.authority.issue_granted(&id(name), &grant.parse().unwrap()).unwrap();
+        let identity = self
+            .authority
+            .issue_granted(&id(name), &grant.parse().unwrap())
+            .unwrap();
         identity.write_to(self.path(name)).unwrap();
     }
 
@@ -113,14 +123,21 @@ impl Desk {
     /// The command of any program in this directory, without the variables that an agent would obey.
     pub(crate) fn command_of(&self, program: impl AsRef<OsStr>, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
-        without_settings(&mut command).env_remove("NOTIFY_SOCKET").env_remove("XDG_RUNTIME_DIR");
+        without_settings(&mut command)
+            .env_remove("NOTIFY_SOCKET")
+            .env_remove("XDG_RUNTIME_DIR");
         command.args(arguments).current_dir(self.dir.path());
         command
     }
 
     /// Runs a command that needs no agent. Spaces separate its arguments.
     pub(crate) fn run_line(&self, line: &str) -> Outcome {
-        outcome(&self.command(&line.split_whitespace().collect::<Vec<_>>()).output().unwrap())
+        outcome(
+            &self
+                .command(&line.split_whitespace().collect::<Vec<_>>())
+                .output()
+                .unwrap(),
+        )
     }
 
     /// Starts a process whose standard error goes to a new log of that name.
@@ -167,13 +184,20 @@ impl Desk {
     /// Starts an agent that joins `seeds`, and waits until it serves.
     pub(crate) async fn start(&self, name: &str, seeds: &[&Agent]) -> Agent {
         let seeds: Vec<_> = seeds.iter().map(|seed| seed.address.as_str()).collect();
-        self.configure(name, &format!("bind-port = 0\nseeds = {seeds:?}\nzone = \"fra\""), "");
+        self.configure(
+            name,
+            &format!("bind-port = 0\nseeds = {seeds:?}\nzone = \"fra\""),
+            "",
+        );
         self.start_configured(name).await
     }
 
     pub(crate) async fn start_configured(&self, name: &str) -> Agent {
         let agent = self.serving(name, || self.spawn(name)).await;
-        assert_eq!(self.read(&format!("{name}.ready")).trim(), format!("{name} {}", agent.address));
+        assert_eq!(
+            self.read(&format!("{name}.ready")).trim(),
+            format!("{name} {}", agent.address)
+        );
         agent
     }
 
@@ -190,7 +214,10 @@ impl Desk {
         let three = self.start("lb-3", &[&one]).await;
         let agents = [one, two, three];
         for agent in &agents {
-            until("all see all", || self.status(agent, &["lb-1", "lb-2", "lb-3"]) == ["alive"; 3]).await;
+            until("all see all", || {
+                self.status(agent, &["lb-1", "lb-2", "lb-3"]) == ["alive"; 3]
+            })
+            .await;
         }
         agents
     }
@@ -198,7 +225,10 @@ impl Desk {
     pub(crate) fn run(&self, agent: &Agent, arguments: &[&str], input: &str) -> Outcome {
         let mut command = self.command(arguments);
         command.env("PHALANX_SOCKET", &agent.socket);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let _ = child.stdin.take().unwrap().write_all(input.as_bytes()); // most do not read it
         outcome(&child.wait_with_output().unwrap())
@@ -222,8 +252,13 @@ impl Desk {
     #[track_caller]
     pub(crate) fn json(&self, agent: &Agent, arguments: &[&str]) -> Value {
         let out = self.ok(agent, &[arguments, &["--json"]].concat());
-        let reply: Value = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
-        assert_eq!((&reply["ok"], &reply["command"]), (&json!(true), &json!(arguments[0])), "{out}");
+        let reply: Value =
+            serde_json::from_str(&out).unwrap_or_else(|error| panic!("{error}: {out}"));
+        assert_eq!(
+            (&reply["ok"], &reply["command"]),
+            (&json!(true), &json!(arguments[0])),
+            "{out}"
+        );
         reply
     }
 
@@ -231,9 +266,14 @@ impl Desk {
     pub(crate) fn status(&self, agent: &Agent, nodes: &[&str]) -> Vec<String> {
         let reply = self.json(agent, &["members"]);
         let of = |node: &&str| {
-            let member =
-                reply["members"].as_array().unwrap().iter().find(|member| member["node_id"] == **node);
-            member.map_or("unknown", |member| member["status"].as_str().unwrap()).to_owned()
+            let member = reply["members"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .find(|member| member["node_id"] == **node);
+            member
+                .map_or("unknown", |member| member["status"].as_str().unwrap())
+                .to_owned()
         };
         nodes.iter().map(of).collect()
     }

@@ -19,7 +19,9 @@ pub(crate) fn initials(config: &quinn::ClientConfig, door: SocketAddr) -> Vec<Ve
     let settings = Arc::new(quinn::EndpointConfig::default());
     let mut endpoint = quinn_proto::Endpoint::new(settings, None, true, None);
     let now = Instant::now();
-    let (_, mut connection) = endpoint.connect(now, config.clone(), door, "phalanx.cluster").unwrap();
+    let (_, mut connection) = endpoint
+        .connect(now, config.clone(), door, "phalanx.cluster")
+        .unwrap();
     let mut packets = Vec::new();
     let mut buffer = Vec::new();
     while let Some(transmit) = connection.poll_transmit(now, 1, &mut buffer) {

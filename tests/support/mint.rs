@@ -9,8 +9,8 @@ use std::{
 
 use phalanx::Identity;
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose as Eku, IsCa,
-    KeyPair, KeyUsagePurpose, SanType,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose as Eku,
+    IsCa, KeyPair, KeyUsagePurpose, SanType,
 };
 #[cfg(feature = "aws-lc-rs")]
 use rustls::crypto::aws_lc_rs as backend;
@@ -51,7 +51,11 @@ impl Mint {
     }
 
     /// A good certificate for the name, but for what `change` does to it.
-    pub(crate) fn certificate(&self, name: &str, change: impl FnOnce(&mut CertificateParams)) -> Certificate {
+    pub(crate) fn certificate(
+        &self,
+        name: &str,
+        change: impl FnOnce(&mut CertificateParams),
+    ) -> Certificate {
         let mut params = CertificateParams::default();
         params.subject_alt_names = vec![uri(name)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -59,7 +63,11 @@ impl Mint {
         change(&mut params);
         let key = KeyPair::generate().unwrap();
         let leaf = params.signed_by(&key, &self.0).unwrap();
-        Certificate { chain: vec![leaf.der().clone()], key, pem: leaf.pem() }
+        Certificate {
+            chain: vec![leaf.der().clone()],
+            key,
+            pem: leaf.pem(),
+        }
     }
 
     /// A revocation list with that number and one serial number on it, to be followed by another in `next`.
@@ -78,7 +86,12 @@ impl Mint {
             }],
             key_identifier_method: rcgen::KeyIdMethod::Sha256,
         };
-        params.signed_by(&self.0).unwrap().pem().unwrap().into_bytes()
+        params
+            .signed_by(&self.0)
+            .unwrap()
+            .pem()
+            .unwrap()
+            .into_bytes()
     }
 
     /// Its own certificate, as nodes are given it.
@@ -92,7 +105,12 @@ impl Mint {
 
     pub(crate) fn identity_of(&self, shown: &Certificate) -> Identity {
         let ca = self.0.pem();
-        Identity::from_pem(ca.as_bytes(), shown.pem.as_bytes(), shown.key.serialize_pem().as_bytes()).unwrap()
+        Identity::from_pem(
+            ca.as_bytes(),
+            shown.pem.as_bytes(),
+            shown.key.serialize_pem().as_bytes(),
+        )
+        .unwrap()
     }
 }
 
@@ -111,25 +129,40 @@ pub(crate) fn uri(text: &str) -> SanType {
 
 /// How a member's door shut on a bare client that shows `shown`, or nothing: the code, whether it is a QUIC
 /// application's (else a TLS alert's), and the reason.
-pub(crate) async fn knock(door: SocketAddr, shown: Option<&Certificate>, alpn: &str) -> (u64, bool, String) {
+pub(crate) async fn knock(
+    door: SocketAddr,
+    shown: Option<&Certificate>,
+    alpn: &str,
+) -> (u64, bool, String) {
     let config = quinn::crypto::rustls::QuicClientConfig::try_from(client(shown, &[alpn])).unwrap();
     let endpoint = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-    let connecting =
-        endpoint.connect_with(quinn::ClientConfig::new(Arc::new(config)), door, "phalanx.cluster").unwrap();
+    let connecting = endpoint
+        .connect_with(
+            quinn::ClientConfig::new(Arc::new(config)),
+            door,
+            "phalanx.cluster",
+        )
+        .unwrap();
     let ended = async {
         match connecting.await {
             Ok(connection) => connection.closed().await,
             Err(error) => error,
         }
     };
-    let error = tokio::time::timeout(Duration::from_secs(20), ended).await.expect("the door stays open");
+    let error = tokio::time::timeout(Duration::from_secs(20), ended)
+        .await
+        .expect("the door stays open");
     match error {
-        quinn::ConnectionError::ApplicationClosed(close) => {
-            (close.error_code.into_inner(), true, String::from_utf8_lossy(&close.reason).into_owned())
-        }
-        quinn::ConnectionError::ConnectionClosed(close) => {
-            (close.error_code.into(), false, String::from_utf8_lossy(&close.reason).into_owned())
-        }
+        quinn::ConnectionError::ApplicationClosed(close) => (
+            close.error_code.into_inner(),
+            true,
+            String::from_utf8_lossy(&close.reason).into_owned(),
+        ),
+        quinn::ConnectionError::ConnectionClosed(close) => (
+            close.error_code.into(),
+            false,
+            String::from_utf8_lossy(&close.reason).into_owned(),
+        ),
         other => panic!("{other}"),
     }
 }
@@ -143,7 +176,9 @@ pub(crate) fn client(shown: Option<&Certificate>, alpn: &[&str]) -> rustls::Clie
         .with_custom_certificate_verifier(Arc::new(Anybody));
     let mut config = match shown {
         None => config.with_no_client_auth(),
-        Some(shown) => config.with_client_auth_cert(shown.chain.clone(), secret(shown)).unwrap(),
+        Some(shown) => config
+            .with_client_auth_cert(shown.chain.clone(), secret(shown))
+            .unwrap(),
     };
     config.alpn_protocols = alpn.iter().map(|name| (*name).into()).collect();
     config
@@ -194,7 +229,12 @@ fn checked(
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, rustls::Error> {
-    verify_tls13_signature(message, certificate, signed, &provider().signature_verification_algorithms)
+    verify_tls13_signature(
+        message,
+        certificate,
+        signed,
+        &provider().signature_verification_algorithms,
+    )
 }
 
 fn no_tls12() -> rustls::Error {
@@ -232,7 +272,9 @@ impl ServerCertVerifier for Anybody {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
+        provider()
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
@@ -269,6 +311,8 @@ impl ClientCertVerifier for Anybody {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
+        provider()
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }

@@ -33,7 +33,10 @@ impl Host {
 
     /// This host with another hosts file.
     pub(crate) fn with_names(&self, names: &Path) -> Self {
-        Self { names: Some(names.into()), ..self.clone() }
+        Self {
+            names: Some(names.into()),
+            ..self.clone()
+        }
     }
 
     /// A command that runs `program` on this host.
@@ -42,7 +45,9 @@ impl Host {
         command.args(["netns", "exec", &self.name]);
         if let Some(names) = &self.names {
             // Nobody else sees this: `ip` runs each program with mounts of its own.
-            command.args(["sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]).arg(names);
+            command
+                .args(["sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""])
+                .arg(names);
         }
         command.arg(program);
         command
@@ -50,7 +55,10 @@ impl Host {
 
     /// Runs commands of `ip`, one a line.
     pub(crate) fn ip(&self, commands: &str) {
-        feed(Command::new("ip").args(["-n", &self.name, "-batch", "-"]), commands);
+        feed(
+            Command::new("ip").args(["-n", &self.name, "-batch", "-"]),
+            commands,
+        );
     }
 
     /// Gives the rules of its `nft`.
@@ -60,8 +68,9 @@ impl Host {
 
     /// Sets variables of its kernel, by their paths below `/proc/sys/net/ipv4`.
     pub(crate) fn set(&self, variables: &[(&str, u8)]) {
-        let lines =
-            variables.iter().map(|(name, value)| format!("echo {value} > /proc/sys/net/ipv4/{name}\n"));
+        let lines = variables
+            .iter()
+            .map(|(name, value)| format!("echo {value} > /proc/sys/net/ipv4/{name}\n"));
         feed(self.command("sh").arg("-e"), &lines.collect::<String>());
     }
 }
@@ -80,10 +89,18 @@ impl Net {
             return None;
         }
         remove_leftovers();
-        let name = format!("{NAME}{}-{}", std::process::id(), NEXT.fetch_add(1, Relaxed));
-        let mut net = Self { name, hosts: Vec::new() };
+        let name = format!(
+            "{NAME}{}-{}",
+            std::process::id(),
+            NEXT.fetch_add(1, Relaxed)
+        );
+        let mut net = Self {
+            name,
+            hosts: Vec::new(),
+        };
         let probe = format!("{}-probe", net.name);
-        let made = run(Command::new("ip").args(["netns", "add", &probe])).expect("ip was there a moment ago");
+        let made = run(Command::new("ip").args(["netns", "add", &probe]))
+            .expect("ip was there a moment ago");
         if !made.status.success() {
             let fault = String::from_utf8_lossy(&made.stderr).trim().to_owned();
             skip(&format!("network namespaces need root: {fault}"));
@@ -96,7 +113,10 @@ impl Net {
     /// One more host, without any cable.
     pub(crate) fn host(&mut self, name: &str) -> Host {
         let host = Host::new(format!("{}-{name}", self.name));
-        feed(Command::new("ip").args(["-batch", "-"]), &format!("netns add {}", host.name));
+        feed(
+            Command::new("ip").args(["-batch", "-"]),
+            &format!("netns add {}", host.name),
+        );
         self.hosts.push(host.clone());
         host.ip("link set lo up");
         host
@@ -105,7 +125,11 @@ impl Net {
     /// A host that passes packets on between those plugged into it.
     pub(crate) fn router(&mut self, name: &str) -> Host {
         let router = self.host(name);
-        router.set(&[("ip_forward", 1), ("conf/all/rp_filter", 0), ("conf/default/rp_filter", 0)]);
+        router.set(&[
+            ("ip_forward", 1),
+            ("conf/all/rp_filter", 0),
+            ("conf/default/rp_filter", 0),
+        ]);
         router
     }
 
@@ -147,9 +171,16 @@ impl Drop for Net {
 
 /// Removes the hosts of runs that were killed before they could do so.
 fn remove_leftovers() {
-    let Some(list) = run(Command::new("ip").args(["netns", "list"])) else { return };
-    for name in String::from_utf8_lossy(&list.stdout).lines().filter_map(|line| line.split(' ').next()) {
-        let process = name.strip_prefix(NAME).and_then(|rest| rest.split('-').next());
+    let Some(list) = run(Command::new("ip").args(["netns", "list"])) else {
+        return;
+    };
+    for name in String::from_utf8_lossy(&list.stdout)
+        .lines()
+        .filter_map(|line| line.split(' ').next())
+    {
+        let process = name
+            .strip_prefix(NAME)
+            .and_then(|rest| rest.split('-').next());
         if process.is_some_and(|process| !Path::new("/proc").join(process).exists()) {
             // Their processes ended with their input. Another run may be at the same.
             let _ = run(Command::new("ip").args(["netns", "delete", name]));
@@ -164,9 +195,17 @@ fn run(command: &mut Command) -> Option<Output> {
 
 /// Runs a program that must succeed, on that input.
 fn feed(command: &mut Command, input: &str) {
-    let command = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let command = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    child
+        .stdin
+        .take()
+        .unwrap()
+        .write_all(input.as_bytes())
+        .unwrap();
     let output = child.wait_with_output().unwrap();
     let fault = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{command:?}: {fault}\n{input}");

@@ -8,8 +8,8 @@ use std::{
 };
 
 use phalanx::{
-    Applied, Authority, Cluster, ClusterEvent, Config, EventData, EventKind, Identity, NodeId, StateProvider,
-    StateType, SyncableState,
+    Applied, Authority, Cluster, ClusterEvent, Config, EventData, EventKind, Identity, NodeId,
+    StateProvider, StateType, SyncableState,
 };
 
 use crate::support::wait::until;
@@ -37,7 +37,10 @@ pub(crate) fn config(identity: Identity, seeds: &[&Cluster]) -> Config {
     config.ping_timeout = Duration::from_millis(100);
     config.suspicion_mult = 15;
     config.push_pull_interval = Duration::from_secs(2);
-    config.seeds = seeds.iter().map(|seed| seed.local_node().address.to_string()).collect();
+    config.seeds = seeds
+        .iter()
+        .map(|seed| seed.local_node().address.to_string())
+        .collect();
     config.identity = Some(identity);
     config
 }
@@ -58,27 +61,38 @@ pub(crate) async fn fleet(authority: &Authority, size: usize) -> Vec<Cluster> {
 }
 
 /// The same with what `set` sets.
-pub(crate) async fn fleet_of(authority: &Authority, size: usize, set: fn(Config) -> Config) -> Vec<Cluster> {
+pub(crate) async fn fleet_of(
+    authority: &Authority,
+    size: usize,
+    set: fn(Config) -> Config,
+) -> Vec<Cluster> {
     let mut fleet: Vec<Cluster> = Vec::new();
     for number in 0..size {
         let seeds: Vec<_> = fleet.first().into_iter().collect();
         fleet.push(started(set(node(authority, &format!("n{number}"), &seeds))).await);
     }
-    until("all see all", || fleet.iter().all(|node| node.cluster_size() == size)).await;
+    until("all see all", || {
+        fleet.iter().all(|node| node.cluster_size() == size)
+    })
+    .await;
     fleet
 }
 
 /// A record's value as text.
 pub(crate) fn text(cluster: &Cluster, of: &StateType, key: &str) -> Option<String> {
-    cluster.get(of, key).map(|record| record.value.decode().unwrap())
+    cluster
+        .get(of, key)
+        .map(|record| record.value.decode().unwrap())
 }
 
 /// Proof that a cluster goes on serving: one more node joins it, and what that one writes arrives.
 pub(crate) async fn still_serves(cluster: &Cluster, authority: &Authority, name: &str) {
     let good = started(node(authority, name, &[cluster])).await;
     good.broadcast("proof", name, name).unwrap();
-    until("the cluster goes on serving", || text(cluster, &"proof".into(), name).as_deref() == Some(name))
-        .await;
+    until("the cluster goes on serving", || {
+        text(cluster, &"proof".into(), name).as_deref() == Some(name)
+    })
+    .await;
     good.stop().await.unwrap();
 }
 
@@ -111,7 +125,12 @@ impl Log {
     }
 
     pub(crate) fn kinds(&self) -> Vec<EventKind> {
-        self.0.lock().unwrap().iter().map(|event| event.kind).collect()
+        self.0
+            .lock()
+            .unwrap()
+            .iter()
+            .map(|event| event.kind)
+            .collect()
     }
 }
 

@@ -25,11 +25,16 @@ pub(crate) fn reserved_port() -> SocketAddr {
 /// their process ends. The UDP port is probed at another address, since a child that is being forked would keep a probe open.
 pub(crate) fn reserved_udp_port() -> SocketAddr {
     for port in 12_000..30_000 {
-        let Ok(claim) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) else { continue };
+        let Ok(claim) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) else {
+            continue;
+        };
         std::mem::forget(claim);
         // A host without that address, such as a Mac, has to do without the probe.
         let probe = UdpSocket::bind((Ipv4Addr::new(127, 0, 79, 1), port));
-        if probe.err().is_none_or(|error| error.kind() == ErrorKind::AddrNotAvailable) {
+        if probe
+            .err()
+            .is_none_or(|error| error.kind() == ErrorKind::AddrNotAvailable)
+        {
             return (Ipv4Addr::LOCALHOST, port).into();
         }
     }

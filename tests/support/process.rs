@@ -35,7 +35,11 @@ pub(crate) struct Worker {
 impl Process {
     #[track_caller]
     pub(crate) fn spawn(command: &mut Command) -> Self {
-        Self(command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}")))
+        Self(
+            command
+                .spawn()
+                .unwrap_or_else(|error| panic!("{command:?}: {error}")),
+        )
     }
 
     pub(crate) fn id(&self) -> u32 {
@@ -48,7 +52,10 @@ impl Process {
 
     /// Sends a signal, such as `TERM`.
     pub(crate) fn signal(&self, name: &str) {
-        let sent = Command::new("kill").arg(format!("-{name}")).arg(self.id().to_string()).status();
+        let sent = Command::new("kill")
+            .arg(format!("-{name}"))
+            .arg(self.id().to_string())
+            .status();
         assert!(sent.unwrap().success());
     }
 
@@ -72,7 +79,11 @@ impl Drop for Process {
 
 pub(crate) fn outcome(output: &Output) -> Outcome {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-    Outcome { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
+    Outcome {
+        code: output.status.code(),
+        out: text(&output.stdout),
+        err: text(&output.stderr),
+    }
 }
 
 /// Keeps the variables of the tests, such as `PHALANX_ALL_CASES`, from a node. It would take them for settings.
@@ -113,11 +124,19 @@ pub(crate) fn alone_in(mut command: Command, test: &str) -> Command {
 impl Worker {
     pub(crate) fn start(command: Command) -> Self {
         let mut command = tokio::process::Command::from(command);
-        let mut child =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
         let stdin = child.stdin.take().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        Self { child, stdin, lines }
+        Self {
+            child,
+            stdin,
+            lines,
+        }
     }
 
     pub(crate) fn id(&self) -> u32 {
@@ -128,18 +147,28 @@ impl Worker {
     pub(crate) async fn line(&mut self) -> String {
         let next = async {
             loop {
-                let line = self.lines.next_line().await.unwrap().expect("the worker has died");
+                let line = self
+                    .lines
+                    .next_line()
+                    .await
+                    .unwrap()
+                    .expect("the worker has died");
                 // The test runner writes on the same line before the worker.
                 if let Some((_, said)) = line.split_once(MARK) {
                     return said.to_owned();
                 }
             }
         };
-        tokio::time::timeout(LIMIT, next).await.expect("the worker says nothing")
+        tokio::time::timeout(LIMIT, next)
+            .await
+            .expect("the worker says nothing")
     }
 
     pub(crate) async fn ask(&mut self, question: &str) -> String {
-        self.stdin.write_all(format!("{question}\n").as_bytes()).await.unwrap();
+        self.stdin
+            .write_all(format!("{question}\n").as_bytes())
+            .await
+            .unwrap();
         self.line().await
     }
 

@@ -33,7 +33,10 @@ impl Wait {
     }
 
     pub(crate) fn within(limit: Duration) -> Self {
-        Self { begun: Instant::now(), limit }
+        Self {
+            begun: Instant::now(),
+            limit,
+        }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {

@@ -44,14 +44,21 @@ fn assert_private_is_untouched(desk: &Desk) {
     assert_eq!(fs::read_dir(desk.path("private")).unwrap().count(), 1);
     for entry in fs::read_dir(desk.path("out")).unwrap().map(Result::unwrap) {
         if entry.file_type().is_ok_and(|kind| kind.is_file()) {
-            assert_ne!(fs::read_to_string(entry.path()).unwrap_or_default(), SECRET, "{entry:?}");
+            assert_ne!(
+                fs::read_to_string(entry.path()).unwrap_or_default(),
+                SECRET,
+                "{entry:?}"
+            );
         }
     }
 }
 
 /// Starts an agent that renders `out/web`, and lists a backend there.
 async fn start_template(desk: &Desk) -> Agent {
-    desk.write("web.tmpl", "{% for backend in backends %}{{ backend.name }}{% endfor %}");
+    desk.write(
+        "web.tmpl",
+        "{% for backend in backends %}{{ backend.name }}{% endfor %}",
+    );
     let template = "[[template]]\nsource = 'web.tmpl'\ntarget = 'out/web'\ncommand = 'true'";
     desk.configure("lb-1", "bind-port = 0", template);
     let agent = desk.start_configured("lb-1").await;
@@ -83,13 +90,21 @@ fn no_operation_follows_another_users_link_in_any_part_of_a_path() {
     let assert_refused = |operations: &[Operation], path: &str| {
         for (number, operation) in operations.iter().enumerate() {
             let error = operation(&desk.path(path)).unwrap_err().to_string();
-            assert!(error.contains(REFUSAL), "operation {number} on {path}: {error}");
+            assert!(
+                error.contains(REFUSAL),
+                "operation {number} on {path}: {error}"
+            );
         }
     };
     for path in ["out/file", "out/missing", "own-file"] {
         assert_refused(&of_targets, path);
     }
-    for path in ["out/folder/file", "out/folder/missing", "own-folder/file", "out/folder/../private/file"] {
+    for path in [
+        "out/folder/file",
+        "out/folder/missing",
+        "own-folder/file",
+        "out/folder/../private/file",
+    ] {
         assert_refused(&of_targets, path);
         assert_refused(&of_names, path);
     }
@@ -98,16 +113,23 @@ fn no_operation_follows_another_users_link_in_any_part_of_a_path() {
 
 #[tokio::test]
 async fn a_generated_file_behind_another_users_link_is_neither_written_nor_backed_up() {
-    for (link, target) in [("out/web", "private/file"), ("out/.web.phalanx-pending", "private/file")] {
+    for (link, target) in [
+        ("out/web", "private/file"),
+        ("out/.web.phalanx-pending", "private/file"),
+    ] {
         let Some(desk) = desk() else { return };
         plant(&desk, link, target);
         let agent = start_template(&desk).await;
-        until("the agent names the link", || desk.log("lb-1").contains(REFUSAL)).await;
+        until("the agent names the link", || {
+            desk.log("lb-1").contains(REFUSAL)
+        })
+        .await;
         assert_private_is_untouched(&desk);
 
         fs::remove_file(desk.path(link)).unwrap();
         desk.run(&agent, &["backends", "add", "web-2", "127.0.0.1:2"], "");
-        let is_written = || fs::read_to_string(desk.path("out/web")).is_ok_and(|text| text.contains("web-2"));
+        let is_written =
+            || fs::read_to_string(desk.path("out/web")).is_ok_and(|text| text.contains("web-2"));
         until("it writes the file once the link is gone", is_written).await;
     }
 }
@@ -121,7 +143,10 @@ async fn links_in_place_of_hidden_files_are_not_followed() {
     }
     plant(&desk, "out/.web.phalanx-in-use", "private/missing");
     let _agent = start_template(&desk).await;
-    until("the file is written", || desk.read("out/web").contains("web-1")).await;
+    until("the file is written", || {
+        desk.read("out/web").contains("web-1")
+    })
+    .await;
     assert_private_is_untouched(&desk);
 }
 
@@ -129,10 +154,17 @@ async fn links_in_place_of_hidden_files_are_not_followed() {
 async fn a_state_file_behind_another_users_link_is_not_written() {
     let Some(desk) = desk() else { return };
     plant(&desk, "out/lb-1.state", "private/missing");
-    desk.configure("lb-1", "bind-port = 0\nstate-dir = 'out'\npersist-state = true", "");
+    desk.configure(
+        "lb-1",
+        "bind-port = 0\nstate-dir = 'out'\npersist-state = true",
+        "",
+    );
     let agent = desk.start_configured("lb-1").await;
     desk.run(&agent, &["set", "notes", "key", "value"], "");
-    until("the agent names the link", || desk.log("lb-1").contains(REFUSAL)).await;
+    until("the agent names the link", || {
+        desk.log("lb-1").contains(REFUSAL)
+    })
+    .await;
     assert_private_is_untouched(&desk);
 }
 
@@ -151,7 +183,12 @@ fn no_command_writes_into_a_folder_behind_another_users_link() {
         "agent --config lb-1.toml --ready-file out/folder/file",
     ] {
         let ran = desk.run_line(line);
-        assert!(ran.code != Some(0) && ran.err.contains(REFUSAL), "{line}\n{}{}", ran.out, ran.err);
+        assert!(
+            ran.code != Some(0) && ran.err.contains(REFUSAL),
+            "{line}\n{}{}",
+            ran.out,
+            ran.err
+        );
     }
     assert_private_is_untouched(&desk);
 }

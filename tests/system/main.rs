@@ -4,7 +4,11 @@
 //! `ENVOY`, `NGINX`, `TRAEFIK` and `CADDY` name programs that are not on the `PATH`.
 
 #![cfg(target_os = "linux")]
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and waits on real time")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "a test may fail, and waits on real time"
+)]
 
 mod abuse;
 mod balancers;

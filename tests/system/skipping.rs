@@ -13,9 +13,21 @@ fn a_skipped_test_is_shown_and_fails_where_all_are_required() {
 
     let tolerant = outcome(&harness.env_remove(REQUIRE_ALL).output().unwrap());
     assert_eq!(tolerant.code, Some(0), "{}", tolerant.out);
-    assert!(tolerant.err.contains(&format!("SKIPPED {test}: RELEASED_PHALANX")), "{}", tolerant.err);
+    assert!(
+        tolerant
+            .err
+            .contains(&format!("SKIPPED {test}: RELEASED_PHALANX")),
+        "{}",
+        tolerant.err
+    );
 
     let strict = outcome(&harness.env(REQUIRE_ALL, "1").output().unwrap());
     assert_eq!(strict.code, Some(101), "{}", strict.out);
-    assert!(strict.err.contains("no test may be skipped: RELEASED_PHALANX"), "{}", strict.err);
+    assert!(
+        strict
+            .err
+            .contains("no test may be skipped: RELEASED_PHALANX"),
+        "{}",
+        strict.err
+    );
 }

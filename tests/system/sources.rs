@@ -40,28 +40,43 @@ fn put(desk: &Desk, name: &str, text: &str) {
 }
 
 fn rows(agent: &Agent, command: &str) -> Vec<Value> {
-    serde_json::from_value(agent.connect().ask(&json!({ "command": command }))[command].take()).unwrap()
+    serde_json::from_value(agent.connect().ask(&json!({ "command": command }))[command].take())
+        .unwrap()
 }
 
 /// The backends of a pool, by name.
 fn pool(agent: &Agent, pool: &str) -> BTreeMap<String, Value> {
-    let rows = rows(agent, "backends").into_iter().filter(|row| row["entry"]["pool"] == pool);
-    rows.map(|row| (row["name"].as_str().unwrap().into(), row)).collect()
+    let rows = rows(agent, "backends")
+        .into_iter()
+        .filter(|row| row["entry"]["pool"] == pool);
+    rows.map(|row| (row["name"].as_str().unwrap().into(), row))
+        .collect()
 }
 
 /// The names in a pool, each with its state unless that is `ready`.
 fn listed(agent: &Agent, name: &str) -> String {
     let word = |(name, row): (String, Value)| format!("{name}:{}", row["state"].as_str().unwrap());
-    pool(agent, name).into_iter().map(word).collect::<Vec<_>>().join(" ").replace(":ready", "")
+    pool(agent, name)
+        .into_iter()
+        .map(word)
+        .collect::<Vec<_>>()
+        .join(" ")
+        .replace(":ready", "")
 }
 
 async fn until_listed(agent: &Agent, pool: &str, wanted: &str) {
-    until(&format!("pool {pool} has {wanted}"), || listed(agent, pool) == wanted).await;
+    until(&format!("pool {pool} has {wanted}"), || {
+        listed(agent, pool) == wanted
+    })
+    .await;
 }
 
 async fn until_says(agent: &Agent, source: &str, text: &str) {
     let says = |row: &Value| row["source"] == source && row["why"].as_str().unwrap().contains(text);
-    until(&format!("source {source} says {text}"), || rows(agent, "sources").iter().any(says)).await;
+    until(&format!("source {source} says {text}"), || {
+        rows(agent, "sources").iter().any(says)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -72,12 +87,21 @@ async fn a_failing_command_is_never_an_empty_list() {
         "list",
         r"printf '\357\273\277# two\r\na 127.0.0.1:81 weight=5 zone=fra rack=7\r\n\r\n::1\n::1'",
     );
-    let agent = start(&desk, "lb-1", "", &source("web", "command = 'sh list'\nport = 80\ntimeout = 2")).await;
+    let agent = start(
+        &desk,
+        "lb-1",
+        "",
+        &source("web", "command = 'sh list'\nport = 80\ntimeout = 2"),
+    )
+    .await;
     until_listed(&agent, "web", "a web---1-80").await;
     let entry = json!({ "address": "127.0.0.1:81", "weight": 5, "zone": "fra", "pool": "web", "labels": { "rack": "7" } });
     assert_eq!(pool(&agent, "web")["a"]["entry"], entry);
     for (script, says) in [
-        ("echo ::1; echo denied >&2; exit 7", "exit status: 7: denied"),
+        (
+            "echo ::1; echo denied >&2; exit 7",
+            "exit status: 7: denied",
+        ),
         ("true", "prints no backend"),
         ("echo ::1; echo error", "line 2"),
         ("echo a ::1; echo a 127.0.0.1", "another address"),
@@ -88,7 +112,10 @@ async fn a_failing_command_is_never_an_empty_list() {
         until_says(&agent, "web", says).await;
         assert_eq!(listed(&agent, "web"), "a web---1-80", "{script}");
     }
-    assert!(desk.log("lb-1").contains("a source fails") && desk.ok(&agent, &["sources"]).contains("failing"));
+    assert!(
+        desk.log("lb-1").contains("a source fails")
+            && desk.ok(&agent, &["sources"]).contains("failing")
+    );
     assert!(
         agent
             .connect()
@@ -97,26 +124,48 @@ async fn a_failing_command_is_never_an_empty_list() {
             .contains("1 source not followed: web")
     );
     assert!(!desk.ok(&agent, &["export"]).contains("[[backend]]"));
-    assert!(desk.ok(&agent, &["apply", "-", "--prune", "--allow-empty"]).starts_with("nothing to change"));
     assert!(
-        desk.run(&agent, &["apply", "-"], "[[backend]]\nname = 'a'\nzone = 'x'")
-            .err
-            .contains("source web keeps")
+        desk.ok(&agent, &["apply", "-", "--prune", "--allow-empty"])
+            .starts_with("nothing to change")
+    );
+    assert!(
+        desk.run(
+            &agent,
+            &["apply", "-"],
+            "[[backend]]\nname = 'a'\nzone = 'x'"
+        )
+        .err
+        .contains("source web keeps")
     );
 }
 
 #[tokio::test]
 async fn short_names_of_seeds_and_sources_follow_the_search_domains() {
-    let Some(mut net) = Net::new(&["ip"]) else { return };
+    let Some(mut net) = Net::new(&["ip"]) else {
+        return;
+    };
     if !require("dnsmasq", "--version") {
         return;
     }
     let (host, desk) = (net.host("lb"), Desk::new());
-    desk.write("resolv.conf", "nameserver 127.0.0.1\nsearch empty.test fra.test\noptions ndots:5\n");
+    desk.write(
+        "resolv.conf",
+        "nameserver 127.0.0.1\nsearch empty.test fra.test\noptions ndots:5\n",
+    );
     let on_host = |name: &str, program: &str, arguments: &str| {
         let mut command = host.command("sh"); // it has mounts of its own
-        command.args(["-c", "mount --bind resolv.conf /etc/resolv.conf && exec \"$@\"", "-", program]);
-        desk.logged(name, command.args(arguments.split(' ')).current_dir(desk.dir.path()))
+        command.args([
+            "-c",
+            "mount --bind resolv.conf /etc/resolv.conf && exec \"$@\"",
+            "-",
+            program,
+        ]);
+        desk.logged(
+            name,
+            command
+                .args(arguments.split(' '))
+                .current_dir(desk.dir.path()),
+        )
     };
     let records = "-d -C /dev/null --no-resolv --no-hosts --local=/test/ --srv-host=_phalanx._udp.fra.test,lb.test,7001 \
                    --host-record=lb.test,127.0.0.1 --host-record=lb.test.fra.test,127.0.0.2";
@@ -125,16 +174,29 @@ async fn short_names_of_seeds_and_sources_follow_the_search_domains() {
         source("service", "dns = '_phalanx._udp'"),
         source("short", "dns = 'lb.test'\nport = 80"),
         source("full", "dns = 'lb.test.'\nport = 80"),
-        source("own", "dns = 'lb.test'\nport = 80\nname-server = '127.0.0.1'"),
+        source(
+            "own",
+            "dns = 'lb.test'\nport = 80\nname-server = '127.0.0.1'",
+        ),
     ];
     desk.configure("lb-1", "bind-port = 7001", &sources.concat());
-    desk.configure("lb-2", "bind-port = 7002\nseeds = ['dns+srv://_phalanx._udp']", "");
+    desk.configure(
+        "lb-2",
+        "bind-port = 7002\nseeds = ['dns+srv://_phalanx._udp']",
+        "",
+    );
     let mut agents = Vec::new();
     for name in ["lb-1", "lb-2"] {
         let line = format!("agent --config {name}.toml");
-        agents.push(desk.serving(name, || desk.agent(name, on_host(name, PHALANX, &line))).await);
+        agents.push(
+            desk.serving(name, || desk.agent(name, on_host(name, PHALANX, &line)))
+                .await,
+        );
     }
-    until("the seed is found", || desk.status(&agents[1], &["lb-1"]) == ["alive"]).await;
+    until("the seed is found", || {
+        desk.status(&agents[1], &["lb-1"]) == ["alive"]
+    })
+    .await;
     until_listed(&agents[0], "service", "service-127.0.0.1-7001").await;
     until_listed(&agents[0], "short", "short-127.0.0.2-80").await;
     until_listed(&agents[0], "full", "full-127.0.0.1-80").await;
@@ -142,21 +204,42 @@ async fn short_names_of_seeds_and_sources_follow_the_search_domains() {
 }
 
 #[tokio::test]
-async fn a_source_shrinks_a_pool_at_once_but_never_empties_it_and_keeps_what_operators_have_ordered() {
+async fn a_source_shrinks_a_pool_at_once_but_never_empties_it_and_keeps_what_operators_have_ordered()
+ {
     let desk = Desk::new();
-    put(&desk, "list", "a 127.0.0.1:1\nb 127.0.0.1:2\nc 127.0.0.1:3\nd 127.0.0.1:4");
-    let settings = format!("min-ready = 2\n{}", source("web", "command = 'cat list'\nallow-empty = true"));
+    put(
+        &desk,
+        "list",
+        "a 127.0.0.1:1\nb 127.0.0.1:2\nc 127.0.0.1:3\nd 127.0.0.1:4",
+    );
+    let settings = format!(
+        "min-ready = 2\n{}",
+        source("web", "command = 'cat list'\nallow-empty = true")
+    );
     let agent = start(&desk, "lb-1", "", &settings).await;
     until_listed(&agent, "web", "a b c d").await;
-    for order in [&["disable", "a"][..], &["weight", "d", "3"], &["backends", "add", "hand", "127.0.0.1:9"]] {
+    for order in [
+        &["disable", "a"][..],
+        &["weight", "d", "3"],
+        &["backends", "add", "hand", "127.0.0.1:9"],
+    ] {
         desk.ok(&agent, order);
     }
     put(&desk, "list", "");
     until_listed(&agent, "web", "b c d").await;
-    until_says(&agent, "web", "b and 2 more are gone, but kept by the floor").await;
+    until_says(
+        &agent,
+        "web",
+        "b and 2 more are gone, but kept by the floor",
+    )
+    .await;
     put(&desk, "list", "d 127.0.0.1:4");
     until_listed(&agent, "web", "d").await;
-    put(&desk, "list", "a 127.0.0.1:1\nb 127.0.0.1:2\nd 127.0.0.1:4 weight=9\nhand 127.0.0.1:5");
+    put(
+        &desk,
+        "list",
+        "a 127.0.0.1:1\nb 127.0.0.1:2\nd 127.0.0.1:4 weight=9\nhand 127.0.0.1:5",
+    );
     until_listed(&agent, "web", "a:disabled b d").await;
     until_says(&agent, "web", "hand is listed by hand").await;
     assert_eq!(pool(&agent, "web")["d"]["entry"]["weight"], 3);
@@ -181,13 +264,19 @@ async fn pools_follow_all_records_of_dnsmasq() {
     }
     let (desk, at) = (Desk::new(), reserved_port());
     let dnsmasq = |records: &str| {
-        let own = "-k -C /dev/null --pid-file= --no-resolv --no-hosts --bind-interfaces -a 127.0.0.1";
-        server(&desk, "dnsmasq", &format!("{own} -p {} {records}", at.port()))
+        let own =
+            "-k -C /dev/null --pid-file= --no-resolv --no-hosts --bind-interfaces -a 127.0.0.1";
+        server(
+            &desk,
+            "dnsmasq",
+            &format!("{own} -p {} {records}", at.port()),
+        )
     };
     // 60 addresses do not fit a datagram. Without `--local`, dnsmasq refuses the question for AAAA.
-    let many: Vec<_> = (1..=60).map(|n| format!("--host-record=many.test,127.0.1.{n}")).collect();
-    let service =
-        "-W _http._tcp.test,a.test,81,1,0 -W _http._tcp.test,b.test,82,1,30 -W _http._tcp.test,a.test,83,2,1";
+    let many: Vec<_> = (1..=60)
+        .map(|n| format!("--host-record=many.test,127.0.1.{n}"))
+        .collect();
+    let service = "-W _http._tcp.test,a.test,81,1,0 -W _http._tcp.test,b.test,82,1,30 -W _http._tcp.test,a.test,83,2,1";
     let server = dnsmasq(&format!(
         "{} {service} --host-record=a.test,127.0.0.1,::1 --host-record=b.test,::1",
         many.join(" ")
@@ -195,23 +284,42 @@ async fn pools_follow_all_records_of_dnsmasq() {
     let sources = [
         ("many", "dns = 'many.test'\nport = 80"),
         ("both", "dns = 'A.test.'\nport = 80"),
-        ("six", "dns = 'a.test'\ntype = 'AAAA'\nport = 80\ntcp = true"),
+        (
+            "six",
+            "dns = 'a.test'\ntype = 'AAAA'\nport = 80\ntcp = true",
+        ),
         ("srv", "dns = '_http._tcp.test'"),
     ];
-    let sources = sources.map(|(pool, lines)| source(pool, &format!("{lines}\nname-server = '{at}'")));
+    let sources =
+        sources.map(|(pool, lines)| source(pool, &format!("{lines}\nname-server = '{at}'")));
     let agent = start(&desk, "lb-1", "", &sources.concat()).await;
-    let wanted = ["both-127.0.0.1-80", "six---1-80", "srv---1-82 srv-127.0.0.1-81"];
-    let is_whole =
-        || pool(&agent, "many").len() == 60 && ["both", "six", "srv"].map(|it| listed(&agent, it)) == wanted;
+    let wanted = [
+        "both-127.0.0.1-80",
+        "six---1-80",
+        "srv---1-82 srv-127.0.0.1-81",
+    ];
+    let is_whole = || {
+        pool(&agent, "many").len() == 60
+            && ["both", "six", "srv"].map(|it| listed(&agent, it)) == wanted
+    };
     until("all records are listed", is_whole).await;
-    assert!(pool(&agent, "srv").values().map(|row| row["entry"]["weight"].as_u64()).eq([Some(30), Some(1)]));
+    assert!(
+        pool(&agent, "srv")
+            .values()
+            .map(|row| row["entry"]["weight"].as_u64())
+            .eq([Some(30), Some(1)])
+    );
 
     drop(server);
     until_says(&agent, "many", "name server").await;
-    let server = dnsmasq(&format!("{service} --host-record=a.test,::1 --local=/many.test/b.test/"));
-    for (source, says) in
-        [("many", "does not exist"), ("both", "only one of A and AAAA"), ("srv", "\"b.test\" does not exist")]
-    {
+    let server = dnsmasq(&format!(
+        "{service} --host-record=a.test,::1 --local=/many.test/b.test/"
+    ));
+    for (source, says) in [
+        ("many", "does not exist"),
+        ("both", "only one of A and AAAA"),
+        ("srv", "\"b.test\" does not exist"),
+    ] {
         until_says(&agent, source, says).await;
     }
     assert!(is_whole());
@@ -230,15 +338,27 @@ fn a_wrong_source_is_refused_with_the_remedy() {
         (source("web", "dns = 'a.test'"), "port = 80"),
         (source("web", "dns = 'a.test:80'"), "use a full name"),
         (source("web", "dns = 'a.test'\ntype = 'MX'"), "\"SRV\""),
-        (source("web", "dns = '_a.test'\nname-server = 'ns'"), "IP:PORT"),
+        (
+            source("web", "dns = '_a.test'\nname-server = 'ns'"),
+            "IP:PORT",
+        ),
         (source("web", "command = 'true'\ntimeout = 0"), "100ms"),
         (source("web", "command = 'true'\ntcp = true"), "are for dns"),
         (source("web", "command = 'true'").repeat(2), "two sources"),
         ("[[source]]\ncommand = 'true'".into(), "needs a pool"),
     ] {
         desk.configure("lb-1", "bind-port = 0", &settings);
-        let ran = outcome(&desk.command(&["agent", "--config", "lb-1.toml"]).output().unwrap());
-        assert!(ran.code == Some(3) && ran.err.contains(says), "{settings}\n{}", ran.err);
+        let ran = outcome(
+            &desk
+                .command(&["agent", "--config", "lb-1.toml"])
+                .output()
+                .unwrap(),
+        );
+        assert!(
+            ran.code == Some(3) && ran.err.contains(says),
+            "{settings}\n{}",
+            ran.err
+        );
     }
 }
 
@@ -251,14 +371,32 @@ async fn a_gone_backend_is_drained_first_even_across_a_restart() {
     let seeds = format!("seeds = ['{}']", program.local_node().address);
     let all = "a 127.0.0.1:1\nb 127.0.0.1:2\nc 127.0.0.1:3\nd 127.0.0.1:4\ne 127.0.0.1:5";
     put(&desk, "list", all);
-    let agent = start(&desk, "lb-1", &seeds, &source("web", "command = 'cat list'")).await;
+    let agent = start(
+        &desk,
+        "lb-1",
+        &seeds,
+        &source("web", "command = 'cat list'"),
+    )
+    .await;
     until_listed(&agent, "web", "a b c d e").await;
     let [_b, _c, _d, request] = ["b", "c", "d", "e"].map(|name| fleet.opened(name));
     desk.ok(&agent, &["drain", "b"]);
     put(&desk, "list", "a 127.0.0.1:1");
-    until_listed(&agent, "web", "a b:draining c:draining d:draining e:draining").await;
+    until_listed(
+        &agent,
+        "web",
+        "a b:draining c:draining d:draining e:draining",
+    )
+    .await;
     desk.ok(&agent, &["drain", "c"]);
-    let is_taken_over = || fleet.drains().status("c").orders.iter().any(|order| order.drain.why.is_empty());
+    let is_taken_over = || {
+        fleet
+            .drains()
+            .status("c")
+            .orders
+            .iter()
+            .any(|order| order.drain.why.is_empty())
+    };
     until("the program has the operator's order", is_taken_over).await;
 
     drop(agent);
@@ -266,31 +404,58 @@ async fn a_gone_backend_is_drained_first_even_across_a_restart() {
     let agent = desk.start_configured("lb-1").await;
     until_listed(&agent, "web", "a b:draining c:draining d e:draining").await;
     drop(request);
-    until("e is removed, and its drain too", || !fleet.drains().all().contains_key("e")).await;
+    until("e is removed, and its drain too", || {
+        !fleet.drains().all().contains_key("e")
+    })
+    .await;
     assert_eq!(listed(&agent, "web"), "a b:draining c:draining d");
 
     drop(agent);
     put(&desk, "list", "a 127.0.0.1:1");
-    let agent =
-        start(&desk, "lb-1", &seeds, &source("web", "command = 'cat list'\ndrain-timeout = 0.1")).await;
+    let agent = start(
+        &desk,
+        "lb-1",
+        &seeds,
+        &source("web", "command = 'cat list'\ndrain-timeout = 0.1"),
+    )
+    .await;
     until_listed(&agent, "web", "a").await;
-    until("the timeout is logged", || desk.log("lb-1").contains("within drain-timeout")).await;
+    until("the timeout is logged", || {
+        desk.log("lb-1").contains("within drain-timeout")
+    })
+    .await;
     program.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn one_able_agent_writes_and_another_takes_over() {
     let (desk, mut agents) = (Desk::new(), Vec::<Agent>::new());
-    for (name, state) in [("lb-1", "unable"), ("ops-2", "writing"), ("ops-1", "standby")] {
+    for (name, state) in [
+        ("lb-1", "unable"),
+        ("ops-2", "writing"),
+        ("ops-1", "standby"),
+    ] {
         if state != "unable" {
             desk.grant(name, "operator");
         }
-        put(&desk, &format!("{name}.list"), &format!("by-{name} 127.0.0.1:80"));
+        put(
+            &desk,
+            &format!("{name}.list"),
+            &format!("by-{name} 127.0.0.1:80"),
+        );
         let seeds: Vec<_> = agents.iter().map(|agent| &agent.address).collect();
         let settings = source("web", &format!("command = 'cat {name}.list'"));
-        let agent = start(&desk, name, &format!("roles = 'enforce'\nseeds = {seeds:?}"), &settings).await;
+        let agent = start(
+            &desk,
+            name,
+            &format!("roles = 'enforce'\nseeds = {seeds:?}"),
+            &settings,
+        )
+        .await;
         until(state, || {
-            rows(&agent, "sources").iter().any(|row| row["node_id"] == name && row["state"] == state)
+            rows(&agent, "sources")
+                .iter()
+                .any(|row| row["node_id"] == name && row["state"] == state)
         })
         .await;
         agents.push(agent);
@@ -309,7 +474,10 @@ async fn one_able_agent_writes_and_another_takes_over() {
 /// Starts etcd and an API server, and writes a `kubeconfig` for them.
 fn kubernetes(desk: &Desk) -> [Process; 2] {
     let [store, peer, api] = [(); 3].map(|()| reserved_port());
-    let made = Command::new("openssl").args(["genrsa", "-out"]).arg(desk.path("accounts.key")).output();
+    let made = Command::new("openssl")
+        .args(["genrsa", "-out"])
+        .arg(desk.path("accounts.key"))
+        .output();
     assert!(made.unwrap().status.success());
     put(desk, "users.csv", "test,test,1,system:masters\n");
     let config = json!({
@@ -329,15 +497,25 @@ fn kubernetes(desk: &Desk) -> [Process; 2] {
          --service-account-key-file accounts.key --service-account-signing-key-file accounts.key",
         api.port()
     );
-    [server(desk, "etcd", &etcd), server(desk, "kube-apiserver", &api_server)]
+    [
+        server(desk, "etcd", &etcd),
+        server(desk, "kube-apiserver", &api_server),
+    ]
 }
 
 #[tokio::test]
 #[ignore = "needs Kubernetes; `.ci/release services` runs it"]
 async fn the_manuals_recipe_follows_endpoint_slices() {
-    let programs =
-        [("etcd", "--version"), ("kube-apiserver", "--version"), ("kubectl", "help"), ("openssl", "version")];
-    if !programs.iter().all(|(program, argument)| require(program, argument)) {
+    let programs = [
+        ("etcd", "--version"),
+        ("kube-apiserver", "--version"),
+        ("kubectl", "help"),
+        ("openssl", "version"),
+    ];
+    if !programs
+        .iter()
+        .all(|(program, argument)| require(program, argument))
+    {
         return;
     }
     let desk = Desk::new();
@@ -350,9 +528,12 @@ async fn the_manuals_recipe_follows_endpoint_slices() {
             "ports": [{ "name": "metrics", "port": 9100 }, { "name": "http", "port": 8080 }],
         });
         put(&desk, "slice.json", &slice.to_string());
-        let arguments =
-            "--kubeconfig kubeconfig --cache-dir cache apply --server-side --validate=false -f slice.json";
-        server(&desk, "kubectl", arguments).0.wait().unwrap().success()
+        let arguments = "--kubeconfig kubeconfig --cache-dir cache apply --server-side --validate=false -f slice.json";
+        server(&desk, "kubectl", arguments)
+            .0
+            .wait()
+            .unwrap()
+            .success()
     };
     // The API refuses loopback addresses. Nothing connects to these.
     let endpoints = |is_ready: bool| {
@@ -363,17 +544,33 @@ async fn the_manuals_recipe_follows_endpoint_slices() {
         ])
     };
     until("the API server answers", || slice("empty", Value::Null)).await;
-    assert!(slice("four", endpoints(true)) && slice("six", json!([{ "addresses": ["2001:db8::1"] }])));
+    assert!(
+        slice("four", endpoints(true)) && slice("six", json!([{ "addresses": ["2001:db8::1"] }]))
+    );
 
-    let recipe = include_str!("../../docs/sources.md").split_once("## Kubernetes").unwrap().1;
-    let block = |head: &str| recipe.split_once(head).unwrap().1.split_once("```").unwrap().0;
+    let recipe = include_str!("../../docs/sources.md")
+        .split_once("## Kubernetes")
+        .unwrap()
+        .1;
+    let block = |head: &str| {
+        recipe
+            .split_once(head)
+            .unwrap()
+            .1
+            .split_once("```")
+            .unwrap()
+            .0
+    };
     put(&desk, "endpoints.tmpl", block("```text\n"));
     let settings = block("```toml\n").replace("/var/lib/phalanx/", "") + "interval = '500ms'";
     let agent = start(&desk, "lb-1", "", &settings).await;
     let others = "web-192.0.2.2-8080 web-2001-db8--1-8080";
     until_listed(&agent, "web", &format!("web-192.0.2.1-8080 {others}")).await;
     let entry = &pool(&agent, "web")["web-192.0.2.1-8080"]["entry"];
-    assert_eq!((&entry["zone"], &entry["labels"]["pod"]), (&json!("fra"), &json!("web-x")));
+    assert_eq!(
+        (&entry["zone"], &entry["labels"]["pod"]),
+        (&json!("fra"), &json!("web-x"))
+    );
     assert!(slice("four", endpoints(false)));
     until_listed(&agent, "web", others).await;
     drop(servers);

@@ -43,11 +43,29 @@ impl SharedDesk {
         // the children of other tests inherit the open file.
         let (built, program) = (env!("CARGO_BIN_EXE_phalanx"), host.0.path("phalanx"));
         if fs::hard_link(built, &program).is_err() {
-            assert!(Command::new("cp").arg(built).arg(program).status().unwrap().success());
+            assert!(
+                Command::new("cp")
+                    .arg(built)
+                    .arg(program)
+                    .status()
+                    .unwrap()
+                    .success()
+            );
         }
-        host.0.configure("lb-1", "bind-port = 0", &format!("socket-readers = {GROUP_ID}"));
+        host.0.configure(
+            "lb-1",
+            "bind-port = 0",
+            &format!("socket-readers = {GROUP_ID}"),
+        );
         fs::create_dir(host.0.path("run")).unwrap();
-        for path in ["run", "lb-1.toml", "lb-1", "lb-1/ca.pem", "lb-1/cert.pem", "lb-1/key.pem"] {
+        for path in [
+            "run",
+            "lb-1.toml",
+            "lb-1",
+            "lb-1/ca.pem",
+            "lb-1/cert.pem",
+            "lb-1/key.pem",
+        ] {
             chown(host.0.path(path), Some(SERVICE_ID), Some(SERVICE_ID)).unwrap();
         }
         host.set_mode("run", 0o751);
@@ -60,8 +78,14 @@ impl SharedDesk {
 
     fn command(&self, user: &str, line: &str) -> Command {
         let mut command = Command::new("setpriv");
-        command.args(user.split(' ')).arg("./phalanx").args(line.split(' ')).current_dir(self.0.dir.path());
-        command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command
+            .args(user.split(' '))
+            .arg("./phalanx")
+            .args(line.split(' '))
+            .current_dir(self.0.dir.path());
+        command
+            .env_clear()
+            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.env("PHALANX_SOCKET", "run/agent.sock");
         command
     }
@@ -75,10 +99,15 @@ impl SharedDesk {
 
     async fn start(&self, socket: &str) -> Agent {
         let ready = format!("run/{}.ready", socket.replace('/', "-"));
-        let line = format!("agent --config lb-1.toml --socket {socket} --ready-file {ready} --log error");
+        let line =
+            format!("agent --config lb-1.toml --socket {socket} --ready-file {ready} --log error");
         let process = Process::spawn(&mut self.command(SERVICE, &line));
-        let agent =
-            Agent { name: "lb-1".into(), process, address: String::new(), socket: self.0.path(socket) };
+        let agent = Agent {
+            name: "lb-1".into(),
+            process,
+            address: String::new(),
+            socket: self.0.path(socket),
+        };
         until("the agent serves", || self.0.path(&ready).exists()).await;
         agent
     }
@@ -86,7 +115,9 @@ impl SharedDesk {
 
 #[tokio::test]
 async fn a_reader_can_read_everything_and_change_nothing() {
-    let Some(host) = SharedDesk::new() else { return };
+    let Some(host) = SharedDesk::new() else {
+        return;
+    };
     let _agent = host.start("run/agent.sock").await;
     host.run(SERVICE, "backends add web-1 10.0.0.1:80", 0);
     host.run(SERVICE, "limits set all api/* 5/s", 0);
@@ -95,32 +126,62 @@ async fn a_reader_can_read_everything_and_change_nothing() {
     for line in reads.split(", ") {
         host.run(READER, line, 0);
     }
-    assert!(host.run(READER, "limits show k", 1).contains("no rule applies"));
+    assert!(
+        host.run(READER, "limits show k", 1)
+            .contains("no rule applies")
+    );
     let changes = "drain web-1, undrain web-1, disable web-1, enable web-1, weight web-1 5, backends add b 10.0.0.2:80, \
                    backends remove web-1, limits set all * 1/s, limits reset k, limits remove all, set notes k v, \
                    remove notes k, forget lb-9, join no-port, freeze, thaw, reload, leave, roles --adopt-from lb-2, \
                    apply /dev/null";
     for line in changes.split(", ") {
-        assert!(host.run(READER, line, 3).contains("may only read"), "{line}");
+        assert!(
+            host.run(READER, line, 3).contains("may only read"),
+            "{line}"
+        );
     }
-    assert!(host.run(READER, "backends", 0).contains("1 backend: 1 ready"));
-    assert!(host.run(STRANGER, "members", 4).contains("it is another user's"));
+    assert!(
+        host.run(READER, "backends", 0)
+            .contains("1 backend: 1 ready")
+    );
+    assert!(
+        host.run(STRANGER, "members", 4)
+            .contains("it is another user's")
+    );
 }
 
 #[tokio::test]
 async fn readers_cannot_use_up_the_connections_of_the_owner() {
-    let Some(host) = SharedDesk::new() else { return };
+    let Some(host) = SharedDesk::new() else {
+        return;
+    };
     let agent = host.start("run/agent.sock").await;
     host.run(SERVICE, "set notes k v", 0);
-    let watch =
-        |_| host.command(READER, "watch notes").stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let watch = |_| {
+        host.command(READER, "watch notes")
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap()
+    };
     let mut watches: Vec<_> = (0..32).map(watch).collect();
     for watch in &mut watches {
-        assert!(BufReader::new(watch.stdout.as_mut().unwrap()).lines().next().is_some());
+        assert!(
+            BufReader::new(watch.stdout.as_mut().unwrap())
+                .lines()
+                .next()
+                .is_some()
+        );
     }
-    assert!(host.run(READER, "members", 3).contains("32 readers are connected"));
+    assert!(
+        host.run(READER, "members", 3)
+            .contains("32 readers are connected")
+    );
     for talk in &mut [(); 64].map(|()| agent.connect()) {
-        assert_eq!(talk.ask(&serde_json::json!({ "command": "latency" }))["ok"], true);
+        assert_eq!(
+            talk.ask(&serde_json::json!({ "command": "latency" }))["ok"],
+            true
+        );
     }
     for mut watch in watches {
         watch.kill().and_then(|()| watch.wait()).unwrap();
@@ -129,7 +190,9 @@ async fn readers_cannot_use_up_the_connections_of_the_owner() {
 
 #[tokio::test]
 async fn a_command_refuses_another_users_socket_at_a_path_that_anybody_could_take() {
-    let Some(host) = SharedDesk::new() else { return };
+    let Some(host) = SharedDesk::new() else {
+        return;
+    };
     fs::create_dir(host.0.path("tmp")).unwrap();
     host.set_mode("tmp", 0o1777);
     let _agents = [
@@ -137,13 +200,18 @@ async fn a_command_refuses_another_users_socket_at_a_path_that_anybody_could_tak
         host.start("tmp/own/a.sock").await,
         host.start("run/own/a.sock").await,
     ];
-    for (link, target) in [("tmp/link", "../run/own"), ("to-tmp", "tmp/own"), ("to-run", "run/own")] {
+    for (link, target) in [
+        ("tmp/link", "../run/own"),
+        ("to-tmp", "tmp/own"),
+        ("to-run", "run/own"),
+    ] {
         symlink(target, host.0.path(link)).unwrap();
     }
     lchown(host.0.path("tmp/link"), Some(SERVICE_ID), None).unwrap();
     for dir in ["tmp", "tmp/own", "tmp/link", "to-tmp"] {
         assert!(
-            host.run(READER, &format!("info --socket {dir}/a.sock"), 4).contains("not reserved"),
+            host.run(READER, &format!("info --socket {dir}/a.sock"), 4)
+                .contains("not reserved"),
             "{dir}"
         );
     }
@@ -154,22 +222,31 @@ async fn a_command_refuses_another_users_socket_at_a_path_that_anybody_could_tak
 
 #[tokio::test]
 async fn a_new_process_takes_no_state_from_another_users_listener() {
-    let Some(host) = SharedDesk::new() else { return };
+    let Some(host) = SharedDesk::new() else {
+        return;
+    };
     let listener = host.start("run/agent.sock").await;
     let next = Cluster::new(node(&host.0.authority, "lb-2", &[])).unwrap();
-    let error = next.take_over(&listener.socket).await.unwrap_err().to_string();
+    let error = next
+        .take_over(&listener.socket)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("a process of user 61001 listens"), "{error}");
 }
 
 #[test]
 fn a_group_that_cannot_be_admitted_is_reported() {
-    let Some(host) = SharedDesk::new() else { return };
+    let Some(host) = SharedDesk::new() else {
+        return;
+    };
     for (group, fault) in [
         ("no-such-group", "there is no such group"),
         ("root", "cannot be opened to group 0"),
         ("4294967295", "cannot be opened to group"),
     ] {
-        let line = format!("agent --config lb-1.toml --socket run/agent.sock --socket-readers {group}");
+        let line =
+            format!("agent --config lb-1.toml --socket run/agent.sock --socket-readers {group}");
         assert!(host.run(SERVICE, &line, 3).contains(fault), "{group}");
         assert!(!host.0.path("run/agent.sock").exists());
     }
@@ -178,21 +255,35 @@ fn a_group_that_cannot_be_admitted_is_reported() {
     chown(host.0.path("lb-1/key.pem"), Some(65_534), None).unwrap();
     let nobody = "--reuid=65534 --regid=61100 --clear-groups";
     assert!(
-        host.run(nobody, "agent --config lb-1.toml --socket run/agent.sock", 3).contains("a user of its own")
+        host.run(
+            nobody,
+            "agent --config lb-1.toml --socket run/agent.sock",
+            3
+        )
+        .contains("a user of its own")
     );
     host.set_mode("", 0o700);
-    assert!(host.0.line("doctor --config lb-1.toml", 0).contains("the group cannot enter"));
+    assert!(
+        host.0
+            .line("doctor --config lb-1.toml", 0)
+            .contains("the group cannot enter")
+    );
 }
 
 #[tokio::test]
 async fn a_foreign_user_is_turned_away_at_both_ends() {
-    let Some(host) = SharedDesk::new() else { return };
+    let Some(host) = SharedDesk::new() else {
+        return;
+    };
     let agent = host.0.start("lb-2", &[]).await;
     let refusal = host.run(STRANGER, "info --socket lb-2.sock", 4);
     assert!(refusal.contains("another user's"), "{refusal}");
     host.set_mode("lb-2.sock", 0o666);
     let refusal = host.run(STRANGER, "info --socket lb-2.sock", 3);
-    assert!(refusal.contains("user 61003 may not control the agent of user 0"), "{refusal}");
+    assert!(
+        refusal.contains("user 61003 may not control the agent of user 0"),
+        "{refusal}"
+    );
     assert_eq!(host.0.json(&agent, &["info"])["info"]["status"], "running");
 }
 
@@ -206,10 +297,15 @@ fn a_key_on_a_read_only_mount_gets_a_remedy_that_works_there() {
         ! chmod 600 mounted/key.pem 2>/dev/null && sed -i s,lb-1/key.pem,mounted/key.pem, lb-1.toml
         exec \"$0\" doctor --config lb-1.toml";
     let mut shell = Command::new("unshare");
-    shell.args(["-m", "sh", "-ec", script, env!("CARGO_BIN_EXE_phalanx")]).current_dir(desk.dir.path());
+    shell
+        .args(["-m", "sh", "-ec", script, env!("CARGO_BIN_EXE_phalanx")])
+        .current_dir(desk.dir.path());
     let told = outcome(&shell.output().unwrap());
     if told.err.contains("unshare") || told.err.contains("mount:") {
-        return skip(&format!("this user may not mount anything: {}", told.err.trim()));
+        return skip(&format!(
+            "this user may not mount anything: {}",
+            told.err.trim()
+        ));
     }
     assert!(
         told.out.contains("defaultMode: 0400") && told.out.contains("fsGroup"),
@@ -222,14 +318,28 @@ fn a_key_on_a_read_only_mount_gets_a_remedy_that_works_there() {
 
 #[test]
 fn the_runner_of_ci_drops_root_and_shows_only_the_checkout_of_a_closed_folder() {
-    let Some(host) = SharedDesk::new() else { return };
+    let Some(host) = SharedDesk::new() else {
+        return;
+    };
     fs::create_dir_all(host.0.path("checkout/src")).unwrap();
     host.0.write("checkout/src/file", "text\n");
     host.set_mode("checkout", 0o700);
     host.set_mode("", 0o700);
     let mut runner = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.ci/unprivileged"));
-    runner.args(["/bin/sh", "-c", "id -u; ulimit -Hn; cat \"$PWD/src/file\"; ls .."]);
-    let ran = outcome(&runner.current_dir(host.0.path("checkout")).output().unwrap());
+    runner.args([
+        "/bin/sh",
+        "-c",
+        "id -u; ulimit -Hn; cat \"$PWD/src/file\"; ls ..",
+    ]);
+    let ran = outcome(
+        &runner
+            .current_dir(host.0.path("checkout"))
+            .output()
+            .unwrap(),
+    );
     assert_eq!(ran.out, "61000\n1024\ntext\ncheckout\n", "{}", ran.err);
-    assert_eq!(host.0.path("").metadata().unwrap().permissions().mode() & 0o777, 0o700);
+    assert_eq!(
+        host.0.path("").metadata().unwrap().permissions().mode() & 0o777,
+        0o700
+    );
 }

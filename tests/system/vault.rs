@@ -24,7 +24,9 @@ async fn nodes_with_certificates_from_vault_form_a_cluster_and_shut_out_a_revoke
         return;
     }
     let desk = Desk::new();
-    let Some(mut vault) = Vault::start(&desk).await else { return skip("vault is not installed") };
+    let Some(mut vault) = Vault::start(&desk).await else {
+        return skip("vault is not installed");
+    };
     vault.follow("The authorities", "lb-1", ROOT_TOKEN);
     for node in NODES {
         vault.follow("A role and a policy for each node", node, ROOT_TOKEN);
@@ -39,7 +41,8 @@ async fn nodes_with_certificates_from_vault_form_a_cluster_and_shut_out_a_revoke
     let login = "vault write -field=token auth/approle/login role_id=@role-id secret_id=@secret-id";
     let token = vault.shell(login, "lb-2", "").out;
     let is_refused = |role: &str, node: &str, reason: &str| {
-        let issue = format!("vault write edge-nodes/issue/{role} uri_sans=spiffe://edge/node/{node}");
+        let issue =
+            format!("vault write edge-nodes/issue/{role} uri_sans=spiffe://edge/node/{node}");
         let Outcome { code, err, .. } = vault.shell(&issue, "lb-2", &token);
         assert!(code == Some(2) && err.contains(reason), "{issue}\n{err}");
     };
@@ -49,18 +52,32 @@ async fn nodes_with_certificates_from_vault_form_a_cluster_and_shut_out_a_revoke
     // This gives lb-2 a second valid certificate, which the revocation must find too.
     let issued = vault.shell(&issue_by_hand("edge-nodes", "lb-2"), "lb-2", &token);
     assert_eq!(issued.code, Some(0), "{}", issued.err);
-    let [ca, issued] = ["lb-2/ca.pem", "lb-2/issued.pem"].map(|file| fs::read(desk.path(file)).unwrap());
+    let [ca, issued] =
+        ["lb-2/ca.pem", "lb-2/issued.pem"].map(|file| fs::read(desk.path(file)).unwrap());
     Identity::from_pem(&ca, &issued, &issued).unwrap();
 
     vault.follow("Revoking a node", "lb-2", ROOT_TOKEN);
     is_refused("lb-2", "lb-2", "unknown role");
-    until("lb-1 loses lb-2", || desk.status(&one, &["lb-2"]) != ["alive"]).await;
+    until("lb-1 loses lb-2", || {
+        desk.status(&one, &["lb-2"]) != ["alive"]
+    })
+    .await;
     desk.fails(&two, &["join", &one.address], 1);
     desk.fails(&one, &["join", &two.address], 1);
     let stats = &desk.json(&one, &["stats"])["stats"];
-    assert!(stats["net"]["refused"]["certificate_revoked"].as_u64() > Some(0), "{stats}");
+    assert!(
+        stats["net"]["refused"]["certificate_revoked"].as_u64() > Some(0),
+        "{stats}"
+    );
     let lists = stats["identity"]["revocation_lists"].as_array().unwrap();
-    assert_eq!(lists.iter().map(|list| list["entries"].as_u64().unwrap()).sum::<u64>(), 2, "{stats}");
+    assert_eq!(
+        lists
+            .iter()
+            .map(|list| list["entries"].as_u64().unwrap())
+            .sum::<u64>(),
+        2,
+        "{stats}"
+    );
 
     // These share the server, whose start takes seconds.
     a_plain_role_takes_no_grant_from_the_caller(&vault);
@@ -70,7 +87,8 @@ async fn nodes_with_certificates_from_vault_form_a_cluster_and_shut_out_a_revoke
 
 /// A script that writes a new key with its chain to `issued.pem`.
 fn issue_by_hand(mount: &str, node: &str) -> String {
-    let request = format!("{mount}/issue/{node} uri_sans=spiffe://edge/node/{node} format=pem_bundle");
+    let request =
+        format!("{mount}/issue/{node} uri_sans=spiffe://edge/node/{node} format=pem_bundle");
     format!("umask 077\nvault write -field=certificate {request} >issued.pem")
 }
 
@@ -81,7 +99,10 @@ fn a_plain_role_takes_no_grant_from_the_caller(vault: &Vault<'_>) {
             "vault write -field=certificate edge-nodes/{endpoint} ou=phalanx:operator >asked.pem"
         ));
         let found = vault.inspect("asked.pem");
-        assert!(matches!(&found, Inspected::Certificate(leaf) if leaf.grants.is_empty()), "{found:?}");
+        assert!(
+            matches!(&found, Inspected::Certificate(leaf) if leaf.grants.is_empty()),
+            "{found:?}"
+        );
     }
 }
 
@@ -90,9 +111,16 @@ fn a_role_grants_only_under_an_intermediate_with_the_grant(vault: &Vault<'_>) {
         vault.run(script);
         vault.run(&issue_by_hand(mount, "ops-1"));
         let [ca, issued] = ["lb-1/ca.pem", "lb-1/issued.pem"].map(|file| vault.desk.path(file));
-        let Inspected::Certificate(leaf) = vault.inspect("issued.pem") else { panic!("no certificate") };
-        [leaf.grants, Identity::from_pem_files(ca, &issued, &issued).unwrap().grants()]
-            .map(|it| it.to_string())
+        let Inspected::Certificate(leaf) = vault.inspect("issued.pem") else {
+            panic!("no certificate")
+        };
+        [
+            leaf.grants,
+            Identity::from_pem_files(ca, &issued, &issued)
+                .unwrap()
+                .grants(),
+        ]
+        .map(|it| it.to_string())
     };
     let recipe = vault.block("Operators", "lb-1");
     let (_, role) = recipe.split_once("\n\n").unwrap();
@@ -101,8 +129,14 @@ fn a_role_grants_only_under_an_intermediate_with_the_grant(vault: &Vault<'_>) {
         grants_after(&role.replace("edge-operators", "edge-nodes"), "edge-nodes"),
         ["operator", "none"]
     );
-    let several = role.replace("phalanx:operator", "phalanx:writes:a,sales,phalanx:writes:B_c");
-    assert_eq!(grants_after(&several, "edge-operators"), ["writes:B_c, writes:a"; 2]);
+    let several = role.replace(
+        "phalanx:operator",
+        "phalanx:writes:a,sales,phalanx:writes:B_c",
+    );
+    assert_eq!(
+        grants_after(&several, "edge-operators"),
+        ["writes:B_c, writes:a"; 2]
+    );
 }
 
 fn an_expired_operator_is_revoked_only_with_its_intermediate(vault: &Vault<'_>) {
@@ -115,7 +149,9 @@ fn an_expired_operator_is_revoked_only_with_its_intermediate(vault: &Vault<'_>) 
     vault.follow("Retiring an operator", "lb-1", ROOT_TOKEN);
     vault.run("vault read -field=certificate edge-root/cert/crl >root.crl");
     let found = ["operators.pem", "root.crl"].map(|file| vault.inspect(file));
-    let [Inspected::Certificate(intermediate), Inspected::List(list)] = &found else { panic!("{found:?}") };
+    let [Inspected::Certificate(intermediate), Inspected::List(list)] = &found else {
+        panic!("{found:?}")
+    };
     assert_eq!(list.revoked[0].0, intermediate.serial);
 }
 
@@ -132,10 +168,26 @@ impl<'a> Vault<'a> {
         for node in NODES {
             fs::create_dir(desk.path(node)).unwrap();
         }
-        let mut vault = Self { desk, address: reserved_port_pair(), processes: Vec::new() };
-        vault.command("vault", desk.dir.path()).arg("version").output().ok()?;
+        let mut vault = Self {
+            desk,
+            address: reserved_port_pair(),
+            processes: Vec::new(),
+        };
+        vault
+            .command("vault", desk.dir.path())
+            .arg("version")
+            .output()
+            .ok()?;
         let listen = format!("-dev-listen-address={}", vault.address);
-        vault.spawn("vault", &["server", "-dev", &listen, &format!("-dev-root-token-id={ROOT_TOKEN}")]);
+        vault.spawn(
+            "vault",
+            &[
+                "server",
+                "-dev",
+                &listen,
+                &format!("-dev-root-token-id={ROOT_TOKEN}"),
+            ],
+        );
         until("Vault serves", || {
             let log = desk.log("vault");
             assert!(!vault.processes[0].has_ended(), "Vault has ended");
@@ -147,17 +199,28 @@ impl<'a> Vault<'a> {
 
     fn start_agent(&mut self, node: &str) {
         let file = format!("{node}/agent.hcl");
-        fs::write(self.desk.path(&file), self.block("Vault Agent", node).replace("\"10s\"", "\"1s\""))
-            .unwrap();
+        fs::write(
+            self.desk.path(&file),
+            self.block("Vault Agent", node).replace("\"10s\"", "\"1s\""),
+        )
+        .unwrap();
         self.spawn(&format!("{node}.vault"), &["agent", "-config", &file]);
     }
 
     /// Starts phalanx once Vault Agent has rendered the node's files.
     async fn start_node(&self, node: &str, seeds: &[&str]) -> Agent {
         for file in ["ca.pem", "node.pem", "crl.pem"].map(|file| format!("{node}/{file}")) {
-            until(&format!("Vault Agent renders {file}"), || self.desk.path(&file).exists()).await;
+            until(&format!("Vault Agent renders {file}"), || {
+                self.desk.path(&file).exists()
+            })
+            .await;
             // phalanx accepts an indented PEM block, but `openssl` skips it.
-            assert!(fs::read(self.desk.path(&file)).unwrap().starts_with(b"-----BEGIN"), "{file}");
+            assert!(
+                fs::read(self.desk.path(&file))
+                    .unwrap()
+                    .starts_with(b"-----BEGIN"),
+                "{file}"
+            );
         }
         let settings = format!(
             "{}tls.watch-interval-ms = 100\nenabled = true\nbind-address = \"127.0.0.1\"\nbind-port = 0\n\
@@ -187,33 +250,56 @@ impl<'a> Vault<'a> {
     /// Returns the first certificate or list of a file of lb-1.
     fn inspect(&self, file: &str) -> Inspected {
         let found = Inspected::read_file(self.desk.path("lb-1").join(file)).unwrap();
-        found.into_iter().find(|item| !matches!(item, Inspected::Key(_))).unwrap()
+        found
+            .into_iter()
+            .find(|item| !matches!(item, Inspected::Key(_)))
+            .unwrap()
     }
 
     /// Returns the code block under a heading of the page, with this node's id and directory.
     fn block(&self, heading: &str, node: &str) -> String {
         let (_, section) = PAGE.split_once(&format!("\n## {heading}\n")).unwrap();
-        let (_language, code) = section.split("```").nth(1).unwrap().split_once('\n').unwrap();
-        code.replace("lb-1", node).replace("/etc/phalanx/vault", self.desk.path(node).to_str().unwrap())
+        let (_language, code) = section
+            .split("```")
+            .nth(1)
+            .unwrap()
+            .split_once('\n')
+            .unwrap();
+        code.replace("lb-1", node)
+            .replace("/etc/phalanx/vault", self.desk.path(node).to_str().unwrap())
     }
 
     fn shell(&self, script: &str, node: &str, token: &str) -> Outcome {
         let mut shell = self.command("sh", &self.desk.path(node));
-        outcome(&shell.args(["-ec", script]).env("VAULT_TOKEN", token).output().unwrap())
+        outcome(
+            &shell
+                .args(["-ec", script])
+                .env("VAULT_TOKEN", token)
+                .output()
+                .unwrap(),
+        )
     }
 
     fn spawn(&mut self, name: &str, arguments: &[&str]) {
         let log = fs::File::create(self.desk.path(&format!("{name}.log"))).unwrap();
         let mut vault = self.command("vault", self.desk.dir.path());
-        vault.args(arguments).stdout(log.try_clone().unwrap()).stderr(log);
+        vault
+            .args(arguments)
+            .stdout(log.try_clone().unwrap())
+            .stderr(log);
         self.processes.push(Process::spawn(&mut vault));
     }
 
     /// Builds a command that cannot see the developer's own Vault address, token or proxy.
     fn command(&self, program: &str, directory: &Path) -> Command {
         let mut command = Command::new(program);
-        command.current_dir(directory).env_clear().env("PATH", env::var_os("PATH").unwrap());
-        command.env("HOME", directory).env("VAULT_ADDR", format!("http://{}", self.address));
+        command
+            .current_dir(directory)
+            .env_clear()
+            .env("PATH", env::var_os("PATH").unwrap());
+        command
+            .env("HOME", directory)
+            .env("VAULT_ADDR", format!("http://{}", self.address));
         // Vault links Snowflake's driver, which otherwise may probe the clouds' metadata addresses at each start.
         command.env("SNOWFLAKE_DISABLE_PLATFORM_DETECTION", "true");
         command
@@ -225,7 +311,11 @@ fn reserved_port_pair() -> SocketAddr {
     loop {
         let (address, next) = (reserved_port(), TcpSocket::new_v4().unwrap());
         next.set_reuseaddr(true).unwrap();
-        if address.port().checked_add(1).is_some_and(|port| next.bind((address.ip(), port).into()).is_ok()) {
+        if address
+            .port()
+            .checked_add(1)
+            .is_some_and(|port| next.bind((address.ip(), port).into()).is_ok())
+        {
             if cfg!(target_os = "linux") {
                 mem::forget(next);
             }

@@ -48,7 +48,9 @@ struct Years {
 #[tokio::test]
 #[ignore = "keeps a core busy for two minutes; `.ci/release years` runs it"]
 async fn three_years_with_a_new_root_shut_no_node_out_lose_no_order_and_leave_nothing_behind() {
-    let Some(faketime) = faketime().filter(|_| require("openssl", "version")) else { return };
+    let Some(faketime) = faketime().filter(|_| require("openssl", "version")) else {
+        return;
+    };
     let mut years = Years::found(faketime).await;
     while years.day < LAST_DAY {
         years.jump().await;
@@ -68,8 +70,21 @@ async fn three_years_with_a_new_root_shut_no_node_out_lose_no_order_and_leave_no
         }
         years.await_whole_fleet().await;
     }
-    for cure in ["issuer renew fra", "issuer renew lon", "node renew ops --days 400"] {
-        assert_eq!(years.cures.iter().filter(|ran| ran.starts_with(cure)).count(), 2, "{:?}", years.cures);
+    for cure in [
+        "issuer renew fra",
+        "issuer renew lon",
+        "node renew ops --days 400",
+    ] {
+        assert_eq!(
+            years
+                .cures
+                .iter()
+                .filter(|ran| ran.starts_with(cure))
+                .count(),
+            2,
+            "{:?}",
+            years.cures
+        );
     }
     years.await_nothing_left().await;
     for name in years.agents.keys() {
@@ -79,15 +94,24 @@ async fn three_years_with_a_new_root_shut_no_node_out_lose_no_order_and_leave_no
             !log.contains("certificate_expired") && !log.contains("certificate_revoked"),
             "{name} was refused"
         );
-        assert!(log.matches("the node has enrolled").count() <= 1, "{name} had to enrol again");
+        assert!(
+            log.matches("the node has enrolled").count() <= 1,
+            "{name} had to enrol again"
+        );
     }
 }
 
 impl Years {
     async fn found(faketime: PathBuf) -> Self {
         let desk = Desk::new();
-        let mut years =
-            Self { agents: BTreeMap::new(), desk, faketime, day: 0, orders: Vec::new(), cures: Vec::new() };
+        let mut years = Self {
+            agents: BTreeMap::new(),
+            desk,
+            faketime,
+            day: 0,
+            orders: Vec::new(),
+            cures: Vec::new(),
+        };
         years.desk.write("clock", "+0d");
         years.ca("ca init edge");
         let ports = [reserved_udp_port(), reserved_udp_port()];
@@ -123,7 +147,9 @@ impl Years {
     }
 
     fn on_fake_clock<'a>(&self, command: &'a mut Command) -> &'a mut Command {
-        command.env("LD_PRELOAD", &self.faketime).env("FAKETIME_TIMESTAMP_FILE", self.desk.path("clock"));
+        command
+            .env("LD_PRELOAD", &self.faketime)
+            .env("FAKETIME_TIMESTAMP_FILE", self.desk.path("clock"));
         command
             .env("FAKETIME_NO_CACHE", "1")
             .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
@@ -135,12 +161,22 @@ impl Years {
     fn ca(&self, line: &str) -> String {
         let mut command = self.desk.command(&line.split(' ').collect::<Vec<_>>());
         let ran = outcome(&self.on_fake_clock(&mut command).output().unwrap());
-        assert_eq!(ran.code, Some(0), "day {}: {line}\n{}{}", self.day, ran.out, ran.err);
+        assert_eq!(
+            ran.code,
+            Some(0),
+            "day {}: {line}\n{}{}",
+            self.day,
+            ran.out,
+            ran.err
+        );
         ran.out
     }
 
     async fn start(&mut self, name: &str, address: &str) {
-        let log = fs::File::options().append(true).create(true).open(self.desk.path(&format!("{name}.log")));
+        let log = fs::File::options()
+            .append(true)
+            .create(true)
+            .open(self.desk.path(&format!("{name}.log")));
         let mut command = self.desk.agent_in(name, &[], address);
         self.on_fake_clock(&mut command).stderr(log.unwrap());
         let spawn = || self.desk.agent(name, Process::spawn(&mut command));
@@ -166,7 +202,10 @@ impl Years {
     async fn add_host(&mut self, name: &str, token: &str) {
         self.desk.joiner(name, token);
         self.desk.add_settings(name, SETTINGS);
-        self.desk.append(&format!("{name}/agent.toml"), "[[check]]\npool = 'none'\ntcp = true\n");
+        self.desk.append(
+            &format!("{name}/agent.toml"),
+            "[[check]]\npool = 'none'\ntcp = true\n",
+        );
         self.start(name, "127.0.0.1:0").await;
     }
 
@@ -176,13 +215,21 @@ impl Years {
 
     /// The directory of a host's certificate.
     fn files_of(name: &str) -> String {
-        if name.contains('-') { format!("{name}/state/tls") } else { name.into() }
+        if name.contains('-') {
+            format!("{name}/state/tls")
+        } else {
+            name.into()
+        }
     }
 
     fn reload_all(&self) {
         for agent in self.agents.values() {
             let answer = agent.connect().ask(&json!({ "command": "reload" }));
-            assert_eq!(answer["ok"], true, "day {}: {}: {answer}", self.day, agent.name);
+            assert_eq!(
+                answer["ok"], true,
+                "day {}: {}: {answer}",
+                self.day, agent.name
+            );
         }
     }
 
@@ -202,7 +249,9 @@ impl Years {
     async fn follow_warnings(&mut self) {
         let summary = self.desk.summary(&self.agents["ops"]);
         for quoted in summary.split("phalanx ").skip(1) {
-            let Some((cure, _)) = quoted.split_once(" --out DIR") else { continue };
+            let Some((cure, _)) = quoted.split_once(" --out DIR") else {
+                continue;
+            };
             let host = cure.split(' ').nth(2).unwrap();
             self.ca(&format!("{cure} --out {host}"));
             self.cures.push(cure.into());
@@ -211,7 +260,10 @@ impl Years {
             } else {
                 self.reload_all();
             }
-            until("the warning ends", || !self.desk.summary(&self.agents["ops"]).contains(cure)).await;
+            until("the warning ends", || {
+                !self.desk.summary(&self.agents["ops"]).contains(cure)
+            })
+            .await;
         }
     }
 
@@ -220,25 +272,44 @@ impl Years {
     }
 
     async fn replace_pod(&mut self) {
-        let oldest = self.agents.keys().find(|name| name.starts_with("pod-")).unwrap().clone();
+        let oldest = self
+            .agents
+            .keys()
+            .find(|name| name.starts_with("pod-"))
+            .unwrap()
+            .clone();
         self.stop(&oldest).await;
-        self.add_host(&format!("pod-{:04}", self.day), "group.token").await;
+        self.add_host(&format!("pod-{:04}", self.day), "group.token")
+            .await;
     }
 
     fn order(&mut self) {
         let name = format!("web-{}", self.day);
         let address = format!("127.0.0.1:{}", self.day + 1);
-        self.desk.ok(&self.agents["ops"], &["backends", "add", &name, &address]);
-        assert_eq!(self.desk.run(&self.agents["ops"], &["drain", &name, "--force"], "").code, Some(0));
+        self.desk
+            .ok(&self.agents["ops"], &["backends", "add", &name, &address]);
+        assert_eq!(
+            self.desk
+                .run(&self.agents["ops"], &["drain", &name, "--force"], "")
+                .code,
+            Some(0)
+        );
         self.orders.push(name);
     }
 
     fn give_all_nodes_the_roots(&self) {
         for name in self.agents.keys() {
             let dir = Self::files_of(name);
-            fs::copy(self.desk.path("ca/ca.pem"), self.desk.path(&format!("{dir}/ca.new"))).unwrap();
-            fs::rename(self.desk.path(&format!("{dir}/ca.new")), self.desk.path(&format!("{dir}/ca.pem")))
-                .unwrap();
+            fs::copy(
+                self.desk.path("ca/ca.pem"),
+                self.desk.path(&format!("{dir}/ca.new")),
+            )
+            .unwrap();
+            fs::rename(
+                self.desk.path(&format!("{dir}/ca.new")),
+                self.desk.path(&format!("{dir}/ca.pem")),
+            )
+            .unwrap();
         }
         self.reload_all();
     }
@@ -261,13 +332,19 @@ impl Years {
         let shown = "--shown fra --shown lon --shown ops";
         let status = self.ca(&format!("ca rotate status {shown}"));
         for line in status.lines().filter(|line| line.contains(": an issuer,")) {
-            self.ca(&format!("issuer revoke {}", line.split_whitespace().next().unwrap()));
+            self.ca(&format!(
+                "issuer revoke {}",
+                line.split_whitespace().next().unwrap()
+            ));
         }
         self.ca("crl publish --out fra/crl.pem");
         self.reload_all();
         self.ca(&format!("ca rotate finish {shown}"));
         for name in self.agents.keys() {
-            self.ca(&format!("crl publish --out {}/crl.pem", Self::files_of(name)));
+            self.ca(&format!(
+                "crl publish --out {}/crl.pem",
+                Self::files_of(name)
+            ));
         }
         self.give_all_nodes_the_roots();
     }
@@ -276,12 +353,24 @@ impl Years {
         let now = (SystemTime::UNIX_EPOCH.elapsed().unwrap() + DAY * self.day).as_secs();
         for name in self.agents.keys() {
             let cert = format!("{}/cert.pem", Self::files_of(name));
-            let line =
-                format!("verify -attime {now} -purpose sslclient -CAfile ca/ca.pem -untrusted {cert} {cert}");
-            let ran = outcome(
-                &self.desk.command_of("openssl", &line.split(' ').collect::<Vec<_>>()).output().unwrap(),
+            let line = format!(
+                "verify -attime {now} -purpose sslclient -CAfile ca/ca.pem -untrusted {cert} {cert}"
             );
-            assert_eq!(ran.code, Some(0), "day {}: {name}: {}{}", self.day, ran.out, ran.err);
+            let ran = outcome(
+                &self
+                    .desk
+                    .command_of("openssl", &line.split(' ').collect::<Vec<_>>())
+                    .output()
+                    .unwrap(),
+            );
+            assert_eq!(
+                ran.code,
+                Some(0),
+                "day {}: {name}: {}{}",
+                self.day,
+                ran.out,
+                ran.err
+            );
         }
     }
 
@@ -289,7 +378,14 @@ impl Years {
     fn records_at(agent: &Agent) -> BTreeMap<String, u64> {
         let answer = agent.connect().ask(&json!({ "command": "keys" }));
         let types = answer["types"].as_array().unwrap().iter();
-        types.map(|it| (it["state_type"].as_str().unwrap().into(), it["records"].as_u64().unwrap())).collect()
+        types
+            .map(|it| {
+                (
+                    it["state_type"].as_str().unwrap().into(),
+                    it["records"].as_u64().unwrap(),
+                )
+            })
+            .collect()
     }
 
     /// Waits until every node is synced, sees all others, and has every order.
@@ -299,11 +395,18 @@ impl Years {
         for (name, agent) in &self.agents {
             let is_whole = || {
                 let records = Self::records_at(agent);
-                let has_orders = ["backend", "drain"].iter().all(|of| records.get(*of) == Some(&orders));
-                let is_synced = agent.connect().ask(&json!({ "command": "info" }))["info"]["synced"] == true;
+                let has_orders = ["backend", "drain"]
+                    .iter()
+                    .all(|of| records.get(*of) == Some(&orders));
+                let is_synced =
+                    agent.connect().ask(&json!({ "command": "info" }))["info"]["synced"] == true;
                 is_synced && has_orders && self.desk.summary(agent).contains(&all_alive)
             };
-            until(&format!("day {}: {name} has all members and orders", self.day), is_whole).await;
+            until(
+                &format!("day {}: {name} has all members and orders", self.day),
+                is_whole,
+            )
+            .await;
         }
     }
 
@@ -323,7 +426,10 @@ impl Years {
             if records.iter().all(|(of, records)| *records <= most(of)) {
                 return;
             }
-            wait.pause(&format!("the records of departed nodes have gone: {records:?}")).await;
+            wait.pause(&format!(
+                "the records of departed nodes have gone: {records:?}"
+            ))
+            .await;
         }
     }
 }

@@ -23,9 +23,13 @@ fn root() -> &'static Path {
 /// Lists the Markdown files under a folder, skipping build output.
 fn pages(folder: &Path) -> Vec<PathBuf> {
     let mut pages = Vec::new();
-    for entry in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+    for entry in fs::read_dir(folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+    {
         let name = entry.file_name().unwrap().to_string_lossy().into_owned();
-        if entry.is_dir() && !name.starts_with('.') && !matches!(&*name, "target" | "node_modules") {
+        if entry.is_dir() && !name.starts_with('.') && !matches!(&*name, "target" | "node_modules")
+        {
             pages.extend(self::pages(&entry));
         } else if entry.extension().is_some_and(|kind| kind == "md") {
             pages.push(entry);
@@ -48,15 +52,25 @@ fn prose(page: &str) -> String {
 /// Extracts the targets of Markdown links.
 fn links(prose: &str) -> Vec<&str> {
     let after = prose.split("](").skip(1);
-    after.filter_map(|rest| rest.split_once(')')).map(|(link, _)| link).collect()
+    after
+        .filter_map(|rest| rest.split_once(')'))
+        .map(|(link, _)| link)
+        .collect()
 }
 
 /// Derives the anchors of a page's headings.
 fn anchors(prose: &str) -> BTreeSet<String> {
     let headings = prose.lines().filter(|line| line.starts_with('#'));
     let anchor = |heading: &str| {
-        let heading = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-        heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
+        let heading = heading
+            .trim_start_matches('#')
+            .trim()
+            .to_lowercase()
+            .replace(' ', "-");
+        heading
+            .chars()
+            .filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_'))
+            .collect()
     };
     headings.map(anchor).collect()
 }
@@ -79,8 +93,16 @@ fn fault(page: &Path, text: &str, link: &str) -> Option<String> {
         return None;
     }
     let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
-    let target = if path.is_empty() { page.to_owned() } else { plain(&page.parent()?.join(path)) };
-    let there = if path.is_empty() { Some(text.to_owned()) } else { fs::read_to_string(&target).ok() };
+    let target = if path.is_empty() {
+        page.to_owned()
+    } else {
+        plain(&page.parent()?.join(path))
+    };
+    let there = if path.is_empty() {
+        Some(text.to_owned())
+    } else {
+        fs::read_to_string(&target).ok()
+    };
     let shown = page.strip_prefix(root()).unwrap_or(page).display();
     match there {
         _ if !target.exists() => Some(format!("{shown}: {link} is not there")),
@@ -96,7 +118,11 @@ fn every_link_of_a_page_leads_somewhere() {
     let mut faults = Vec::new();
     for page in pages(root()) {
         let text = fs::read_to_string(&page).unwrap();
-        faults.extend(links(&prose(&text)).into_iter().filter_map(|link| fault(&page, &text, link)));
+        faults.extend(
+            links(&prose(&text))
+                .into_iter()
+                .filter_map(|link| fault(&page, &text, link)),
+        );
     }
     assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
 }
@@ -104,7 +130,10 @@ fn every_link_of_a_page_leads_somewhere() {
 /// The files to which a table of contents links.
 fn listed(contents: &Path) -> BTreeSet<PathBuf> {
     let text = fs::read_to_string(contents).unwrap();
-    links(&text).into_iter().map(|link| plain(&contents.with_file_name(link))).collect()
+    links(&text)
+        .into_iter()
+        .map(|link| plain(&contents.with_file_name(link)))
+        .collect()
 }
 
 #[test]
@@ -115,7 +144,12 @@ fn the_book_has_every_page_for_users_and_no_internals() {
     for page in pages(&docs).into_iter().filter(|page| *page != summary) {
         let is_signpost = SIGNPOSTS.iter().any(|name| page == docs.join(name));
         let belongs = !is_signpost && !page.starts_with(docs.join("internals"));
-        assert_eq!(book.contains(&page), belongs, "whether docs/SUMMARY.md has {}", page.display());
+        assert_eq!(
+            book.contains(&page),
+            belongs,
+            "whether docs/SUMMARY.md has {}",
+            page.display()
+        );
     }
 }
 
@@ -125,28 +159,43 @@ fn the_index_of_the_internals_has_each_of_their_pages() {
     let index = internals.join("README.md");
     let listed = listed(&index);
     for page in pages(&internals).into_iter().filter(|page| *page != index) {
-        assert!(listed.contains(&page), "docs/internals/README.md lacks {}", page.display());
+        assert!(
+            listed.contains(&page),
+            "docs/internals/README.md lacks {}",
+            page.display()
+        );
     }
 }
 
 #[test]
 fn every_page_that_a_release_names_exists() {
-    let chapters = NAMED_BY_RELEASES.split(' ').map(|name| format!("{name}.md"));
+    let chapters = NAMED_BY_RELEASES
+        .split(' ')
+        .map(|name| format!("{name}.md"));
     for name in chapters.chain(SIGNPOSTS.map(String::from)) {
-        assert!(root().join("docs").join(&name).exists(), "a release names docs/{name}");
+        assert!(
+            root().join("docs").join(&name).exists(),
+            "a release names docs/{name}"
+        );
     }
 }
 
 #[test]
 fn every_page_that_code_or_a_sample_names_exists() {
-    let sources =
-        ["src", "contrib", "examples/secured_cluster"].iter().flat_map(|it| files(&root().join(it)));
+    let sources = ["src", "contrib", "examples/secured_cluster"]
+        .iter()
+        .flat_map(|it| files(&root().join(it)));
     for source in sources {
         let text = fs::read_to_string(&source).unwrap_or_default();
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"/.-".contains(c));
         for (page, _) in words.filter_map(|word| word.strip_prefix("docs/")?.split_once(".md")) {
             let path = root().join(format!("docs/{page}.md"));
-            assert!(path.exists(), "{} names {}", source.display(), path.display());
+            assert!(
+                path.exists(),
+                "{} names {}",
+                source.display(),
+                path.display()
+            );
         }
     }
 }
@@ -155,11 +204,18 @@ fn every_page_that_code_or_a_sample_names_exists() {
 fn every_test_that_the_security_page_names_exists() {
     let page = fs::read_to_string(root().join("SECURITY.md")).unwrap();
     let (_, table) = page.split_once("| promise | tests |").unwrap();
-    let sources = ["src", "tests"].iter().flat_map(|it| files(&root().join(it)));
-    let code: String = sources.filter_map(|source| fs::read_to_string(source).ok()).collect();
+    let sources = ["src", "tests"]
+        .iter()
+        .flat_map(|it| files(&root().join(it)));
+    let code: String = sources
+        .filter_map(|source| fs::read_to_string(source).ok())
+        .collect();
     for tests in table.lines().filter_map(|row| row.split('|').nth(2)) {
         for name in tests.split('`').skip(1).step_by(2) {
-            assert!(code.contains(&format!("fn {name}(")), "SECURITY.md names {name}");
+            assert!(
+                code.contains(&format!("fn {name}(")),
+                "SECURITY.md names {name}"
+            );
         }
     }
 }
@@ -170,14 +226,28 @@ fn the_specified_notation_decodes_the_golden_bytes() {
         return;
     }
     let decoder = root().join("docs/internals/protocol/decode.py");
-    let output = Command::new("python3").arg(decoder).arg("--golden").output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = Command::new("python3")
+        .arg(decoder)
+        .arg("--golden")
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let listing = String::from_utf8(output.stdout).unwrap();
-    for line in fs::read_to_string(root().join("src/wire/golden.txt")).unwrap().lines() {
+    for line in fs::read_to_string(root().join("src/wire/golden.txt"))
+        .unwrap()
+        .lines()
+    {
         let (name, bytes) = line.split_once(' ').unwrap();
         let (_, section) = listing.split_once(&format!("# {name}\n")).unwrap();
         let lines = section.lines().take_while(|line| !line.is_empty());
-        let hex = lines.filter_map(|line| line.split("   ").next()).collect::<String>().replace(' ', "");
+        let hex = lines
+            .filter_map(|line| line.split("   ").next())
+            .collect::<String>()
+            .replace(' ', "");
         assert_eq!(hex, bytes, "{name}");
     }
 }
@@ -185,10 +255,11 @@ fn the_specified_notation_decodes_the_golden_bytes() {
 #[test]
 fn a_link_to_nothing_and_one_to_no_heading_are_found() {
     let page = root().join("docs/choosing.md");
-    let text =
-        "# A heading: here\n[x](#a-heading-here) [y](#there)\n```\n[z](nowhere.md)\n```\n[w](nowhere.md#x)";
-    let faults: Vec<_> =
-        links(&prose(text)).into_iter().filter_map(|link| fault(&page, text, link)).collect();
+    let text = "# A heading: here\n[x](#a-heading-here) [y](#there)\n```\n[z](nowhere.md)\n```\n[w](nowhere.md#x)";
+    let faults: Vec<_> = links(&prose(text))
+        .into_iter()
+        .filter_map(|link| fault(&page, text, link))
+        .collect();
     assert_eq!(faults.len(), 2, "{faults:?}");
     assert!(faults[0].contains("#there has no such heading") && faults[1].contains("is not there"));
 }

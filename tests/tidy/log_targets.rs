@@ -7,7 +7,14 @@ use std::collections::BTreeSet;
 
 use super::{Source, none, sources};
 
-const MACROS: [&str; 6] = ["error!(", "warn!(", "info!(", "debug!(", "trace!(", "debug_span!("];
+const MACROS: [&str; 6] = [
+    "error!(",
+    "warn!(",
+    "info!(",
+    "debug!(",
+    "trace!(",
+    "debug_span!(",
+];
 
 struct LogLine {
     target: String,
@@ -28,7 +35,9 @@ fn faults(released: &str, lines: &[LogLine]) -> Vec<String> {
         let matching = lines.iter().filter(|line| line.arguments.contains(message));
         let targets: BTreeSet<_> = matching.map(|line| line.target.as_str()).collect();
         if !targets.is_empty() && !targets.contains(target) {
-            faults.push(format!("{message} has moved to {targets:?}; give it `target: {target:?}`"));
+            faults.push(format!(
+                "{message} has moved to {targets:?}; give it `target: {target:?}`"
+            ));
         } else if !lines.iter().any(|line| line.target == target) {
             faults.push(format!("no line has the target {target} any more"));
         }
@@ -38,11 +47,18 @@ fn faults(released: &str, lines: &[LogLine]) -> Vec<String> {
 
 fn log_lines(source: &Source) -> Vec<LogLine> {
     let mut lines = Vec::new();
-    for (at, name) in MACROS.iter().flat_map(|name| source.product.match_indices(name)) {
+    for (at, name) in MACROS
+        .iter()
+        .flat_map(|name| source.product.match_indices(name))
+    {
         // Blanking keeps the number of characters, but not of bytes.
         let (before, rest) = source.product.split_at(at + name.len());
-        let arguments: String =
-            source.raw.chars().skip(before.chars().count()).take(arguments_len(rest)).collect();
+        let arguments: String = source
+            .raw
+            .chars()
+            .skip(before.chars().count())
+            .take(arguments_len(rest))
+            .collect();
         let target = match arguments.trim_start().strip_prefix("target: \"") {
             Some(named) => named.split('"').next().unwrap().to_owned(),
             None => module_path(&source.path),
@@ -67,7 +83,9 @@ fn arguments_len(code: &str) -> usize {
 }
 
 fn module_path(file: &str) -> String {
-    let inner = file.trim_start_matches("src/").trim_start_matches("bin/phalanx/");
+    let inner = file
+        .trim_start_matches("src/")
+        .trim_start_matches("bin/phalanx/");
     let module = inner.trim_end_matches(".rs").trim_end_matches("/mod");
     format!("phalanx::{}", module.replace('/', "::"))
 }
@@ -78,10 +96,18 @@ fn a_line_that_moves_without_its_target_is_found() {
         ("src/a/mod.rs", r#"/* § */ info!(n = f(), "it works");"#, 0),
         ("src/a.rs", r#"info!("reworded");"#, 0),
         ("src/b.rs", r#"info!(target: "phalanx::a", "it works");"#, 0),
-        ("src/b.rs", r#"info!(target: "phalanx::a", "other"); info!(n = f(), "it works");"#, 1),
+        (
+            "src/b.rs",
+            r#"info!(target: "phalanx::a", "other"); info!(n = f(), "it works");"#,
+            1,
+        ),
         ("src/b.rs", r#"info!("reworded");"#, 1),
     ] {
         let lines = log_lines(&Source::new(path, raw));
-        assert_eq!(faults(r#"phalanx::a "it works""#, &lines).len(), expected, "{path}: {raw}");
+        assert_eq!(
+            faults(r#"phalanx::a "it works""#, &lines).len(),
+            expected,
+            "{path}: {raw}"
+        );
     }
 }

@@ -2,7 +2,10 @@
 //! clock is, how long a file may be, and a few more. Runs nothing of the library. Each check has a test in
 //! which it fires.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "helpers of tests, outside test functions"
+)]
 
 mod core_access;
 mod docs;
@@ -33,19 +36,69 @@ const MAY_USE: [(&str, &[&str]); 21] = [
     ("config", &["identity", "wire::limits"]),
     ("net", &["wire", "identity"]),
     ("proto", &["wire"]),
-    ("driver", &["proto", "net", "wire", "config", "identity", "statistics", "metrics"]),
+    (
+        "driver",
+        &[
+            "proto",
+            "net",
+            "wire",
+            "config",
+            "identity",
+            "statistics",
+            "metrics",
+        ],
+    ),
     ("metrics", &["proto", "statistics"]),
-    ("statistics", &["driver", "proto", "net", "config", "identity"]),
+    (
+        "statistics",
+        &["driver", "proto", "net", "config", "identity"],
+    ),
     ("map", &["driver", "wire::limits"]),
-    ("cluster", &["driver", "map", "config", "identity", "statistics", "wire::limits"]),
-    ("cluster::direct", &["driver", "wire::direct", "wire::limits"]), // a channel's name
-    ("cluster::doctor", &["config", "identity", "net::reachability", "driver::identity"]), // what a start would find, without starting
-    ("lb", &["cluster", "driver", "map", "wire::decoder", "wire::limits"]), // attached to a cluster in `table`; the bounds of keys
+    (
+        "cluster",
+        &[
+            "driver",
+            "map",
+            "config",
+            "identity",
+            "statistics",
+            "wire::limits",
+        ],
+    ),
+    (
+        "cluster::direct",
+        &["driver", "wire::direct", "wire::limits"],
+    ), // a channel's name
+    (
+        "cluster::doctor",
+        &[
+            "config",
+            "identity",
+            "net::reachability",
+            "driver::identity",
+        ],
+    ), // what a start would find, without starting
+    (
+        "lb",
+        &["cluster", "driver", "map", "wire::decoder", "wire::limits"],
+    ), // attached to a cluster in `table`; the bounds of keys
     ("control", &["cluster", "driver", "lb", "config"]), // asks a cluster and its tables, and orders
-    ("testing", &["cluster", "config", "driver::test_versions", "identity", "net"]),
+    (
+        "testing",
+        &[
+            "cluster",
+            "config",
+            "driver::test_versions",
+            "identity",
+            "net",
+        ],
+    ),
     ("dev", &[]),
     ("dev::sim", &["proto", "wire", "lb"]), // its tests drive tables
-    ("dev::fuzzing", &["proto", "net", "wire", "config", "identity", "lb::limits"]),
+    (
+        "dev::fuzzing",
+        &["proto", "net", "wire", "config", "identity", "lb::limits"],
+    ),
     ("dev::bench", &["proto", "net", "wire", "identity"]),
 ];
 
@@ -57,8 +110,11 @@ const LINES_WARN: usize = 600;
 const LINES_MAX: usize = 800;
 
 /// The lowest versions that advisories allow.
-const FLOORS: [(&str, [u64; 3]); 3] =
-    [("quinn-proto", [0, 11, 19]), ("rustls", [0, 23, 46]), ("rustls-webpki", [0, 103, 16])];
+const FLOORS: [(&str, [u64; 3]); 3] = [
+    ("quinn-proto", [0, 11, 19]),
+    ("rustls", [0, 23, 46]),
+    ("rustls-webpki", [0, 103, 16]),
+];
 
 /// Each function of the original API, and ours. `tests/api/functions.rs` has a test for each, under `// original:
 /// name`.
@@ -103,21 +159,37 @@ struct Source {
 impl Source {
     fn new(path: &str, raw: &str) -> Self {
         let code = blank_comments_and_literals(raw);
-        let is_test = path.ends_with("/tests.rs") || path.contains("/tests/") || !path.starts_with("src/");
-        let product = if is_test { String::new() } else { blank_tests(&code) };
-        Self { path: path.into(), raw: raw.into(), code, product }
+        let is_test =
+            path.ends_with("/tests.rs") || path.contains("/tests/") || !path.starts_with("src/");
+        let product = if is_test {
+            String::new()
+        } else {
+            blank_tests(&code)
+        };
+        Self {
+            path: path.into(),
+            raw: raw.into(),
+            code,
+            product,
+        }
     }
 
     /// `net` for `src/net/tls.rs` and `src/net.rs`.
     fn part(&self) -> Option<&str> {
         let inner = self.path.strip_prefix("src/")?;
-        Some(inner.split_once('/').map_or_else(|| inner.trim_end_matches(".rs"), |(part, _)| part))
+        Some(
+            inner
+                .split_once('/')
+                .map_or_else(|| inner.trim_end_matches(".rs"), |(part, _)| part),
+        )
     }
 }
 
 fn root() -> PathBuf {
     // Asked when the test runs, so that the same binary can look at another checkout.
-    std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into()).into()
+    std::env::var_os("CARGO_MANIFEST_DIR")
+        .unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into())
+        .into()
 }
 
 /// Every Rust file of the repository, in order; read once for all tests.
@@ -130,19 +202,31 @@ fn read_sources() -> Vec<Source> {
     let root = root();
     let mut sources = Vec::new();
     for path in files(&root) {
-        let relative = path.strip_prefix(&root).unwrap().to_str().unwrap().replace('\\', "/");
+        let relative = path
+            .strip_prefix(&root)
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .replace('\\', "/");
         if path.extension().is_some_and(|extension| extension == "rs") {
             sources.push(Source::new(&relative, &fs::read_to_string(&path).unwrap()));
         }
     }
-    assert!(sources.iter().any(|source| source.path == "src/lib.rs"), "no sources under {}", root.display());
+    assert!(
+        sources.iter().any(|source| source.path == "src/lib.rs"),
+        "no sources under {}",
+        root.display()
+    );
     sources
 }
 
 /// Every file below `directory` but those that are built or kept by git.
 fn files(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    let mut entries: Vec<_> = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut entries: Vec<_> = fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     entries.sort();
     for path in entries {
         let name = path.file_name().unwrap().to_str().unwrap_or("");
@@ -169,7 +253,11 @@ fn blank_comments_and_literals(raw: &str) -> String {
             at += 1;
         } else {
             // Something stays in its place, or `"a".b` would become `.b`.
-            code.extend(text[at..end].iter().map(|c| if *c == '\n' { '\n' } else { ' ' }));
+            code.extend(
+                text[at..end]
+                    .iter()
+                    .map(|c| if *c == '\n' { '\n' } else { ' ' }),
+            );
             at = end;
         }
     }
@@ -178,13 +266,20 @@ fn blank_comments_and_literals(raw: &str) -> String {
 
 /// Where the comment or literal that begins at `at` ends; `at` if none begins there.
 fn literal_end(text: &[char], at: usize) -> usize {
-    let starts =
-        |from: usize, what: &str| what.chars().enumerate().all(|(i, c)| text.get(from + i) == Some(&c));
+    let starts = |from: usize, what: &str| {
+        what.chars()
+            .enumerate()
+            .all(|(i, c)| text.get(from + i) == Some(&c))
+    };
     let find = |from: usize, what: &str| {
-        (from..text.len()).find(|at| starts(*at, what)).map_or(text.len(), |found| found + what.len())
+        (from..text.len())
+            .find(|at| starts(*at, what))
+            .map_or(text.len(), |found| found + what.len())
     };
     if starts(at, "//") {
-        return (at..text.len()).find(|at| text[*at] == '\n').unwrap_or(text.len());
+        return (at..text.len())
+            .find(|at| text[*at] == '\n')
+            .unwrap_or(text.len());
     }
     if starts(at, "/*") {
         return find(at + 2, "*/");
@@ -196,18 +291,26 @@ fn literal_end(text: &[char], at: usize) -> usize {
     });
     if let Some(prefix) = raw {
         let hashes = hashes(text, at + prefix.len());
-        return find(at + prefix.len() + hashes + 1, &format!("\"{}", "#".repeat(hashes)));
+        return find(
+            at + prefix.len() + hashes + 1,
+            &format!("\"{}", "#".repeat(hashes)),
+        );
     }
     match text[at] {
         '"' => closing(text, at, '"'),
         // A lifetime has no closing quote two characters on.
-        '\'' if text.get(at + 1) == Some(&'\\') || text.get(at + 2) == Some(&'\'') => closing(text, at, '\''),
+        '\'' if text.get(at + 1) == Some(&'\\') || text.get(at + 2) == Some(&'\'') => {
+            closing(text, at, '\'')
+        }
         _ => at,
     }
 }
 
 fn hashes(text: &[char], at: usize) -> usize {
-    text[at.min(text.len())..].iter().take_while(|c| **c == '#').count()
+    text[at.min(text.len())..]
+        .iter()
+        .take_while(|c| **c == '#')
+        .count()
 }
 
 fn closing(text: &[char], open: usize, quote: char) -> usize {
@@ -236,8 +339,10 @@ fn blank_tests(code: &str) -> String {
                     break;
                 }
             }
-            let blank: String =
-                product[start..end].chars().map(|c| if c == '\n' { '\n' } else { ' ' }).collect();
+            let blank: String = product[start..end]
+                .chars()
+                .map(|c| if c == '\n' { '\n' } else { ' ' })
+                .collect();
             product.replace_range(start..end, &blank);
         }
     }
@@ -283,8 +388,10 @@ fn expand(text: &str, prefix: &[String], paths: &mut Vec<Vec<String>>) -> usize 
             }
         }
     }
-    let name: String =
-        text[at..].chars().take_while(|c| c.is_alphanumeric() || matches!(c, '_' | '*')).collect();
+    let name: String = text[at..]
+        .chars()
+        .take_while(|c| c.is_alphanumeric() || matches!(c, '_' | '*'))
+        .collect();
     at += name.len();
     let mut path = prefix.to_vec();
     if name != "self" && !name.is_empty() {
@@ -312,9 +419,13 @@ fn exports(lib: &Source) -> BTreeMap<String, String> {
 
 fn faults_in_imports(source: &Source, exports: &BTreeMap<String, String>) -> Vec<String> {
     // A program is a crate of its own: it sees what is public, and the compiler holds that wall.
-    let Some(part) = source.part().filter(|part| !matches!(*part, "lib" | "bin")) else { return Vec::new() };
+    let Some(part) = source.part().filter(|part| !matches!(*part, "lib" | "bin")) else {
+        return Vec::new();
+    };
     let is_in = |room: &str| {
-        let rest = source.path.strip_prefix(&format!("src/{}", room.replace("::", "/")));
+        let rest = source
+            .path
+            .strip_prefix(&format!("src/{}", room.replace("::", "/")));
         rest.is_some_and(|rest| rest.starts_with(['/', '.']))
     };
     let Some((_, allowed)) = MAY_USE.iter().rfind(|(room, _)| is_in(room)) else {
@@ -327,15 +438,23 @@ fn faults_in_imports(source: &Source, exports: &BTreeMap<String, String>) -> Vec
     let mut paths = paths_from(&source.product, "crate::");
     if source.path.trim_end_matches("/mod.rs").matches('/').count() == 1 {
         // One step up is the crate's root, and another part from there.
-        paths
-            .extend(paths_from(&source.product, "super::").into_iter().filter(|(_, path)| is_part(&path[0])));
+        paths.extend(
+            paths_from(&source.product, "super::")
+                .into_iter()
+                .filter(|(_, path)| is_part(&path[0])),
+        );
     }
     let mut faults = Vec::new();
     for (line, path) in paths {
         let first = path.first().map_or("", String::as_str);
         let target = match exports.get(first) {
             Some(exported) => exported.clone(),
-            None if is_part(first) => path.iter().take(2).map(String::as_str).collect::<Vec<_>>().join("::"),
+            None if is_part(first) => path
+                .iter()
+                .take(2)
+                .map(String::as_str)
+                .collect::<Vec<_>>()
+                .join("::"),
             None => {
                 faults.push(format!(
                     "{}:{line}: crate::{first} is neither a part nor a public name",
@@ -347,7 +466,8 @@ fn faults_in_imports(source: &Source, exports: &BTreeMap<String, String>) -> Vec
         let whole = target.split("::").next().unwrap_or("");
         // The core is deterministic: time and files reach it as arguments.
         let is_impure = matches!(target.as_str(), "util::clock" | "util::files");
-        let is_common = VOCABULARY.contains(&whole) && !(matches!(part, "proto" | "wire") && is_impure);
+        let is_common =
+            VOCABULARY.contains(&whole) && !(matches!(part, "proto" | "wire") && is_impure);
         if whole != part && !is_common && !allowed.iter().any(|a| *a == whole || *a == target) {
             faults.push(format!(
                 "{}:{line}: {part} must not use {target} (STYLE: which way imports go)",
@@ -364,7 +484,11 @@ fn faults_in_words(source: &Source) -> Vec<String> {
     let mut faults = Vec::new();
     let mut refuse = |text: &str, word: &str, why: &str| {
         for (at, _) in text.match_indices(word) {
-            faults.push(format!("{}:{}: {word}: {why}", source.path, line_of(text, at)));
+            faults.push(format!(
+                "{}:{}: {word}: {why}",
+                source.path,
+                line_of(text, at)
+            ));
         }
     };
     if of_the_library && !CLOCKS.contains(&source.path.as_str()) {
@@ -372,7 +496,11 @@ fn faults_in_words(source: &Source) -> Vec<String> {
         refuse(&source.code, "SystemTime::now", "ask util::clock");
     }
     if of_the_library && !source.path.starts_with("src/bin/") {
-        refuse(&source.code, "%error", "an error may have many lines: log OneLine(&error)");
+        refuse(
+            &source.code,
+            "%error",
+            "an error may have many lines: log OneLine(&error)",
+        );
     }
     // The soak and the comparison pace their writes and their polls, and others play a link or a device.
     let pacing = [
@@ -387,10 +515,18 @@ fn faults_in_words(source: &Source) -> Vec<String> {
     if !pacing.contains(&source.path.as_str()) {
         refuse(&source.code, "thread::sleep", "wait for a condition");
     }
-    refuse(&source.code, "unbounded_channel", "a queue has a bound and says what it does when full");
+    refuse(
+        &source.code,
+        "unbounded_channel",
+        "a queue has a bound and says what it does when full",
+    );
     refuse(&source.code, "todo!", "finish it");
     refuse(&source.code, "unimplemented!", "finish it");
-    refuse(&source.code, "#[ignore]", "say what it needs, and which stage of .ci/release runs it");
+    refuse(
+        &source.code,
+        "#[ignore]",
+        "say what it needs, and which stage of .ci/release runs it",
+    );
     refuse(&source.raw, concat!("FIX", "ME"), "mend it");
     faults
 }
@@ -403,16 +539,27 @@ fn faults_in_form(source: &Source) -> Vec<String> {
             source.path
         ));
     }
-    let lines = source.product.lines().filter(|line| !line.trim().is_empty()).count();
+    let lines = source
+        .product
+        .lines()
+        .filter(|line| !line.trim().is_empty())
+        .count();
     if lines > LINES_MAX {
-        faults
-            .push(format!("{}: {lines} lines of code; look for the seam (at most {LINES_MAX})", source.path));
+        faults.push(format!(
+            "{}: {lines} lines of code; look for the seam (at most {LINES_MAX})",
+            source.path
+        ));
     } else if lines > LINES_WARN {
-        println!("{}: {lines} lines of code; look for the seam before {LINES_MAX}", source.path);
+        println!(
+            "{}: {lines} lines of code; look for the seam before {LINES_MAX}",
+            source.path
+        );
     }
     let mut highest = 0;
     for (index, line) in source.code.lines().enumerate() {
-        let Some(path) = line.strip_prefix("use ") else { continue };
+        let Some(path) = line.strip_prefix("use ") else {
+            continue;
+        };
         let rank = match path.split([':', ';', ' ']).next() {
             Some("std" | "core" | "alloc") => 0,
             Some("crate" | "super" | "self") => 2,
@@ -436,7 +583,10 @@ fn faults_in_pemfile(sources: &[Source]) -> Vec<String> {
     match users.as_slice() {
         [] | [_] => Vec::new(),
         users => {
-            vec![format!("rustls_pemfile is unmaintained and stays in one file, not in {}", users.join(", "))]
+            vec![format!(
+                "rustls_pemfile is unmaintained and stays in one file, not in {}",
+                users.join(", ")
+            )]
         }
     }
 }
@@ -453,8 +603,10 @@ fn faults_in_lock(lock: &str) -> Vec<String> {
             faults.push(format!("Cargo.lock: {name} is missing"));
         }
         for version in versions {
-            let numbers: Vec<u64> =
-                version.split(['.', '-', '+']).map_while(|part| part.parse().ok()).collect();
+            let numbers: Vec<u64> = version
+                .split(['.', '-', '+'])
+                .map_while(|part| part.parse().ok())
+                .collect();
             if numbers.as_slice() < floor.as_slice() {
                 faults.push(format!(
                     "Cargo.lock: {name} {version} is below {floor:?}, the first without advisories"
@@ -467,8 +619,14 @@ fn faults_in_lock(lock: &str) -> Vec<String> {
 
 fn holds_private_key(text: &str) -> bool {
     text.match_indices("-----BEGIN ").any(|(at, _)| {
-        let Some((label, body)) = text[at + 11..].split_once("-----") else { return false };
-        let body: String = body.chars().filter(|c| !c.is_whitespace()).take(40).collect();
+        let Some((label, body)) = text[at + 11..].split_once("-----") else {
+            return false;
+        };
+        let body: String = body
+            .chars()
+            .filter(|c| !c.is_whitespace())
+            .take(40)
+            .collect();
         let is_base64 = |c: char| c.is_ascii_alphanumeric() || matches!(c, '+' | '/' | '=');
         label.ends_with("PRIVATE KEY") && body.len() == 40 && body.chars().all(is_base64)
     })
@@ -482,10 +640,14 @@ fn faults_in_api_tests(api: &str) -> Vec<String> {
             names.split(',').any(|name| name.trim() == original)
         });
         if !marked {
-            faults.push(format!("tests/api/functions.rs: no test is marked `// original: {original}`"));
+            faults.push(format!(
+                "tests/api/functions.rs: no test is marked `// original: {original}`"
+            ));
         }
         if !api.contains(ours) {
-            faults.push(format!("tests/api/functions.rs: {ours} ({original}) is not used"));
+            faults.push(format!(
+                "tests/api/functions.rs: {ours} ({original}) is not used"
+            ));
         }
     }
     faults
@@ -504,7 +666,10 @@ fn faults_in_warnings(source: &Source) -> Vec<String> {
         let call = &rest[..rest.find(");").unwrap_or(rest.len())];
         if !call.contains("advice = \"") && !PASSED_ON.iter().any(|remark| call.ends_with(remark)) {
             let line = line_of(&source.raw, at);
-            faults.push(format!("{}:{line}: add the field `advice`, which says what to do", source.path));
+            faults.push(format!(
+                "{}:{line}: add the field `advice`, which says what to do",
+                source.path
+            ));
         }
     }
     faults
@@ -521,30 +686,59 @@ fn every_long_test_exists() {
     let list = fs::read_to_string(root().join(".ci/long-tests.txt")).unwrap();
     let names = list.lines().filter_map(|line| line.rsplit_once("::"));
     let mut missing: Vec<_> = names.map(|(_, name)| format!("fn {name}(")).collect();
-    missing.retain(|function| !sources().iter().any(|source| source.code.contains(function)));
+    missing.retain(|function| {
+        !sources()
+            .iter()
+            .any(|source| source.code.contains(function))
+    });
     none(&missing);
 }
 
 #[test]
 fn imports_go_one_way() {
     let sources = sources();
-    let exports = exports(sources.iter().find(|source| source.path == "src/lib.rs").unwrap());
-    none(&sources.iter().flat_map(|source| faults_in_imports(source, &exports)).collect::<Vec<_>>());
+    let exports = exports(
+        sources
+            .iter()
+            .find(|source| source.path == "src/lib.rs")
+            .unwrap(),
+    );
+    none(
+        &sources
+            .iter()
+            .flat_map(|source| faults_in_imports(source, &exports))
+            .collect::<Vec<_>>(),
+    );
 }
 
 #[test]
 fn every_warning_says_what_to_do() {
-    none(&sources().iter().flat_map(faults_in_warnings).collect::<Vec<_>>());
+    none(
+        &sources()
+            .iter()
+            .flat_map(faults_in_warnings)
+            .collect::<Vec<_>>(),
+    );
 }
 
 #[test]
 fn the_clock_sleeps_and_unfinished_work_stay_out() {
-    none(&sources().iter().flat_map(faults_in_words).collect::<Vec<_>>());
+    none(
+        &sources()
+            .iter()
+            .flat_map(faults_in_words)
+            .collect::<Vec<_>>(),
+    );
 }
 
 #[test]
 fn files_say_what_they_are_for_and_are_not_too_long() {
-    none(&sources().iter().flat_map(faults_in_form).collect::<Vec<_>>());
+    none(
+        &sources()
+            .iter()
+            .flat_map(faults_in_form)
+            .collect::<Vec<_>>(),
+    );
 }
 
 #[test]
@@ -554,26 +748,40 @@ fn the_unmaintained_parser_stays_in_one_file() {
 
 #[test]
 fn locked_versions_are_above_their_advisories() {
-    none(&faults_in_lock(&fs::read_to_string(root().join("Cargo.lock")).unwrap().replace("\r\n", "\n")));
+    none(&faults_in_lock(
+        &fs::read_to_string(root().join("Cargo.lock"))
+            .unwrap()
+            .replace("\r\n", "\n"),
+    ));
 }
 
 #[test]
 fn no_private_key_is_in_the_repository() {
     // What the example leaves in `certs` is ignored by git, and all but these two there is.
     let kept = |path: &Path| {
-        !path.starts_with(root().join("certs")) || path.ends_with("README.md") || path.ends_with(".gitignore")
+        !path.starts_with(root().join("certs"))
+            || path.ends_with("README.md")
+            || path.ends_with(".gitignore")
     };
     let keys = files(&root())
         .into_iter()
         .filter(|path| kept(path))
-        .filter(|path| fs::read(path).is_ok_and(|bytes| holds_private_key(&String::from_utf8_lossy(&bytes))));
-    none(&keys.map(|path| format!("{} holds a private key", path.display())).collect::<Vec<_>>());
+        .filter(|path| {
+            fs::read(path).is_ok_and(|bytes| holds_private_key(&String::from_utf8_lossy(&bytes)))
+        });
+    none(
+        &keys
+            .map(|path| format!("{} holds a private key", path.display()))
+            .collect::<Vec<_>>(),
+    );
 }
 
 #[test]
 fn every_function_of_the_original_has_a_test() {
     let path = root().join("tests/api/functions.rs");
-    none(&faults_in_api_tests(&fs::read_to_string(&path).unwrap_or_default()));
+    none(&faults_in_api_tests(
+        &fs::read_to_string(&path).unwrap_or_default(),
+    ));
 }
 
 mod each_check_fires {
@@ -590,22 +798,62 @@ mod each_check_fires {
     #[test]
     fn on_an_import_through_a_wall() {
         for (path, raw, target) in [
-            ("src/proto/probe.rs", "use crate::net::Transport;", "proto must not use net::Transport"),
+            (
+                "src/proto/probe.rs",
+                "use crate::net::Transport;",
+                "proto must not use net::Transport",
+            ),
             (
                 "src/proto/mod.rs",
                 "use crate::{Error, wire::{hello, limits as l}, config::Config};",
                 "config::Config",
             ),
-            ("src/proto/mod.rs", "fn f() { crate::util::clock::wall_now(); }", "util::clock"),
-            ("src/proto/mod.rs", "fn f(i: &super::identity::Trust) {}", "identity::Trust"),
-            ("src/net/tls.rs", "use crate::{\n    Error,\n    proto,\n};", "net must not use proto"),
-            ("src/net/tls.rs", "use crate::driver;", "net must not use driver "),
-            ("src/wire/codec.rs", "use crate::Identity;", "wire must not use identity"),
-            ("src/util/sync.rs", "use crate::wire::limits;", "util must not use wire::limits"),
-            ("src/lb/health.rs", "use crate::wire::codec;", "lb must not use wire::codec"),
+            (
+                "src/proto/mod.rs",
+                "fn f() { crate::util::clock::wall_now(); }",
+                "util::clock",
+            ),
+            (
+                "src/proto/mod.rs",
+                "fn f(i: &super::identity::Trust) {}",
+                "identity::Trust",
+            ),
+            (
+                "src/net/tls.rs",
+                "use crate::{\n    Error,\n    proto,\n};",
+                "net must not use proto",
+            ),
+            (
+                "src/net/tls.rs",
+                "use crate::driver;",
+                "net must not use driver ",
+            ),
+            (
+                "src/wire/codec.rs",
+                "use crate::Identity;",
+                "wire must not use identity",
+            ),
+            (
+                "src/util/sync.rs",
+                "use crate::wire::limits;",
+                "util must not use wire::limits",
+            ),
+            (
+                "src/lb/health.rs",
+                "use crate::wire::codec;",
+                "lb must not use wire::codec",
+            ),
             ("src/lb/health.rs", "use crate::*;", "crate::* is neither"),
-            ("src/lb/health.rs", "use crate::made_up::X;", "crate::made_up is neither"),
-            ("src/cluster/state.rs", "use crate::lb::record_check;", "cluster must not use lb::record_check"),
+            (
+                "src/lb/health.rs",
+                "use crate::made_up::X;",
+                "crate::made_up is neither",
+            ),
+            (
+                "src/cluster/state.rs",
+                "use crate::lb::record_check;",
+                "cluster must not use lb::record_check",
+            ),
             ("src/misc.rs", "", "misc is no part on the map"),
             (
                 "src/wire/mod.rs",
@@ -630,10 +878,16 @@ mod each_check_fires {
                 "src/proto/probe.rs",
                 "// crate::net\nlet x = \"crate::net\"; let y = r#\"crate::\"net\"#; macro!($crate::net);",
             ),
-            ("src/proto/probe.rs", "#[cfg(test)]\nmod tests {\n    use crate::{net, driver::clock};\n}"),
+            (
+                "src/proto/probe.rs",
+                "#[cfg(test)]\nmod tests {\n    use crate::{net, driver::clock};\n}",
+            ),
             ("src/net/mod.rs", "use crate::util::clock;"),
             ("src/net/tests.rs", "use crate::proto;"),
-            ("src/config/check.rs", "use crate::{Identity, wire::limits};"),
+            (
+                "src/config/check.rs",
+                "use crate::{Identity, wire::limits};",
+            ),
             ("src/lib.rs", "use crate::anything;"),
             ("src/bin/phalanx/main.rs", "use crate::report;"),
         ] {
@@ -654,7 +908,11 @@ mod each_check_fires {
             "#[ignore]",
             concat!("// FIX", "ME"),
         ] {
-            assert_eq!(faults_in_words(&Source::new("src/net/x.rs", word)).len(), 1, "{word}");
+            assert_eq!(
+                faults_in_words(&Source::new("src/net/x.rs", word)).len(),
+                1,
+                "{word}"
+            );
         }
         for raw in [
             "let a = 'x'; // Instant::now()",
@@ -663,7 +921,10 @@ mod each_check_fires {
         ] {
             assert_eq!(faults_in_words(&Source::new("src/net/x.rs", raw)), [""; 0]);
         }
-        assert_eq!(faults_in_words(&Source::new("src/util/clock.rs", "Instant::now()")), [""; 0]);
+        assert_eq!(
+            faults_in_words(&Source::new("src/util/clock.rs", "Instant::now()")),
+            [""; 0]
+        );
     }
 
     #[test]
@@ -679,17 +940,24 @@ mod each_check_fires {
         );
         assert_eq!(faults(&tested), [""; 0]);
         assert!(
-            faults("//! x\nuse crate::x;\nuse std::fs;")[0].contains("x.rs:3: imports stand in three blocks")
+            faults("//! x\nuse crate::x;\nuse std::fs;")[0]
+                .contains("x.rs:3: imports stand in three blocks")
         );
         assert!(faults("//! x\nuse quinn::x;\nuse std::fs;")[0].contains("x.rs:3"));
-        assert_eq!(faults("//! x\nuse std::fs;\nuse quinn::x;\nuse super::y;\nuse crate::z;"), [""; 0]);
+        assert_eq!(
+            faults("//! x\nuse std::fs;\nuse quinn::x;\nuse super::y;\nuse crate::z;"),
+            [""; 0]
+        );
     }
 
     #[test]
     fn on_a_second_user_of_the_unmaintained_parser() {
         let user = |path| Source::new(path, "use rustls_pemfile::Item;");
         assert_eq!(faults_in_pemfile(&[user("src/a.rs")]), [""; 0]);
-        assert_eq!(faults_in_pemfile(&[user("src/a.rs"), user("src/b.rs")]).len(), 1);
+        assert_eq!(
+            faults_in_pemfile(&[user("src/a.rs"), user("src/b.rs")]).len(),
+            1
+        );
     }
 
     #[test]
@@ -707,7 +975,10 @@ mod each_check_fires {
 
     #[test]
     fn on_a_warning_without_advice() {
-        let advised = Source::new("src/a.rs", "tracing::warn!(advice = \"mend it\", \"it broke\");");
+        let advised = Source::new(
+            "src/a.rs",
+            "tracing::warn!(advice = \"mend it\", \"it broke\");",
+        );
         assert_eq!(faults_in_warnings(&advised), [""; 0]);
         let bare = Source::new("src/a.rs", "tracing::warn!(%error, \"it broke\");");
         assert!(faults_in_warnings(&bare)[0].contains("src/a.rs:1: add the field `advice`"));
@@ -717,9 +988,13 @@ mod each_check_fires {
     fn on_a_private_key() {
         let body = "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQ";
         for label in ["PRIVATE KEY", "EC PRIVATE KEY", "RSA PRIVATE KEY"] {
-            assert!(holds_private_key(&format!("x\n-----BEGIN {label}-----\n{body}\n")));
+            assert!(holds_private_key(&format!(
+                "x\n-----BEGIN {label}-----\n{body}\n"
+            )));
         }
-        assert!(!holds_private_key(&format!("-----BEGIN CERTIFICATE-----\n{body}")));
+        assert!(!holds_private_key(&format!(
+            "-----BEGIN CERTIFICATE-----\n{body}"
+        )));
         assert!(!holds_private_key(
             "\"-----BEGIN PRIVATE KEY-----\" is how it starts, as anybody can see here"
         ));
@@ -727,15 +1002,18 @@ mod each_check_fires {
 
     #[test]
     fn on_an_original_function_without_a_test() {
-        let all = ORIGINALS.map(|(original, ours)| format!("    // original: {original}\n{ours}\n")).concat();
+        let all = ORIGINALS
+            .map(|(original, ours)| format!("    // original: {original}\n{ours}\n"))
+            .concat();
         assert_eq!(faults_in_api_tests(&all), [""; 0]);
         let without = all.replace("// original: stop!\n", "");
         assert_eq!(
             faults_in_api_tests(&without),
             ["tests/api/functions.rs: no test is marked `// original: stop!`"]
         );
-        let grouped =
-            all.replace("// original: node-id\n", "").replace(": get-node-id", ": node-id, get-node-id");
+        let grouped = all
+            .replace("// original: node-id\n", "")
+            .replace(": get-node-id", ": node-id, get-node-id");
         assert_eq!(faults_in_api_tests(&grouped), [""; 0]);
         let misnamed = all.replace("is_dead", "was_dead");
         assert_eq!(faults_in_api_tests(&misnamed).len(), 1);

@@ -9,7 +9,13 @@ const GOLDEN: &str = "src/wire/golden.rs";
 const SHELL: &str = "src/bin/phalanx/shell.rs";
 /// The table of the built-in types of records.
 const TYPES: &str = "src/types/built_in.rs";
-const REPLACING: [&str; 5] = ["fs::rename", " rename,", "renameat", "hard_link", ".persist("];
+const REPLACING: [&str; 5] = [
+    "fs::rename",
+    " rename,",
+    "renameat",
+    "hard_link",
+    ".persist(",
+];
 /// Calls that would follow another user's link.
 const WRITING: [&str; 8] = [
     "fs::write",
@@ -25,20 +31,37 @@ const SHELLS: [&str; 6] = ["sh", "ash", "bash", "dash", "ksh", "zsh"];
 
 #[test]
 fn the_product_assigns_to_no_tuple_and_has_one_way_for_each_job() {
-    let is_product =
-        |source: &&Source| !["src/dev/", "/testing/"].iter().any(|tools| source.path.contains(tools));
-    none(&sources().iter().filter(is_product).flat_map(faults).collect::<Vec<_>>());
+    let is_product = |source: &&Source| {
+        !["src/dev/", "/testing/"]
+            .iter()
+            .any(|tools| source.path.contains(tools))
+    };
+    none(
+        &sources()
+            .iter()
+            .filter(is_product)
+            .flat_map(faults)
+            .collect::<Vec<_>>(),
+    );
 }
 
 /// Our types' names begin with `lb-`. One that is spelt outside the table has not said who may write it.
 #[test]
 fn only_their_table_names_our_types_of_records() {
-    assert!(names_a_type(r#"StateType::shared("lb-new-type")"#) && !names_a_type(r#"("lb-1", "lb-")"#));
+    assert!(
+        names_a_type(r#"StateType::shared("lb-new-type")"#) && !names_a_type(r#"("lb-1", "lb-")"#)
+    );
     let mut found = Vec::new();
-    for source in sources().iter().filter(|it| it.path != TYPES && !it.path.starts_with("src/dev/")) {
+    for source in sources()
+        .iter()
+        .filter(|it| it.path != TYPES && !it.path.starts_with("src/dev/"))
+    {
         for ((number, raw), code) in (1..).zip(source.raw.lines()).zip(source.product.lines()) {
             if !code.trim().is_empty() && names_a_type(raw) {
-                found.push(format!("{}:{number}: take the type from {TYPES}", source.path));
+                found.push(format!(
+                    "{}:{number}: take the type from {TYPES}",
+                    source.path
+                ));
             }
         }
     }
@@ -46,32 +69,54 @@ fn only_their_table_names_our_types_of_records() {
 }
 
 fn names_a_type(line: &str) -> bool {
-    let is_word = |rest: &str| !rest.is_empty() && rest.chars().all(|c| c.is_ascii_lowercase() || c == '-');
-    line.split('"').skip(1).step_by(2).any(|text| text.strip_prefix("lb-").is_some_and(is_word))
+    let is_word =
+        |rest: &str| !rest.is_empty() && rest.chars().all(|c| c.is_ascii_lowercase() || c == '-');
+    line.split('"')
+        .skip(1)
+        .step_by(2)
+        .any(|text| text.strip_prefix("lb-").is_some_and(is_word))
 }
 
 fn faults(source: &Source) -> Vec<String> {
     let code = &source.product;
     let mut found = Vec::new();
     for at in tuple_assignments(code) {
-        found.push((line_of(code, at), "assign each part in a statement of its own"));
+        found.push((
+            line_of(code, at),
+            "assign each part in a statement of its own",
+        ));
     }
     if !source.path.starts_with(FILES) && source.path != GOLDEN {
         for (at, _) in REPLACING.iter().flat_map(|word| code.match_indices(word)) {
-            found.push((line_of(code, at), "util::files replaces files, and keeps their rights"));
+            found.push((
+                line_of(code, at),
+                "util::files replaces files, and keeps their rights",
+            ));
         }
         for (at, _) in WRITING.iter().flat_map(|word| code.match_indices(word)) {
-            found.push((line_of(code, at), "util::files writes files, and follows no link of another user"));
+            found.push((
+                line_of(code, at),
+                "util::files writes files, and follows no link of another user",
+            ));
         }
     }
     if source.path != SHELL {
         for ((number, raw), code) in (1..).zip(source.raw.lines()).zip(code.lines()) {
-            if !code.trim().is_empty() && names_a_shell(raw) && source.product.contains("Command::new") {
-                found.push((number, "shell.rs runs commands, with a time limit and in a process group"));
+            if !code.trim().is_empty()
+                && names_a_shell(raw)
+                && source.product.contains("Command::new")
+            {
+                found.push((
+                    number,
+                    "shell.rs runs commands, with a time limit and in a process group",
+                ));
             }
         }
     }
-    found.into_iter().map(|(line, why)| format!("{}:{line}: {why}", source.path)).collect()
+    found
+        .into_iter()
+        .map(|(line, why)| format!("{}:{line}: {why}", source.path))
+        .collect()
 }
 
 /// Whether a line has a string that is the name or the path of a shell, or the option that gives one its command.
@@ -90,8 +135,13 @@ fn tuple_assignments(code: &str) -> Vec<usize> {
             continue;
         }
         let (places, rest) = parts(&code[at..]);
-        let Some(value) = rest.trim_start().strip_prefix('=') else { continue };
-        let is_arm_of_select = value.lines().next().is_some_and(|line| line.contains(" => "));
+        let Some(value) = rest.trim_start().strip_prefix('=') else {
+            continue;
+        };
+        let is_arm_of_select = value
+            .lines()
+            .next()
+            .is_some_and(|line| line.contains(" => "));
         let is_assignment = !value.starts_with(['=', '>']) && !is_arm_of_select;
         if is_assignment && places.len() > 1 && !is_swap(places, value.trim_start()) {
             found.push(at);
@@ -156,5 +206,8 @@ fn each_habit_is_found_and_nothing_else() {
     ] {
         assert_eq!(count("src/net/x.rs", raw), 0, "{raw}");
     }
-    assert_eq!(count(FILES, "fs::rename(a, b);") + count(SHELL, r#"Command::new("sh");"#), 0);
+    assert_eq!(
+        count(FILES, "fs::rename(a, b);") + count(SHELL, r#"Command::new("sh");"#),
+        0
+    );
 }

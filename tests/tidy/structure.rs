@@ -11,14 +11,18 @@ use std::{
 use super::{Source, none, paths_from, sources};
 
 /// Openings that refer back to other text, or stand in for a noun.
-const BACK_REFERENCES: [&str; 11] =
-    ["What", "Who", "Whom", "Whose", "Whoever", "Whatever", "The same", "Of", "Those", "And", "But"];
+const BACK_REFERENCES: [&str; 11] = [
+    "What", "Who", "Whom", "Whose", "Whoever", "Whatever", "The same", "Of", "Those", "And", "But",
+];
 
 /// The core's rooms from the top, each with its fields of `Protocol`. Calls go down this list.
 const ROOMS: [(&str, &[&str]); 5] = [
     ("push_pull", &["sync", "bootstrap"]),
     ("dissemination", &["spreader", "gossip", "confirms"]),
-    ("records", &["retirement", "signatures", "renewal", "guard", "restored"]),
+    (
+        "records",
+        &["retirement", "signatures", "renewal", "guard", "restored"],
+    ),
     ("membership", &["swim"]),
     ("store", &[]),
 ];
@@ -28,25 +32,51 @@ type Measure = fn(&[&Source]) -> Vec<String>;
 const MEASURES: [(&str, Measure, usize); 9] = [
     ("import circles", import_circles, 0),
     ("entries in `src`", |sources| entries("src/", sources), 24),
-    ("entries in `src/proto`", |sources| entries("src/proto/", sources), 28),
-    ("methods of `Protocol` that other files can call", shared_methods, 266),
-    ("direct calls upwards among the core's rooms", upward_calls, 0),
+    (
+        "entries in `src/proto`",
+        |sources| entries("src/proto/", sources),
+        28,
+    ),
+    (
+        "methods of `Protocol` that other files can call",
+        shared_methods,
+        266,
+    ),
+    (
+        "direct calls upwards among the core's rooms",
+        upward_calls,
+        0,
+    ),
     ("hooks", hooks, 10),
     ("kinds of timer", kinds_of_timer, 40),
-    ("visible type names that are defined twice", duplicate_types, 0),
-    ("doc comments that begin with a back-reference", back_references, 0),
+    (
+        "visible type names that are defined twice",
+        duplicate_types,
+        0,
+    ),
+    (
+        "doc comments that begin with a back-reference",
+        back_references,
+        0,
+    ),
 ];
 
 #[test]
 fn each_measure_is_within_its_limit() {
-    let sources: Vec<_> = sources().iter().filter(|source| source.path.starts_with("src/")).collect();
+    let sources: Vec<_> = sources()
+        .iter()
+        .filter(|source| source.path.starts_with("src/"))
+        .collect();
     let mut faults = Vec::new();
     println!("| in `src` | count | limit |\n|---|---|---|");
     for (name, measure, limit) in MEASURES {
         let found = measure(&sources);
         println!("| {name} | {} | {limit} |", found.len());
         if found.len() > limit {
-            faults.push(format!("more than {limit} {name}:\n  {}", found.join("\n  ")));
+            faults.push(format!(
+                "more than {limit} {name}:\n  {}",
+                found.join("\n  ")
+            ));
         }
     }
     none(&faults);
@@ -54,35 +84,65 @@ fn each_measure_is_within_its_limit() {
 
 /// Groups of files that import one another, directly or through others.
 fn import_circles(sources: &[&Source]) -> Vec<String> {
-    let product = || sources.iter().filter(|source| !source.path.contains("/tests/"));
+    let product = || {
+        sources
+            .iter()
+            .filter(|source| !source.path.contains("/tests/"))
+    };
     let modules: BTreeSet<_> = product().map(|source| module_of(source)).collect();
     // The roots that offer names of their parts, each with the paths of those names.
-    let roots = [("src", "src/lib.rs"), ("src/proto", "src/proto/mod.rs"), ("src/wire", "src/wire/mod.rs")];
+    let roots = [
+        ("src", "src/lib.rs"),
+        ("src/proto", "src/proto/mod.rs"),
+        ("src/wire", "src/wire/mod.rs"),
+    ];
     let mut exports = BTreeMap::new();
     for (root, file) in roots {
-        let paths =
-            sources.iter().filter(|source| source.path == file).flat_map(|it| paths_from(&it.code, "self::"));
+        let paths = sources
+            .iter()
+            .filter(|source| source.path == file)
+            .flat_map(|it| paths_from(&it.code, "self::"));
         for (_, path) in paths.filter(|(_, path)| path.len() > 1) {
-            exports.insert(format!("{root}/{}", path[path.len() - 1]), format!("{root}/{}", path.join("/")));
+            exports.insert(
+                format!("{root}/{}", path[path.len() - 1]),
+                format!("{root}/{}", path.join("/")),
+            );
         }
     }
-    let imports: BTreeMap<_, _> =
-        product().map(|source| (module_of(source), imports_of(source, &modules, &exports))).collect();
-    let reach: BTreeMap<_, _> = modules.iter().map(|module| (*module, reachable(module, &imports))).collect();
+    let imports: BTreeMap<_, _> = product()
+        .map(|source| (module_of(source), imports_of(source, &modules, &exports)))
+        .collect();
+    let reach: BTreeMap<_, _> = modules
+        .iter()
+        .map(|module| (*module, reachable(module, &imports)))
+        .collect();
     let circle_of = |module| {
-        let members: Vec<_> =
-            reach[module].iter().copied().filter(|other| reach[other].contains(module)).collect();
+        let members: Vec<_> = reach[module]
+            .iter()
+            .copied()
+            .filter(|other| reach[other].contains(module))
+            .collect();
         members.join(", ")
     };
-    let circles: BTreeSet<_> = modules.iter().map(circle_of).filter(|circle| !circle.is_empty()).collect();
+    let circles: BTreeSet<_> = modules
+        .iter()
+        .map(circle_of)
+        .filter(|circle| !circle.is_empty())
+        .collect();
     // Errors name nodes, and the constructor of a node id returns an error. Both are public, so neither can yield.
-    circles.into_iter().filter(|circle| circle != "src/types/error, src/types/node").collect()
+    circles
+        .into_iter()
+        .filter(|circle| circle != "src/types/error, src/types/node")
+        .collect()
 }
 
 /// `src/net` for `src/net.rs` and `src/net/mod.rs`.
 fn module_of(source: &Source) -> &str {
     let endings = ["/mod.rs", "/lib.rs", "/main.rs", ".rs"];
-    endings.iter().find_map(|ending| source.path.strip_suffix(ending)).unwrap()
+    endings
+        .iter()
+        .find_map(|ending| source.path.strip_suffix(ending))
+        .unwrap()
 }
 
 /// The modules that a file names, also through the `exports` of a root. Its ancestors do not count: a file is a part of
@@ -93,7 +153,11 @@ fn imports_of<'a>(
     exports: &BTreeMap<String, String>,
 ) -> BTreeSet<&'a str> {
     let own = module_of(source);
-    let root = if own.starts_with("src/bin/") { "src/bin/phalanx" } else { "src" };
+    let root = if own.starts_with("src/bin/") {
+        "src/bin/phalanx"
+    } else {
+        "src"
+    };
     let parent = own.rsplit_once('/').map_or(own, |(parent, _)| parent);
     let mut imports = BTreeSet::new();
     for (keyword, base) in [("crate::", root), ("super::", parent), ("self::", own)] {
@@ -110,33 +174,52 @@ fn imports_of<'a>(
                 .filter(|prefix| !modules.contains(prefix.as_str()))
                 .find_map(|prefix| exports.get(prefix))
             {
-                prefixes = Path::new(exported).ancestors().map(|path| path.display().to_string()).collect();
+                prefixes = Path::new(exported)
+                    .ancestors()
+                    .map(|path| path.display().to_string())
+                    .collect();
             }
-            imports.extend(prefixes.iter().find_map(|prefix| modules.get(prefix.as_str()).copied()));
+            imports.extend(
+                prefixes
+                    .iter()
+                    .find_map(|prefix| modules.get(prefix.as_str()).copied()),
+            );
         }
     }
     imports.retain(|module| !format!("{own}/").starts_with(&format!("{module}/")));
     imports
 }
 
-fn reachable<'a>(start: &'a str, imports: &BTreeMap<&'a str, BTreeSet<&'a str>>) -> BTreeSet<&'a str> {
+fn reachable<'a>(
+    start: &'a str,
+    imports: &BTreeMap<&'a str, BTreeSet<&'a str>>,
+) -> BTreeSet<&'a str> {
     let (mut reached, mut pending) = (BTreeSet::new(), vec![start]);
     while let Some(module) = pending.pop() {
-        pending.extend(imports[module].iter().copied().filter(|next| reached.insert(*next)));
+        pending.extend(
+            imports[module]
+                .iter()
+                .copied()
+                .filter(|next| reached.insert(*next)),
+        );
     }
     reached
 }
 
 fn entries(folder: &str, sources: &[&Source]) -> Vec<String> {
-    let entries: BTreeSet<_> =
-        sources.iter().filter_map(|source| source.path.strip_prefix(folder)?.split('/').next()).collect();
+    let entries: BTreeSet<_> = sources
+        .iter()
+        .filter_map(|source| source.path.strip_prefix(folder)?.split('/').next())
+        .collect();
     entries.into_iter().map(Into::into).collect()
 }
 
 /// The lines within each block that begins with the line `head`.
 fn lines_in<'a>(head: &str, source: &'a Source) -> Vec<&'a str> {
     let blocks = source.product.split(head).skip(1);
-    blocks.flat_map(|block| block.lines().take_while(|line| *line != "}")).collect()
+    blocks
+        .flat_map(|block| block.lines().take_while(|line| *line != "}"))
+        .collect()
 }
 
 /// The qualifiers and the name of each of a file's methods of `Protocol`, without those that only tests have.
@@ -154,7 +237,10 @@ fn method_heads(source: &Source) -> Vec<(&str, &str)> {
 }
 
 fn methods(source: &Source) -> Vec<String> {
-    method_heads(source).into_iter().map(|(_, name)| name.into()).collect()
+    method_heads(source)
+        .into_iter()
+        .map(|(_, name)| name.into())
+        .collect()
 }
 
 /// The methods that are visible outside their file. Private steps do not count, so a long method can be split.
@@ -182,7 +268,11 @@ fn is_called_by_child(method: &str, parent: &Source, sources: &[&Source]) -> boo
 }
 
 fn hooks(sources: &[&Source]) -> Vec<String> {
-    sources.iter().filter(|source| source.path == "src/proto/hooks.rs").flat_map(|it| methods(it)).collect()
+    sources
+        .iter()
+        .filter(|source| source.path == "src/proto/hooks.rs")
+        .flat_map(|it| methods(it))
+        .collect()
 }
 
 /// Places where a room names a method or a field of `Protocol` that belongs to a room above it.
@@ -190,26 +280,47 @@ fn upward_calls(sources: &[&Source]) -> Vec<String> {
     let (mut above, mut found) = (BTreeSet::<String>::new(), Vec::new());
     for (room, fields) in ROOMS {
         let folder = format!("src/proto/{room}/");
-        let files = || sources.iter().filter(|source| source.path.starts_with(&folder));
+        let files = || {
+            sources
+                .iter()
+                .filter(|source| source.path.starts_with(&folder))
+        };
         for source in files() {
-            let code: String = lines_in("impl Protocol {\n", source).concat().split_whitespace().collect();
-            let uses = ["self.", "core."].into_iter().flat_map(|receiver| code.split(receiver).skip(1));
-            let names = uses.filter_map(|rest| rest.split(|c: char| !c.is_alphanumeric() && c != '_').next());
+            let code: String = lines_in("impl Protocol {\n", source)
+                .concat()
+                .split_whitespace()
+                .collect();
+            let uses = ["self.", "core."]
+                .into_iter()
+                .flat_map(|receiver| code.split(receiver).skip(1));
+            let names = uses.filter_map(|rest| {
+                rest.split(|c: char| !c.is_alphanumeric() && c != '_')
+                    .next()
+            });
             found.extend(
-                names.filter(|name| above.contains(*name)).map(|name| format!("{}: {name}", source.path)),
+                names
+                    .filter(|name| above.contains(*name))
+                    .map(|name| format!("{}: {name}", source.path)),
             );
         }
         above.extend(
-            files().flat_map(|source| methods(source)).chain(fields.iter().map(|field| (*field).into())),
+            files()
+                .flat_map(|source| methods(source))
+                .chain(fields.iter().map(|field| (*field).into())),
         );
     }
     found
 }
 
 fn kinds_of_timer(sources: &[&Source]) -> Vec<String> {
-    let of_core = sources.iter().filter(|source| source.path == "src/proto/timers.rs");
+    let of_core = sources
+        .iter()
+        .filter(|source| source.path == "src/proto/timers.rs");
     let lines = of_core.flat_map(|source| lines_in("enum Timer {\n", source));
-    lines.map(|line| line.trim().to_owned()).filter(|line| !line.is_empty()).collect()
+    lines
+        .map(|line| line.trim().to_owned())
+        .filter(|line| !line.is_empty())
+        .collect()
 }
 
 fn duplicate_types(sources: &[&Source]) -> Vec<String> {
@@ -229,8 +340,14 @@ fn duplicate_types(sources: &[&Source]) -> Vec<String> {
 /// The name of the type that a line defines, if other files can see it.
 fn visible_type(line: &str) -> Option<&str> {
     let rest = line.trim_start().strip_prefix("pub")?;
-    let rest = if rest.starts_with('(') { rest.split_once(')')?.1 } else { rest };
-    let rest = [" struct ", " enum ", " trait ", " type "].iter().find_map(|kind| rest.strip_prefix(kind))?;
+    let rest = if rest.starts_with('(') {
+        rest.split_once(')')?.1
+    } else {
+        rest
+    };
+    let rest = [" struct ", " enum ", " trait ", " type "]
+        .iter()
+        .find_map(|kind| rest.strip_prefix(kind))?;
     rest.split(|c: char| !c.is_alphanumeric()).next()
 }
 
@@ -239,7 +356,9 @@ fn back_references(sources: &[&Source]) -> Vec<String> {
     for source in sources {
         let mut is_continued = false;
         for (number, line) in (1..).zip(source.raw.lines().map(str::trim_start)) {
-            let text = line.strip_prefix("///").or_else(|| line.strip_prefix("//!"));
+            let text = line
+                .strip_prefix("///")
+                .or_else(|| line.strip_prefix("//!"));
             if !is_continued && text.is_some_and(begins_with_back_reference) {
                 found.push(format!("{}:{number}: {line}", source.path));
             }
@@ -250,14 +369,19 @@ fn back_references(sources: &[&Source]) -> Vec<String> {
 }
 
 fn begins_with_back_reference(text: &str) -> bool {
-    let mut rests = BACK_REFERENCES.iter().filter_map(|opening| text.trim_start().strip_prefix(opening));
+    let mut rests = BACK_REFERENCES
+        .iter()
+        .filter_map(|opening| text.trim_start().strip_prefix(opening));
     rests.any(|rest| !rest.starts_with(char::is_alphanumeric))
 }
 
 #[test]
 fn each_measure_counts_its_cases_and_no_others() {
     let sources = [
-        ("src/proto/mod.rs", "use self::a::A;\nstruct Protocol {\n    /// A part: the first.\n    a: A,\n}"),
+        (
+            "src/proto/mod.rs",
+            "use self::a::A;\nstruct Protocol {\n    /// A part: the first.\n    a: A,\n}",
+        ),
         (
             "src/proto/a.rs",
             "use super::{Protocol, b::c};\n/// The same, again.\npub(super) struct A;\nstruct B;",
@@ -271,8 +395,14 @@ fn each_measure_counts_its_cases_and_no_others() {
     let sources = sources.each_ref();
     assert_eq!(import_circles(&sources), ["src/proto/a, src/proto/b/c"]);
     assert_eq!(entries("src/proto/", &sources), ["a.rs", "b", "mod.rs"]);
-    assert_eq!(duplicate_types(&sources), [r#"A: {"src/proto/a.rs", "src/proto/b/c.rs"}"#]);
-    assert_eq!(back_references(&sources), ["src/proto/a.rs:2: /// The same, again."]);
+    assert_eq!(
+        duplicate_types(&sources),
+        [r#"A: {"src/proto/a.rs", "src/proto/b/c.rs"}"#]
+    );
+    assert_eq!(
+        back_references(&sources),
+        ["src/proto/a.rs:2: /// The same, again."]
+    );
 }
 
 #[test]
@@ -284,24 +414,48 @@ fn the_measures_of_the_core_count_their_cases_and_no_others() {
         )
     };
     let sources = [
-        file("push_pull/a", "    fn high(&self) { self.low(); self.sync.x(); }"),
-        file("records/a", "    pub(super) fn low<T>(&self) { self\n.high(); self.gossip.x(); self.hook(); }"),
-        file("records/mod", "    fn inherited(&self) {}\n    fn step(&self) { self.step(); }"),
+        file(
+            "push_pull/a",
+            "    fn high(&self) { self.low(); self.sync.x(); }",
+        ),
+        file(
+            "records/a",
+            "    pub(super) fn low<T>(&self) { self\n.high(); self.gossip.x(); self.hook(); }",
+        ),
+        file(
+            "records/mod",
+            "    fn inherited(&self) {}\n    fn step(&self) { self.step(); }",
+        ),
         file("records/b", "    fn child(&self) { self.inherited(); }"),
-        file("hooks", "    fn hook(&self) { self.high(); }\n    #[cfg(test)]\n    fn tested() {}"),
-        Source::new("src/proto/timers.rs", "enum Timer {\n    /// A comment.\n    A,\n    B(u64),\n}"),
+        file(
+            "hooks",
+            "    fn hook(&self) { self.high(); }\n    #[cfg(test)]\n    fn tested() {}",
+        ),
+        Source::new(
+            "src/proto/timers.rs",
+            "enum Timer {\n    /// A comment.\n    A,\n    B(u64),\n}",
+        ),
     ];
     let sources = sources.each_ref();
     assert_eq!(shared_methods(&sources), ["low", "inherited"]);
-    assert_eq!(upward_calls(&sources), ["src/proto/records/a.rs: high", "src/proto/records/a.rs: gossip"]);
+    assert_eq!(
+        upward_calls(&sources),
+        [
+            "src/proto/records/a.rs: high",
+            "src/proto/records/a.rs: gossip"
+        ]
+    );
     assert_eq!(hooks(&sources), ["hook"]);
     assert_eq!(kinds_of_timer(&sources), ["A,", "B(u64),"]);
 }
 
 #[test]
 fn a_circle_through_an_exported_name_is_found() {
-    let sources =
-        [("src/lib.rs", "pub use self::a::A;"), ("src/a.rs", "use crate::b;"), ("src/b.rs", "use crate::A;")]
-            .map(|(path, raw)| Source::new(path, raw));
+    let sources = [
+        ("src/lib.rs", "pub use self::a::A;"),
+        ("src/a.rs", "use crate::b;"),
+        ("src/b.rs", "use crate::A;"),
+    ]
+    .map(|(path, raw)| Source::new(path, raw));
     assert_eq!(import_circles(&sources.each_ref()), ["src/a, src/b"]);
 }

@@ -18,18 +18,30 @@ const HIDDEN: [&str; 7] = [
 
 #[test]
 fn frozen_types_keep_their_fields_and_all_others_can_grow() {
-    let public = sources().iter().filter(|source| !HIDDEN.iter().any(|path| source.path.starts_with(path)));
+    let public = sources()
+        .iter()
+        .filter(|source| !HIDDEN.iter().any(|path| source.path.starts_with(path)));
     let found: BTreeSet<_> = public.flat_map(exhaustive_shapes).collect();
-    let frozen: BTreeSet<_> = include_str!("frozen.txt").lines().map(String::from).collect();
-    let changed = frozen.difference(&found).map(|shape| format!("programs rely on this shape: {shape}"));
-    let new = found.difference(&frozen).map(|shape| format!("needs #[non_exhaustive]: {shape}"));
+    let frozen: BTreeSet<_> = include_str!("frozen.txt")
+        .lines()
+        .map(String::from)
+        .collect();
+    let changed = frozen
+        .difference(&found)
+        .map(|shape| format!("programs rely on this shape: {shape}"));
+    let new = found
+        .difference(&frozen)
+        .map(|shape| format!("needs #[non_exhaustive]: {shape}"));
     none(&changed.chain(new).collect::<Vec<_>>());
 }
 
 /// The public structs, enums and variants with fields that programs can match without a wildcard.
 fn exhaustive_shapes(source: &Source) -> Vec<String> {
     let (code, mut shapes) = (&source.product, Vec::new());
-    for (at, keyword) in code.match_indices("pub struct ").chain(code.match_indices("pub enum ")) {
+    for (at, keyword) in code
+        .match_indices("pub struct ")
+        .chain(code.match_indices("pub enum "))
+    {
         let attributes = code[..at].rsplit(['}', ';']).next().unwrap();
         let item = &code[at + keyword.len()..];
         if item.starts_with('$') {
@@ -40,20 +52,35 @@ fn exhaustive_shapes(source: &Source) -> Vec<String> {
         if are_public && !attributes.contains("#[non_exhaustive]") {
             shapes.push(shape(item));
         }
-        let variants =
-            members.into_iter().filter(|variant| is_enum && !variant.contains("#[non_exhaustive]"));
-        let with_fields = variants.map(bare).filter(|variant| variant.contains(['{', '(']));
+        let variants = members
+            .into_iter()
+            .filter(|variant| is_enum && !variant.contains("#[non_exhaustive]"));
+        let with_fields = variants
+            .map(bare)
+            .filter(|variant| variant.contains(['{', '(']));
         shapes.extend(with_fields.map(|variant| format!("{}::{}", name(item), shape(variant))));
     }
     shapes
 }
 
 fn shape(item: &str) -> String {
-    format!("{}({})", name(item), members(item).into_iter().map(name).collect::<Vec<_>>().join(", "))
+    format!(
+        "{}({})",
+        name(item),
+        members(item)
+            .into_iter()
+            .map(name)
+            .collect::<Vec<_>>()
+            .join(", ")
+    )
 }
 
 fn name(item: &str) -> &str {
-    bare(item).trim_start_matches("pub ").split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap()
+    bare(item)
+        .trim_start_matches("pub ")
+        .split(|c: char| !c.is_alphanumeric() && c != '_')
+        .next()
+        .unwrap()
 }
 
 /// An item without its attributes.
@@ -75,7 +102,10 @@ fn members(item: &str) -> Vec<&str> {
             _ => {}
         }
         if depth == 0 || depth == 1 && c == ',' {
-            members.extend(body.get(from..at).filter(|member| !member.trim().is_empty()));
+            members.extend(
+                body.get(from..at)
+                    .filter(|member| !member.trim().is_empty()),
+            );
             from = at + 1;
         }
         if depth == 0 {
@@ -93,5 +123,8 @@ fn exhaustive_shapes_are_found_and_no_others() {
         #[non_exhaustive] pub enum B { Unit, #[non_exhaustive] Open { a: u8 }, Named { a: u8 }, Tuple(u8) }
         pub enum C { One, Two }";
     let shapes = exhaustive_shapes(&Source::new("src/a.rs", code));
-    assert_eq!(shapes, ["A(a, b)", "B::Named(a)", "B::Tuple(u8)", "C(One, Two)"]);
+    assert_eq!(
+        shapes,
+        ["A(a, b)", "B::Named(a)", "B::Tuple(u8)", "C(One, Two)"]
+    );
 }

@@ -24,7 +24,16 @@ pub fn svg(bars: &[Bar]) -> String {
 <path d="M{AXIS} 34V{height}" stroke="#555"/>
 "##
     );
-    for (place, Bar { caption, peer, ratio, label }) in bars.iter().enumerate() {
+    for (
+        place,
+        Bar {
+            caption,
+            peer,
+            ratio,
+            label,
+        },
+    ) in bars.iter().enumerate()
+    {
         let length = (ratio.log10() * DECADE).clamp(-2.0 * DECADE, 3.0 * DECADE);
         let colour = if length < 0.0 { "#d55e00" } else { "#0072b2" };
         let _ = writeln!(

@@ -47,7 +47,11 @@ impl ChildNode {
             .args(["node", &setup.system.name()])
             .args([setup.number, setup.nodes, setup.port.into()].map(|number| number.to_string()))
             .arg(&setup.home)
-            .arg(if setup.reporting == Reporting::Off { "silent" } else { "tells" })
+            .arg(if setup.reporting == Reporting::Off {
+                "silent"
+            } else {
+                "tells"
+            })
             .arg(setup.has_zones.to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -63,7 +67,11 @@ impl ChildNode {
                 }
             }
         });
-        let node = Self { child, orders: Mutex::new(orders), answers: Mutex::new(answers) };
+        let node = Self {
+            child,
+            orders: Mutex::new(orders),
+            answers: Mutex::new(answers),
+        };
         node.ask("ready", Duration::from_secs(10))?;
         Ok(node)
     }
@@ -79,21 +87,35 @@ impl ChildNode {
         if answer == LATE {
             return Ok(None);
         }
-        let numbers = answer.split(' ').map(str::parse).collect::<Result<Vec<f64>, _>>()?;
+        let numbers = answer
+            .split(' ')
+            .map(str::parse)
+            .collect::<Result<Vec<f64>, _>>()?;
         let [after, processor_time, memory, memory_peak] = numbers[..] else {
             return Err(format!("a newcomer says {answer:?}").into());
         };
         let [after, processor_time] = [after, processor_time].map(Duration::from_secs_f64);
-        Ok(Some(Joined { after, processor_time, memory, memory_peak }))
+        Ok(Some(Joined {
+            after,
+            processor_time,
+            memory,
+            memory_peak,
+        }))
     }
 
     fn ask(&self, order: &str, limit: Duration) -> Result<String, Failure> {
         let answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
         while answers.try_recv().is_ok() {} // of an order that was given up
-        writeln!(self.orders.lock().unwrap_or_else(PoisonError::into_inner), "{order}")?;
-        let answer =
-            answers.recv_timeout(limit).map_err(|_| format!("no answer to {order:?} within {limit:?}"))?;
-        answer.strip_prefix("! ").map_or_else(|| Ok(answer.clone()), |fault| Err(fault.into()))
+        writeln!(
+            self.orders.lock().unwrap_or_else(PoisonError::into_inner),
+            "{order}"
+        )?;
+        let answer = answers
+            .recv_timeout(limit)
+            .map_err(|_| format!("no answer to {order:?} within {limit:?}"))?;
+        answer
+            .strip_prefix("! ")
+            .map_or_else(|| Ok(answer.clone()), |fault| Err(fault.into()))
     }
 }
 
@@ -106,7 +128,10 @@ impl Drop for ChildNode {
 
 impl Node for ChildNode {
     fn sees(&self) -> usize {
-        self.ask("sees", ANSWERS_IN).ok().and_then(|answer| answer.parse().ok()).unwrap_or(0)
+        self.ask("sees", ANSWERS_IN)
+            .ok()
+            .and_then(|answer| answer.parse().ok())
+            .unwrap_or(0)
     }
 
     fn write(&self, _: Range<u64>) {
@@ -145,11 +170,21 @@ pub fn serve(words: &[String]) -> Result<(), Failure> {
         home: home.into(),
         quiet: false,
         has_zones: has_zones.parse()?,
-        reporting: if reporting == "silent" { Reporting::Off } else { Reporting::Each },
+        reporting: if reporting == "silent" {
+            Reporting::Off
+        } else {
+            Reporting::Each
+        },
     };
     let (observations, news) = channel::<Observation>();
-    std::thread::spawn(move || news.iter().for_each(|observation| print_observation(&observation)));
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    std::thread::spawn(move || {
+        news.iter()
+            .for_each(|observation| print_observation(&observation))
+    });
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()?;
     let mut node: Option<Box<dyn Node>> = None;
     for order in std::io::stdin().lines() {
         let order = order?;
@@ -188,7 +223,10 @@ fn start(
     setup: &Setup,
     observations: &Sender<Observation>,
 ) -> Result<Box<dyn Node>, Failure> {
-    runtime.block_on(systems::start(setup.clone(), Observer::new(setup, observations.clone())))
+    runtime.block_on(systems::start(
+        setup.clone(),
+        Observer::new(setup, observations.clone()),
+    ))
 }
 
 fn join(
@@ -209,7 +247,9 @@ fn join(
         runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
     }
     let after = begun.elapsed().as_secs_f64();
-    let time = machine::processor_time(own)?.saturating_sub(time).as_secs_f64();
+    let time = machine::processor_time(own)?
+        .saturating_sub(time)
+        .as_secs_f64();
     let (now, peak) = machine::resident()?;
     drop(node);
     Ok(format!("{after} {time} {} {}", now - before, peak - before))

@@ -89,7 +89,12 @@ impl Fleet {
         let zone_count = if zones.is_some() { zones::COUNT } else { 1 };
         for first_node in 0..zone_count {
             fleet.enter_zone_of(first_node)?;
-            fleet.runtimes.push(Builder::new_multi_thread().worker_threads(2).enable_all().build()?);
+            fleet.runtimes.push(
+                Builder::new_multi_thread()
+                    .worker_threads(2)
+                    .enable_all()
+                    .build()?,
+            );
         }
         fleet.start_nodes()?;
         Ok(fleet)
@@ -101,7 +106,11 @@ impl Fleet {
         Self::formed_in(None, system, shape)
     }
 
-    pub fn formed_in(zones: Option<&Arc<Zones>>, system: System, shape: Shape) -> Result<Self, Failure> {
+    pub fn formed_in(
+        zones: Option<&Arc<Zones>>,
+        system: System,
+        shape: Shape,
+    ) -> Result<Self, Failure> {
         for _ in 0..2 {
             let fleet = Self::start_in(zones, system, shape)?;
             if fleet.until_all_see(shape.nodes, LIMIT * patience(shape.nodes)) {
@@ -109,12 +118,18 @@ impl Fleet {
                 return Ok(fleet);
             }
         }
-        Err(format!("{} nodes did not find one another in time, twice", shape.nodes).into())
+        Err(format!(
+            "{} nodes did not find one another in time, twice",
+            shape.nodes
+        )
+        .into())
     }
 
     /// Moves this thread to a node's zone, and returns the zone's number.
     fn enter_zone_of(&self, node: usize) -> Result<usize, Failure> {
-        let Some(zones) = &self.zones else { return Ok(0) };
+        let Some(zones) = &self.zones else {
+            return Ok(0);
+        };
         let zone = node % zones::COUNT;
         zones.enter(zone)?;
         Ok(zone)
@@ -124,7 +139,11 @@ impl Fleet {
         let here = self.shape.nodes - self.shape.children;
         self.begun = Instant::now();
         let pause = self.system.gossip_interval() / u32::try_from(here)?;
-        let pace = if here > PACED.0 { PACED.1 } else { Duration::ZERO };
+        let pace = if here > PACED.0 {
+            PACED.1
+        } else {
+            Duration::ZERO
+        };
         let mut starting = Vec::new();
         for number in 0..here {
             let zone = self.enter_zone_of(number)?;
@@ -175,9 +194,15 @@ impl Fleet {
 
     /// The processes of the nodes that are never killed: the servers, or else this one.
     pub fn processes(&self) -> Vec<u32> {
-        let servers: Vec<_> =
-            self.nodes[..self.observers.len()].iter().filter_map(|node| node.process()).collect();
-        if servers.is_empty() { vec![std::process::id()] } else { servers }
+        let servers: Vec<_> = self.nodes[..self.observers.len()]
+            .iter()
+            .filter_map(|node| node.process())
+            .collect();
+        if servers.is_empty() {
+            vec![std::process::id()]
+        } else {
+            servers
+        }
     }
 
     /// A process for one more node, which does not run yet.
@@ -230,7 +255,10 @@ impl Fleet {
     /// Takes observations until `enough` says so, or the limit is over; whether it was enough.
     pub fn listen(&self, limit: Duration, mut enough: impl FnMut(&Observation) -> bool) -> bool {
         let end = Instant::now() + limit;
-        while let Ok(observation) = self.news.recv_timeout(end.saturating_duration_since(Instant::now())) {
+        while let Ok(observation) = self
+            .news
+            .recv_timeout(end.saturating_duration_since(Instant::now()))
+        {
             if enough(&observation) {
                 return true;
             }

@@ -23,7 +23,11 @@ pub fn isolation() -> Option<Vec<&'static str>> {
     let as_user = [&["unshare"], &ISOLATED_AS_USER[..], &ISOLATED].concat();
     let is_allowed = |words: &Vec<&str>| {
         let mut command = Command::new(words[0]);
-        command.args(&words[1..]).arg("true").stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .args(&words[1..])
+            .arg("true")
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         command.status().is_ok_and(|status| status.success())
     };
     [as_root, as_user].into_iter().find(is_allowed)
@@ -34,14 +38,28 @@ pub fn isolation() -> Option<Vec<&'static str>> {
 pub fn open_network(counted: bool) -> Result<(), Failure> {
     run("ip", &["link", "set", "lo", "up", "mtu", "1500"])?;
     if counted {
-        run("ip", &["link", "set", "lo", "gso_max_segs", "1", "gso_max_size", "1500"])?;
+        run(
+            "ip",
+            &[
+                "link",
+                "set",
+                "lo",
+                "gso_max_segs",
+                "1",
+                "gso_max_size",
+                "1500",
+            ],
+        )?;
     }
     Ok(())
 }
 
 /// Drops every packet from now on, without a word to whoever sends it.
 pub fn cut_network() -> Result<(), Failure> {
-    run("tc", &["qdisc", "add", "dev", "lo", "root", "pfifo", "limit", "0"])
+    run(
+        "tc",
+        &["qdisc", "add", "dev", "lo", "root", "pfifo", "limit", "0"],
+    )
 }
 
 pub fn mend_network() -> Result<(), Failure> {
@@ -49,8 +67,15 @@ pub fn mend_network() -> Result<(), Failure> {
 }
 
 fn run(command: &str, words: &[&str]) -> Result<(), Failure> {
-    let status = Command::new(command).args(words).status().map_err(|error| format!("{command}: {error}"))?;
-    if status.success() { Ok(()) } else { Err(format!("{command} {}: {status}", words.join(" ")).into()) }
+    let status = Command::new(command)
+        .args(words)
+        .status()
+        .map_err(|error| format!("{command}: {error}"))?;
+    if status.success() {
+        Ok(())
+    } else {
+        Err(format!("{command} {}: {status}", words.join(" ")).into())
+    }
 }
 
 /// What the network has carried.
@@ -63,7 +88,10 @@ pub struct Carried {
 impl Carried {
     pub fn now() -> Result<Self, Failure> {
         let counters = fs::read_to_string("/proc/net/dev")?;
-        let line = counters.lines().find_map(|line| line.trim().strip_prefix("lo:")).ok_or("no loopback")?;
+        let line = counters
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("lo:"))
+            .ok_or("no loopback")?;
         let mut numbers = line.split_whitespace().map(str::parse);
         match (numbers.next(), numbers.next()) {
             (Some(Ok(bytes)), Some(Ok(packets))) => Ok(Self { bytes, packets }),
@@ -72,7 +100,10 @@ impl Carried {
     }
 
     pub fn since(self, before: Self) -> Self {
-        Self { bytes: self.bytes - before.bytes, packets: self.packets - before.packets }
+        Self {
+            bytes: self.bytes - before.bytes,
+            packets: self.packets - before.packets,
+        }
     }
 }
 
@@ -96,10 +127,16 @@ impl Usage {
         for process in processes {
             usage.time += processor_time(*process)?;
             for thread in fs::read_dir(format!("/proc/{process}/task"))? {
-                let Ok(status) = fs::read_to_string(thread?.path().join("status")) else { continue };
-                let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
-                usage.wakeups +=
-                    count.ok_or("the kernel counts no context switches")?.trim().parse::<u64>()?;
+                let Ok(status) = fs::read_to_string(thread?.path().join("status")) else {
+                    continue;
+                };
+                let count = status
+                    .lines()
+                    .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+                usage.wakeups += count
+                    .ok_or("the kernel counts no context switches")?
+                    .trim()
+                    .parse::<u64>()?;
             }
         }
         Ok(usage)
@@ -126,12 +163,18 @@ pub fn resident() -> Result<(f64, f64), Failure> {
 
 fn kilobytes(path: &str, name: &str) -> Result<f64, Failure> {
     let text = fs::read_to_string(path)?;
-    let line = text.lines().find_map(|line| line.strip_prefix(name)).ok_or(format!("no {name} in {path}"))?;
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name))
+        .ok_or(format!("no {name} in {path}"))?;
     Ok(line.trim().trim_end_matches(" kB").parse::<f64>()? / 1_024.0)
 }
 
 pub fn signal(process: u32, signal: Signal) -> Result<(), Failure> {
-    let process = i32::try_from(process).ok().and_then(Pid::from_raw).ok_or("no process")?;
+    let process = i32::try_from(process)
+        .ok()
+        .and_then(Pid::from_raw)
+        .ok_or("no process")?;
     Ok(kill_process(process, signal)?)
 }
 
@@ -141,7 +184,11 @@ pub struct Overload(Vec<Child>);
 impl Overload {
     pub fn start() -> Result<Self, Failure> {
         let loops = 2 * std::thread::available_parallelism()?.get();
-        let one = |_| Command::new("sh").args(["-c", "while :; do :; done"]).spawn();
+        let one = |_| {
+            Command::new("sh")
+                .args(["-c", "while :; do :; done"])
+                .spawn()
+        };
         Ok(Self((0..loops).map(one).collect::<Result<_, _>>()?))
     }
 }
@@ -159,12 +206,21 @@ impl Drop for Overload {
 pub fn described() -> String {
     let line = |path: &str, name: &str| {
         let text = fs::read_to_string(path).unwrap_or_default();
-        let found = text.lines().find_map(|line| line.strip_prefix(name).map(str::to_owned));
-        found.unwrap_or_default().trim_start_matches([' ', '\t', ':', '=']).trim_matches('"').to_owned()
+        let found = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name).map(str::to_owned));
+        found
+            .unwrap_or_default()
+            .trim_start_matches([' ', '\t', ':', '='])
+            .trim_matches('"')
+            .to_owned()
     };
     let processors = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
-    let memory =
-        line("/proc/meminfo", "MemTotal").trim_end_matches(" kB").parse().unwrap_or(0.0) / 1_048_576.0;
+    let memory = line("/proc/meminfo", "MemTotal")
+        .trim_end_matches(" kB")
+        .parse()
+        .unwrap_or(0.0)
+        / 1_048_576.0;
     format!(
         "{processors} × {}, {memory:.0} GiB, Linux {}, {}",
         line("/proc/cpuinfo", "model name"),
@@ -175,6 +231,15 @@ pub fn described() -> String {
 
 /// The first line that a command says, or nothing.
 pub fn said(command: &str, words: &[&str]) -> String {
-    let output = Command::new(command).args(words).output().map(|output| output.stdout).unwrap_or_default();
-    String::from_utf8_lossy(&output).lines().next().unwrap_or_default().trim().into()
+    let output = Command::new(command)
+        .args(words)
+        .output()
+        .map(|output| output.stdout)
+        .unwrap_or_default();
+    String::from_utf8_lossy(&output)
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .into()
 }

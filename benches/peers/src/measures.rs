@@ -46,19 +46,66 @@ pub const COMPARISONS: [Comparison; 4] = [
 
 /// The rows of Choosing: a measure, its size, the side of `phalanx` that does it, and a caption.
 pub const SUMMARY: [(&str, usize, Product, &str); 9] = [
-    ("store-read", 5, Product::Phalanx, "A read on the request path, µs"),
-    ("store-far-write", 5, Product::PhalanxAgent, "A write in a zone 25 ms from the first node, ms"),
-    ("store-confirm", 5, Product::PhalanxAgent, "A write that five nodes have confirmed, ms"),
-    ("store-pipeline", 5, Product::PhalanxAgent, "200,000 pipelined writes are at five nodes, s"),
-    ("update-p50", 64, Product::Phalanx, "An update is at 64 nodes, ms"),
-    ("zones-loss-p99", 30, Product::Phalanx, "An update across zones, 2 % loss: 99th percentile, ms"),
-    ("rate", 8, Product::PhalanxAgent, "Updates a second from a client to eight others"),
-    ("crash", 32, Product::Phalanx, "All of 32 nodes know that one was killed, s"),
-    ("idle-memory", 64, Product::Phalanx, "Memory of each of 64 idle nodes, MiB"),
+    (
+        "store-read",
+        5,
+        Product::Phalanx,
+        "A read on the request path, µs",
+    ),
+    (
+        "store-far-write",
+        5,
+        Product::PhalanxAgent,
+        "A write in a zone 25 ms from the first node, ms",
+    ),
+    (
+        "store-confirm",
+        5,
+        Product::PhalanxAgent,
+        "A write that five nodes have confirmed, ms",
+    ),
+    (
+        "store-pipeline",
+        5,
+        Product::PhalanxAgent,
+        "200,000 pipelined writes are at five nodes, s",
+    ),
+    (
+        "update-p50",
+        64,
+        Product::Phalanx,
+        "An update is at 64 nodes, ms",
+    ),
+    (
+        "zones-loss-p99",
+        30,
+        Product::Phalanx,
+        "An update across zones, 2 % loss: 99th percentile, ms",
+    ),
+    (
+        "rate",
+        8,
+        Product::PhalanxAgent,
+        "Updates a second from a client to eight others",
+    ),
+    (
+        "crash",
+        32,
+        Product::Phalanx,
+        "All of 32 nodes know that one was killed, s",
+    ),
+    (
+        "idle-memory",
+        64,
+        Product::Phalanx,
+        "Memory of each of 64 idle nodes, MiB",
+    ),
 ];
 
 fn is_row_of_pushers(measure: &str, size: usize, nodes: usize) -> bool {
-    measure == "rate" || measure.starts_with("zones") || size == nodes && ROWS_OF_PUSHERS.contains(&measure)
+    measure == "rate"
+        || measure.starts_with("zones")
+        || size == nodes && ROWS_OF_PUSHERS.contains(&measure)
 }
 
 const ROWS_OF_PUSHERS: [&str; 7] = [
@@ -97,52 +144,196 @@ pub enum Better {
 
 /// What the table says, in order: a row for each size (`{}`) at which it was measured.
 pub const MEASURES: &[(&str, Better, &str)] = &[
-    ("store-confirm", Better::Less, "A write that {} nodes have confirmed: median, ms"),
-    ("store-far-confirm", Better::Less, "… in three zones, 25 ms one way, ms"),
-    ("store-pipeline", Better::Less, "200,000 pipelined writes are at {} nodes, s"),
-    ("store-processor", Better::Less, "… processor time of all, s"),
+    (
+        "store-confirm",
+        Better::Less,
+        "A write that {} nodes have confirmed: median, ms",
+    ),
+    (
+        "store-far-confirm",
+        Better::Less,
+        "… in three zones, 25 ms one way, ms",
+    ),
+    (
+        "store-pipeline",
+        Better::Less,
+        "200,000 pipelined writes are at {} nodes, s",
+    ),
+    (
+        "store-processor",
+        Better::Less,
+        "… processor time of all, s",
+    ),
     ("store-bytes", Better::Less, "… memory for each key, B"),
     ("store-join", Better::Less, "… a newcomer has them, s"),
-    ("store-read", Better::Less, "A read at the own node: median, µs"),
-    ("store-far-write", Better::Less, "A write in a zone 25 ms from the first node: median, ms"),
-    ("store-refused", Better::None, "Of 100 writes while the first node is dead, refused"),
-    ("update-p50", Better::Less, "An update is at all {} nodes: median, ms"),
-    ("update-p90", Better::Less, "An update is at all {} nodes: 90 of 100, ms"),
-    ("update-max", Better::Less, "An update is at all {} nodes: slowest of 50, ms"),
-    ("update-late", Better::None, "Of 50 updates, not at all {} nodes within 5 s"),
-    ("update-processor", Better::Less, "… processor time at each of {} nodes, µs"),
-    ("update-wakeups", Better::Less, "… wake-ups of threads at each of {} nodes"),
-    ("update-packets", Better::Less, "… packets of each of {} nodes"),
-    ("zones-p50", Better::Less, "{} nodes in three zones, 25 ms one way: median, ms"),
+    (
+        "store-read",
+        Better::Less,
+        "A read at the own node: median, µs",
+    ),
+    (
+        "store-far-write",
+        Better::Less,
+        "A write in a zone 25 ms from the first node: median, ms",
+    ),
+    (
+        "store-refused",
+        Better::None,
+        "Of 100 writes while the first node is dead, refused",
+    ),
+    (
+        "update-p50",
+        Better::Less,
+        "An update is at all {} nodes: median, ms",
+    ),
+    (
+        "update-p90",
+        Better::Less,
+        "An update is at all {} nodes: 90 of 100, ms",
+    ),
+    (
+        "update-max",
+        Better::Less,
+        "An update is at all {} nodes: slowest of 50, ms",
+    ),
+    (
+        "update-late",
+        Better::None,
+        "Of 50 updates, not at all {} nodes within 5 s",
+    ),
+    (
+        "update-processor",
+        Better::Less,
+        "… processor time at each of {} nodes, µs",
+    ),
+    (
+        "update-wakeups",
+        Better::Less,
+        "… wake-ups of threads at each of {} nodes",
+    ),
+    (
+        "update-packets",
+        Better::Less,
+        "… packets of each of {} nodes",
+    ),
+    (
+        "zones-p50",
+        Better::Less,
+        "{} nodes in three zones, 25 ms one way: median, ms",
+    ),
     ("zones-p99", Better::Less, "… 99th percentile, ms"),
-    ("zones-lost", Better::None, "… of 200 updates, never at all nodes"),
-    ("zones-loss-p50", Better::Less, "The zones with 2 % loss between them: median, ms"),
+    (
+        "zones-lost",
+        Better::None,
+        "… of 200 updates, never at all nodes",
+    ),
+    (
+        "zones-loss-p50",
+        Better::Less,
+        "The zones with 2 % loss between them: median, ms",
+    ),
     ("zones-loss-p99", Better::Less, "… 99th percentile, ms"),
-    ("zones-loss-lost", Better::None, "… of 200 updates, never at all nodes"),
-    ("zones-death-p50", Better::Less, "The zones while a node is killed: median, ms"),
+    (
+        "zones-loss-lost",
+        Better::None,
+        "… of 200 updates, never at all nodes",
+    ),
+    (
+        "zones-death-p50",
+        Better::Less,
+        "The zones while a node is killed: median, ms",
+    ),
     ("zones-death-p99", Better::Less, "… 99th percentile, ms"),
-    ("zones-death-lost", Better::None, "… of 200 updates, never at all nodes"),
-    ("rate", Better::More, "Updates a second from one node to {} others, none lost"),
+    (
+        "zones-death-lost",
+        Better::None,
+        "… of 200 updates, never at all nodes",
+    ),
+    (
+        "rate",
+        Better::More,
+        "Updates a second from one node to {} others, none lost",
+    ),
     ("join", Better::Less, "A newcomer has {} keys, s"),
     ("join-bytes", Better::Less, "… sent for {} keys, MB"),
-    ("join-processor", Better::Less, "… processor time of both for {} keys, s"),
-    ("join-memory", Better::Less, "… its memory with {} keys, MiB"),
-    ("join-peak", Better::Less, "… the most it had meanwhile, {} keys, MiB"),
-    ("repair", Better::Less, "Two nodes compare 100,000 keys of which {} differ, kB"),
-    ("crash", Better::Less, "One of {} nodes is killed: all others know, median, s"),
-    ("crash-max", Better::Less, "One of {} nodes is killed: all others know, slowest, s"),
-    ("freeze-1", Better::None, "One of {} nodes stands still for 1 s: taken for dead though alive"),
-    ("freeze-3", Better::None, "One of {} nodes stands still for 3 s: taken for dead though alive"),
+    (
+        "join-processor",
+        Better::Less,
+        "… processor time of both for {} keys, s",
+    ),
+    (
+        "join-memory",
+        Better::Less,
+        "… its memory with {} keys, MiB",
+    ),
+    (
+        "join-peak",
+        Better::Less,
+        "… the most it had meanwhile, {} keys, MiB",
+    ),
+    (
+        "repair",
+        Better::Less,
+        "Two nodes compare 100,000 keys of which {} differ, kB",
+    ),
+    (
+        "crash",
+        Better::Less,
+        "One of {} nodes is killed: all others know, median, s",
+    ),
+    (
+        "crash-max",
+        Better::Less,
+        "One of {} nodes is killed: all others know, slowest, s",
+    ),
+    (
+        "freeze-1",
+        Better::None,
+        "One of {} nodes stands still for 1 s: taken for dead though alive",
+    ),
+    (
+        "freeze-3",
+        Better::None,
+        "One of {} nodes stands still for 3 s: taken for dead though alive",
+    ),
     (
         "overload",
         Better::None,
         "{} nodes, twice as many busy loops as processors: taken for dead though alive",
     ),
-    ("start", Better::Less, "{} nodes start at once: all see all, ms"),
-    ("start-update-p50", Better::Less, "… an update of the next second is at all {}: median, ms"),
-    ("start-update-max", Better::Less, "… an update of the next second is at all {}: slowest of 10, ms"),
-    ("idle-processor", Better::Less, "Idle, {} nodes: processor time of each, ms/s"),
-    ("idle-memory", Better::Less, "Idle, {} nodes: memory of each, MiB"),
-    ("idle-bytes", Better::Less, "Idle, {} nodes: sent by each, B/s"),
-    ("idle-packets", Better::Less, "Idle, {} nodes: packets of each, 1/s"),
+    (
+        "start",
+        Better::Less,
+        "{} nodes start at once: all see all, ms",
+    ),
+    (
+        "start-update-p50",
+        Better::Less,
+        "… an update of the next second is at all {}: median, ms",
+    ),
+    (
+        "start-update-max",
+        Better::Less,
+        "… an update of the next second is at all {}: slowest of 10, ms",
+    ),
+    (
+        "idle-processor",
+        Better::Less,
+        "Idle, {} nodes: processor time of each, ms/s",
+    ),
+    (
+        "idle-memory",
+        Better::Less,
+        "Idle, {} nodes: memory of each, MiB",
+    ),
+    (
+        "idle-bytes",
+        Better::Less,
+        "Idle, {} nodes: sent by each, B/s",
+    ),
+    (
+        "idle-packets",
+        Better::Less,
+        "Idle, {} nodes: packets of each, 1/s",
+    ),
 ];

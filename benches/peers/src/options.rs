@@ -46,10 +46,24 @@ impl Options {
         let only_table = words.iter().any(|word| word == "--table");
         let quick = only_table || words.iter().any(|word| word == "--quick");
         let mut options = Self {
-            systems: System::ALL.into_iter().filter(|system| !quick || is_quick(*system)).collect(),
-            works: Work::ALL.into_iter().filter(|work| !quick || *work != Work::Overload).collect(),
-            nodes: if quick { vec![64] } else { vec![8, 32, 64, 128] },
-            keys: if quick { vec![1_000_000] } else { vec![100_000, 1_000_000] },
+            systems: System::ALL
+                .into_iter()
+                .filter(|system| !quick || is_quick(*system))
+                .collect(),
+            works: Work::ALL
+                .into_iter()
+                .filter(|work| !quick || *work != Work::Overload)
+                .collect(),
+            nodes: if quick {
+                vec![64]
+            } else {
+                vec![8, 32, 64, 128]
+            },
+            keys: if quick {
+                vec![1_000_000]
+            } else {
+                vec![100_000, 1_000_000]
+            },
             rounds: if quick { 1 } else { 2 },
             quick,
             only_table,
@@ -91,7 +105,8 @@ fn at_least(least: usize) -> impl Fn(&str) -> Option<usize> {
 
 fn list<T>(words: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Vec<T>, Failure> {
     let one = |word| {
-        parse(word).ok_or_else(|| format!("{word:?} is none of what can be chosen; see --help").into())
+        parse(word)
+            .ok_or_else(|| format!("{word:?} is none of what can be chosen; see --help").into())
     };
     words.split(',').map(one).collect()
 }

@@ -16,8 +16,11 @@ use crate::{
 };
 
 /// What is offered, in parts of the rate that is kept up with, and for how long.
-const PHASES: [(f64, Duration); 3] =
-    [(0.5, Duration::from_secs(5)), (2.0, Duration::from_secs(10)), (0.5, Duration::from_secs(5))];
+const PHASES: [(f64, Duration); 3] = [
+    (0.5, Duration::from_secs(5)),
+    (2.0, Duration::from_secs(10)),
+    (0.5, Duration::from_secs(5)),
+];
 const KEYS: u64 = 50_000;
 const TICK: Duration = Duration::from_millis(2);
 const SAMPLE: Duration = Duration::from_millis(100);
@@ -37,10 +40,21 @@ struct Seen {
 
 /// Runs it, with the rate that is kept up with.
 pub fn run(sustained: u64) -> Result<(), Failure> {
-    let shape =
-        Shape { nodes: NODES, children: 0, at_once: false, quiet: false, reporting: Reporting::Counts };
+    let shape = Shape {
+        nodes: NODES,
+        children: 0,
+        at_once: false,
+        quiet: false,
+        reporting: Reporting::Counts,
+    };
     // A map would merge the changes of a key, and so hide the lag.
-    let fleet = Fleet::formed(System { product: Product::PhalanxProvider, aligned: false }, shape)?;
+    let fleet = Fleet::formed(
+        System {
+            product: Product::PhalanxProvider,
+            aligned: false,
+        },
+        shape,
+    )?;
     fleet.rest(Duration::from_secs(5));
     let written = AtomicU64::new(0);
     let publisher = &*fleet.nodes[0];
@@ -61,7 +75,10 @@ pub fn run(sustained: u64) -> Result<(), Failure> {
     println!("| --- | --- | --- | --- | --- | --- |");
     for (part, span) in PHASES {
         let until = from + span.as_secs_f64();
-        let of: Vec<_> = seen.iter().filter(|seen| (from..until).contains(&seen.at)).collect();
+        let of: Vec<_> = seen
+            .iter()
+            .filter(|seen| (from..until).contains(&seen.at))
+            .collect();
         let mut behind: Vec<_> = of.iter().map(|seen| seen.behind).collect();
         behind.sort_unstable_by(f64::total_cmp);
         println!(
@@ -111,8 +128,11 @@ fn look(
     let now = Instant::now();
     let before = steps.back().copied().unwrap_or((0, begun));
     steps.push_back((written, now));
-    let received =
-        fleet.observers[1..].iter().map(crate::systems::Observer::received).min().unwrap_or_default();
+    let received = fleet.observers[1..]
+        .iter()
+        .map(crate::systems::Observer::received)
+        .min()
+        .unwrap_or_default();
     while steps.front().is_some_and(|(step, _)| *step <= received) {
         steps.pop_front();
     }
@@ -122,6 +142,11 @@ fn look(
         rate: (written - before.0) as f64 / (now - before.1).as_secs_f64(),
         behind: behind.as_secs_f64() * 1_000.0,
         memory: machine::resident()?.0,
-        missing: fleet.nodes.iter().map(|node| NODES.saturating_sub(node.sees())).max().unwrap_or_default(),
+        missing: fleet
+            .nodes
+            .iter()
+            .map(|node| NODES.saturating_sub(node.sees()))
+            .max()
+            .unwrap_or_default(),
     })
 }

@@ -27,15 +27,24 @@ pub struct Figure {
 impl Figure {
     pub fn parse(text: &str) -> Result<Self, Failure> {
         let limit = text.strip_prefix('>');
-        Ok(Self { value: limit.unwrap_or(text).parse()?, beyond: limit.is_some() })
+        Ok(Self {
+            value: limit.unwrap_or(text).parse()?,
+            beyond: limit.is_some(),
+        })
     }
 
     fn order(&self, other: &Self) -> Ordering {
-        self.value.total_cmp(&other.value).then(self.beyond.cmp(&other.beyond))
+        self.value
+            .total_cmp(&other.value)
+            .then(self.beyond.cmp(&other.beyond))
     }
 
     fn shown(self) -> String {
-        format!("{}{}", if self.beyond { "> " } else { "" }, rounded(self.value))
+        format!(
+            "{}{}",
+            if self.beyond { "> " } else { "" },
+            rounded(self.value)
+        )
     }
 }
 
@@ -59,64 +68,138 @@ impl Results {
     pub fn new(options: &Options, missing: Vec<System>, has_network: bool) -> Self {
         let locked = |name: &str| {
             let mark = format!("name = \"{name}\"\nversion = \"");
-            let version =
-                include_str!("../Cargo.lock").split(&mark).nth(1).and_then(|rest| rest.split('"').next());
+            let version = include_str!("../Cargo.lock")
+                .split(&mark)
+                .nth(1)
+                .and_then(|rest| rest.split('"').next());
             format!("`{name}` {}", version.unwrap_or("?"))
         };
         let crates = ["iroh-gossip", "chitchat", "memberlist", "foca"].map(locked);
-        let peers = crates.into_iter().chain(systems::program_versions()).collect::<Vec<_>>().join(", ");
+        let peers = crates
+            .into_iter()
+            .chain(systems::program_versions())
+            .collect::<Vec<_>>()
+            .join(", ");
         let about = format!(
             "{}, by\n\n```sh\ncargo run --release --manifest-path benches/peers/Cargo.toml -- {}\n```\n\non {}, with \
              {peers}; {}.",
             machine::said("date", &["-u", "+%-d %B %Y"]),
             options.words.join(" "),
             machine::described(),
-            machine::said("rustc", &["--version"]).split(" (").next().unwrap_or_default(),
+            machine::said("rustc", &["--version"])
+                .split(" (")
+                .next()
+                .unwrap_or_default(),
         );
         let (systems, works) = (options.systems.clone(), options.works.clone());
         let (rows, faults) = (Vec::new(), Vec::new());
-        Self { systems, works, rows, faults, about, has_network, missing }
+        Self {
+            systems,
+            works,
+            rows,
+            faults,
+            about,
+            has_network,
+            missing,
+        }
     }
 
-    pub fn add(&mut self, round: usize, system: System, measure: &str, size: usize, figure: Figure) {
-        self.rows.push((round, system, measure.into(), size, figure));
+    pub fn add(
+        &mut self,
+        round: usize,
+        system: System,
+        measure: &str,
+        size: usize,
+        figure: Figure,
+    ) {
+        self.rows
+            .push((round, system, measure.into(), size, figure));
     }
 
     /// Writes the page and the numbers, and shows the table.
     pub fn write(&self, out: &Path) -> Result<(), Failure> {
-        println!("{}", self.tables(&COMPARISONS.map(|of| Comparison { has_row: |_, _| true, ..of })));
+        println!(
+            "{}",
+            self.tables(&COMPARISONS.map(|of| Comparison {
+                has_row: |_, _| true,
+                ..of
+            }))
+        );
         let tables = self.tables(&COMPARISONS);
-        let results = format!("# Results\n\nMeasured on {}\n\n{tables}\n{}", self.about, self.notes());
+        let results = format!(
+            "# Results\n\nMeasured on {}\n\n{tables}\n{}",
+            self.about,
+            self.notes()
+        );
         table::write(&out.join("benches/peers/RESULTS.md"), &results)?;
         let (summary, bars) = self.summary();
         table::write(&out.join("docs/performance/peers.svg"), &chart::svg(&bars))?;
-        let section =
-            format!("{BEGIN}\n\n![The table's ratios as bars](performance/peers.svg)\n\n{summary}\n{END}");
+        let section = format!(
+            "{BEGIN}\n\n![The table's ratios as bars](performance/peers.svg)\n\n{summary}\n{END}"
+        );
         let path = out.join("docs/choosing.md");
-        let page = fs::read_to_string(&path).unwrap_or_else(|_| format!("# Performance\n\n{BEGIN}{END}\n"));
-        let (before, rest) = page.split_once(BEGIN).ok_or(format!("{}: no {BEGIN}", path.display()))?;
-        let (_, after) = rest.split_once(END).ok_or(format!("{}: no {END}", path.display()))?;
-        table::write(&path, &format!("{before}{section}{after}")).map_err(|fault| fault.to_string())?;
+        let page = fs::read_to_string(&path)
+            .unwrap_or_else(|_| format!("# Performance\n\n{BEGIN}{END}\n"));
+        let (before, rest) = page
+            .split_once(BEGIN)
+            .ok_or(format!("{}: no {BEGIN}", path.display()))?;
+        let (_, after) = rest
+            .split_once(END)
+            .ok_or(format!("{}: no {END}", path.display()))?;
+        table::write(&path, &format!("{before}{section}{after}"))
+            .map_err(|fault| fault.to_string())?;
         let mut csv = Table::new(&["round", "system", "measure", "size", "value"]);
         for (round, system, measure, size, figure) in &self.rows {
             let value = format!("{}{}", if figure.beyond { ">" } else { "" }, figure.value);
-            csv.row(vec![round.to_string(), system.name(), measure.clone(), size.to_string(), value]);
+            csv.row(vec![
+                round.to_string(),
+                system.name(),
+                measure.clone(),
+                size.to_string(),
+                value,
+            ]);
         }
-        Ok(csv.write_csv(&out.join("benches/peers/peers.csv")).map_err(|fault| fault.to_string())?)
+        Ok(csv
+            .write_csv(&out.join("benches/peers/peers.csv"))
+            .map_err(|fault| fault.to_string())?)
     }
 
     fn summary(&self) -> (String, Vec<Bar>) {
         let mut table = Table::new(&["", "phalanx", "the best peer", "phalanx is"]);
         let mut bars = Vec::new();
         for (measure, size, product, caption) in SUMMARY {
-            let (_, better, _) = *MEASURES.iter().find(|(name, ..)| *name == measure).expect("it is listed");
-            let row = self.measured(measure, better).remove(&size).unwrap_or_default();
-            let Some((ours, best)) = figure_of(&row, product).zip(best_peer(&row, better)) else { continue };
-            let Some(ratio) = ratio(ours, row[&best], better) else { continue };
-            let side = if product == Product::Phalanx { "library" } else { "agent" };
+            let (_, better, _) = *MEASURES
+                .iter()
+                .find(|(name, ..)| *name == measure)
+                .expect("it is listed");
+            let row = self
+                .measured(measure, better)
+                .remove(&size)
+                .unwrap_or_default();
+            let Some((ours, best)) = figure_of(&row, product).zip(best_peer(&row, better)) else {
+                continue;
+            };
+            let Some(ratio) = ratio(ours, row[&best], better) else {
+                continue;
+            };
+            let side = if product == Product::Phalanx {
+                "library"
+            } else {
+                "agent"
+            };
             let theirs = format!("{} (`{}`)", row[&best].shown(), best.name());
-            table.row(vec![caption.into(), format!("{} ({side})", ours.shown()), theirs, judged(ratio)]);
-            bars.push(Bar { caption, peer: best.name(), ratio, label: judged(ratio) });
+            table.row(vec![
+                caption.into(),
+                format!("{} ({side})", ours.shown()),
+                theirs,
+                judged(ratio),
+            ]);
+            bars.push(Bar {
+                caption,
+                peer: best.name(),
+                ratio,
+                label: judged(ratio),
+            });
         }
         (table.markdown(), bars)
     }
@@ -124,34 +207,57 @@ impl Results {
     /// What all rounds together say, by size.
     fn measured(&self, measure: &str, better: Better) -> BTreeMap<usize, Row> {
         let mut all: BTreeMap<usize, BTreeMap<System, Vec<Figure>>> = BTreeMap::new();
-        for (_, system, of, size, figure) in self.rows.iter().filter(|(_, _, of, ..)| of == measure) {
+        for (_, system, of, size, figure) in self.rows.iter().filter(|(_, _, of, ..)| of == measure)
+        {
             debug_assert_eq!(of, measure);
-            all.entry(*size).or_default().entry(*system).or_default().push(*figure);
+            all.entry(*size)
+                .or_default()
+                .entry(*system)
+                .or_default()
+                .push(*figure);
         }
         let one = |mut figures: Vec<Figure>| {
             figures.sort_unstable_by(Figure::order);
-            if better == Better::None { figures[figures.len() - 1] } else { median(&figures) }
+            if better == Better::None {
+                figures[figures.len() - 1]
+            } else {
+                median(&figures)
+            }
         };
-        let row =
-            |row: BTreeMap<_, _>| row.into_iter().map(|(system, figures)| (system, one(figures))).collect();
-        all.into_iter().map(|(size, systems)| (size, row(systems))).collect()
+        let row = |row: BTreeMap<_, _>| {
+            row.into_iter()
+                .map(|(system, figures)| (system, one(figures)))
+                .collect()
+        };
+        all.into_iter()
+            .map(|(size, systems)| (size, row(systems)))
+            .collect()
     }
 
     fn tables(&self, comparisons: &[Comparison]) -> String {
-        let tables: Vec<_> =
-            comparisons.iter().map(|of| format!("## {}\n\n{}", of.title, self.table(of))).collect();
+        let tables: Vec<_> = comparisons
+            .iter()
+            .map(|of| format!("## {}\n\n{}", of.title, self.table(of)))
+            .collect();
         tables.join("\n")
     }
 
     fn table(&self, comparison: &Comparison) -> String {
         let mut systems = self.systems.clone();
-        systems.retain(|system| system.product == comparison.ours || (comparison.has_column)(*system));
+        systems
+            .retain(|system| system.product == comparison.ours || (comparison.has_column)(*system));
         let names = systems.iter().map(|system| system.name());
-        let head: Vec<String> = [String::new(), "phalanx is".into()].into_iter().chain(names).collect();
+        let head: Vec<String> = [String::new(), "phalanx is".into()]
+            .into_iter()
+            .chain(names)
+            .collect();
         let mut table = Table::new(&head.iter().map(String::as_str).collect::<Vec<_>>());
         let security = systems.iter().map(|system| system.security().to_owned());
         table.row(
-            ["Who may take part, and encryption".into(), String::new()].into_iter().chain(security).collect(),
+            ["Who may take part, and encryption".into(), String::new()]
+                .into_iter()
+                .chain(security)
+                .collect(),
         );
         for &(measure, better, says) in MEASURES {
             for (size, mut row) in self.measured(measure, better) {
@@ -160,8 +266,8 @@ impl Results {
                     continue;
                 }
                 let best = best_peer(&row, better);
-                let ahead =
-                    best.and_then(|best| ratio(figure_of(&row, comparison.ours)?, row[&best], better));
+                let ahead = best
+                    .and_then(|best| ratio(figure_of(&row, comparison.ours)?, row[&best], better));
                 let ahead = ahead.map(judged).unwrap_or_default();
                 let mut cells = vec![says.replace("{}", &grouped(&size.to_string())), ahead];
                 cells.extend(systems.iter().map(|system| match row.get(system) {
@@ -176,7 +282,10 @@ impl Results {
     }
 
     fn cannot(&self, system: System, measure: &str) -> Option<&'static str> {
-        let work = self.works.iter().find(|work| measure.split('-').next() == Some(work.name()))?;
+        let work = self
+            .works
+            .iter()
+            .find(|work| measure.split('-').next() == Some(work.name()))?;
         system.cannot(*work)
     }
 
@@ -200,7 +309,10 @@ impl Results {
             );
         }
         for system in &self.missing {
-            say(&format!("`{}` is left out: its program is missing.", system.name()));
+            say(&format!(
+                "`{}` is left out: its program is missing.",
+                system.name()
+            ));
         }
         for fault in &self.faults {
             say(&format!("Not finished: {fault}."));
@@ -211,11 +323,20 @@ impl Results {
 
 fn median(sorted: &[Figure]) -> Figure {
     let (one, other) = (sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2]);
-    if other.beyond { other } else { Figure { value: f64::midpoint(one.value, other.value), beyond: false } }
+    if other.beyond {
+        other
+    } else {
+        Figure {
+            value: f64::midpoint(one.value, other.value),
+            beyond: false,
+        }
+    }
 }
 
 fn best_peer(row: &Row, better: Better) -> Option<System> {
-    let peers = row.iter().filter(|(system, figure)| system.is_peer() && !figure.beyond);
+    let peers = row
+        .iter()
+        .filter(|(system, figure)| system.is_peer() && !figure.beyond);
     let best = match better {
         Better::Less => peers.min_by(|one, other| one.1.order(other.1)),
         Better::More => peers.max_by(|one, other| one.1.order(other.1)),
@@ -225,12 +346,18 @@ fn best_peer(row: &Row, better: Better) -> Option<System> {
 }
 
 fn figure_of(row: &Row, product: Product) -> Option<Figure> {
-    row.iter().find(|(system, _)| system.product == product).map(|(_, figure)| *figure)
+    row.iter()
+        .find(|(system, _)| system.product == product)
+        .map(|(_, figure)| *figure)
 }
 
 /// Above one if ours is better.
 fn ratio(ours: Figure, theirs: Figure, better: Better) -> Option<f64> {
-    let times = if better == Better::More { ours.value / theirs.value } else { theirs.value / ours.value };
+    let times = if better == Better::More {
+        ours.value / theirs.value
+    } else {
+        theirs.value / ours.value
+    };
     (times.is_finite() && times > 0.0 && !ours.beyond).then_some(times)
 }
 

@@ -11,18 +11,29 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn new(head: &[&str]) -> Self {
-        Self { head: head.iter().map(|&cell| cell.to_owned()).collect(), rows: Vec::new() }
+        Self {
+            head: head.iter().map(|&cell| cell.to_owned()).collect(),
+            rows: Vec::new(),
+        }
     }
 
     pub(super) fn row(&mut self, cells: Vec<String>) {
-        assert_eq!(cells.len(), self.head.len(), "a row has as many cells as the head");
+        assert_eq!(
+            cells.len(),
+            self.head.len(),
+            "a row has as many cells as the head"
+        );
         self.rows.push(cells);
     }
 
     /// Aligned columns, readable on a terminal and valid Markdown.
     pub(super) fn markdown(&self) -> String {
         let width = |column: usize| {
-            let cells = self.rows.iter().chain([&self.head]).map(|row| row[column].chars().count());
+            let cells = self
+                .rows
+                .iter()
+                .chain([&self.head])
+                .map(|row| row[column].chars().count());
             cells.max().unwrap_or(0)
         };
         let widths: Vec<_> = (0..self.head.len()).map(width).collect();
@@ -34,7 +45,12 @@ impl Table {
             text.push_str("|\n");
         };
         line(&self.head);
-        line(&widths.iter().map(|width| "-".repeat(*width)).collect::<Vec<_>>());
+        line(
+            &widths
+                .iter()
+                .map(|width| "-".repeat(*width))
+                .collect::<Vec<_>>(),
+        );
         self.rows.iter().for_each(|row| line(row));
         text
     }
@@ -50,21 +66,32 @@ impl Table {
 }
 
 fn quoted(cell: &str) -> String {
-    if cell.contains([',', '"', '\n']) { format!("\"{}\"", cell.replace('"', "\"\"")) } else { cell.into() }
+    if cell.contains([',', '"', '\n']) {
+        format!("\"{}\"", cell.replace('"', "\"\""))
+    } else {
+        cell.into()
+    }
 }
 
 /// Writes a document, and makes its directory.
 pub(super) fn write(path: &Path, text: &str) -> Result<(), Failure> {
     if let Some(directory) = path.parent() {
-        fs::create_dir_all(directory).map_err(|error| format!("{}: {error}", directory.display()))?;
+        fs::create_dir_all(directory)
+            .map_err(|error| format!("{}: {error}", directory.display()))?;
     }
     fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()).into())
 }
 
 /// The given percentile of sorted values, or NaN if there are none.
 pub(super) fn percentile(sorted: &[f64], percent: f64) -> f64 {
-    let Some(last) = sorted.len().checked_sub(1) else { return f64::NAN };
-    #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+    let Some(last) = sorted.len().checked_sub(1) else {
+        return f64::NAN;
+    };
+    #[expect(
+        clippy::cast_precision_loss,
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss
+    )]
     let place = (last as f64 * percent / 100.0).ceil() as usize;
     sorted[place.min(last)]
 }

@@ -52,6 +52,9 @@ impl Work {
 
     /// Whether one cluster does these works, one after the other.
     pub fn is_of_life(self) -> bool {
-        matches!(self, Self::Update | Self::Idle | Self::Crash | Self::Freeze | Self::Overload)
+        matches!(
+            self,
+            Self::Update | Self::Idle | Self::Crash | Self::Freeze | Self::Overload
+        )
     }
 }

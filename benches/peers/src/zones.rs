@@ -28,7 +28,12 @@ const DESTINATION: std::ops::Range<usize> = 16..20;
 
 /// The address that the nodes of a zone share.
 pub fn host(zone: usize) -> Ipv4Addr {
-    Ipv4Addr::new(192, 0, 2, u8::try_from(zone + 1).expect("there are three zones"))
+    Ipv4Addr::new(
+        192,
+        0,
+        2,
+        u8::try_from(zone + 1).expect("there are three zones"),
+    )
 }
 
 /// The zones. Their links last until the process ends.
@@ -62,7 +67,10 @@ impl Zones {
         let loss_percent = Arc::new(AtomicU8::new(0));
         let loss = Arc::clone(&loss_percent);
         thread::spawn(move || deliver(&packets, &devices, &loss));
-        Ok(Self { namespaces, loss_percent })
+        Ok(Self {
+            namespaces,
+            loss_percent,
+        })
     }
 
     /// Moves the calling thread to a zone. The sockets, threads and processes that it makes there stay there.
@@ -79,7 +87,10 @@ fn collect(device: &Device, sender: &Sender<DelayedPacket>) -> Result<(), Failur
     let mut buffer = [0; 2_048];
     loop {
         let length = device.recv(&mut buffer)?;
-        sender.send(DelayedPacket { due: Instant::now() + ONE_WAY, bytes: buffer[..length].to_vec() })?;
+        sender.send(DelayedPacket {
+            due: Instant::now() + ONE_WAY,
+            bytes: buffer[..length].to_vec(),
+        })?;
     }
 }
 
@@ -92,7 +103,9 @@ fn deliver(packets: &Receiver<DelayedPacket>, devices: &[Arc<Device>], loss_perc
             && !is_lost
         {
             thread::sleep(due.saturating_duration_since(Instant::now()));
-            devices[zone].send(&bytes).expect("a device that is up takes packets");
+            devices[zone]
+                .send(&bytes)
+                .expect("a device that is up takes packets");
         }
     }
 }

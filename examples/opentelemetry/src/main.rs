@@ -11,17 +11,32 @@ use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_sdk::{Resource, trace::SdkTracerProvider};
 use phalanx::{Cluster, Config, NodeId, certs::Authority};
 use tracing::Instrument as _;
-use tracing_subscriber::{EnvFilter, Layer as _, layer::SubscriberExt as _, util::SubscriberInitExt as _};
+use tracing_subscriber::{
+    EnvFilter, Layer as _, layer::SubscriberExt as _, util::SubscriberInitExt as _,
+};
 
 /// Spans go to the collector that the standard variable names, else to the standard output.
 fn spans() -> Result<SdkTracerProvider, Box<dyn Error>> {
-    let provider = SdkTracerProvider::builder()
-        .with_resource(Resource::builder().with_service_name("phalanx-example").build());
-    Ok(if std::env::var_os("OTEL_EXPORTER_OTLP_ENDPOINT").is_some() {
-        provider.with_batch_exporter(opentelemetry_otlp::SpanExporter::builder().with_http().build()?).build()
-    } else {
-        provider.with_simple_exporter(opentelemetry_stdout::SpanExporter::default()).build()
-    })
+    let provider = SdkTracerProvider::builder().with_resource(
+        Resource::builder()
+            .with_service_name("phalanx-example")
+            .build(),
+    );
+    Ok(
+        if std::env::var_os("OTEL_EXPORTER_OTLP_ENDPOINT").is_some() {
+            provider
+                .with_batch_exporter(
+                    opentelemetry_otlp::SpanExporter::builder()
+                        .with_http()
+                        .build()?,
+                )
+                .build()
+        } else {
+            provider
+                .with_simple_exporter(opentelemetry_stdout::SpanExporter::default())
+                .build()
+        },
+    )
 }
 
 #[tokio::main]
@@ -32,7 +47,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::registry()
         .with(traces.with_filter(EnvFilter::new("info,phalanx=debug")))
         .with(
-            tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_filter(EnvFilter::new("info")),
+            tracing_subscriber::fmt::layer()
+                .with_writer(std::io::stderr)
+                .with_filter(EnvFilter::new("info")),
         )
         .init();
 
@@ -42,7 +59,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let mut config = Config::with_identity(authority.issue(&NodeId::new(name)?)?);
         config.bind_address = [127, 0, 0, 1].into();
         config.bind_port = 0;
-        config.seeds = fleet.iter().map(|seed| seed.local_node().address.to_string()).collect();
+        config.seeds = fleet
+            .iter()
+            .map(|seed| seed.local_node().address.to_string())
+            .collect();
         let node = Cluster::new(config)?;
         node.start().await?;
         fleet.push(node);

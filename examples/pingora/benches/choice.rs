@@ -37,15 +37,19 @@ async fn main() -> Outcome {
         let pingora = pingora(size)?;
         // Threads share one balancer, as they share one pool. tower's own way, a `Buffer`, costs more than a lock.
         let tower = Mutex::new(tower(size));
-        let choices: [Choice<'_>; 3] =
-            [&|| black_box(pool.pick()).is_ok(), &|| black_box(pingora.select(b"", 256)).is_some(), &|| {
-                call(&tower)
-            }];
+        let choices: [Choice<'_>; 3] = [
+            &|| black_box(pool.pick()).is_ok(),
+            &|| black_box(pingora.select(b"", 256)).is_some(),
+            &|| call(&tower),
+        ];
         for threads in [1, 2] {
             let idle = compare(&choices, threads);
             // An idle backend needs no second draw. The other two do the same work at any load.
             let held: Vec<_> = (0..u32::from(size) * 4).map(|_| pool.pick()).collect();
-            println!("| {size} | {threads} | {idle} | {} |", compare(&choices, threads));
+            println!(
+                "| {size} | {threads} | {idle} | {} |",
+                compare(&choices, threads)
+            );
             drop(held);
         }
     }
@@ -61,12 +65,17 @@ async fn by_key(size: u16) -> Outcome {
     let (_cluster, pool) = pool(size, |_| false).await?;
     let ketama = LoadBalancer::<Consistent>::try_from_iter((0..size).map(address))?;
     let ours = spread(size, |key| Some(pool.pick_by(key).ok()?.address().port()));
-    let theirs = spread(size, |key| Some(ketama.select(key, 256)?.addr.as_inet()?.port()));
+    let theirs = spread(size, |key| {
+        Some(ketama.select(key, 256)?.addr.as_inet()?.port())
+    });
     let choices: [Choice<'_>; 2] = [&|| black_box(pool.pick_by(next_key())).is_ok(), &|| {
         black_box(ketama.select(&next_key(), 256)).is_some()
     }];
     for threads in [1, 2] {
-        println!("| {size} | {threads} | {} | {ours:.1} % | {theirs:.1} % |", compare(&choices, threads));
+        println!(
+            "| {size} | {threads} | {} | {ours:.1} % | {theirs:.1} % |",
+            compare(&choices, threads)
+        );
     }
     Ok(())
 }
@@ -82,7 +91,9 @@ fn spread(size: u16, port_of: impl Fn(&[u8]) -> Option<u16>) -> f64 {
     const KEYS: u32 = 10_000_000;
     let mut counts = HashMap::<_, f64>::new();
     for user in 0..KEYS {
-        *counts.entry(port_of(format!("user-{user}").as_bytes())).or_default() += 1.0;
+        *counts
+            .entry(port_of(format!("user-{user}").as_bytes()))
+            .or_default() += 1.0;
     }
     let mean = f64::from(KEYS) / f64::from(size);
     let squares: f64 = counts.values().map(|count| (count - mean).powi(2)).sum();
@@ -114,7 +125,9 @@ async fn pool(size: u16, is_drained: fn(u16) -> bool) -> Outcome<(Cluster, Pool)
         fleet.backends().set(format!("web-{number}"), entry)?;
     }
     for number in (0..size).filter(|number| is_drained(*number)) {
-        fleet.drains().start(format!("web-{number}"), Drain::default())?;
+        fleet
+            .drains()
+            .start(format!("web-{number}"), Drain::default())?;
     }
     Ok((cluster, pool))
 }
@@ -122,7 +135,9 @@ async fn pool(size: u16, is_drained: fn(u16) -> bool) -> Outcome<(Cluster, Pool)
 fn pingora(size: u16) -> Outcome<LoadBalancer<RoundRobin>> {
     let balancer = LoadBalancer::try_from_iter((0..size).map(address))?;
     for number in (0..size).filter(|number| is_drained(*number)) {
-        balancer.backends().set_enable(&pingora::lb::Backend::new(&address(number))?, false);
+        balancer
+            .backends()
+            .set_enable(&pingora::lb::Backend::new(&address(number))?, false);
     }
     Ok(balancer)
 }
@@ -130,8 +145,14 @@ fn pingora(size: u16) -> Outcome<LoadBalancer<RoundRobin>> {
 /// tower knows no drained backend, so it has only the ready ones.
 fn tower(size: u16) -> impl Service<()> + Send {
     let backend = |number: u16| service_fn(move |()| ready(Ok::<_, Infallible>(number)));
-    let ready: Vec<_> = (0..size).filter(|number| !is_drained(*number)).map(backend).collect();
-    Balance::new(PendingRequestsDiscover::new(ServiceList::new(ready), CompleteOnResponse::default()))
+    let ready: Vec<_> = (0..size)
+        .filter(|number| !is_drained(*number))
+        .map(backend)
+        .collect();
+    Balance::new(PendingRequestsDiscover::new(
+        ServiceList::new(ready),
+        CompleteOnResponse::default(),
+    ))
 }
 
 /// Lets tower choose a backend, and ends the request.
@@ -157,7 +178,10 @@ fn compare(choices: &[Choice<'_>], threads: usize) -> String {
         times.sort_by(f64::total_cmp);
     }
     let ours = times[0][ROUNDS / 2];
-    let ratios: Vec<_> = times[1..].iter().map(|times| format!("{:.2}", ours / times[ROUNDS / 2])).collect();
+    let ratios: Vec<_> = times[1..]
+        .iter()
+        .map(|times| format!("{:.2}", ours / times[ROUNDS / 2]))
+        .collect();
     format!("{ours:.0} ns | {}", ratios.join(" | "))
 }
 
@@ -174,6 +198,9 @@ fn time(choose: Choice<'_>, threads: usize) -> f64 {
     };
     thread::scope(|scope| {
         let rounds: Vec<_> = (0..threads).map(|_| scope.spawn(round)).collect();
-        rounds.into_iter().map(|round| round.join().expect("no choice panics")).fold(0.0, f64::max)
+        rounds
+            .into_iter()
+            .map(|round| round.join().expect("no choice panics"))
+            .fold(0.0, f64::max)
     })
 }

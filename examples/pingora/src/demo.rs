@@ -24,7 +24,9 @@ impl ServeHttp for Site {
             _ = fs::write("downloading", "");
             sleep(SECOND).await;
         }
-        let answer = http::Response::builder().header("Server", &self.0).header("Content-Length", 0);
+        let answer = http::Response::builder()
+            .header("Server", &self.0)
+            .header("Content-Length", 0);
         answer.body(Vec::new()).expect("a name is a header's value")
     }
 }
@@ -33,7 +35,9 @@ pub fn site(name: &str, address: &str) -> Outcome {
     let mut server = proxy::server(&["-d"])?;
     let mut site = Service::new(name.into(), Site(name.into()));
     site.add_tcp(address);
-    server.add_service(site).add_dependency(server.bootstrap_as_a_service());
+    server
+        .add_service(site)
+        .add_dependency(server.bootstrap_as_a_service());
     server.run_forever()
 }
 
@@ -63,10 +67,21 @@ impl Visitor {
         while session.read_response_body().await?.is_some() {}
         self.0.release_http_session(session, &peer, None).await;
         if let Some(cookie) = answer.headers.get("Set-Cookie") {
-            self.1 = cookie.to_str()?.split(';').next().unwrap_or_default().into();
+            self.1 = cookie
+                .to_str()?
+                .split(';')
+                .next()
+                .unwrap_or_default()
+                .into();
         }
-        let name = answer.headers.get("Server").filter(|_| answer.status == 200);
-        Ok(name.ok_or_else(|| format!("status {}", answer.status))?.to_str()?.into())
+        let name = answer
+            .headers
+            .get("Server")
+            .filter(|_| answer.status == 200);
+        Ok(name
+            .ok_or_else(|| format!("status {}", answer.status))?
+            .to_str()?
+            .into())
     }
 
     async fn visit(mut self, balancers: [String; 2], mut at: usize) {
@@ -80,7 +95,11 @@ impl Visitor {
             }
             let (name, has_failed) = (answer.as_ref().ok(), answer.is_err());
             let lost = home.take_if(|home| name != Some(home));
-            VISITS.lock().expect("no holder panics").push(Visit { is_repeated, has_failed, lost });
+            VISITS.lock().expect("no holder panics").push(Visit {
+                is_repeated,
+                has_failed,
+                lost,
+            });
             home = answer.ok();
             sleep(SECOND / 100).await;
         }
@@ -92,11 +111,18 @@ struct Process(Pid);
 
 impl Process {
     fn start(name: &str, arguments: &[&str]) -> Outcome<Self> {
-        let status = Command::new(std::env::current_exe()?).args(arguments).current_dir(name).status()?;
+        let status = Command::new(std::env::current_exe()?)
+            .args(arguments)
+            .current_dir(name)
+            .status()?;
         // No exit code: a fast daemon's ready signal can kill its parent before that has a handler.
         let is_ready = status.code().is_none_or(|code| code == 0);
-        is_ready.then_some(()).ok_or_else(|| format!("{name} does not start: {status}"))?;
-        Ok(Self(Pid::from_raw(fs::read_to_string(format!("{name}/pid"))?.trim().parse()?)))
+        is_ready
+            .then_some(())
+            .ok_or_else(|| format!("{name} does not start: {status}"))?;
+        Ok(Self(Pid::from_raw(
+            fs::read_to_string(format!("{name}/pid"))?.trim().parse()?,
+        )))
     }
 }
 
@@ -111,12 +137,23 @@ async fn show(what: &str, gone: &str) -> Outcome {
     sleep(SECOND).await;
     let visits = take(&mut *VISITS.lock().expect("no holder panics"));
     let count = |is_so: fn(&&Visit) -> bool| visits.iter().filter(is_so).count();
-    let (repeated, failed) = (count(|visit| visit.is_repeated), count(|visit| visit.has_failed));
-    let lost: Vec<_> = visits.iter().filter_map(|visit| visit.lost.as_ref()).collect();
-    println!("{what}\n    {} requests, {repeated} sent again, {failed} failed", visits.len());
+    let (repeated, failed) = (
+        count(|visit| visit.is_repeated),
+        count(|visit| visit.has_failed),
+    );
+    let lost: Vec<_> = visits
+        .iter()
+        .filter_map(|visit| visit.lost.as_ref())
+        .collect();
+    println!(
+        "{what}\n    {} requests, {repeated} sent again, {failed} failed",
+        visits.len()
+    );
     println!("    {} of 20 sessions lost", lost.len());
     let is_well = !visits.is_empty() && failed == 0 && (repeated == 0 || gone.starts_with("lb"));
-    (is_well && lost.iter().all(|name| *name == gone)).then_some(()).ok_or("visitors notice too much".into())
+    (is_well && lost.iter().all(|name| *name == gone))
+        .then_some(())
+        .ok_or("visitors notice too much".into())
 }
 
 /// Runs the demo, and kills its processes however it ends.
@@ -139,26 +176,44 @@ async fn play() -> Outcome {
     let settle = |name: &str, seeds: &[String]| -> Outcome<Config> {
         authority.issue(&NodeId::new(name)?)?.write_to(name)?;
         let home = fs::canonicalize(name)?;
-        let files = "pid_file: pid\nerror_log: log\nupgrade_sock: pingora.upgrade\ngrace_period_seconds: 2";
+        let files =
+            "pid_file: pid\nerror_log: log\nupgrade_sock: pingora.upgrade\ngrace_period_seconds: 2";
         let daemon = format!("daemon_wait_for_ready: true\nworking_directory: {home:?}");
-        fs::write(home.join("pingora.yaml"), format!("version: 1\n{daemon}\n{files}\n"))?;
+        fs::write(
+            home.join("pingora.yaml"),
+            format!("version: 1\n{daemon}\n{files}\n"),
+        )?;
         fs::write(format!("{name}/site.pem"), https.cert.pem())?;
-        fs::write(format!("{name}/site.key"), https.signing_key.serialize_pem())?;
+        fs::write(
+            format!("{name}/site.key"),
+            https.signing_key.serialize_pem(),
+        )?;
         let files = "ca = 'ca.pem', cert = 'cert.pem', key = 'key.pem'";
-        let node = format!("enabled = true, bind-address = '127.0.0.1', bind-port = 0, seeds = {seeds:?}");
-        fs::write(format!("{name}/cluster.toml"), format!("cluster = {{ {node}, tls = {{ {files} }} }}"))?;
+        let node =
+            format!("enabled = true, bind-address = '127.0.0.1', bind-port = 0, seeds = {seeds:?}");
+        fs::write(
+            format!("{name}/cluster.toml"),
+            format!("cluster = {{ {node}, tls = {{ {files} }} }}"),
+        )?;
         Ok(Config::load(format!("{name}/cluster.toml"))?)
     };
     let address = || -> Outcome<String> {
         let socket = Box::leak(Box::new(TcpSocket::new_v4()?)); // never listens, but keeps the port reserved
-        socket.set_reuseaddr(true).and_then(|()| socket.bind(([127, 0, 0, 1], 0).into()))?;
+        socket
+            .set_reuseaddr(true)
+            .and_then(|()| socket.bind(([127, 0, 0, 1], 0).into()))?;
         Ok(socket.local_addr()?.to_string())
     };
 
     // This process is a node, too: it sees what the balancers see, and gives an operator's orders.
     let cluster = Cluster::new(settle("operator", &[])?)?;
     let fleet = Fleet::attach(&cluster)?;
-    let seeds = [cluster.start().await?.ok_or("it is enabled")?.address.to_string()];
+    let seeds = [cluster
+        .start()
+        .await?
+        .ok_or("it is enabled")?
+        .address
+        .to_string()];
     let mut sites = Vec::new();
     for name in ["web-1", "web-2", "web-3"] {
         let address = address()?;
@@ -169,9 +224,13 @@ async fn play() -> Outcome {
     settle("lb-1", &seeds)?;
     settle("lb-2", &seeds)?;
     let balancers = [address()?, address()?];
-    let start = |name, at: usize, option| Process::start(name, &["serve", &balancers[at], "-d", option]);
+    let start =
+        |name, at: usize, option| Process::start(name, &["serve", &balancers[at], "-d", option]);
     let (lb_1, lb_2) = (start("lb-1", 0, "")?, start("lb-2", 1, "")?);
-    let trust = ConnectorOptions { ca_file: Some("operator/site.pem".into()), ..ConnectorOptions::new(8) };
+    let trust = ConnectorOptions {
+        ca_file: Some("operator/site.pem".into()),
+        ..ConnectorOptions::new(8)
+    };
     let visitor = |cookie: &str| Visitor(Connector::new(Some(trust.clone())), cookie.into());
     // A daemon may report that it is ready just before it listens.
     let begun = Instant::now();
@@ -184,10 +243,18 @@ async fn play() -> Outcome {
     for number in 0..20 {
         visitors.spawn(visitor("").visit(balancers.clone(), number % 2));
     }
-    show("2 balancers and 3 backends serve 20 visitors, by TLS and HTTP/2.", "").await?;
+    show(
+        "2 balancers and 3 backends serve 20 visitors, by TLS and HTTP/2.",
+        "",
+    )
+    .await?;
 
     drop(lb_1);
-    show("lb-1 is killed: lb-2 sends its visitors to the backends that know them.", "lb-1").await?;
+    show(
+        "lb-1 is killed: lb-2 sends its visitors to the backends that know them.",
+        "lb-1",
+    )
+    .await?;
     let _lb_1 = start("lb-1", 0, "")?;
 
     let begun = Instant::now();
@@ -196,10 +263,18 @@ async fn play() -> Outcome {
         sleep(SECOND / 1_000).await;
     }
     let took = begun.elapsed().as_millis();
-    show(&format!("web-1 is killed: {took} ms later no balancer sends it anything."), "web-1").await?;
+    show(
+        &format!("web-1 is killed: {took} ms later no balancer sends it anything."),
+        "web-1",
+    )
+    .await?;
 
     hang_up((0..8).map(|_| visitor("backend=web-3")), &balancers[0]).await?;
-    show("8 clients hang up on a download: that does not count against the backend.", "").await?;
+    show(
+        "8 clients hang up on a download: that does not count against the backend.",
+        "",
+    )
+    .await?;
 
     let (mut download, balancer) = (visitor("backend=web-2"), balancers[1].clone());
     let download = tokio::spawn(async move { download.ask(&balancer, "/download").await });
@@ -207,12 +282,18 @@ async fn play() -> Outcome {
         sleep(SECOND / 100).await;
     }
     let begun = Instant::now();
-    fleet.drains().start("web-2", Drain::new("demo", "operator", "kernel update"))?;
+    fleet
+        .drains()
+        .start("web-2", Drain::new("demo", "operator", "kernel update"))?;
     fleet.drains().wait_drained("web-2", 30 * SECOND).await?;
     let took = begun.elapsed().as_millis();
     drop(sites.remove(0));
     assert_eq!(download.await??, "web-2");
-    show(&format!("web-2 is drained: {took} ms later its last download ends."), "web-2").await?;
+    show(
+        &format!("web-2 is drained: {took} ms later its last download ends."),
+        "web-2",
+    )
+    .await?;
 
     let web_4 = address()?;
     settle("web-4", &[])?;
@@ -225,7 +306,11 @@ async fn play() -> Outcome {
     let _new = start("lb-2", 1, "-u")?;
     kill(lb_2.0, Signal::SIGQUIT)?;
     sleep(8 * SECOND).await; // the old process goes on for 5 s, and then for its grace period
-    show("lb-2 is replaced: a new process has its sockets, and its place in the cluster.", "lb-2").await?;
+    show(
+        "lb-2 is replaced: a new process has its sockets, and its place in the cluster.",
+        "lb-2",
+    )
+    .await?;
 
     visitors.shutdown().await;
     show_limit(&cluster, visitor(""), &balancers).await
@@ -259,6 +344,11 @@ async fn show_limit(cluster: &Cluster, mut visitor: Visitor, balancers: &[String
     for request in 0..60 {
         served += u32::from(visitor.ask(&balancers[request % 2], "/").await.is_ok());
     }
-    println!("Each client is limited to 20 an hour: {served} of 60 requests to both balancers are served.");
-    (18..=20).contains(&served).then_some(()).ok_or("the balancers do not share the limit".into())
+    println!(
+        "Each client is limited to 20 an hour: {served} of 60 requests to both balancers are served."
+    );
+    (18..=20)
+        .contains(&served)
+        .then_some(())
+        .ok_or("the balancers do not share the limit".into())
 }

@@ -13,9 +13,9 @@ fn main() -> Outcome {
         [] => tokio::runtime::Runtime::new()?.block_on(demo::run()),
         ["site", name, address] => demo::site(name, address),
         ["serve", address, ref options @ ..] => proxy::serve(address, options),
-        _ => {
-            Err("use no argument for the demo, or `serve ADDRESS [OPTION…]` for a proxy: see README.md"
-                .into())
-        }
+        _ => Err(
+            "use no argument for the demo, or `serve ADDRESS [OPTION…]` for a proxy: see README.md"
+                .into(),
+        ),
     }
 }

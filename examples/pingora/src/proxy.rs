@@ -52,11 +52,18 @@ impl ProxyHttp for Proxy {
 
     async fn request_filter(&self, session: &mut Session, _: &mut Ctx) -> Result<bool> {
         let Self { rules, limits, .. } = self;
-        let client = session.client_addr().and_then(|at| at.as_inet()).map(|at| limits::client_key(at.ip()));
-        let Some(key) = client.map(|ip| format!("edge/remote_address={ip}")) else { return Ok(false) };
+        let client = session
+            .client_addr()
+            .and_then(|at| at.as_inet())
+            .map(|at| limits::client_key(at.ip()));
+        let Some(key) = client.map(|ip| format!("edge/remote_address={ip}")) else {
+            return Ok(false);
+        };
         let rules = rules.applying(&key);
         for dry_run in [false, true] {
-            let rules = rules.iter().filter(|(_, rule)| rule.dry_run == dry_run && !rule.is_unlimited());
+            let rules = rules
+                .iter()
+                .filter(|(_, rule)| rule.dry_run == dry_run && !rule.is_unlimited());
             let charges: Vec<_> = rules.map(|(name, rule)| rule.charge(name, &key)).collect();
             for decision in limits.check_all(&charges, limits.usual_wait()).await {
                 if let (limits::Decision::Denied { retry_after }, false) = (decision, dry_run) {
@@ -72,7 +79,9 @@ impl ProxyHttp for Proxy {
         let home = home(session).filter(|home| is_new(home));
         let sticky = home.and_then(|home| self.pool.pick_where(|name, _| name == home).ok());
         let picked = sticky.map_or_else(|| self.pool.pick_where(|name, _| is_new(name)), Ok);
-        let picked = ctx.at.insert(picked.or_err(HTTPStatus(503), "no backend is ready")?);
+        let picked = ctx
+            .at
+            .insert(picked.or_err(HTTPStatus(503), "no backend is ready")?);
         let mut peer = HttpPeer::new(picked.address(), false, String::new());
         peer.options.connection_timeout = Some(Duration::from_secs(1));
         // Without these, a backend that hangs would never fail a request, and so never be set aside.
@@ -82,10 +91,23 @@ impl ProxyHttp for Proxy {
         Ok(Box::new(peer))
     }
 
-    fn fail_to_connect(&self, _: &mut Session, _: &HttpPeer, ctx: &mut Ctx, mut error: BError) -> BError {
+    fn fail_to_connect(
+        &self,
+        _: &mut Session,
+        _: &HttpPeer,
+        ctx: &mut Ctx,
+        mut error: BError,
+    ) -> BError {
         // Other errors are this host's own, such as a lack of file descriptors.
-        let is_unreachable = matches!(error.etype, ConnectRefused | ConnectNoRoute | ConnectTimedout);
-        error.set_retry(ctx.give_up(if is_unreachable { Picked::unreachable } else { Picked::erred }));
+        let is_unreachable = matches!(
+            error.etype,
+            ConnectRefused | ConnectNoRoute | ConnectTimedout
+        );
+        error.set_retry(ctx.give_up(if is_unreachable {
+            Picked::unreachable
+        } else {
+            Picked::erred
+        }));
         error
     }
 
@@ -100,8 +122,10 @@ impl ProxyHttp for Proxy {
         let has_begun = s.response_written().is_some() || s.retry_buffer_truncated();
         let is_upstream = error.esource == ErrorSource::Upstream;
         // Only once, so that a request that kills its backend does not go on to all.
-        let is_safe =
-            !has_begun && is_upstream && s.req_header().method.is_idempotent() && !ctx.may_have_arrived;
+        let is_safe = !has_begun
+            && is_upstream
+            && s.req_header().method.is_idempotent()
+            && !ctx.may_have_arrived;
         ctx.may_have_arrived = true;
         // A visitor who hangs up says nothing against the backend.
         let may_retry = ctx.give_up(if is_upstream { Picked::erred } else { |_| {} });
@@ -109,15 +133,26 @@ impl ProxyHttp for Proxy {
         error
     }
 
-    async fn response_filter(&self, s: &mut Session, head: &mut ResponseHeader, ctx: &mut Ctx) -> Result<()> {
+    async fn response_filter(
+        &self,
+        s: &mut Session,
+        head: &mut ResponseHeader,
+        ctx: &mut Ctx,
+    ) -> Result<()> {
         let Some(picked) = &ctx.at else { return Ok(()) };
         if head.status == 101 {
             picked.succeeded(); // a trial must not last as long as the WebSocket
             end_at_drain(picked);
         }
-        let fits_cookie = picked.name().bytes().all(|byte| byte.is_ascii_graphic() && byte != b';');
+        let fits_cookie = picked
+            .name()
+            .bytes()
+            .all(|byte| byte.is_ascii_graphic() && byte != b';');
         if fits_cookie && home(s) != Some(picked.name()) {
-            let cookie = format!("backend={}; Path=/; Secure; HttpOnly; SameSite=Lax", picked.name());
+            let cookie = format!(
+                "backend={}; Path=/; Secure; HttpOnly; SameSite=Lax",
+                picked.name()
+            );
             head.append_header("Set-Cookie", cookie)?;
         }
         Ok(())
@@ -125,7 +160,9 @@ impl ProxyHttp for Proxy {
 
     /// Judges a request at its end, since a backend can also fail within the body.
     async fn logging(&self, s: &mut Session, error: Option<&Error>, ctx: &mut Ctx) {
-        let Some((picked, head)) = ctx.at.as_ref().zip(s.response_written()) else { return };
+        let Some((picked, head)) = ctx.at.as_ref().zip(s.response_written()) else {
+            return;
+        };
         if head.status.is_server_error() {
             picked.erred();
         } else if error.is_none() {
@@ -144,8 +181,15 @@ async fn refuse(session: &mut Session, retry_after: Duration) -> Result<()> {
 
 /// The backend that has the client's session. The client remembers it, so every process knows.
 fn home(session: &Session) -> Option<&str> {
-    let cookies = session.req_header().headers.get_all("Cookie").iter().filter_map(|all| all.to_str().ok());
-    cookies.flat_map(|all| all.split("; ")).find_map(|cookie| cookie.strip_prefix("backend="))
+    let cookies = session
+        .req_header()
+        .headers
+        .get_all("Cookie")
+        .iter()
+        .filter_map(|all| all.to_str().ok());
+    cookies
+        .flat_map(|all| all.split("; "))
+        .find_map(|cookie| cookie.strip_prefix("backend="))
 }
 
 /// This process's node of the cluster, with a socket for `phalanx drain` and the like.
@@ -158,12 +202,20 @@ struct Node {
 
 #[async_trait]
 impl BackgroundService for Node {
-    async fn start_with_ready_notifier(&self, mut shutdown: ShutdownWatch, ready: ServiceReadyNotifier) {
-        self.cluster.take_over("phalanx.upgrade").await.expect("it starts, or takes the old process's place");
+    async fn start_with_ready_notifier(
+        &self,
+        mut shutdown: ShutdownWatch,
+        ready: ServiceReadyNotifier,
+    ) {
+        self.cluster
+            .take_over("phalanx.upgrade")
+            .await
+            .expect("it starts, or takes the old process's place");
         tokio::spawn(checks(&self.pool));
         while self.pool.wait_ready(Duration::from_secs(1)).await.is_err() && !*shutdown.borrow() {}
-        let control =
-            control::Control::new(&self.cluster).with_fleet(&self.fleet).with_limit_rules(&self.rules);
+        let control = control::Control::new(&self.cluster)
+            .with_fleet(&self.fleet)
+            .with_limit_rules(&self.rules);
         let _control = control.serve("phalanx.sock").await.expect("a free socket");
         ready.notify_ready();
         _ = shutdown.changed().await;
@@ -176,28 +228,44 @@ fn checks(pool: &Pool) -> impl Future<Output = ()> + use<> {
     let check = Arc::new(HttpHealthCheck::new("localhost", false));
     pool.check_every(Duration::from_secs(1), move |address| {
         let check = Arc::clone(&check);
-        async move { check.check(&pingora::lb::Backend::new(&address.to_string())?).await }
+        async move {
+            check
+                .check(&pingora::lb::Backend::new(&address.to_string())?)
+                .await
+        }
     })
 }
 
 /// Pingora's server, as `pingora.yaml` describes it: in the background with `-d`, in place of the running one with `-u`.
 pub fn server(options: &[&str]) -> Result<Server> {
     let (daemon, upgrade) = (options.contains(&"-d"), options.contains(&"-u"));
-    Server::new(Opt { daemon, upgrade, conf: Some("pingora.yaml".into()), ..Opt::default() })
+    Server::new(Opt {
+        daemon,
+        upgrade,
+        conf: Some("pingora.yaml".into()),
+        ..Opt::default()
+    })
 }
 
 fn values<'a>(options: &'a [&str], flag: &'a str) -> impl Iterator<Item = &'a str> {
-    options.iter().filter_map(move |option| option.strip_prefix(flag))
+    options
+        .iter()
+        .filter_map(move |option| option.strip_prefix(flag))
 }
 
 /// Other processes' checks always leave half of a pool. `--min-ready=50%` holds orders too, and `--network=10.0.0.0/8`
 /// limits the backends' addresses.
 fn fleet_rules(options: &[&str]) -> crate::Outcome<lb::FleetRules> {
     let mut rules = lb::FleetRules::default();
-    let min_ready = values(options, "--min-ready=").next().map(str::parse).transpose()?;
+    let min_ready = values(options, "--min-ready=")
+        .next()
+        .map(str::parse)
+        .transpose()?;
     rules.min_ready.health = min_ready.unwrap_or_default();
     rules.min_ready.orders = min_ready.unwrap_or_default();
-    rules.backend_networks = values(options, "--network=").map(str::parse).collect::<Result<_, _>>()?;
+    rules.backend_networks = values(options, "--network=")
+        .map(str::parse)
+        .collect::<Result<_, _>>()?;
     rules.memory_file = Some("phalanx.steering".into());
     Ok(rules)
 }
@@ -209,8 +277,15 @@ pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
     let cluster = Cluster::new(Config::load("cluster.toml")?)?;
     let fleet = Fleet::attach_with(&cluster, fleet_rules(options)?)?;
     let pool = fleet.pool(values(options, "--pool=").next().unwrap_or("web"));
-    let (rules, limits) = (limits::LimitRules::attach(&cluster)?, limits::Limits::attach(&cluster)?);
-    let proxy = Proxy { pool: pool.clone(), rules: rules.clone(), limits };
+    let (rules, limits) = (
+        limits::LimitRules::attach(&cluster)?,
+        limits::Limits::attach(&cluster)?,
+    );
+    let proxy = Proxy {
+        pool: pool.clone(),
+        rules: rules.clone(),
+        limits,
+    };
     let proxy = pingora::proxy::http_proxy(&server.configuration, proxy);
     let mut proxy = Service::new("proxy".into(), Drainable(Arc::new(proxy)));
     if options.contains(&"--no-tls") {
@@ -222,7 +297,15 @@ pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
     }
 
     // Sync with the fleet, then take over the old process's sockets, then serve.
-    let node = server.add_service(background_service("node", Node { cluster, fleet, pool, rules }));
+    let node = server.add_service(background_service(
+        "node",
+        Node {
+            cluster,
+            fleet,
+            pool,
+            rules,
+        },
+    ));
     let sockets = server.bootstrap_as_a_service();
     sockets.add_dependency(&node);
     server.add_service(proxy).add_dependency(&sockets);

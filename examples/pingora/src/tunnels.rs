@@ -21,7 +21,11 @@ pub struct Drainable<A>(pub Arc<A>);
 
 #[async_trait]
 impl<A: ServerApp + Send + Sync> ServerApp for Drainable<A> {
-    async fn process_new(self: &Arc<Self>, stream: Stream, shutdown: &ShutdownWatch) -> Option<Stream> {
+    async fn process_new(
+        self: &Arc<Self>,
+        stream: Stream,
+        shutdown: &ShutdownWatch,
+    ) -> Option<Stream> {
         let (sender, mut drains) = mpsc::channel(1);
         let drained = async {
             drains.recv().await?.await;

@@ -10,7 +10,15 @@ use clap::{
 use crate::help;
 
 /// The commands that list something without a subcommand. `keys list` would name a type.
-const LISTINGS: [&str; 7] = ["backends", "balancers", "events", "limits", "members", "roles", "sources"];
+const LISTINGS: [&str; 7] = [
+    "backends",
+    "balancers",
+    "events",
+    "limits",
+    "members",
+    "roles",
+    "sources",
+];
 
 /// Parses the arguments, of which the first is the program. A listing may be followed by `list`.
 pub(crate) fn parse(arguments: &[OsString]) -> Result<ArgMatches, Error> {
@@ -21,14 +29,22 @@ pub(crate) fn parse(arguments: &[OsString]) -> Result<ArgMatches, Error> {
     if !error.use_stderr() {
         return Err(error); // the help or the version
     }
-    let Some(at) = command_position(arguments) else { return Err(error) };
+    let Some(at) = command_position(arguments) else {
+        return Err(error);
+    };
     let Some(shorter) = without_list(arguments, at) else {
         return Err(with_better_tip(error, &arguments[at].to_string_lossy()));
     };
     let matches = help::command().try_get_matches_from(shorter)?;
     // `backends list remove web-1` must not remove anything.
-    let has_subcommand = matches.subcommand().is_some_and(|(_, below)| below.subcommand().is_some());
-    if has_subcommand { Err(error) } else { Ok(matches) }
+    let has_subcommand = matches
+        .subcommand()
+        .is_some_and(|(_, below)| below.subcommand().is_some());
+    if has_subcommand {
+        Err(error)
+    } else {
+        Ok(matches)
+    }
 }
 
 /// The position of the command's name. Only `--socket` can have a value before it.
@@ -50,20 +66,32 @@ fn without_list(arguments: &[OsString], at: usize) -> Option<Vec<OsString>> {
 fn with_better_tip(mut error: Error, name: &str) -> Error {
     let program = help::command();
     if name == "status" && program.find_subcommand("top").is_some() {
-        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String("top".into()));
+        error.insert(
+            ContextKind::SuggestedSubcommand,
+            ContextValue::String("top".into()),
+        );
     }
     if error.get(ContextKind::InvalidArg) == Some(&ContextValue::String("--reason".into())) {
         // The usage line has clap's guess too.
-        for guess in [ContextKind::SuggestedArg, ContextKind::Suggested, ContextKind::Usage] {
+        for guess in [
+            ContextKind::SuggestedArg,
+            ContextKind::Suggested,
+            ContextKind::Usage,
+        ] {
             error.remove(guess);
         }
         if program.find_subcommand(name).is_some_and(has_why) {
-            error.insert(ContextKind::SuggestedArg, ContextValue::String("--why".into()));
+            error.insert(
+                ContextKind::SuggestedArg,
+                ContextValue::String("--why".into()),
+            );
         }
     }
     error
 }
 
 fn has_why(command: &Command) -> bool {
-    command.get_arguments().any(|argument| argument.get_long() == Some("why"))
+    command
+        .get_arguments()
+        .any(|argument| argument.get_long() == Some("why"))
 }

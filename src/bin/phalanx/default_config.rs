@@ -13,7 +13,8 @@ pub(crate) fn check(matches: &ArgMatches) -> Result<(), clap::Error> {
         && given.value_source("config") == Some(ValueSource::DefaultValue)
         && matches!(Path::new(SYSTEM_CONFIG).try_exists(), Ok(false))
     {
-        let text = format!("there is no {SYSTEM_CONFIG}; name a configuration with --config <FILE>\n");
+        let text =
+            format!("there is no {SYSTEM_CONFIG}; name a configuration with --config <FILE>\n");
         return Err(clap::Error::raw(ErrorKind::MissingRequiredArgument, text));
     }
     Ok(())

@@ -20,8 +20,12 @@ const PORT: &str = "bind-port";
 pub(crate) fn doctor(config: &Path) -> Report {
     let mut diagnosis = Diagnosis::of_file(config);
     #[cfg(feature = "agent")]
-    let crate::agent::AgentDiagnosis { faults: mut of_agent, balancer_faults, warnings: further, is_running } =
-        crate::agent::examine(config);
+    let crate::agent::AgentDiagnosis {
+        faults: mut of_agent,
+        balancer_faults,
+        warnings: further,
+        is_running,
+    } = crate::agent::examine(config);
     #[cfg(not(feature = "agent"))]
     let mut of_agent = Vec::<String>::new();
     #[cfg(not(feature = "agent"))]
@@ -35,27 +39,50 @@ pub(crate) fn doctor(config: &Path) -> Report {
     if running.is_some() {
         diagnosis.faults.retain(|fault| fault.key != PORT);
     }
-    let Diagnosis { faults, mut warnings, node_id, cluster, not_after, .. } = diagnosis;
+    let Diagnosis {
+        faults,
+        mut warnings,
+        node_id,
+        cluster,
+        not_after,
+        ..
+    } = diagnosis;
     warnings.extend(further);
     let name = config.display();
     let would_start = faults.is_empty() && of_agent.is_empty();
-    let loss = if would_start { "no drain could be proved" } else { "a node would not start" };
+    let loss = if would_start {
+        "no drain could be proved"
+    } else {
+        "a node would not start"
+    };
     of_agent.extend(balancer_faults);
     let mut report = Report::new(match faults.len() + of_agent.len() {
         0 => format!("{name}: no faults found"),
         1 => format!("{name}: 1 fault; {loss}"),
         many => format!("{name}: {many} faults; {loss}"),
     });
-    let all_faults = faults.iter().map(ToString::to_string).chain(of_agent.iter().cloned());
+    let all_faults = faults
+        .iter()
+        .map(ToString::to_string)
+        .chain(of_agent.iter().cloned());
     report = report
         .lines(all_faults.map(|fault| format!("  fault    {fault}")))
-        .lines(warnings.iter().map(|warning| format!("  warning  {warning}")));
+        .lines(
+            warnings
+                .iter()
+                .map(|warning| format!("  warning  {warning}")),
+        );
     if let Some(address) = running {
         report = report.line(format!("  running  the node serves at {address} now"));
     }
     if let (Some(cluster), Some(end)) = (&cluster, not_after) {
-        let node = node_id.as_ref().map_or("any node (shared certificate)", NodeId::as_str);
-        report = report.line(format!("  {node} of cluster {cluster}, certificate valid until {}", utc(end)));
+        let node = node_id
+            .as_ref()
+            .map_or("any node (shared certificate)", NodeId::as_str);
+        report = report.line(format!(
+            "  {node} of cluster {cluster}, certificate valid until {}",
+            utc(end)
+        ));
     }
     let mut listed = Vec::new();
     for of_node in &faults {
@@ -76,10 +103,19 @@ pub(crate) fn doctor(config: &Path) -> Report {
         .field("not_after", not_after.map(utc))
         .field("running", running.is_some());
     if is_sound {
-        let next = if running.is_some() { "phalanx reload, to apply changes" } else { "start the node" };
+        let next = if running.is_some() {
+            "phalanx reload, to apply changes"
+        } else {
+            "start the node"
+        };
         return report.next(next);
     }
-    report.next(format!("fix these, then: phalanx doctor --config {}", shell(config))).no()
+    report
+        .next(format!(
+            "fix these, then: phalanx doctor --config {}",
+            shell(config)
+        ))
+        .no()
 }
 
 /// The address of the configured node, if it is running: its agent says so, or the process on its port presents the same
@@ -102,9 +138,12 @@ fn running(path: &Path, diagnosis: &Diagnosis, has_agent: bool) -> Option<Socket
     // Compares names, since the file may already have a renewed certificate.
     let (_, shown) = X509Certificate::from_der(&shown).ok()?;
     let names = &shown.subject_alternative_name().ok()??.value.general_names;
-    let own = Inspected::read_file(config.tls.cert?).ok()?.into_iter().find_map(|item| match item {
-        Inspected::Certificate(certificate) => certificate.name,
-        _ => None,
-    })?;
+    let own = Inspected::read_file(config.tls.cert?)
+        .ok()?
+        .into_iter()
+        .find_map(|item| match item {
+            Inspected::Certificate(certificate) => certificate.name,
+            _ => None,
+        })?;
     names.contains(&GeneralName::URI(&own)).then_some(address)
 }

@@ -6,8 +6,24 @@ use crate::options::Cli;
 
 /// Each heading with its commands, the most used first.
 const GROUPS: [(&str, &[&str]); 5] = [
-    ("Look", &["top", "backends", "balancers", "members", "explain", "events", "watch"]),
-    ("Orders", &["drain", "undrain", "roll", "disable", "enable", "weight", "limits", "freeze", "thaw"]),
+    (
+        "Look",
+        &[
+            "top",
+            "backends",
+            "balancers",
+            "members",
+            "explain",
+            "events",
+            "watch",
+        ],
+    ),
+    (
+        "Orders",
+        &[
+            "drain", "undrain", "roll", "disable", "enable", "weight", "limits", "freeze", "thaw",
+        ],
+    ),
     (
         "Hosts",
         &[
@@ -25,8 +41,14 @@ const GROUPS: [(&str, &[&str]); 5] = [
             "manual",
         ],
     ),
-    ("Certificates", &["ca", "issuer", "node", "crl", "roles", "inspect"]),
-    ("Records", &["export", "apply", "sources", "keys", "get", "set", "remove"]),
+    (
+        "Certificates",
+        &["ca", "issuer", "node", "crl", "roles", "inspect"],
+    ),
+    (
+        "Records",
+        &["export", "apply", "sources", "keys", "get", "set", "remove"],
+    ),
 ];
 
 /// The parser of the arguments. It needs a template for its help, because clap has one heading for all commands.
@@ -46,14 +68,25 @@ pub(crate) fn command() -> Command {
 
 /// Lists the commands that this build has under their headings. A group without any is left out.
 fn groups(program: &Command) -> String {
-    let width = program.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or_default();
+    let width = program
+        .get_subcommands()
+        .map(|command| command.get_name().len())
+        .max()
+        .unwrap_or_default();
     let line = |command: &Command| {
-        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        let about = command
+            .get_about()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         format!("  {:width$}  {about}", command.get_name())
     };
     let mut paragraphs = Vec::new();
     for (heading, names) in GROUPS {
-        let lines: Vec<_> = names.iter().filter_map(|name| program.find_subcommand(name)).map(line).collect();
+        let lines: Vec<_> = names
+            .iter()
+            .filter_map(|name| program.find_subcommand(name))
+            .map(line)
+            .collect();
         if !lines.is_empty() {
             paragraphs.push(format!("{heading}:\n{}\n\n", lines.join("\n")));
         }
@@ -76,7 +109,10 @@ mod tests {
 
     #[test]
     fn each_visible_command_is_in_exactly_one_group() {
-        for command in Cli::command().get_subcommands().filter(|command| !command.is_hide_set()) {
+        for command in Cli::command()
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set())
+        {
             let name = command.get_name();
             let grouped = GROUPS.iter().flat_map(|(_, names)| *names);
             assert_eq!(grouped.filter(|other| **other == name).count(), 1, "{name}");

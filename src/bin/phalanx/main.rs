@@ -50,8 +50,10 @@ fn main() -> ExitCode {
 fn options() -> Result<(Cli, String), ExitCode> {
     let parsed = parse_arguments();
     // The program's own path is no argument, and a hash in it may look like a key.
-    let arguments: Vec<_> =
-        env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect();
+    let arguments: Vec<_> = env::args_os()
+        .skip(1)
+        .map(|argument| argument.to_string_lossy().into_owned())
+        .collect();
     let is_about_key = match &parsed {
         Ok((options, _)) => {
             !options.names_state() && arguments.iter().any(|argument| shown::is_pem(argument))
@@ -78,7 +80,8 @@ fn options() -> Result<(Cli, String), ExitCode> {
 
 fn parse_arguments() -> Result<(Cli, String), clap::Error> {
     let matches = aliases::parse(&env::args_os().collect::<Vec<_>>())?;
-    let options = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
+    let options =
+        Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
     default_config::check(&matches)?;
     Ok((options, command_name(&matches)))
 }
@@ -88,7 +91,11 @@ fn command_name(matches: &ArgMatches) -> String {
     let levels = std::iter::successors(matches.subcommand(), |(_, below)| below.subcommand());
     let words: Vec<_> = levels.map(|(word, _)| word).collect();
     // `list` is the default of `limits`, so both are one command.
-    if words == ["limits", "list"] { "limits".into() } else { words.join(" ") }
+    if words == ["limits", "list"] {
+        "limits".into()
+    } else {
+        words.join(" ")
+    }
 }
 
 #[cfg(feature = "agent")]
@@ -107,11 +114,13 @@ fn run_agent_command(
 
     match command {
         AgentCommand::Ask(ask) => client::run(&ask, name, socket, json),
-        AgentCommand::Agent(_) if std::process::id() == 1 => agent::init::run_as_init().map_err(|error| {
-            Failure::new(format!(
-                "process 1 cannot start the agent: {error}; give the container an init process"
-            ))
-        }),
+        AgentCommand::Agent(_) if std::process::id() == 1 => {
+            agent::init::run_as_init().map_err(|error| {
+                Failure::new(format!(
+                    "process 1 cannot start the agent: {error}; give the container an init process"
+                ))
+            })
+        }
         AgentCommand::Agent(options) => {
             enrol::if_unconfigured(options.token_file.as_deref(), &options.config)?;
             Ok(match agent::run(&options, socket) {
@@ -133,39 +142,68 @@ fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
         CliCommand::Ca(Ca::Init { cluster, home }) => authority::init(&cluster, &home.dir),
         CliCommand::Ca(Ca::AllowIssuers { home }) => authority::allow_issuers(&home.dir),
         CliCommand::Ca(Ca::Rotate(Rotate::Begin { home })) => rotate::begin(&home.dir),
-        CliCommand::Ca(Ca::Rotate(Rotate::Status { home, seen })) => rotate::status(&home.dir, &seen),
-        CliCommand::Ca(Ca::Rotate(Rotate::Finish { home, seen })) => rotate::finish(&home.dir, &seen),
-        CliCommand::Crl(Crl::Publish { out, with_issuers, home }) => {
-            authority::publish(&home.dir, &out, with_issuers)
+        CliCommand::Ca(Ca::Rotate(Rotate::Status { home, seen })) => {
+            rotate::status(&home.dir, &seen)
         }
+        CliCommand::Ca(Ca::Rotate(Rotate::Finish { home, seen })) => {
+            rotate::finish(&home.dir, &seen)
+        }
+        CliCommand::Crl(Crl::Publish {
+            out,
+            with_issuers,
+            home,
+        }) => authority::publish(&home.dir, &out, with_issuers),
         CliCommand::Issuer(IssuerCommand::Create(new)) => issuer::create(&new),
-        CliCommand::Issuer(IssuerCommand::Renew { name, out, days, home }) => {
-            issuer::renew(&home.dir, &name, &out, days)
-        }
+        CliCommand::Issuer(IssuerCommand::Renew {
+            name,
+            out,
+            days,
+            home,
+        }) => issuer::renew(&home.dir, &name, &out, days),
         CliCommand::Issuer(IssuerCommand::List { home }) => issuer::list(&home.dir),
-        CliCommand::Issuer(IssuerCommand::Revoke { what, revoking }) => issuer::revoke(&revoking, &what),
+        CliCommand::Issuer(IssuerCommand::Revoke { what, revoking }) => {
+            issuer::revoke(&revoking, &what)
+        }
         CliCommand::Token(options) => token::run(&options),
-        CliCommand::Enrol { token_file, out } => enrol::enrol(token_file.as_deref(), &out.join("agent.toml")),
-        CliCommand::Node(NodeCommand::Issue { id, out, terms, home }) => {
-            node::issue(&home.dir, &id, &out, &terms)
+        CliCommand::Enrol { token_file, out } => {
+            enrol::enrol(token_file.as_deref(), &out.join("agent.toml"))
         }
+        CliCommand::Node(NodeCommand::Issue {
+            id,
+            out,
+            terms,
+            home,
+        }) => node::issue(&home.dir, &id, &out, &terms),
         CliCommand::Node(NodeCommand::Csr { id, out, keep_key }) => node::csr(&id, &out, keep_key),
-        CliCommand::Node(NodeCommand::Sign { csr, id, out, terms, home }) => {
-            node::sign(&home.dir, &csr, &id, &out, &terms)
-        }
-        CliCommand::Node(NodeCommand::Renew { id, out, terms, keep_key, home }) => {
-            node::renew(&home.dir, &id, &out, &terms, keep_key)
-        }
-        CliCommand::Node(NodeCommand::Revoke { what, cert, force, revoking }) => {
-            node::revoke(&revoking, what.as_deref(), cert.as_deref(), force)
-        }
+        CliCommand::Node(NodeCommand::Sign {
+            csr,
+            id,
+            out,
+            terms,
+            home,
+        }) => node::sign(&home.dir, &csr, &id, &out, &terms),
+        CliCommand::Node(NodeCommand::Renew {
+            id,
+            out,
+            terms,
+            keep_key,
+            home,
+        }) => node::renew(&home.dir, &id, &out, &terms, keep_key),
+        CliCommand::Node(NodeCommand::Revoke {
+            what,
+            cert,
+            force,
+            revoking,
+        }) => node::revoke(&revoking, what.as_deref(), cert.as_deref(), force),
         CliCommand::Node(NodeCommand::List { home }) => node::list(&home.dir),
         CliCommand::Inspect { file } => inspect::inspect(&file),
         CliCommand::Doctor { config } => Ok(doctor::doctor(&config)),
         #[cfg(feature = "agent")]
         CliCommand::Manual { out } => man_pages::write(&out),
         #[cfg(feature = "agent")]
-        CliCommand::Agent(command) => return run_agent_command(command, name, options.socket, options.json),
+        CliCommand::Agent(command) => {
+            return run_agent_command(command, name, options.socket, options.json);
+        }
     };
     Ok(report?.print(name, options.json))
 }

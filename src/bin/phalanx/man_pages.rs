@@ -35,24 +35,39 @@ pub(crate) fn write(out: &Path) -> Result<Report, Failure> {
     let mut command = Cli::command().disable_help_subcommand(true);
     command.build(); // gives each subcommand its full name
     let unwritable = |error: io::Error| {
-        Failure::new(format!("{}: it cannot be written ({error}); choose another directory", out.display()))
+        Failure::new(format!(
+            "{}: it cannot be written ({error}); choose another directory",
+            out.display()
+        ))
     };
     files::create_dir(out).map_err(unwritable)?;
     let count = write_pages(&command, FILES, out).map_err(unwritable)?;
-    Ok(Report::new(format!("wrote {count} manual pages to {}", out.display()))
-        .next(format!("man -l {}", shell(&out.join("phalanx.1"))))
-        .field("dir", out.display().to_string())
-        .field("count", count))
+    Ok(
+        Report::new(format!("wrote {count} manual pages to {}", out.display()))
+            .next(format!("man -l {}", shell(&out.join("phalanx.1"))))
+            .field("dir", out.display().to_string())
+            .field("count", count),
+    )
 }
 
 /// Writes the pages of a command and its subcommands, and returns their number.
 fn write_pages(command: &Command, ending: &str, out: &Path) -> io::Result<usize> {
     // `clap_mangen` would put the examples under the heading EXTRA.
     let man = Man::new(command.clone().after_help(None::<&str>));
-    let man = man.date("\"\"").source(concat!("phalanx ", env!("CARGO_PKG_VERSION")));
+    let man = man
+        .date("\"\"")
+        .source(concat!("phalanx ", env!("CARGO_PKG_VERSION")));
     let mut page = Vec::new();
     man.render(&mut page)?;
-    page.extend(sections(&command.get_after_help().map(ToString::to_string).unwrap_or_default()).bytes());
+    page.extend(
+        sections(
+            &command
+                .get_after_help()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+        )
+        .bytes(),
+    );
     page.extend(ending.bytes());
     files::replace(&out.join(man.get_filename()), &page)?;
     let mut count = 1;
@@ -70,7 +85,9 @@ fn sections(help: &str) -> String {
             roff.control("PP", []).text([roman(paragraph)]);
             continue;
         };
-        roff.control("SH", [heading.to_uppercase().as_str()]).control("nh", []).control("na", []);
+        roff.control("SH", [heading.to_uppercase().as_str()])
+            .control("nh", [])
+            .control("na", []);
         // A line continues the one before it if that ends with a backslash, or if it has a deeper indent.
         let items = items.replace("\\\n    ", "");
         for item in items.replace("\n     ", " ").lines() {

@@ -36,7 +36,12 @@ pub(crate) struct Cli {
     pub(crate) json: bool,
     /// The agent's control socket. Default: `PHALANX_SOCKET`, else the socket of this user's agent, else the system's
     #[cfg(feature = "agent")]
-    #[arg(long, global = true, value_name = "PATH", help_heading = "With an agent")]
+    #[arg(
+        long,
+        global = true,
+        value_name = "PATH",
+        help_heading = "With an agent"
+    )]
     pub(crate) socket: Option<PathBuf>,
     #[command(subcommand)]
     pub(crate) command: CliCommand,
@@ -125,7 +130,10 @@ Examples:
 
 impl Cli {
     /// Whether an argument is a key or a value of shared state, and may be any text.
-    #[cfg_attr(not(feature = "agent"), expect(clippy::unused_self, reason = "only the agent has state"))]
+    #[cfg_attr(
+        not(feature = "agent"),
+        expect(clippy::unused_self, reason = "only the agent has state")
+    )]
     pub(crate) fn names_state(&self) -> bool {
         #[cfg(feature = "agent")]
         if let CliCommand::Agent(crate::client::options::AgentCommand::Ask(asked)) = &self.command {
@@ -133,7 +141,11 @@ impl Cli {
 
             return matches!(
                 asked,
-                Ask::Set { .. } | Ask::Get { .. } | Ask::Remove { .. } | Ask::Keys { .. } | Ask::Watch { .. }
+                Ask::Set { .. }
+                    | Ask::Get { .. }
+                    | Ask::Remove { .. }
+                    | Ask::Keys { .. }
+                    | Ask::Watch { .. }
             );
         }
         false
@@ -307,7 +319,11 @@ Examples:
     #[command(after_help = "Example:\n  phalanx node revoke lb-1")]
     Revoke {
         /// A node's id, or a serial number in hexadecimal
-        #[arg(value_name = "ID|SERIAL", required_unless_present = "cert", conflicts_with = "cert")]
+        #[arg(
+            value_name = "ID|SERIAL",
+            required_unless_present = "cert",
+            conflicts_with = "cert"
+        )]
         what: Option<String>,
         /// Revoke the certificate in this file, even if the authority has no record of it
         #[arg(long, value_name = "FILE")]
@@ -477,10 +493,18 @@ mod tests {
 
     /// The arguments of each example in a command's help, up to the first operator of the shell.
     fn examples(command: &Command) -> Vec<Vec<String>> {
-        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let help = command
+            .get_after_help()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         let help = help.replace("\\\n", "");
-        let lines = help.lines().skip_while(|line| !matches!(*line, "Example:" | "Examples:"));
-        lines.filter(|line| line.starts_with("  phalanx ")).map(arguments).collect()
+        let lines = help
+            .lines()
+            .skip_while(|line| !matches!(*line, "Example:" | "Examples:"));
+        lines
+            .filter(|line| line.starts_with("  phalanx "))
+            .map(arguments)
+            .collect()
     }
 
     fn arguments(line: &str) -> Vec<String> {
@@ -502,7 +526,10 @@ mod tests {
     fn each_main_command_has_an_example_of_itself() {
         for command in Cli::command().get_subcommands() {
             let name = command.get_name();
-            assert!(examples(command).iter().any(|example| example[1] == name), "{name} has no example");
+            assert!(
+                examples(command).iter().any(|example| example[1] == name),
+                "{name} has no example"
+            );
         }
     }
 
@@ -511,7 +538,8 @@ mod tests {
         let mut commands = vec![Cli::command()];
         while let Some(command) = commands.pop() {
             for example in examples(&command) {
-                Cli::try_parse_from(&example).unwrap_or_else(|error| panic!("{example:?}: {error}"));
+                Cli::try_parse_from(&example)
+                    .unwrap_or_else(|error| panic!("{example:?}: {error}"));
             }
             commands.extend(command.get_subcommands().cloned());
         }

@@ -110,9 +110,18 @@ impl Report {
     #[cfg(feature = "agent")]
     pub(crate) fn next_at(mut self, socket: Option<&Path>) -> Self {
         let Some(socket) = socket else { return self };
-        for next in self.next.iter_mut().filter(|next| next.starts_with("phalanx ")) {
-            let remark = ["   (", ", or connect", ", and connect"].iter().find_map(|start| next.rfind(start));
-            next.insert_str(remark.unwrap_or(next.len()), &format!(" --socket {}", shell(socket)));
+        for next in self
+            .next
+            .iter_mut()
+            .filter(|next| next.starts_with("phalanx "))
+        {
+            let remark = ["   (", ", or connect", ", and connect"]
+                .iter()
+                .find_map(|start| next.rfind(start));
+            next.insert_str(
+                remark.unwrap_or(next.len()),
+                &format!(" --socket {}", shell(socket)),
+            );
         }
         self
     }
@@ -191,25 +200,39 @@ pub(crate) struct Failure {
 
 impl Failure {
     pub(crate) fn new(error: impl Display) -> Self {
-        Self { message: error.to_string(), code: FAILED, next: None, fields: Map::new() }
+        Self {
+            message: error.to_string(),
+            code: FAILED,
+            next: None,
+            fields: Map::new(),
+        }
     }
 
     /// A negative answer (exit code 1).
     #[cfg(feature = "agent")]
     pub(crate) fn no(error: impl Display) -> Self {
-        Self { code: NO, ..Self::new(error) }
+        Self {
+            code: NO,
+            ..Self::new(error)
+        }
     }
 
     /// Wrong arguments (exit code 2, like clap's).
     #[cfg(feature = "agent")]
     pub(crate) fn usage(error: impl Display) -> Self {
-        Self { code: 2, ..Self::new(error) }
+        Self {
+            code: 2,
+            ..Self::new(error)
+        }
     }
 
     /// No agent answers (exit code 4).
     #[cfg(feature = "agent")]
     pub(crate) fn unheard(error: impl Display) -> Self {
-        Self { code: UNHEARD, ..Self::new(error) }
+        Self {
+            code: UNHEARD,
+            ..Self::new(error)
+        }
     }
 
     pub(crate) fn print(self, command: &str, json: bool) -> ExitCode {
@@ -235,16 +258,25 @@ impl Failure {
 impl Failure {
     /// A roll has left a backend out of use (exit code 5).
     pub(crate) fn left_out(error: impl Display) -> Self {
-        Self { code: LEFT_OUT, ..Self::new(error) }
+        Self {
+            code: LEFT_OUT,
+            ..Self::new(error)
+        }
     }
 
     /// A failure with this one's exit code.
     pub(crate) fn reworded(&self, error: impl Display) -> Self {
-        Self { code: self.code, ..Self::new(error) }
+        Self {
+            code: self.code,
+            ..Self::new(error)
+        }
     }
 
     pub(crate) fn next(self, command: String) -> Self {
-        Self { next: Some(command), ..self }
+        Self {
+            next: Some(command),
+            ..self
+        }
     }
 
     /// Adds the fields of a JSON object.
@@ -308,5 +340,9 @@ pub(crate) fn shell(path: &Path) -> String {
 
 /// ` --dir DIR`, or nothing for the default directory.
 pub(crate) fn dir_option(dir: &Path) -> String {
-    if dir == Path::new("ca") { String::new() } else { format!(" --dir {}", shell(dir)) }
+    if dir == Path::new("ca") {
+        String::new()
+    } else {
+        format!(" --dir {}", shell(dir))
+    }
 }

@@ -58,7 +58,10 @@ impl ShellCommand {
         stderr: Stdio,
     ) -> io::Result<Self> {
         let mut command = Command::new("sh");
-        command.args(["-c", line]).current_dir(Path::new(".").join(dir)).process_group(0);
+        command
+            .args(["-c", line])
+            .current_dir(Path::new(".").join(dir))
+            .process_group(0);
         Self::spawn(command, variables, stdout, stderr)
     }
 
@@ -77,7 +80,11 @@ impl ShellCommand {
             return Self::start_with(line, Path::new("."), variables, stdout, stderr);
         }
         // The link in `/proc` still leads to this program after a deploy has replaced its file.
-        let program = if Path::new(OWN_PROGRAM).exists() { OWN_PROGRAM.into() } else { env::current_exe()? };
+        let program = if Path::new(OWN_PROGRAM).exists() {
+            OWN_PROGRAM.into()
+        } else {
+            env::current_exe()?
+        };
         let mut command = Command::new(program);
         command.arg0(SESSION).arg(line);
         Self::spawn(command, variables, stdout, stderr)
@@ -92,7 +99,10 @@ impl ShellCommand {
         command.envs(variables.iter().copied());
         command.env_remove(crate::ca::enrol::VARIABLE); // the command's output is logged
         command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
-        Ok(Self { child: command.spawn()?, end: watch::Sender::new(false) })
+        Ok(Self {
+            child: command.spawn()?,
+            end: watch::Sender::new(false),
+        })
     }
 
     /// A flag that `finish` sets when the shell has ended.
@@ -108,7 +118,9 @@ impl ShellCommand {
         reading: impl Future<Output = io::Result<T>>,
     ) -> Result<(ExitStatus, T), ShellError> {
         let both = async { tokio::try_join!(reading, self.wait()) };
-        let Ok(both) = timeout(limit, both).await else { return Err(ShellError::TimedOut(limit)) };
+        let Ok(both) = timeout(limit, both).await else {
+            return Err(ShellError::TimedOut(limit));
+        };
         let (read, status) = both?;
         Ok((status, read))
     }
@@ -127,7 +139,11 @@ impl ShellCommand {
 
     /// Sends a signal to all processes of the command, unless its end has been awaited.
     pub(crate) fn signal(&self, signal: Signal) {
-        if let Some(group) = self.child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+        if let Some(group) = self
+            .child
+            .id()
+            .and_then(|id| Pid::from_raw(id.try_into().ok()?))
+        {
             if kill_process_group(group, signal).is_err() {
                 let _ = kill_process(group, signal); // it has not begun its session yet, or has just ended
             }
@@ -155,10 +171,15 @@ pub(crate) fn become_session_if_asked() -> Result<(), ExitCode> {
         return Ok(());
     }
     let error = match setsid() {
-        Ok(_) => std::process::Command::new("sh").arg("-c").args(arguments).exec(),
+        Ok(_) => std::process::Command::new("sh")
+            .arg("-c")
+            .args(arguments)
+            .exec(),
         Err(error) => error.into(),
     };
-    eprintln!("error: sh cannot be run in a new session ({error}); check the PATH and this user's limits");
+    eprintln!(
+        "error: sh cannot be run in a new session ({error}); check the PATH and this user's limits"
+    );
     Err(ExitCode::from(127))
 }
 
@@ -171,8 +192,14 @@ pub(crate) async fn check(line: &str) -> Result<(), String> {
         return Err("the shell cannot read it; check its quotes and brackets".into());
     }
     // Any other first word may be an assignment, or may be expanded.
-    let is_plain = program.chars().all(|c| c.is_ascii_alphanumeric() || "./_-".contains(c));
-    let lookup = if program.contains('/') { r#"test -x "$TEXT""# } else { r#"command -v -- "$TEXT""# };
+    let is_plain = program
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "./_-".contains(c));
+    let lookup = if program.contains('/') {
+        r#"test -x "$TEXT""#
+    } else {
+        r#"command -v -- "$TEXT""#
+    };
     if is_plain && !holds(lookup, program).await? {
         return Err(format!(
             "there is no program {}; check its name, its mode and the PATH",
@@ -189,8 +216,13 @@ pub(crate) async fn ignores_hangups() -> bool {
 
 /// Whether a command succeeds that has `text` in the variable `TEXT`.
 async fn holds(line: &str, text: &str) -> Result<bool, String> {
-    let started =
-        ShellCommand::start_with(line, Path::new("."), &[("TEXT", text)], Stdio::null(), Stdio::null());
+    let started = ShellCommand::start_with(
+        line,
+        Path::new("."),
+        &[("TEXT", text)],
+        Stdio::null(),
+        Stdio::null(),
+    );
     let status = match started {
         Ok(command) => command.status().await,
         Err(error) => Err(ShellError::Io(error)),
@@ -216,7 +248,11 @@ pub(crate) async fn run_into_file(line: &str, dir: &Path, output: &Path) -> Resu
 /// Joins the lines of a command's output, since a balancer's fault is printed on one line.
 fn on_one_line(output: &[u8]) -> String {
     let output = String::from_utf8_lossy(output).replace('\t', " ");
-    let lines: Vec<_> = output.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    let lines: Vec<_> = output
+        .lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty())
+        .collect();
     lines.join("; ")
 }
 
@@ -228,7 +264,12 @@ async fn status_and_output(
 ) -> Result<(ExitStatus, Vec<u8>), ShellError> {
     let _ = files::remove(output); // an earlier daemon may still write there
     let mut file = files::create_new(output, 0o600)?;
-    let command = ShellCommand::start(line, dir, file.try_clone()?.into(), file.try_clone()?.into())?;
+    let command = ShellCommand::start(
+        line,
+        dir,
+        file.try_clone()?.into(),
+        file.try_clone()?.into(),
+    )?;
     let status = command.status().await?;
     let mut said = Vec::new();
     file.rewind()?;
@@ -244,7 +285,12 @@ mod tests {
     async fn the_output_of_a_failed_command_is_quoted_on_one_line() {
         let dir = tempfile::tempdir().unwrap();
         let line = r"printf 'unknown\tdirective\r\n\n  test failed\n'; false";
-        let fault = run_into_file(line, dir.path(), &dir.path().join("output")).await.unwrap_err();
-        assert!(fault.ends_with(": unknown directive; test failed"), "{fault}");
+        let fault = run_into_file(line, dir.path(), &dir.path().join("output"))
+            .await
+            .unwrap_err();
+        assert!(
+            fault.ends_with(": unknown directive; test failed"),
+            "{fault}"
+        );
     }
 }

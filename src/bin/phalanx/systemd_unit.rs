@@ -15,8 +15,12 @@ const DIRS: [&str; 5] = [
 
 /// Whether the system below `root` has the unit. The first file of its name decides, and a masked one is a device.
 pub(crate) fn is_installed(root: &Path) -> bool {
-    let mut files = DIRS.iter().map(|dir| root.join(dir).join("phalanx-agent.service"));
-    files.find(|file| file.exists()).is_some_and(|file| file.is_file())
+    let mut files = DIRS
+        .iter()
+        .map(|dir| root.join(dir).join("phalanx-agent.service"));
+    files
+        .find(|file| file.exists())
+        .is_some_and(|file| file.is_file())
 }
 
 /// Creates a root directory in which the unit is installed as the Debian package does it.

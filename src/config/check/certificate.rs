@@ -4,7 +4,10 @@ use std::path::Path;
 
 use crate::{
     Error, Identity, NodeId,
-    config::{AUTO, Config, TlsConfig, enrolment::PendingEnrolment, faults::FaultList, file::fault_in_file},
+    config::{
+        AUTO, Config, TlsConfig, enrolment::PendingEnrolment, faults::FaultList,
+        file::fault_in_file,
+    },
     identity::{FilePaths, Files, NameRule},
     util::shown,
 };
@@ -14,13 +17,20 @@ impl Config {
         let Some(names) = &self.names else { return };
         let (fault, remedy) = match NameRule::parse(names) {
             Err(fault) => fault,
-            Ok(_) if self.token_file.is_some() => {
-                ("tokens yield phalanx's own names".into(), "leave it or tls.token-file out")
-            }
+            Ok(_) if self.token_file.is_some() => (
+                "tokens yield phalanx's own names".into(),
+                "leave it or tls.token-file out",
+            ),
             Ok(rule)
-                if self.identity.as_ref().is_some_and(|identity| identity.name_rule() != Some(&rule)) =>
+                if self
+                    .identity
+                    .as_ref()
+                    .is_some_and(|identity| identity.name_rule() != Some(&rule)) =>
             {
-                ("the program's identity was not read by this rule".into(), "use Identity::from_pem_named")
+                (
+                    "the program's identity was not read by this rule".into(),
+                    "use Identity::from_pem_named",
+                )
             }
             Ok(_) => return,
         };
@@ -52,8 +62,9 @@ impl Config {
         faults: &mut FaultList,
     ) -> NodeId {
         let configured = (self.node_id != AUTO).then_some(self.node_id.as_str());
-        if let Some(certified) =
-            identity.and_then(Identity::node_id).or(enrolment.map(|it| it.node_id.clone()))
+        if let Some(certified) = identity
+            .and_then(Identity::node_id)
+            .or(enrolment.map(|it| it.node_id.clone()))
         {
             if let Some(id) = configured.filter(|id| *id != certified.as_str()) {
                 let remedy = "use \"auto\", or give the node its own certificate";
@@ -69,13 +80,25 @@ impl Config {
         // Without an identity the node is not enabled, or the fault is already reported.
         if identity.is_some() && configured.is_none() && self.state_dir.is_some() {
             let remedy = "write an id of its own for each node, or leave state-dir out";
-            faults.add("node-id", AUTO, "each start makes a new one, which finds no state", remedy);
+            faults.add(
+                "node-id",
+                AUTO,
+                "each start makes a new one, which finds no state",
+                remedy,
+            );
         }
         if identity.is_some() && !self.tls.shared_certificate {
             let remedy = "give the node a certificate of its own, or set it to true on every node";
-            faults.add("tls.shared-certificate", false, "the certificate names no node", remedy);
+            faults.add(
+                "tls.shared-certificate",
+                false,
+                "the certificate names no node",
+                remedy,
+            );
         }
-        configured.and_then(|id| NodeId::new(id).ok()).unwrap_or_else(NodeId::random) // an invalid one is reported
+        configured
+            .and_then(|id| NodeId::new(id).ok())
+            .unwrap_or_else(NodeId::random) // an invalid one is reported
     }
 
     pub(super) fn find_zone(
@@ -109,7 +132,11 @@ impl Config {
 
 impl TlsConfig {
     pub(super) fn find_faults(&self, enabled: bool, has_token: bool, faults: &mut FaultList) {
-        let files = [("tls.ca", &self.ca), ("tls.cert", &self.cert), ("tls.key", &self.key)];
+        let files = [
+            ("tls.ca", &self.ca),
+            ("tls.cert", &self.cert),
+            ("tls.key", &self.key),
+        ];
         let mut given = Vec::new();
         let mut missing = Vec::new();
         for (key, path) in files {
@@ -140,10 +167,19 @@ impl TlsConfig {
             ),
             ([], false) | ([_, _, _], _) => {}
             (present, _) => {
-                let present = if present.is_empty() { "tls.crl".into() } else { present.join(" and ") };
+                let present = if present.is_empty() {
+                    "tls.crl".into()
+                } else {
+                    present.join(" and ")
+                };
                 for key in missing {
                     let fault = format!("it is required with {present}");
-                    faults.add(key, "none", fault, "tls.ca, tls.cert and tls.key belong together");
+                    faults.add(
+                        key,
+                        "none",
+                        fault,
+                        "tls.ca, tls.cert and tls.key belong together",
+                    );
                 }
             }
         }
@@ -153,9 +189,16 @@ impl TlsConfig {
 /// Loads the identity, reporting each error under the key that names its file.
 fn load(paths: &FilePaths, rule: Option<&NameRule>, faults: &mut FaultList) -> Option<Identity> {
     let FilePaths { ca, cert, key, crl } = paths;
-    let files = [("tls.ca", ca.as_path()), ("tls.cert", cert), ("tls.key", key)];
+    let files = [
+        ("tls.ca", ca.as_path()),
+        ("tls.cert", cert),
+        ("tls.key", key),
+    ];
     let before = faults.0.len();
-    for (key, path) in files.into_iter().chain(crl.as_deref().map(|crl| ("tls.crl", crl))) {
+    for (key, path) in files
+        .into_iter()
+        .chain(crl.as_deref().map(|crl| ("tls.crl", crl)))
+    {
         // Checked separately first, so that all missing files are reported at once.
         if let Some((fault, remedy)) = fault_in_file(path) {
             faults.add(key, path.display(), fault, remedy);
@@ -164,7 +207,10 @@ fn load(paths: &FilePaths, rule: Option<&NameRule>, faults: &mut FaultList) -> O
     if faults.0.len() > before {
         return None;
     }
-    let without_lists = FilePaths { crl: None, ..paths.clone() };
+    let without_lists = FilePaths {
+        crl: None,
+        ..paths.clone()
+    };
     let identity = match Files::read(&without_lists).and_then(|files| files.load(rule)) {
         Ok(identity) => identity,
         Err(error) => {
@@ -173,7 +219,9 @@ fn load(paths: &FilePaths, rule: Option<&NameRule>, faults: &mut FaultList) -> O
             return None;
         }
     };
-    let Some(crl) = crl else { return Some(identity) };
+    let Some(crl) = crl else {
+        return Some(identity);
+    };
     match identity.with_crl_file(crl) {
         Ok(identity) => Some(identity),
         Err(error) => {
@@ -187,8 +235,13 @@ fn load(paths: &FilePaths, rule: Option<&NameRule>, faults: &mut FaultList) -> O
 fn blamed<'a>(error: &Error, files: &[(&'static str, &'a Path); 3]) -> (&'static str, &'a Path) {
     let [_, cert, _] = *files;
     // The longest path first: one may be the beginning of another.
-    let named = files.iter().copied().filter(|(_, path)| is_about(error, path));
-    named.min_by_key(|(_, path)| std::cmp::Reverse(path.as_os_str().len())).unwrap_or(cert)
+    let named = files
+        .iter()
+        .copied()
+        .filter(|(_, path)| is_about(error, path));
+    named
+        .min_by_key(|(_, path)| std::cmp::Reverse(path.as_os_str().len()))
+        .unwrap_or(cert)
 }
 
 fn is_about(error: &Error, path: &Path) -> bool {

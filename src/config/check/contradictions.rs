@@ -22,22 +22,55 @@ impl Config {
         let plain = Self::for_profile(self.profile);
         if self.persist_state && self.state_dir.is_none() {
             let remedy = "set state-dir, or leave it out";
-            faults.add("persist-state", true, "there is no directory to write to", remedy);
+            faults.add(
+                "persist-state",
+                true,
+                "there is no directory to write to",
+                remedy,
+            );
         }
-        let intervals =
-            |of: &Self| (of.gossip_interval, of.push_pull_interval, of.ping_interval, of.ping_timeout);
+        let intervals = |of: &Self| {
+            (
+                of.gossip_interval,
+                of.push_pull_interval,
+                of.ping_interval,
+                of.ping_timeout,
+            )
+        };
         if self.profile != Profile::Lan && intervals(self) == intervals(&Self::default()) {
             let name = format!("{:?}", self.profile);
             let remedy = "begin with Config::for_profile";
-            faults.add("profile", name.to_lowercase(), "the intervals are still those of lan", remedy);
+            faults.add(
+                "profile",
+                name.to_lowercase(),
+                "the intervals are still those of lan",
+                remedy,
+            );
         }
         for (key, value, set) in [
-            ("ping-interval-ms", self.ping_interval.as_millis(), self.ping_interval != plain.ping_interval),
-            ("ping-timeout-ms", self.ping_timeout.as_millis(), self.ping_timeout != plain.ping_timeout),
-            ("suspicion-mult", self.suspicion_mult.into(), self.suspicion_mult != plain.suspicion_mult),
+            (
+                "ping-interval-ms",
+                self.ping_interval.as_millis(),
+                self.ping_interval != plain.ping_interval,
+            ),
+            (
+                "ping-timeout-ms",
+                self.ping_timeout.as_millis(),
+                self.ping_timeout != plain.ping_timeout,
+            ),
+            (
+                "suspicion-mult",
+                self.suspicion_mult.into(),
+                self.suspicion_mult != plain.suspicion_mult,
+            ),
         ] {
             if self.fast_detection && set {
-                faults.add(key, value, "fast-detection = true sets it", "leave one of the two out");
+                faults.add(
+                    key,
+                    value,
+                    "fast-detection = true sets it",
+                    "leave one of the two out",
+                );
             }
         }
     }
@@ -46,14 +79,28 @@ impl Config {
         let types = self.sign_types.len();
         if types > limits::TYPES_MAX {
             let remedy = format!("use at most {}, or sign = \"all\"", limits::TYPES_MAX);
-            faults.add("sign-types", format_args!("{types} types"), "there are too many", remedy);
+            faults.add(
+                "sign-types",
+                format_args!("{types} types"),
+                "there are too many",
+                remedy,
+            );
         }
         let signed = self.sign_types.iter().map(|name| ("sign-types", name));
         for (key, name) in signed.chain(self.guard_types.iter().map(|name| ("guard-types", name))) {
-            if !(1..=limits::TYPE_LEN_MAX).contains(&name.len()) || name.chars().any(char::is_control) {
-                let remedy =
-                    format!("use names of 1 to {} bytes without control characters", limits::TYPE_LEN_MAX);
-                faults.add(key, shown::quoted(name), "no type can have that name", remedy);
+            if !(1..=limits::TYPE_LEN_MAX).contains(&name.len())
+                || name.chars().any(char::is_control)
+            {
+                let remedy = format!(
+                    "use names of 1 to {} bytes without control characters",
+                    limits::TYPE_LEN_MAX
+                );
+                faults.add(
+                    key,
+                    shown::quoted(name),
+                    "no type can have that name",
+                    remedy,
+                );
             }
         }
         let all = self.sign == Sign::All;
@@ -69,7 +116,11 @@ impl Config {
         if (all || types > 0) && self.tls.shared_certificate {
             faults.add(
                 if all { "sign" } else { "sign-types" },
-                if all { "all".into() } else { format!("{types} types") },
+                if all {
+                    "all".into()
+                } else {
+                    format!("{types} types")
+                },
                 "with tls.shared-certificate = true any node could sign as any other",
                 "give each node a certificate of its own, or leave signing off",
             );
@@ -88,7 +139,11 @@ impl Config {
                 format!("use at most {most}"),
             );
         }
-        for name in self.guard_types.iter().filter(|name| *name != BuiltIn::LimitRule.name()) {
+        for name in self
+            .guard_types
+            .iter()
+            .filter(|name| *name != BuiltIn::LimitRule.name())
+        {
             if name.starts_with("lb-") || StateType::shared(name.clone()).is_per_node() {
                 faults.add(
                     "guard-types",

@@ -74,15 +74,42 @@ fn each_fault_is_told_with_key_value_fault_and_remedy() {
             |c| c.tombstone_ttl = ms(1_000_000_000_000),
             "tombstone-ttl-ms = 1000000000000: it is too long; use at least 1 and at most 31536000000 (a year)",
         ),
-        (|c| c.gossip_fanout = 0, "gossip-fanout = 0: it is zero; use 1 to 64"),
-        (|c| c.gossip_fanout = 65, "gossip-fanout = 65: it is too large; use 1 to 64"),
-        (|c| c.max_batch_size = 0, "max-batch-size = 0: it is zero; use 1 to 10000"),
-        (|c| c.max_batch_size = 10_001, "max-batch-size = 10001: it is too large; use 1 to 10000"),
-        (|c| c.ping_req_count = 65, "ping-req-count = 65: it is too large; use 0 to 64"),
-        (|c| c.suspicion_mult = 0, "suspicion-mult = 0: it is zero; use 1 to 100"),
-        (|c| c.suspicion_mult = 101, "suspicion-mult = 101: it is too large; use 1 to 100"),
-        (|c| c.max_connections = 0, "max-connections = 0: it is zero; use 1 to 65536"),
-        (|c| c.max_connections = 65_537, "max-connections = 65537: it is too large; use 1 to 65536"),
+        (
+            |c| c.gossip_fanout = 0,
+            "gossip-fanout = 0: it is zero; use 1 to 64",
+        ),
+        (
+            |c| c.gossip_fanout = 65,
+            "gossip-fanout = 65: it is too large; use 1 to 64",
+        ),
+        (
+            |c| c.max_batch_size = 0,
+            "max-batch-size = 0: it is zero; use 1 to 10000",
+        ),
+        (
+            |c| c.max_batch_size = 10_001,
+            "max-batch-size = 10001: it is too large; use 1 to 10000",
+        ),
+        (
+            |c| c.ping_req_count = 65,
+            "ping-req-count = 65: it is too large; use 0 to 64",
+        ),
+        (
+            |c| c.suspicion_mult = 0,
+            "suspicion-mult = 0: it is zero; use 1 to 100",
+        ),
+        (
+            |c| c.suspicion_mult = 101,
+            "suspicion-mult = 101: it is too large; use 1 to 100",
+        ),
+        (
+            |c| c.max_connections = 0,
+            "max-connections = 0: it is zero; use 1 to 65536",
+        ),
+        (
+            |c| c.max_connections = 65_537,
+            "max-connections = 65537: it is too large; use 1 to 65536",
+        ),
         (
             |c| c.node_id = "..".into(),
             "node-id = \"..\": it is a relative path; use \"auto\" or 1 to 128 of A-Z a-z 0-9 . _ -",
@@ -99,7 +126,10 @@ fn each_fault_is_told_with_key_value_fault_and_remedy() {
             |c| c.node_id = String::new(),
             "node-id = \"\": it is empty; use \"auto\" or 1 to 128 of A-Z a-z 0-9 . _ -",
         ),
-        (|c| c.zone = Some(String::new()), "zone = \"\": it is empty; name a zone or leave the key out"),
+        (
+            |c| c.zone = Some(String::new()),
+            "zone = \"\": it is empty; name a zone or leave the key out",
+        ),
         (
             |c| c.persist_state = true,
             "persist-state = true: there is no directory to write to; set state-dir, or leave it out",
@@ -112,8 +142,14 @@ fn each_fault_is_told_with_key_value_fault_and_remedy() {
             |c| c.zone = Some("x\n\u{1b}[2J".into()),
             r#"zone = "x\n\u{1b}[2J": '\n' is not allowed; leave it out"#,
         ),
-        (|c| c.zone = Some("fra\u{202e}".into()), r"'\u{202e}' is not allowed; leave it out"),
-        (|c| c.zone = Some("z".repeat(65)), "it has 65 bytes; use at most 64 bytes"),
+        (
+            |c| c.zone = Some("fra\u{202e}".into()),
+            r"'\u{202e}' is not allowed; leave it out",
+        ),
+        (
+            |c| c.zone = Some("z".repeat(65)),
+            "it has 65 bytes; use at most 64 bytes",
+        ),
         (
             |c| c.tags = (0..65).map(|i| (i.to_string(), String::new())).collect(),
             "tags = 65 tags: there are too many; use at most 64 tags",
@@ -134,7 +170,10 @@ fn each_fault_is_told_with_key_value_fault_and_remedy() {
             |c| c.bind_address = "255.255.255.255".parse().unwrap(),
             "bind-address = 255.255.255.255: no socket can be bound to it; use an address of this host, or 0.0.0.0 or :: for all of them",
         ),
-        (|c| c.seeds = vec!["lb-1".into()], "seeds = \"lb-1\": it has no port; write it as lb-1:7946"),
+        (
+            |c| c.seeds = vec!["lb-1".into()],
+            "seeds = \"lb-1\": it has no port; write it as lb-1:7946",
+        ),
         (
             |c| c.seeds = vec!["lb-1:99999".into()],
             "seeds = \"lb-1:99999\": \"99999\" is not a port; use a port from 1 to 65535",
@@ -184,11 +223,22 @@ fn fast_detection_contradicts_what_it_sets() {
         c.ping_timeout = ms(300);
         c.suspicion_mult = 2;
     });
-    let said = |key: &str| format!("{key}: fast-detection = true sets it; leave one of the two out");
-    let expected = ["ping-interval-ms = 900", "ping-timeout-ms = 300", "suspicion-mult = 2"].map(said);
+    let said =
+        |key: &str| format!("{key}: fast-detection = true sets it; leave one of the two out");
+    let expected = [
+        "ping-interval-ms = 900",
+        "ping-timeout-ms = 300",
+        "suspicion-mult = 2",
+    ]
+    .map(said);
     let told = told(&config);
     assert_eq!(told.len(), expected.len(), "{told:#?}");
-    assert!(told.iter().zip(&expected).all(|(told, expected)| told.ends_with(expected)), "{told:#?}");
+    assert!(
+        told.iter()
+            .zip(&expected)
+            .all(|(told, expected)| told.ends_with(expected)),
+        "{told:#?}"
+    );
 }
 
 #[test]
@@ -197,7 +247,10 @@ fn what_is_signed_is_named_once_and_by_names_that_types_can_have() {
     let cases: [Case; 11] = [
         (|c| c.sign = Sign::All, &[]),
         (|c| c.sign_types = vec!["drain".into(), "own".into()], &[]),
-        (|c| c.guard_types = vec!["drain".into(), "lb-limit-rule".into(), "own".into()], &[]),
+        (
+            |c| c.guard_types = vec!["drain".into(), "lb-limit-rule".into(), "own".into()],
+            &[],
+        ),
         (
             |c| c.guard_types = vec!["health".into(), "lb-roles".into()],
             &[
@@ -295,9 +348,21 @@ fn all_faults_are_told_at_once() {
         c.ping_interval = ms(0);
         c.seeds = vec!["a".into(), "b:1".into(), "c:0".into()];
     });
-    let Error::Config { faults } = config.check().unwrap_err() else { panic!() };
+    let Error::Config { faults } = config.check().unwrap_err() else {
+        panic!()
+    };
     let keys: Vec<_> = faults.iter().map(|fault| fault.key.as_str()).collect();
-    assert_eq!(keys, ["ping-interval-ms", "gossip-fanout", "seeds", "seeds", "ping-timeout-ms", "tls"]);
+    assert_eq!(
+        keys,
+        [
+            "ping-interval-ms",
+            "gossip-fanout",
+            "seeds",
+            "seeds",
+            "ping-timeout-ms",
+            "tls"
+        ]
+    );
 }
 
 #[test]
@@ -346,8 +411,13 @@ fn missing_files_and_other_faults_are_told_together() {
         c.tls.cert = Some(dir.path().into());
         c.tls.key = Some(dir.path().join("key.pem"));
     });
-    let Error::Config { faults } = config.check().unwrap_err() else { panic!() };
-    let told: Vec<_> = faults.iter().map(|fault| (fault.key.as_str(), fault.fault.as_str())).collect();
+    let Error::Config { faults } = config.check().unwrap_err() else {
+        panic!()
+    };
+    let told: Vec<_> = faults
+        .iter()
+        .map(|fault| (fault.key.as_str(), fault.fault.as_str()))
+        .collect();
     assert_eq!(
         told,
         [
@@ -370,11 +440,16 @@ mod with_an_authority {
     }
 
     fn issued(id: &str) -> Identity {
-        Authority::generate("edge").unwrap().issue(&NodeId::new(id).unwrap()).unwrap()
+        Authority::generate("edge")
+            .unwrap()
+            .issue(&NodeId::new(id).unwrap())
+            .unwrap()
     }
 
     fn only_fault(config: &Config) -> ConfigFault {
-        let Error::Config { faults } = config.check().unwrap_err() else { panic!() };
+        let Error::Config { faults } = config.check().unwrap_err() else {
+            panic!()
+        };
         assert_eq!(faults.len(), 1, "{faults:#?}");
         faults[0].clone()
     }
@@ -400,7 +475,10 @@ mod with_an_authority {
 
     #[test]
     fn a_zone_that_the_certificate_does_not_pin_is_refused() {
-        let (authority, id) = (Authority::generate("edge").unwrap(), NodeId::new("lb-1").unwrap());
+        let (authority, id) = (
+            Authority::generate("edge").unwrap(),
+            NodeId::new("lb-1").unwrap(),
+        );
         authority.pin_zone(&id, Some("fra")).unwrap();
         let mut config = enabled(Some(authority.issue(&id).unwrap()));
         config.zone = Some("fra".into());
@@ -420,7 +498,10 @@ mod with_an_authority {
         let shared = Authority::generate("edge").unwrap().issue_shared().unwrap();
         let mut config = enabled(Some(shared));
         let fault = only_fault(&config);
-        assert_eq!((fault.key.as_str(), fault.value.as_str()), ("tls.shared-certificate", "false"));
+        assert_eq!(
+            (fault.key.as_str(), fault.value.as_str()),
+            ("tls.shared-certificate", "false")
+        );
         config.tls.shared_certificate = true;
         let id = |config: &Config| config.check().unwrap().node_id;
         assert_ne!(id(&config), id(&config), "a UUID each time");
@@ -432,7 +513,11 @@ mod with_an_authority {
     fn the_identity_is_loaded_from_files_with_its_list() {
         let authority = Authority::generate("edge").unwrap();
         let dir = tempfile::tempdir().unwrap();
-        authority.issue(&NodeId::new("lb-1").unwrap()).unwrap().write_to(dir.path()).unwrap();
+        authority
+            .issue(&NodeId::new("lb-1").unwrap())
+            .unwrap()
+            .write_to(dir.path())
+            .unwrap();
         std::fs::write(dir.path().join("list.pem"), authority.crl_pem()).unwrap();
         let mut config = enabled(None);
         let file = |name: &str| Some(dir.path().join(name));
@@ -467,7 +552,10 @@ mod with_an_authority {
         identity.write_to(dir.path()).unwrap();
         let pem = std::fs::read_to_string(dir.path().join("key.pem")).unwrap();
         let config = enabled(Some(identity));
-        let shown = format!("{config:?} {config:#?} {}", serde_json::to_string(&config).unwrap());
+        let shown = format!(
+            "{config:?} {config:#?} {}",
+            serde_json::to_string(&config).unwrap()
+        );
         for line in pem.lines().filter(|line| !line.starts_with("--")) {
             assert!(!shown.contains(line));
         }
@@ -483,7 +571,10 @@ fn an_address_that_others_cannot_reach_is_warned_of() {
     });
     let warnings = config.check().unwrap().warnings;
     assert_eq!(warnings.len(), 1, "{warnings:?}");
-    assert!(warnings[0].starts_with("advertise-address = 127.0.0.1: "), "{warnings:?}");
+    assert!(
+        warnings[0].starts_with("advertise-address = 127.0.0.1: "),
+        "{warnings:?}"
+    );
     let config = with(|c| c.seeds = vec!["10.0.0.1:7946".into(), "lb-1:1".into()]);
     assert_eq!(config.check().unwrap().warnings, [""; 0]);
 }
@@ -493,7 +584,13 @@ fn an_address_that_others_cannot_reach_is_warned_of() {
 fn a_pipe_is_refused_without_waiting_for_its_writer() {
     let dir = tempfile::tempdir().unwrap();
     let pipe = dir.path().join("pipe");
-    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    assert!(
+        std::process::Command::new("mkfifo")
+            .arg(&pipe)
+            .status()
+            .unwrap()
+            .success()
+    );
     assert_eq!(fault_in_file(&pipe).unwrap().0, "it is not a regular file");
     assert!(read_bounded(&pipe, 10).is_err());
 }

@@ -57,7 +57,12 @@ impl Config {
             } else {
                 continue;
             };
-            faults.add(key, interval.as_millis(), fault, format!("use at least 1 and {bound}"));
+            faults.add(
+                key,
+                interval.as_millis(),
+                fault,
+                format!("use at least 1 and {bound}"),
+            );
         }
         let watch = self.tls.watch_interval;
         if watch >= Duration::from_millis(1) && watch < WATCH_MIN {
@@ -101,7 +106,12 @@ impl Config {
         }
         if let Some(zone) = &self.zone {
             if zone.is_empty() {
-                faults.add("zone", shown::quoted(zone), "it is empty", "name a zone or leave the key out");
+                faults.add(
+                    "zone",
+                    shown::quoted(zone),
+                    "it is empty",
+                    "name a zone or leave the key out",
+                );
             } else if zone.len() > limits::ZONE_LEN_MAX {
                 let fault = format!("it has {} bytes", zone.len());
                 faults.add(
@@ -111,18 +121,40 @@ impl Config {
                     format!("use at most {} bytes", limits::ZONE_LEN_MAX),
                 );
             } else if let Some(wrong) = limits::find_disruptive(zone) {
-                faults.add("zone", shown::quoted(zone), format!("{wrong:?} is not allowed"), "leave it out");
+                faults.add(
+                    "zone",
+                    shown::quoted(zone),
+                    format!("{wrong:?} is not allowed"),
+                    "leave it out",
+                );
             }
         }
         let tags = self.tags.len();
         if tags > limits::TAGS_MAX {
             let remedy = format!("use at most {} tags", limits::TAGS_MAX);
-            faults.add("tags", format_args!("{tags} tags"), "there are too many", remedy);
+            faults.add(
+                "tags",
+                format_args!("{tags} tags"),
+                "there are too many",
+                remedy,
+            );
         }
-        let size: usize = self.tags.iter().map(|(key, value)| key.len() + value.len()).sum();
+        let size: usize = self
+            .tags
+            .iter()
+            .map(|(key, value)| key.len() + value.len())
+            .sum();
         if size > limits::TAGS_LEN_MAX {
-            let remedy = format!("use at most {} bytes in all, keys and values", limits::TAGS_LEN_MAX);
-            faults.add("tags", format_args!("{size} bytes"), "they are too long", remedy);
+            let remedy = format!(
+                "use at most {} bytes in all, keys and values",
+                limits::TAGS_LEN_MAX
+            );
+            faults.add(
+                "tags",
+                format_args!("{size} bytes"),
+                "they are too long",
+                remedy,
+            );
         }
         if let Some(value) = self.tags.get("") {
             faults.add(

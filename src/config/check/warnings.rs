@@ -24,7 +24,8 @@ impl Config {
         }
         warnings.extend(self.misspelt_types());
         warnings.extend(self.unfilled());
-        let elsewhere = |seed: &Seed| matches!(seed, Seed::Address(seed) if !is_loopback(seed.ip()));
+        let elsewhere =
+            |seed: &Seed| matches!(seed, Seed::Address(seed) if !is_loopback(seed.ip()));
         if let Some(advertise) = self.parsed_advertise()
             && let Host::Ip(ip) = advertise.host
             && is_loopback(ip)
@@ -36,24 +37,37 @@ impl Config {
         }
         if self.bind_address.is_loopback() && self.parsed_seeds().iter().any(elsewhere) {
             let ip = self.bind_address;
-            warnings
-                .push(format!("bind-address = {ip}: the seeds are on other hosts, which it cannot reach"));
+            warnings.push(format!(
+                "bind-address = {ip}: the seeds are on other hosts, which it cannot reach"
+            ));
         }
-        let TlsConfig { ca, cert, key, crl, .. } = &self.tls;
+        let TlsConfig {
+            ca, cert, key, crl, ..
+        } = &self.tls;
         if self.identity.is_some() && self.tls.watch {
-            warnings
-                .push("tls.watch = true: nothing is watched, the program gave an identity of its own".into());
+            warnings.push(
+                "tls.watch = true: nothing is watched, the program gave an identity of its own"
+                    .into(),
+            );
         }
         let is_enrolled = identity.is_some_and(Identity::is_enrolled);
         if is_enrolled && cfg!(not(feature = "authority")) {
-            warnings
-                .push("tls.cert: this program cannot renew it; build it with the feature `authority`".into());
+            warnings.push(
+                "tls.cert: this program cannot renew it; build it with the feature `authority`"
+                    .into(),
+            );
         }
         if is_enrolled && cert.is_none() {
-            warnings.push("tls.cert: without it, the node cannot save its renewed certificates".into());
+            warnings
+                .push("tls.cert: without it, the node cannot save its renewed certificates".into());
         }
-        if self.identity.is_some() && !is_enrolled && [ca, cert, key, crl].into_iter().any(Option::is_some) {
-            warnings.push("tls: its files are not read, the program gave an identity of its own".into());
+        if self.identity.is_some()
+            && !is_enrolled
+            && [ca, cert, key, crl].into_iter().any(Option::is_some)
+        {
+            warnings.push(
+                "tls: its files are not read, the program gave an identity of its own".into(),
+            );
         }
         warnings
     }
@@ -68,7 +82,9 @@ impl Config {
                 && near != name.as_str()
             {
                 let name = shown::quoted(name);
-                warnings.push(format!("sign-types: {name} is not a built-in type; did you mean {near}?"));
+                warnings.push(format!(
+                    "sign-types: {name} is not a built-in type; did you mean {near}?"
+                ));
             }
         }
         if self.roles == Roles::Off && !self.guard_types.is_empty() {
@@ -79,7 +95,9 @@ impl Config {
 
     /// Warns of unexpanded placeholders in paths and the zone.
     pub(in crate::config) fn unfilled(&self) -> Vec<String> {
-        let TlsConfig { ca, cert, key, crl, .. } = &self.tls;
+        let TlsConfig {
+            ca, cert, key, crl, ..
+        } = &self.tls;
         let files = [
             ("state-dir", &self.state_dir),
             ("seeds-file", &self.seeds_file),

@@ -12,7 +12,10 @@ fn faults(result: Result<Config, Error>) -> Vec<String> {
 }
 
 fn variables(pairs: &[(&str, &str)]) -> Vec<(OsString, OsString)> {
-    pairs.iter().map(|(name, value)| (name.into(), value.into())).collect()
+    pairs
+        .iter()
+        .map(|(name, value)| (name.into(), value.into()))
+        .collect()
 }
 
 fn from_env(pairs: &[(&str, &str)]) -> Result<Config, Error> {
@@ -39,7 +42,11 @@ fn the_keys_of_the_loader_are_those_of_serde() {
     let mut known: Vec<_> = file_keys().map(str::to_owned).collect();
     known.sort();
     // Serde leaves these two out while they are not set.
-    let config = Config { token_file: Some("token".into()), names: Some("*.lb".into()), ..Config::default() };
+    let config = Config {
+        token_file: Some("token".into()),
+        names: Some("*.lb".into()),
+        ..Config::default()
+    };
     assert_eq!(keys("", &serde_json::to_value(config).unwrap()), known);
 }
 
@@ -111,13 +118,17 @@ fn every_key_sets_its_own_field() {
     });
     // One more key would exceed the macro's recursion limit.
     (expected["roles"], expected["guard-types"]) = ("report".into(), ["a:1", "b:2"].into());
-    assert_eq!(serde_json::to_value(Config::from_toml(text).unwrap()).unwrap(), expected);
+    assert_eq!(
+        serde_json::to_value(Config::from_toml(text).unwrap()).unwrap(),
+        expected
+    );
 
     // The same through the environment.
     let mut pairs = Vec::new();
     for key in file_keys() {
-        let value =
-            expected.get(key).unwrap_or_else(|| key.split('.').fold(&expected, |value, part| &value[part]));
+        let value = expected
+            .get(key)
+            .unwrap_or_else(|| key.split('.').fold(&expected, |value, part| &value[part]));
         let text = match value {
             serde_json::Value::String(text) => text.clone(),
             serde_json::Value::Array(_) => " a:1 , b:2,".into(),
@@ -137,22 +148,39 @@ fn every_key_sets_its_own_field() {
 fn a_profile_goes_before_every_other_key_wherever_it_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lb.toml");
-    std::fs::write(&path, "[cluster]\ngossip-interval-ms = 7\nprofile = 'local'\nping-interval-ms = 1000")
-        .unwrap();
+    std::fs::write(
+        &path,
+        "[cluster]\ngossip-interval-ms = 7\nprofile = 'local'\nping-interval-ms = 1000",
+    )
+    .unwrap();
     let of = |variables: &[(&str, &str)]| {
         let config = Config::load_with(&path, super::tests::variables(variables)).unwrap();
-        [config.gossip_interval, config.ping_interval, config.ping_timeout].map(|span| span.as_millis())
+        [
+            config.gossip_interval,
+            config.ping_interval,
+            config.ping_timeout,
+        ]
+        .map(|span| span.as_millis())
     };
     assert_eq!(of(&[]), [7, 1_000, 200]);
     assert_eq!(of(&[("PHALANX_PROFILE", "")]), of(&[]));
     assert_eq!(of(&[("PHALANX_PROFILE", "wan")]), [7, 1_000, 1_000]);
-    assert_eq!(of(&[("PHALANX_PING_INTERVAL_MS", "9"), ("PHALANX_PROFILE", "wan")]), [7, 9, 1_000]);
+    assert_eq!(
+        of(&[
+            ("PHALANX_PING_INTERVAL_MS", "9"),
+            ("PHALANX_PROFILE", "wan")
+        ]),
+        [7, 9, 1_000]
+    );
 }
 
 #[test]
 fn what_a_file_holds_wrongly_is_told_with_its_line() {
     for (line, expected) in [
-        ("bind-prot = 1", "bind-prot = 1: there is no such key (line 2); did you mean bind-port?"),
+        (
+            "bind-prot = 1",
+            "bind-prot = 1: there is no such key (line 2); did you mean bind-port?",
+        ),
         (
             "gossip-interval = 1",
             "gossip-interval = 1: there is no such key (line 2); did you mean gossip-interval-ms?",
@@ -165,10 +193,22 @@ fn what_a_file_holds_wrongly_is_told_with_its_line() {
             "sign = true",
             "sign = true: it is true or false (line 2); use \"claims\" or \"all\", or leave it out and set sign-types",
         ),
-        ("sign-types = \"drain\"", "sign-types = \"drain\": it is a string (line 2); use a list of strings"),
-        ("tls-ca = \"x\"", "tls-ca = \"x\": there is no such key (line 2); did you mean tls.ca?"),
-        ("tls.cret = \"x\"", "tls.cret = \"x\": there is no such key (line 2); did you mean tls.cert?"),
-        ("bind_port = 1", "bind_port = 1: there is no such key (line 2); did you mean bind-port?"),
+        (
+            "sign-types = \"drain\"",
+            "sign-types = \"drain\": it is a string (line 2); use a list of strings",
+        ),
+        (
+            "tls-ca = \"x\"",
+            "tls-ca = \"x\": there is no such key (line 2); did you mean tls.ca?",
+        ),
+        (
+            "tls.cret = \"x\"",
+            "tls.cret = \"x\": there is no such key (line 2); did you mean tls.cert?",
+        ),
+        (
+            "bind_port = 1",
+            "bind_port = 1: there is no such key (line 2); did you mean bind-port?",
+        ),
         (
             "\"a\\nb\" = 1",
             "\"a\\nb\" = 1: there is no such key (line 2); leave it out; docs/configuration.md lists all settings",
@@ -189,7 +229,10 @@ fn what_a_file_holds_wrongly_is_told_with_its_line() {
             "bind-port = 70000",
             "bind-port = 70000: it is too large (line 2); use a whole number from 0 to 65535",
         ),
-        ("bind-port = -1", "bind-port = -1: it is negative (line 2); use a whole number from 0 to 65535"),
+        (
+            "bind-port = -1",
+            "bind-port = -1: it is negative (line 2); use a whole number from 0 to 65535",
+        ),
         (
             "bind-port = 1.5",
             "bind-port = 1.5: it is a number with a fraction (line 2); use a whole number from 0 to 65535",
@@ -198,9 +241,18 @@ fn what_a_file_holds_wrongly_is_told_with_its_line() {
             "bind-address = \"999.1.1.1\"",
             "bind-address = \"999.1.1.1\": it is not an IP address (line 2); use an address of this host, or 0.0.0.0 or :: for all of them",
         ),
-        ("enabled = 1", "enabled = 1: it is a number (line 2); use true or false"),
-        ("node-id = 1", "node-id = 1: it is a number (line 2); use a string"),
-        ("seeds = \"a:1\"", "seeds = \"a:1\": it is a string (line 2); use a list of strings"),
+        (
+            "enabled = 1",
+            "enabled = 1: it is a number (line 2); use true or false",
+        ),
+        (
+            "node-id = 1",
+            "node-id = 1: it is a number (line 2); use a string",
+        ),
+        (
+            "seeds = \"a:1\"",
+            "seeds = \"a:1\": it is a string (line 2); use a list of strings",
+        ),
         (
             "seeds = [1]",
             "seeds = [1 items]: it is a list that holds more than strings (line 2); use a list of strings",
@@ -221,19 +273,34 @@ fn what_a_file_holds_wrongly_is_told_with_its_line() {
             "suspicion-mult = 4294967296",
             "suspicion-mult = 4294967296: it is too large (line 2); use a whole number",
         ),
-        ("zone = 1979-05-27", "zone = 1979-05-27: it is a date (line 2); use a string"),
-        ("tls.ca = true", "tls.ca = true: it is true or false (line 2); use the path of a file, a string"),
+        (
+            "zone = 1979-05-27",
+            "zone = 1979-05-27: it is a date (line 2); use a string",
+        ),
+        (
+            "tls.ca = true",
+            "tls.ca = true: it is true or false (line 2); use the path of a file, a string",
+        ),
     ] {
-        assert_eq!(faults(Config::from_toml(&format!("[cluster]\n{line}\n"))), [expected]);
+        assert_eq!(
+            faults(Config::from_toml(&format!("[cluster]\n{line}\n"))),
+            [expected]
+        );
     }
 }
 
 #[test]
 fn values_out_of_their_bounds_are_reported_together_with_faults_of_form() {
-    let told = faults(Config::from_toml("[cluster]\nbind-port = 70000\ngossip-fanout = 0\nzone = ''"));
+    let told = faults(Config::from_toml(
+        "[cluster]\nbind-port = 70000\ngossip-fanout = 0\nzone = ''",
+    ));
     let starts = ["bind-port = 70000", "gossip-fanout = 0", "zone = \"\""];
     assert!(
-        told.len() == 3 && told.iter().zip(starts).all(|(told, start)| told.starts_with(start)),
+        told.len() == 3
+            && told
+                .iter()
+                .zip(starts)
+                .all(|(told, start)| told.starts_with(start)),
         "{told:?}"
     );
     // A missing key may be the misspelt one.
@@ -251,14 +318,21 @@ fn values_out_of_their_bounds_are_reported_together_with_faults_of_form() {
 #[test]
 fn bad_syntax_and_duplicate_keys_name_their_line() {
     for (text, line, fault) in [
-        ("[cluster]\nbind-port = 1\nbind-port = 2", "line 3 = \"bind-port = 2\"", "duplicate key"),
+        (
+            "[cluster]\nbind-port = 1\nbind-port = 2",
+            "line 3 = \"bind-port = 2\"",
+            "duplicate key",
+        ),
         ("[cluster]\nbind-port = ", "line 2 = ", ""),
         ("[cluster]\n\nbind-port : 1", "line 3 = ", ""),
         ("[cluster\nbind-port = 1", "line 1 = \"[cluster\"", ""),
         ("[cluster]\n[cluster]", "line 2 = ", "duplicate key"),
     ] {
         let told = faults(Config::from_toml(text));
-        assert!(told[0].starts_with(line) && told[0].contains(fault), "{text}: {told:?}");
+        assert!(
+            told[0].starts_with(line) && told[0].contains(fault),
+            "{text}: {told:?}"
+        );
         assert!(told[0].lines().count() == 1, "{told:?}");
     }
 }
@@ -285,11 +359,20 @@ fn all_faults_of_file_and_environment_are_told_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lb.toml");
     std::fs::write(&path, "[cluster]\nzone = 1\nbind-port = 70000\n").unwrap();
-    let told = faults(Config::load_with(&path, variables(&[("PHALANX_ENABLED", "yes")])));
+    let told = faults(Config::load_with(
+        &path,
+        variables(&[("PHALANX_ENABLED", "yes")]),
+    ));
     assert_eq!(told.len(), 3, "{told:?}");
-    assert!(told[0].contains(&format!("({} line 2)", path.display())), "{told:?}");
+    assert!(
+        told[0].contains(&format!("({} line 2)", path.display())),
+        "{told:?}"
+    );
     assert!(told[1].starts_with("bind-port"));
-    assert_eq!(told[2], "PHALANX_ENABLED = \"yes\": it is neither true nor false; use true or false");
+    assert_eq!(
+        told[2],
+        "PHALANX_ENABLED = \"yes\": it is neither true nor false; use true or false"
+    );
 }
 
 #[test]
@@ -301,23 +384,43 @@ fn the_environment_goes_over_the_file() {
         "[cluster]\nbind-port = 1\ngossip-fanout = 5\ntls.ca = 'ca.pem'\ntls.key = '/k.pem'",
     )
     .unwrap();
-    let env =
-        [("PHALANX_BIND_PORT", "2"), ("PHALANX_TLS_CERT", "cert.pem"), ("HOME", "/x"), ("PHALANXES", "")];
+    let env = [
+        ("PHALANX_BIND_PORT", "2"),
+        ("PHALANX_TLS_CERT", "cert.pem"),
+        ("HOME", "/x"),
+        ("PHALANXES", ""),
+    ];
     let config = Config::load_with(&path, variables(&env)).unwrap();
     assert_eq!((config.bind_port, config.gossip_fanout), (2, 5));
-    assert_eq!(config.tls.ca, Some(dir.path().join("ca.pem")), "relative to the file");
+    assert_eq!(
+        config.tls.ca,
+        Some(dir.path().join("ca.pem")),
+        "relative to the file"
+    );
     assert_eq!(config.tls.key, Some("/k.pem".into()));
-    assert_eq!(config.tls.cert, Some("cert.pem".into()), "relative to the working directory");
+    assert_eq!(
+        config.tls.cert,
+        Some("cert.pem".into()),
+        "relative to the working directory"
+    );
 }
 
 #[test]
 fn seeds_and_tags_are_lists_in_a_variable() {
-    assert!(from_env(&[("PHALANX_SEEDS", "[]")]).unwrap().seeds.is_empty());
-    let config =
-        from_env(&[("PHALANX_SEEDS", "a:1, [::1]:2,"), ("PHALANX_TAGS", "rack=r1, model=x=y,empty=")])
-            .unwrap();
+    assert!(
+        from_env(&[("PHALANX_SEEDS", "[]")])
+            .unwrap()
+            .seeds
+            .is_empty()
+    );
+    let config = from_env(&[
+        ("PHALANX_SEEDS", "a:1, [::1]:2,"),
+        ("PHALANX_TAGS", "rack=r1, model=x=y,empty="),
+    ])
+    .unwrap();
     assert_eq!(config.seeds, ["a:1", "[::1]:2"]);
-    let tags = [("empty", ""), ("model", "x=y"), ("rack", "r1")].map(|(k, v)| (k.to_owned(), v.to_owned()));
+    let tags = [("empty", ""), ("model", "x=y"), ("rack", "r1")]
+        .map(|(k, v)| (k.to_owned(), v.to_owned()));
     assert_eq!(config.tags, BTreeMap::from(tags));
     assert_eq!(from_env(&[("PHALANX_SEEDS", "")]).unwrap().seeds, [""; 0]);
 }
@@ -345,9 +448,21 @@ fn a_bad_variable_is_named() {
             "999.1.1.1",
             "PHALANX_BIND_ADDRESS = \"999.1.1.1\": it is not an IP address; use an address of this host, or 0.0.0.0 or :: for all of them",
         ),
-        ("PHALANX_TAGS", "rack", "PHALANX_TAGS = \"rack\": \"rack\" has no =; use rack=r1,model=x"),
-        ("PHALANX_GOSSIP_FANOUT", "0", "PHALANX_GOSSIP_FANOUT = 0: it is zero; use 1 to 64"),
-        ("PHALANX_SEEDS", "lb-1", "PHALANX_SEEDS = \"lb-1\": it has no port; write it as lb-1:7946"),
+        (
+            "PHALANX_TAGS",
+            "rack",
+            "PHALANX_TAGS = \"rack\": \"rack\" has no =; use rack=r1,model=x",
+        ),
+        (
+            "PHALANX_GOSSIP_FANOUT",
+            "0",
+            "PHALANX_GOSSIP_FANOUT = 0: it is zero; use 1 to 64",
+        ),
+        (
+            "PHALANX_SEEDS",
+            "lb-1",
+            "PHALANX_SEEDS = \"lb-1\": it has no port; write it as lb-1:7946",
+        ),
     ] {
         assert_eq!(faults(from_env(&[(name, value)])), [expected]);
     }
@@ -356,10 +471,22 @@ fn a_bad_variable_is_named() {
 #[test]
 fn a_variable_of_somebody_else_is_named_in_a_warning() {
     for (variables, warning) in [
-        (&[("PHALANX_VERSION", "1.2.3")][..], "PHALANX_VERSION: no setting has this variable"),
-        (&[("PHALANX_HOME", "/opt/phalanx")], "PHALANX_HOME: no setting has this variable"),
-        (&[("PHALANX_TAG", "v1.2")], "PHALANX_TAG: no setting has this variable; did you mean PHALANX_TAGS?"),
-        (&[("PHALANX_NODE_IP", "10.0.0.7")], "PHALANX_NODE_IP: no setting has this variable"),
+        (
+            &[("PHALANX_VERSION", "1.2.3")][..],
+            "PHALANX_VERSION: no setting has this variable",
+        ),
+        (
+            &[("PHALANX_HOME", "/opt/phalanx")],
+            "PHALANX_HOME: no setting has this variable",
+        ),
+        (
+            &[("PHALANX_TAG", "v1.2")],
+            "PHALANX_TAG: no setting has this variable; did you mean PHALANX_TAGS?",
+        ),
+        (
+            &[("PHALANX_NODE_IP", "10.0.0.7")],
+            "PHALANX_NODE_IP: no setting has this variable",
+        ),
         (
             &[("PHALANX_PORT", "7946")],
             "PHALANX_PORT: no setting has this variable; did you mean PHALANX_BIND_PORT?",
@@ -381,7 +508,10 @@ fn a_variable_of_somebody_else_is_named_in_a_warning() {
         let config = from_env(variables).unwrap();
         assert!(config.changes_to(&Config::default()).is_empty());
         let warnings = config.check().unwrap().warnings;
-        assert!(warnings.len() == 1 && warnings[0].starts_with(warning), "{warning}: {warnings:?}");
+        assert!(
+            warnings.len() == 1 && warnings[0].starts_with(warning),
+            "{warning}: {warnings:?}"
+        );
     }
 }
 
@@ -403,13 +533,23 @@ fn blanks_and_quotes_around_a_name_are_no_part_of_it() {
         ])
         .unwrap(),
     ] {
-        assert_eq!((config.zone.as_deref(), config.tls.ca), (Some("fra"), Some("ca.pem".into())));
+        assert_eq!(
+            (config.zone.as_deref(), config.tls.ca),
+            (Some("fra"), Some("ca.pem".into()))
+        );
         assert_eq!(config.seeds, ["a:1", "b:2"]);
     }
-    let tags = from_env(&[("PHALANX_TAGS", "rack=\"r1\", 'model'=x")]).unwrap().tags;
-    let wanted = [("rack", "r1"), ("model", "x")].map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let tags = from_env(&[("PHALANX_TAGS", "rack=\"r1\", 'model'=x")])
+        .unwrap()
+        .tags;
+    let wanted =
+        [("rack", "r1"), ("model", "x")].map(|(key, value)| (key.to_owned(), value.to_owned()));
     assert_eq!(tags, BTreeMap::from(wanted));
-    assert_eq!(from_file("tags = { note = ' a ' }").tags["note"], " a ", "text stays text");
+    assert_eq!(
+        from_file("tags = { note = ' a ' }").tags["note"],
+        " a ",
+        "text stays text"
+    );
 }
 
 #[test]
@@ -421,15 +561,25 @@ fn a_tilde_is_the_home_directory_unless_there_is_one_of_that_name() {
     let load = || Config::load_with(&path, []).unwrap();
     assert_eq!(load().state_dir, Some(home.join("phalanx")));
     assert_eq!(load().tls.ca, Some(dir.path().join("a~b")));
-    assert_eq!(from_env(&[("PHALANX_STATE_DIR", "~")]).unwrap().state_dir, Some(home));
+    assert_eq!(
+        from_env(&[("PHALANX_STATE_DIR", "~")]).unwrap().state_dir,
+        Some(home)
+    );
     std::fs::create_dir_all(dir.path().join("~/phalanx")).unwrap();
-    assert_eq!(load().state_dir, Some(dir.path().join("~/phalanx")), "its state is there");
+    assert_eq!(
+        load().state_dir,
+        Some(dir.path().join("~/phalanx")),
+        "its state is there"
+    );
     assert!(load().unfilled()[0].contains("it is used literally"));
 }
 
 #[test]
 fn a_placeholder_in_the_path_of_the_token_is_warned_of() {
-    let config = Config { token_file: Some("${TOKEN}".into()), ..Config::default() };
+    let config = Config {
+        token_file: Some("${TOKEN}".into()),
+        ..Config::default()
+    };
     assert!(config.unfilled()[0].starts_with("tls.token-file = "));
 }
 
@@ -437,23 +587,44 @@ fn a_placeholder_in_the_path_of_the_token_is_warned_of() {
 fn settings_in_the_wrong_place_are_named_and_those_of_other_programs_are_not() {
     let warnings = |text: &str| Config::from_toml(text).unwrap().warnings(None);
     for (text, warning) in [
-        ("enabled = true\nzone = 'a'\n[cluster]", "enabled, zone: not read above [cluster] (line 1)"),
-        ("[cluster]\n[tls]\ncrl-required = true", "[tls] is outside [cluster] (line 2): its crl-required"),
+        (
+            "enabled = true\nzone = 'a'\n[cluster]",
+            "enabled, zone: not read above [cluster] (line 1)",
+        ),
+        (
+            "[cluster]\n[tls]\ncrl-required = true",
+            "[tls] is outside [cluster] (line 2): its crl-required",
+        ),
         (
             "[cluster]\ntls.ca = 'a'\n[tls]\ncrl = 'x'\nca = 'y'",
             "[tls] is outside [cluster] (line 3): its crl ",
         ),
-        ("[cluster]\n[Cluster.tls]\ncrl = 'x'", "[Cluster] is not read (line 2); did you mean [cluster]?"),
-        ("[cluster]\n[tags]\nrack = 'r1'", "[tags] is outside [cluster] (line 2)"),
-        ("[cluster]\n[cluster.tags]\nrack = 'r1'\nzone = 'fra'", "zone (line 4) is a tag, not the setting"),
+        (
+            "[cluster]\n[Cluster.tls]\ncrl = 'x'",
+            "[Cluster] is not read (line 2); did you mean [cluster]?",
+        ),
+        (
+            "[cluster]\n[tags]\nrack = 'r1'",
+            "[tags] is outside [cluster] (line 2)",
+        ),
+        (
+            "[cluster]\n[cluster.tags]\nrack = 'r1'\nzone = 'fra'",
+            "zone (line 4) is a tag, not the setting",
+        ),
         (
             "[cluster]\nsign-types = ['circuit_breaker']",
             "sign-types: \"circuit_breaker\" is not a built-in type; did you mean circuit-breaker?",
         ),
-        ("[cluster]\nzone = '${ZONE}'", "zone = \"${ZONE}\": it is used literally"),
+        (
+            "[cluster]\nzone = '${ZONE}'",
+            "zone = \"${ZONE}\": it is used literally",
+        ),
     ] {
         let told = warnings(text);
-        assert!(told.len() == 1 && told[0].starts_with(warning), "{warning}: {told:?}");
+        assert!(
+            told.len() == 1 && told[0].starts_with(warning),
+            "{warning}: {told:?}"
+        );
     }
     for text in [
         "zone = 'a'\n[cluster]\nzone = 'b'",
@@ -484,8 +655,14 @@ fn a_private_key_is_the_value_of_no_setting_and_is_not_shown() {
             "nonsense = '''KEY'''",
             "tls.key = KEY",
         ] {
-            let told = faults(Config::from_toml(&format!("[cluster]\n{}", line.replace("KEY", text))));
-            assert!(told.iter().all(|told| !told.contains(&key[20..30])), "{line}: {told:?}");
+            let told = faults(Config::from_toml(&format!(
+                "[cluster]\n{}",
+                line.replace("KEY", text)
+            )));
+            assert!(
+                told.iter().all(|told| !told.contains(&key[20..30])),
+                "{line}: {told:?}"
+            );
         }
     }
 }
@@ -496,9 +673,18 @@ fn a_variable_that_is_not_utf8_is_named() {
     use std::os::unix::ffi::OsStringExt;
     let bytes = OsString::from_vec(vec![b'a', 0xff]);
     let told = faults(Config::default().with_variables([("PHALANX_ZONE".into(), bytes.clone())]));
-    assert!(told[0].starts_with("PHALANX_ZONE = ") && told[0].contains("it is not UTF-8"), "{told:?}");
-    let config = Config::default().with_variables([("PHALANX_TLS_CA".into(), bytes.clone())]).unwrap();
-    assert_eq!(config.tls.ca, Some(PathBuf::from(bytes)), "paths may be anything");
+    assert!(
+        told[0].starts_with("PHALANX_ZONE = ") && told[0].contains("it is not UTF-8"),
+        "{told:?}"
+    );
+    let config = Config::default()
+        .with_variables([("PHALANX_TLS_CA".into(), bytes.clone())])
+        .unwrap();
+    assert_eq!(
+        config.tls.ca,
+        Some(PathBuf::from(bytes)),
+        "paths may be anything"
+    );
 }
 
 #[test]
@@ -510,10 +696,19 @@ fn files_that_cannot_be_read_are_refused_with_the_reason() {
     assert!(load(dir.path()).contains("it is a directory"));
     std::fs::write(&path, b"[cluster]\nzone = \"\xff\"").unwrap();
     let error = load(&path);
-    assert!(error.contains("line 2 is not UTF-8 (byte 18)") && error.contains("lb.toml"), "{error}");
-    std::fs::File::create(&path).unwrap().set_len(100 << 20).unwrap();
+    assert!(
+        error.contains("line 2 is not UTF-8 (byte 18)") && error.contains("lb.toml"),
+        "{error}"
+    );
+    std::fs::File::create(&path)
+        .unwrap()
+        .set_len(100 << 20)
+        .unwrap();
     let error = load(&path);
-    assert!(error.contains("it has 104857600 bytes, more than 1048576"), "{error}");
+    assert!(
+        error.contains("it has 104857600 bytes, more than 1048576"),
+        "{error}"
+    );
     let longest = [b"[cluster]\n#".to_vec(), vec![b'x'; (1 << 20) - 11]].concat();
     std::fs::write(&path, longest).unwrap();
     assert!(Config::load_with(&path, []).is_ok());
@@ -529,14 +724,23 @@ fn no_text_makes_the_loader_panic() {
 
 #[test]
 fn equal_faults_of_different_keys_are_all_reported() {
-    assert_eq!(faults(Config::from_toml("[cluster]\nx = 1\ngossip-fanout = 0\nmax-batch-size = 0")).len(), 3);
+    assert_eq!(
+        faults(Config::from_toml(
+            "[cluster]\nx = 1\ngossip-fanout = 0\nmax-batch-size = 0"
+        ))
+        .len(),
+        3
+    );
 }
 
 #[test]
 fn an_interval_with_a_unit_gets_a_remedy_that_works() {
     assert!(faults(Config::from_toml("[cluster]\nping-interval-ms = 2s"))[0].ends_with("= \"2s\""));
     assert_eq!(
-        Config::from_toml("[cluster]\nping-interval-ms = '2s'").unwrap().ping_interval.as_millis(),
+        Config::from_toml("[cluster]\nping-interval-ms = '2s'")
+            .unwrap()
+            .ping_interval
+            .as_millis(),
         2_000
     );
 }

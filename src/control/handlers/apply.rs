@@ -12,8 +12,8 @@ use crate::{
         POLL, Service,
         messages::{
             declarations::{
-                AppliedChanges, ApplyReport, ApplyRequest, BACKENDS_MAX, DeclaredBackend, DeclaredMistake,
-                DeclaredRule, KeyFault, RULES_MAX,
+                AppliedChanges, ApplyReport, ApplyRequest, BACKENDS_MAX, DeclaredBackend,
+                DeclaredMistake, DeclaredRule, KeyFault, RULES_MAX,
             },
             node_answers::EmptyAnswer,
             protocol::{BACKENDS, LIMIT_RULES},
@@ -59,13 +59,20 @@ pub(super) async fn export(
         Ok(fleet) => fleet,
         Err(refusal) => return Ok(Err(refusal)),
     };
-    let backends =
-        fleet.backends().select(|name, it| belongs_in_file(it).then(|| DeclaredBackend::of(name, &it.entry)));
+    let backends = fleet
+        .backends()
+        .select(|name, it| belongs_in_file(it).then(|| DeclaredBackend::of(name, &it.entry)));
     for part in backends.chunks(ITEM_LEN) {
         client.send(&item(&ExportItem::Backends(part))).await?;
     }
-    let rules = service.limit_rules().map(crate::lb::LimitRules::all).unwrap_or_default();
-    let rules: Vec<_> = rules.iter().map(|(name, rule)| limits::declaration(name, rule)).collect();
+    let rules = service
+        .limit_rules()
+        .map(crate::lb::LimitRules::all)
+        .unwrap_or_default();
+    let rules: Vec<_> = rules
+        .iter()
+        .map(|(name, rule)| limits::declaration(name, rule))
+        .collect();
     client.send(&item(&ExportItem::Limits(&rules))).await?;
     Ok(Ok(json!(EmptyAnswer {})))
 }
@@ -83,7 +90,9 @@ async fn synced_fleet(service: &Service) -> Result<&Fleet, Refusal> {
     };
     let fault = "this node is not in sync with its cluster, so its list may be incomplete; nothing was changed: \
                  try again later, or at another agent";
-    timeout(SYNC_WITHIN, synced).await.map_err(|_| Refusal::Fault(fault.into()))?;
+    timeout(SYNC_WITHIN, synced)
+        .await
+        .map_err(|_| Refusal::Fault(fault.into()))?;
     Ok(fleet)
 }
 
@@ -113,9 +122,10 @@ pub(super) async fn receive(
         ("parts", request.part + 1, PARTS_MAX),
     ] {
         if count > max {
-            return Err(
-                format!("there are more than {max} {what}, which is the limit; nothing was changed").into()
-            );
+            return Err(format!(
+                "there are more than {max} {what}, which is the limit; nothing was changed"
+            )
+            .into());
         }
     }
     if request.more {
@@ -128,18 +138,32 @@ pub(super) async fn receive(
 async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyReport, Refusal> {
     let fleet = synced_fleet(service).await?;
     let _turn = service.shared.applying.acquire().await;
-    let mut report = ApplyReport { dry_run: request.dry_run, ..ApplyReport::default() };
+    let mut report = ApplyReport {
+        dry_run: request.dry_run,
+        ..ApplyReport::default()
+    };
     let mut writes = plan_backends(service, fleet, &request, &mut report)?;
     let rules = plan_rules(service, &request, &mut report)?;
     report.changed = !(writes.is_empty() && rules.is_empty());
     check_not_empty(&request, &report)?;
     // Without any change, a node that could make none must not report success either.
-    let usual = if request.backends.is_empty() { LIMIT_RULES } else { BACKENDS };
-    for (of, is_needed) in
-        [(BACKENDS, !writes.is_empty()), (LIMIT_RULES, !rules.is_empty()), (usual, !report.changed)]
-    {
-        let granted = service.cluster().check_grant(&of.into()).map_err(|error| error.to_string());
-        match granted.and_then(|()| crate::control::status::roles::check_obeyed(service.cluster(), of)) {
+    let usual = if request.backends.is_empty() {
+        LIMIT_RULES
+    } else {
+        BACKENDS
+    };
+    for (of, is_needed) in [
+        (BACKENDS, !writes.is_empty()),
+        (LIMIT_RULES, !rules.is_empty()),
+        (usual, !report.changed),
+    ] {
+        let granted = service
+            .cluster()
+            .check_grant(&of.into())
+            .map_err(|error| error.to_string());
+        match granted
+            .and_then(|()| crate::control::status::roles::check_obeyed(service.cluster(), of))
+        {
             Err(fault) if is_needed && request.dry_run => report.notes.push(fault),
             Err(fault) if is_needed => return Err(fault.into()),
             _ => {}
@@ -147,9 +171,13 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     }
     request.backends = Vec::new(); // the writes need their memory
     fleet.backends().check_room(&writes)?;
-    let passed =
-        floor::check(service, &PoolChange::of(&writes, true), FloorAnswers::default(), request.below_floor)
-            .await?;
+    let passed = floor::check(
+        service,
+        &PoolChange::of(&writes, true),
+        FloorAnswers::default(),
+        request.below_floor,
+    )
+    .await?;
     if report.changed && !request.dry_run {
         let count = writes.len() + rules.len();
         // Balancers apply the writes one by one, and a pool must not be empty in between.
@@ -163,13 +191,23 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
 }
 
 fn mistake(index: usize, (key, fault): KeyFault) -> Refusal {
-    Refusal::Mistake(DeclaredMistake { index, key: key.into(), fault })
+    Refusal::Mistake(DeclaredMistake {
+        index,
+        key: key.into(),
+        fault,
+    })
 }
 
 fn named_twice(index: usize, name: &str) -> Refusal {
     mistake(
         index,
-        ("name", format!("the name {} is declared twice; remove or rename one", shown::quoted(name))),
+        (
+            "name",
+            format!(
+                "the name {} is declared twice; remove or rename one",
+                shown::quoted(name)
+            ),
+        ),
     )
 }
 
@@ -182,7 +220,11 @@ fn plan_backends(
     let mut names = BTreeSet::new();
     let mut writes = Vec::new();
     let sources = sources::running(service.cluster());
-    let ApplyReport { backends: changes, notes, .. } = report;
+    let ApplyReport {
+        backends: changes,
+        notes,
+        ..
+    } = report;
     for (index, declared) in request.backends.iter().enumerate() {
         let name = &declared.name;
         let old = fleet.backends().listing(&declared.name);
@@ -192,13 +234,25 @@ fn plan_backends(
         if let EntryOwner::Source(source) = &old.owner
             && sources.contains(source)
         {
-            let fault = format!("source {} keeps this backend; take it out of the file", shown::bare(source));
+            let fault = format!(
+                "source {} keeps this backend; take it out of the file",
+                shown::bare(source)
+            );
             return Err(mistake(index, ("name", fault)));
         }
-        let write = list_plan::declare(fleet, name, old.clone(), declared.entry(), &EntryOwner::File);
+        let write = list_plan::declare(
+            fleet,
+            name,
+            old.clone(),
+            declared.entry(),
+            &EntryOwner::File,
+        );
         // An export must apply, even if an earlier release has stored a value that is refused today.
         if write.is_some() || !list_plan::is_declared(&old) {
-            declared.check().and(declared.entry().check_typed()).map_err(|fault| mistake(index, fault))?;
+            declared
+                .check()
+                .and(declared.entry().check_typed())
+                .map_err(|fault| mistake(index, fault))?;
         }
         match &write {
             None => changes.unchanged += 1,
@@ -207,7 +261,11 @@ fn plan_backends(
             }
             Some(_) => changes.added.push(name.clone()),
         }
-        notes.extend(standing_orders(fleet, name, write.as_ref().map_or(&old, |write| &write.new)));
+        notes.extend(standing_orders(
+            fleet,
+            name,
+            write.as_ref().map_or(&old, |write| &write.new),
+        ));
         writes.extend(write);
     }
     let undeclared = fleet
@@ -233,14 +291,19 @@ fn plan_rules(
     };
     let mut names = BTreeSet::new();
     let mut writes = Vec::new();
-    let ApplyReport { limits: changes, notes, .. } = report;
+    let ApplyReport {
+        limits: changes,
+        notes,
+        ..
+    } = report;
     for (index, declared) in (request.backends.len()..).zip(&request.limits) {
         let name = &declared.name;
         let old = stored.remove(&declared.name);
         if !names.insert(name) {
             return Err(named_twice(index, name));
         }
-        let new = limits::declared(declared, old.as_ref()).map_err(|fault| mistake(index, fault))?;
+        let new =
+            limits::declared(declared, old.as_ref()).map_err(|fault| mistake(index, fault))?;
         match old {
             Some(old) if old == new => {
                 changes.unchanged += 1;
@@ -248,7 +311,9 @@ fn plan_rules(
             }
             Some(old) => {
                 let [old, new] = [&old, &new].map(OrderLine::rule_arguments);
-                changes.changed.insert(name.clone(), format!("{old} to {new}"));
+                changes
+                    .changed
+                    .insert(name.clone(), format!("{old} to {new}"));
             }
             None => changes.added.push(name.clone()),
         }
@@ -283,10 +348,20 @@ fn check_not_empty(request: &ApplyRequest, report: &ApplyReport) -> Result<(), S
 
 /// The fields that a file declares, each with its value as text.
 fn declared_fields(entry: &Backend) -> [(&'static str, String); 5] {
-    let labels: Vec<_> = entry.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let labels: Vec<_> = entry
+        .labels
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
     let fields = [
         ("address", entry.address.clone()),
-        ("pools", entry.pool.is_some().then(|| entry.pools().collect::<Vec<_>>().join(","))),
+        (
+            "pools",
+            entry
+                .pool
+                .is_some()
+                .then(|| entry.pools().collect::<Vec<_>>().join(",")),
+        ),
         ("weight", entry.weight.map(|weight| weight.to_string())),
         ("zone", entry.zone.clone()),
         ("labels", (!labels.is_empty()).then(|| labels.join(","))),
@@ -299,7 +374,9 @@ fn differences(EntryWrite { old, new, .. }: &EntryWrite) -> String {
         .into_iter()
         .zip(declared_fields(&new.entry))
         .filter(|(old, new)| old != new);
-    let mut parts: Vec<_> = pairs.map(|((key, old), (_, new))| format!("{key} {old} to {new}")).collect();
+    let mut parts: Vec<_> = pairs
+        .map(|((key, old), (_, new))| format!("{key} {old} to {new}"))
+        .collect();
     if let EntryOwner::Source(source) = &old.owner {
         parts.push(format!("taken over from source {source}"));
     }
@@ -310,13 +387,19 @@ fn differences(EntryWrite { old, new, .. }: &EntryWrite) -> String {
 fn standing_orders(fleet: &Fleet, name: &str, listing: &Listing) -> Vec<String> {
     let mut notes = Vec::new();
     if !fleet.drains().status(name).orders.is_empty() {
-        notes.push(format!("{name} stays drained, until phalanx undrain {name}"));
+        notes.push(format!(
+            "{name} stays drained, until phalanx undrain {name}"
+        ));
     }
     if listing.entry.disabled.is_some() {
-        notes.push(format!("{name} stays disabled, until phalanx enable {name}"));
+        notes.push(format!(
+            "{name} stays disabled, until phalanx enable {name}"
+        ));
     }
     if let Some(weight) = listing.operator_weight {
-        notes.push(format!("{name} keeps the weight {weight}, until phalanx weight {name} default"));
+        notes.push(format!(
+            "{name} keeps the weight {weight}, until phalanx weight {name} default"
+        ));
     }
     notes
 }

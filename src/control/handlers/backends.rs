@@ -29,7 +29,9 @@ use crate::{
         server::connection::{ControlClient, item, next},
         status::backend_rows::{self, brief},
     },
-    lb::{Backend, BackendState, BackendView, Change, ChangeStream, Drain, Fleet, fleet::FloorAnswers},
+    lb::{
+        Backend, BackendState, BackendView, Change, ChangeStream, Drain, Fleet, fleet::FloorAnswers,
+    },
     util::clock,
 };
 
@@ -62,27 +64,101 @@ pub(super) async fn answer(
             labels,
             below_floor,
         } => {
-            let mut values = Backend { address, weight, zone, ..Backend::default() };
+            let mut values = Backend {
+                address,
+                weight,
+                zone,
+                ..Backend::default()
+            };
             values.set_pools(pool.into_iter().chain(other_pools));
-            let edit = EntryEdit { order: EntryOrder::Add(values, labels), who, below_floor };
+            let edit = EntryEdit {
+                order: EntryOrder::Add(values, labels),
+                who,
+                below_floor,
+            };
             sent(
-                list_edits::edit(service, &[OrderTarget::new(backend)], FloorAnswers::default(), &edit).await,
+                list_edits::edit(
+                    service,
+                    &[OrderTarget::new(backend)],
+                    FloorAnswers::default(),
+                    &edit,
+                )
+                .await,
             )
         }
-        Request::RemoveBackend { backend, who, below_floor } => {
-            sent(list_edits::remove(service, &backend, &who, below_floor).await)
+        Request::RemoveBackend {
+            backend,
+            who,
+            below_floor,
+        } => sent(list_edits::remove(service, &backend, &who, below_floor).await),
+        Request::Enable {
+            backend,
+            also,
+            zone,
+            who,
+        } => {
+            let edit = EntryEdit {
+                order: EntryOrder::Disable(None),
+                who,
+                below_floor: false,
+            };
+            sent(
+                change(
+                    service,
+                    &Named::new(backend, also, zone),
+                    Purpose::Enable,
+                    &edit,
+                )
+                .await,
+            )
         }
-        Request::Enable { backend, also, zone, who } => {
-            let edit = EntryEdit { order: EntryOrder::Disable(None), who, below_floor: false };
-            sent(change(service, &Named::new(backend, also, zone), Purpose::Enable, &edit).await)
+        Request::Disable {
+            backend,
+            also,
+            zone,
+            why,
+            who,
+            force,
+            below_floor,
+        } => {
+            let edit = EntryEdit {
+                order: EntryOrder::Disable(Some(reason(why, &who))),
+                who,
+                below_floor,
+            };
+            sent(
+                change(
+                    service,
+                    &Named::new(backend, also, zone),
+                    Purpose::Give { force },
+                    &edit,
+                )
+                .await,
+            )
         }
-        Request::Disable { backend, also, zone, why, who, force, below_floor } => {
-            let edit = EntryEdit { order: EntryOrder::Disable(Some(reason(why, &who))), who, below_floor };
-            sent(change(service, &Named::new(backend, also, zone), Purpose::Give { force }, &edit).await)
-        }
-        Request::Weight { backend, also, zone, who, weight, force, below_floor } => {
-            let edit = EntryEdit { order: EntryOrder::Weight(weight), who, below_floor };
-            sent(change(service, &Named::new(backend, also, zone), Purpose::Give { force }, &edit).await)
+        Request::Weight {
+            backend,
+            also,
+            zone,
+            who,
+            weight,
+            force,
+            below_floor,
+        } => {
+            let edit = EntryEdit {
+                order: EntryOrder::Weight(weight),
+                who,
+                below_floor,
+            };
+            sent(
+                change(
+                    service,
+                    &Named::new(backend, also, zone),
+                    Purpose::Give { force },
+                    &edit,
+                )
+                .await,
+            )
         }
         Request::Drain {
             backend,
@@ -100,18 +176,41 @@ pub(super) async fn answer(
             let deadline = lasts.map(Duration::from_millis);
             let wait = wait.map(Duration::from_millis);
             let close_after = then_close.map(Duration::from_millis);
-            let drain = Drain { who, why, deadline, below_floor, close_after, ..Drain::default() };
-            let strict = Strictness { of_lost_nodes: strict, of_old_workers: strict };
-            let request = DrainRequest { named: Named::new(backend, also, zone), drain, wait, force, strict };
+            let drain = Drain {
+                who,
+                why,
+                deadline,
+                below_floor,
+                close_after,
+                ..Drain::default()
+            };
+            let strict = Strictness {
+                of_lost_nodes: strict,
+                of_old_workers: strict,
+            };
+            let request = DrainRequest {
+                named: Named::new(backend, also, zone),
+                drain,
+                wait,
+                force,
+                strict,
+            };
             return Ok(drains::drain(service, &request, client).await?.map(sent));
         }
-        Request::Undrain { backend, also, zone, who } => {
+        Request::Undrain {
+            backend,
+            also,
+            zone,
+            who,
+        } => {
             let running = roll::running(service.cluster());
             sent(drains::undrain(service, &Named::new(backend, also, zone), &who, &running).await)
         }
-        Request::Margins { backend, also, zone } => {
-            sent(margins(service, &Named::new(backend, also, zone)).await)
-        }
+        Request::Margins {
+            backend,
+            also,
+            zone,
+        } => sent(margins(service, &Named::new(backend, also, zone)).await),
         Request::Freeze {} => sent(set_frozen(service, true)),
         Request::Thaw {} => sent(set_frozen(service, false)),
         Request::Watch { .. } => match service.fleet() {
@@ -130,15 +229,19 @@ async fn change(
 ) -> Result<ForEach<EntryChange>, Refusal> {
     let fleet = service.fleet()?;
     let takes_out = |key: &str| edit.switches_off(fleet, key);
-    let (targets, floors) = targets::resolve_with_floors(service, named, purpose, &takes_out).await?;
+    let (targets, floors) =
+        targets::resolve_with_floors(service, named, purpose, &takes_out).await?;
     list_edits::edit(service, &targets, floors, edit).await
 }
 
 async fn margins(service: &Service, named: &Named) -> Result<MarginList, Refusal> {
     let (targets, floors) =
-        targets::resolve_with_floors(service, named, Purpose::Give { force: true }, &|_| true).await?;
-    let (margins, _) =
-        service.fleet()?.margins_everywhere(service.cluster(), &targets::taking(&targets), floors).await;
+        targets::resolve_with_floors(service, named, Purpose::Give { force: true }, &|_| true)
+            .await?;
+    let (margins, _) = service
+        .fleet()?
+        .margins_everywhere(service.cluster(), &targets::taking(&targets), floors)
+        .await;
     Ok(MarginList { margins })
 }
 
@@ -155,11 +258,16 @@ fn set_frozen(service: &Service, frozen: bool) -> Result<FreezeState, Refusal> {
     let fleet = service.fleet()?;
     let now = if frozen { "frozen" } else { "thawed" };
     let saved = if frozen { fleet.freeze() } else { fleet.thaw() };
-    let changed = saved.map_err(|error| format!("the node is {now}, but only until it restarts: {error}"))?;
+    let changed =
+        saved.map_err(|error| format!("the node is {now}, but only until it restarts: {error}"))?;
     if changed {
         tracing::info!(target: "phalanx::control::backends", "this node is {now}");
     }
-    Ok(FreezeState { node_id: service.cluster().node_id().to_string(), frozen, changed })
+    Ok(FreezeState {
+        node_id: service.cluster().node_id().to_string(),
+        frozen,
+        changed,
+    })
 }
 
 /// Streams all backends, `complete` once the node has synced, and then each change.
@@ -195,7 +303,12 @@ async fn resync(
 ) -> io::Result<ChangeStream<BackendView>> {
     let changes = fleet.look_at_changes();
     let all = fleet.look_at_all();
-    for name in sent.keys().chain(all.keys()).cloned().collect::<BTreeSet<_>>() {
+    for name in sent
+        .keys()
+        .chain(all.keys())
+        .cloned()
+        .collect::<BTreeSet<_>>()
+    {
         let view = all.get(&name);
         send_change(name, view, sent, client).await?;
     }
@@ -215,14 +328,28 @@ async fn send_change(
         if sent.remove(&name).is_none() {
             return Ok(());
         }
-        let line = item(&BackendChange::Gone { timestamp, was, backend: GoneBackend { name: &name } });
+        let line = item(&BackendChange::Gone {
+            timestamp,
+            was,
+            backend: GoneBackend { name: &name },
+        });
         return client.send_untimed(&line).await;
     };
     let fields = brief(view);
     if old.is_some_and(|old| old.fields == fields) {
         return Ok(());
     }
-    let line = item(&BackendChange::Backend { timestamp, was, backend: &fields });
-    sent.insert(name, SentBackend { state: view.state, fields });
+    let line = item(&BackendChange::Backend {
+        timestamp,
+        was,
+        backend: &fields,
+    });
+    sent.insert(
+        name,
+        SentBackend {
+            state: view.state,
+            fields,
+        },
+    );
     client.send_untimed(&line).await
 }

@@ -58,10 +58,20 @@ impl PoolCache {
         self.records(cluster, fleet).lack(pool)
     }
 
-    pub(in crate::control) fn records(&self, cluster: &Cluster, fleet: &Fleet) -> Arc<BalancerRecords> {
-        let recent = lock(&self.0).clone().filter(|(at, _)| at.elapsed() < POOLS_FRESH);
-        let (at, known) =
-            recent.unwrap_or_else(|| (clock::monotonic(), BalancerRecords::of(cluster, fleet).into()));
+    pub(in crate::control) fn records(
+        &self,
+        cluster: &Cluster,
+        fleet: &Fleet,
+    ) -> Arc<BalancerRecords> {
+        let recent = lock(&self.0)
+            .clone()
+            .filter(|(at, _)| at.elapsed() < POOLS_FRESH);
+        let (at, known) = recent.unwrap_or_else(|| {
+            (
+                clock::monotonic(),
+                BalancerRecords::of(cluster, fleet).into(),
+            )
+        });
         *lock(&self.0) = Some((at, Arc::clone(&known)));
         known
     }
@@ -79,10 +89,16 @@ pub(in crate::control) fn ignoring(
         let node = &member.info.node_id;
         // A record names a balancer's fault instead of its node's mode, but this node knows its own.
         let is_own = *node == own;
-        for status in member.last.iter().flat_map(|record| record.balancers.values()) {
+        for status in member
+            .last
+            .iter()
+            .flat_map(|record| record.balancers.values())
+        {
             if status.condition == BalancerCondition::Frozen || (is_own && fleet.is_frozen()) {
                 nodes.frozen.insert(node.clone());
-            } else if status.condition == BalancerCondition::Observing || (is_own && fleet.is_observing()) {
+            } else if status.condition == BalancerCondition::Observing
+                || (is_own && fleet.is_observing())
+            {
                 nodes.observing.insert(node.clone());
             }
         }
@@ -97,13 +113,25 @@ pub(in crate::control) fn unanswered(
     seen: &BalancerReports,
 ) -> Vec<AtBalancer> {
     let mut all = Vec::new();
-    for node in drain.waiting_for.union(&drain.unconfirmed).filter(|node| !seen.nodes.contains_key(*node)) {
-        let Some(MemberRecord { info, last: Some(record) }) = known.0.get(node) else { continue };
+    for node in drain
+        .waiting_for
+        .union(&drain.unconfirmed)
+        .filter(|node| !seen.nodes.contains_key(*node))
+    {
+        let Some(MemberRecord {
+            info,
+            last: Some(record),
+        }) = known.0.get(node)
+        else {
+            continue;
+        };
         all.extend(record.balancers.keys().map(|name| AtBalancer {
             node_id: node.to_string(),
             balancer: name.clone(),
             silent: true,
-            answer: Some(DrainAnswer::Unknown { because: why_gone(info) }),
+            answer: Some(DrainAnswer::Unknown {
+                because: why_gone(info),
+            }),
             ..AtBalancer::default()
         }));
     }
@@ -118,7 +146,8 @@ pub(in crate::control) fn rows(known: &BalancerRecords) -> Vec<BalancerRow> {
             if !member.is_gone() {
                 rows.push(row(&member.info, name, status.clone()));
             } else if status.condition != BalancerCondition::Stopped {
-                let unattended = BalancerStatus::new(BalancerCondition::Unattended, why_gone(&member.info));
+                let unattended =
+                    BalancerStatus::new(BalancerCondition::Unattended, why_gone(&member.info));
                 rows.push(row(&member.info, name, unattended));
             }
         }
@@ -127,7 +156,9 @@ pub(in crate::control) fn rows(known: &BalancerRecords) -> Vec<BalancerRow> {
 }
 
 pub(in crate::control) fn no_backend_in<'a>(pools: impl IntoIterator<Item = &'a String>) -> String {
-    let pools = pools.into_iter().map(|pool| if pool.is_empty() { "(no name)" } else { pool });
+    let pools = pools
+        .into_iter()
+        .map(|pool| if pool.is_empty() { "(no name)" } else { pool });
     format!("no backend takes requests in pool {}", listed(pools))
 }
 
@@ -154,7 +185,11 @@ pub(super) fn why_gone(node: &NodeInfo) -> String {
     )
 }
 
-fn row(node: &NodeInfo, name: &str, BalancerStatus { condition, why }: BalancerStatus) -> BalancerRow {
+fn row(
+    node: &NodeInfo,
+    name: &str,
+    BalancerStatus { condition, why }: BalancerStatus,
+) -> BalancerRow {
     use BalancerCondition::{Ok, Outdated, Refusing, Unreachable};
     let level = match condition {
         Ok => SummaryLevel::Ok,
@@ -163,7 +198,16 @@ fn row(node: &NodeInfo, name: &str, BalancerStatus { condition, why }: BalancerS
     };
     let node_id = node.node_id.to_string();
     let zone = node.zone.clone();
-    BalancerRow { node_id, balancer: name.into(), zone, condition, level, why, backends: None, open: None }
+    BalancerRow {
+        node_id,
+        balancer: name.into(),
+        zone,
+        condition,
+        level,
+        why,
+        backends: None,
+        open: None,
+    }
 }
 
 /// Lists all balancers, the troubled ones first. Programs and older agents have no record, but answer the query.
@@ -175,19 +219,39 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
     let known = BalancerRecords::of(service.cluster(), fleet);
     let mut balancers = rows(&known);
     balancers.retain(|row| !seen.nodes.contains_key(row.node_id.as_str()));
-    let is_silent = |node: &&NodeId| known.0.get(*node).is_none_or(|member| !is_behind_hub(&member.info));
-    let silent: Vec<_> = seen.silent.iter().filter(is_silent).map(NodeId::as_str).collect();
-    for row in balancers.iter_mut().filter(|row| silent.contains(&row.node_id.as_str())) {
+    let is_silent = |node: &&NodeId| {
+        known
+            .0
+            .get(*node)
+            .is_none_or(|member| !is_behind_hub(&member.info))
+    };
+    let silent: Vec<_> = seen
+        .silent
+        .iter()
+        .filter(is_silent)
+        .map(NodeId::as_str)
+        .collect();
+    for row in balancers
+        .iter_mut()
+        .filter(|row| silent.contains(&row.node_id.as_str()))
+    {
         row.condition = BalancerCondition::Unattended;
         row.level = SummaryLevel::Warn;
         row.why = "its agent does not answer".into();
     }
     for (node, name, view) in seen.balancers() {
-        let Some(MemberRecord { info, last }) = known.0.get(node) else { continue };
+        let Some(MemberRecord { info, last }) = known.0.get(node) else {
+            continue;
+        };
         let mut row = row(info, name, view.status());
         if !view.is_silent {
             row.backends = Some(view.carried.len());
-            row.open = Some(view.carried.values().map(|carried| carried.open).fold(0, u64::saturating_add));
+            row.open = Some(
+                view.carried
+                    .values()
+                    .map(|carried| carried.open)
+                    .fold(0, u64::saturating_add),
+            );
         }
         if row.level == SummaryLevel::Ok
             && let Some(record) = last
@@ -198,7 +262,8 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
         }
         balancers.push(row);
     }
-    balancers
-        .cold_sort_by(|a, b| (b.level, &a.node_id, &a.balancer).cmp(&(a.level, &b.node_id, &b.balancer)));
+    balancers.cold_sort_by(|a, b| {
+        (b.level, &a.node_id, &a.balancer).cmp(&(a.level, &b.node_id, &b.balancer))
+    });
     Ok(BalancerList { balancers })
 }

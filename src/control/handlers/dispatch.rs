@@ -19,9 +19,9 @@ use crate::{
             events::EventList,
             json::{millis, moment, of_record, plain, readable_as},
             node_answers::{
-                EmptyAnswer, ExplainAnswer, InfoAnswer, JoinAnswer, LatencyList, MemberList, MemberPart,
-                NodeDescription, RecordRemoval, RecordRow, RecordWritten, ReloadAnswer, ScanEnd, StatsAnswer,
-                TypeList, TypeRow,
+                EmptyAnswer, ExplainAnswer, InfoAnswer, JoinAnswer, LatencyList, MemberList,
+                MemberPart, NodeDescription, RecordRemoval, RecordRow, RecordWritten, ReloadAnswer,
+                ScanEnd, StatsAnswer, TypeList, TypeRow,
             },
             protocol::{ApplyRequest, BACKENDS, Request},
             refusal::{Refusal, failure, sent},
@@ -73,24 +73,46 @@ pub(in crate::control) async fn answer(
             Ok(json!(InfoAnswer { info }))
         }
         Request::Latency {} => Ok(json!(latencies(service))),
-        Request::Stats {} => Ok(json!(StatsAnswer { stats: plain(&cluster.stats()) })),
+        Request::Stats {} => Ok(json!(StatsAnswer {
+            stats: plain(&cluster.stats())
+        })),
         Request::Explain { node } => sent(explain(cluster, &node)),
         Request::Forget { node, who } => sent(forget(cluster, &node, &who)),
         Request::Join { addresses } => sent(join(cluster, &addresses).await),
         Request::Leave {} => sent(leave(service).await),
         Request::Reload {} => sent(reload(service).await),
-        Request::Events { limit } => {
-            Ok(json!(EventList { events: service.shared.control.history.last(limit) }))
-        }
-        Request::Get { state_type, key, limit } => {
+        Request::Events { limit } => Ok(json!(EventList {
+            events: service.shared.control.history.last(limit)
+        })),
+        Request::Get {
+            state_type,
+            key,
+            limit,
+        } => {
             return get(cluster, &state_type, key, limit, client).await;
         }
-        Request::Keys { state_type: None, .. } => Ok(json!(types(cluster))),
-        Request::Keys { state_type: Some(name), prefix, limit } => {
+        Request::Keys {
+            state_type: None, ..
+        } => Ok(json!(types(cluster))),
+        Request::Keys {
+            state_type: Some(name),
+            prefix,
+            limit,
+        } => {
             return keys(cluster, &name, prefix, limit, client).await;
         }
-        Request::Set { state_type, key, value, urgent, ttl, wait } => {
-            let options = Options { urgent, ttl: ttl.map(Duration::from_millis) };
+        Request::Set {
+            state_type,
+            key,
+            value,
+            urgent,
+            ttl,
+            wait,
+        } => {
+            let options = Options {
+                urgent,
+                ttl: ttl.map(Duration::from_millis),
+            };
             let wait = wait.map(Duration::from_millis);
             tokio::select! {
                 biased; // write the record even if the client has disconnected
@@ -99,13 +121,33 @@ pub(in crate::control) async fn answer(
             }
         }
         Request::Remove { state_type, key } => sent(remove(service, &state_type, key)),
-        Request::Watch { state_type, nodes, backends: false } => {
+        Request::Watch {
+            state_type,
+            nodes,
+            backends: false,
+        } => {
             state.watch = Some(ClientWatch::new(cluster, state_type, nodes));
             return Ok(());
         }
         Request::Limits {} => sent(limits::all(service)),
-        Request::SetLimit { name, keys, rate, shared, unlimited, dry_run, debt, who } => {
-            let rule = limits::TypedRule { keys, rate, shared, unlimited, dry_run, debt };
+        Request::SetLimit {
+            name,
+            keys,
+            rate,
+            shared,
+            unlimited,
+            dry_run,
+            debt,
+            who,
+        } => {
+            let rule = limits::TypedRule {
+                keys,
+                rate,
+                shared,
+                unlimited,
+                dry_run,
+                debt,
+            };
             sent(limits::set(service, &name, &rule, &who))
         }
         Request::ShowLimit { key } => sent(limits::show(service, &key).await),
@@ -113,7 +155,9 @@ pub(in crate::control) async fn answer(
             sent(limits::reset(service, &key, rule.as_deref(), &who).await)
         }
         Request::RemoveLimit { name, who } => sent(limits::remove(service, &name, &who)),
-        Request::Roles {} => sent(crate::control::status::roles::status(cluster).map_err(Refusal::from)),
+        Request::Roles {} => {
+            sent(crate::control::status::roles::status(cluster).map_err(Refusal::from))
+        }
         Request::AdoptOrders { from } => sent(adopt_orders(cluster, &from)),
         Request::CheckWrite { state_type } => {
             let refusal = access.check_write(&state_type, cluster).err();
@@ -124,7 +168,9 @@ pub(in crate::control) async fn answer(
         Request::Sources {} => Ok(json!(sources::list(cluster))),
         Request::PlanRoll(terms) => sent(roll::plan(service, &terms).await),
         Request::ClaimRoll(terms) => sent(roll::claim(service, terms, &mut state.roll).await),
-        Request::RollStep { step, backend } => sent(roll::step(state.roll.as_mut(), step, &backend).await),
+        Request::RollStep { step, backend } => {
+            sent(roll::step(state.roll.as_mut(), step, &backend).await)
+        }
         of_backends => match backends::answer(of_backends, service, client).await? {
             Some(answered) => answered,
             None => return Ok(()), // the client has gone
@@ -154,24 +200,47 @@ fn not_by_socket(what: &str) -> String {
 
 /// Looks a type up by name, since the name alone does not say whether it is per-node or shared.
 pub(super) fn named(cluster: &Cluster, name: &str) -> StateType {
-    let stored = || cluster.state_types().into_keys().find(|state_type| state_type.as_str() == name);
-    cluster.declared_type(name).or_else(stored).unwrap_or_else(|| name.into())
+    let stored = || {
+        cluster
+            .state_types()
+            .into_keys()
+            .find(|state_type| state_type.as_str() == name)
+    };
+    cluster
+        .declared_type(name)
+        .or_else(stored)
+        .unwrap_or_else(|| name.into())
 }
 
 fn members(service: &Service) -> MemberList {
     let cluster = service.cluster();
-    let members = cluster.all_nodes().values().map(|info| member(cluster, info)).collect();
-    MemberList { members, summary: Some(service.summary()) }
+    let members = cluster
+        .all_nodes()
+        .values()
+        .map(|info| member(cluster, info))
+        .collect();
+    MemberList {
+        members,
+        summary: Some(service.summary()),
+    }
 }
 
 fn member(cluster: &Cluster, info: &NodeInfo) -> MemberPart {
     let mut member: MemberPart = readable_as(info);
     member.is_self = info.node_id == cluster.node_id();
-    let unseen = if member.is_self { Duration::ZERO } else { info.last_seen.elapsed().unwrap_or_default() };
+    let unseen = if member.is_self {
+        Duration::ZERO
+    } else {
+        info.last_seen.elapsed().unwrap_or_default()
+    };
     member.seen_ago = Some(millis(unseen));
-    member.probed_ago = info.last_probe.map(|probe| millis(probe.at.elapsed().unwrap_or_default()));
+    member.probed_ago = info
+        .last_probe
+        .map(|probe| millis(probe.at.elapsed().unwrap_or_default()));
     if info.status != NodeStatus::Alive {
-        member.since_ago = cluster.explain(&info.node_id).map(|why| millis(why.member.since));
+        member.since_ago = cluster
+            .explain(&info.node_id)
+            .map(|why| millis(why.member.since));
     }
     member
 }
@@ -196,7 +265,11 @@ fn info(service: &Service) -> NodeDescription {
         records: stats.gossip.counters.records_held,
         started: moment(me.join_time),
         certificate_end: stats.identity.not_after.map(moment),
-        config: shared.control.config_file.as_ref().map(|path| path.display().to_string()),
+        config: shared
+            .control
+            .config_file
+            .as_ref()
+            .map(|path| path.display().to_string()),
         socket: shared.socket.display().to_string(),
         pid: std::process::id(),
         version: env!("CARGO_PKG_VERSION").into(),
@@ -205,13 +278,19 @@ fn info(service: &Service) -> NodeDescription {
 }
 
 fn latencies(service: &Service) -> LatencyList {
-    LatencyList { latencies: service.latencies(), version: Some(env!("CARGO_PKG_VERSION").into()) }
+    LatencyList {
+        latencies: service.latencies(),
+        version: Some(env!("CARGO_PKG_VERSION").into()),
+    }
 }
 
 fn explain(cluster: &Cluster, node: &str) -> Result<ExplainAnswer, Refusal> {
     let node = NodeId::new(node)?;
     let explained = cluster.explain(&node);
-    Ok(ExplainAnswer { explanation: plain(&explained), text: explained.map(|why| why.to_string()) })
+    Ok(ExplainAnswer {
+        explanation: plain(&explained),
+        text: explained.map(|why| why.to_string()),
+    })
 }
 
 fn forget(cluster: &Cluster, node: &str, who: &str) -> Result<EmptyAnswer, Refusal> {
@@ -238,8 +317,14 @@ async fn reload(service: &Service) -> Result<ReloadAnswer, Refusal> {
     let Some(handler) = &service.shared.control.reload else {
         return Err(not_by_socket("reads its configuration when it starts").into());
     };
-    let Reloaded { changes, needs_restart } = handler().await?;
-    Ok(ReloadAnswer { changes, needs_restart })
+    let Reloaded {
+        changes,
+        needs_restart,
+    } = handler().await?;
+    Ok(ReloadAnswer {
+        changes,
+        needs_restart,
+    })
 }
 
 fn remove(service: &Service, state_type: &str, key: String) -> Result<RecordRemoval, Refusal> {
@@ -248,11 +333,16 @@ fn remove(service: &Service, state_type: &str, key: String) -> Result<RecordRemo
     if removed.is_none() && !cluster.is_running() {
         return Err(Error::NotRunning.into());
     }
-    Ok(RecordRemoval { removed: removed.as_ref().map(of_record), current: service.is_current() })
+    Ok(RecordRemoval {
+        removed: removed.as_ref().map(of_record),
+        current: service.is_current(),
+    })
 }
 
 fn adopt_orders(cluster: &Cluster, from: &str) -> Result<AdoptedOrders, Refusal> {
-    Ok(AdoptedOrders { count: cluster.adopt_orders(&NodeId::new(from)?)? })
+    Ok(AdoptedOrders {
+        count: cluster.adopt_orders(&NodeId::new(from)?)?,
+    })
 }
 
 async fn set(
@@ -269,12 +359,18 @@ async fn set(
     let cluster = service.cluster();
     let state_type = named(cluster, state_type);
     if wait.is_some() && options != Options::default() {
-        return Err(Refusal::Fault("wait cannot be combined with ttl or urgent".into()));
+        return Err(Refusal::Fault(
+            "wait cannot be combined with ttl or urgent".into(),
+        ));
     }
     // On the node's thread, the record and its poll leave in one packet. A table's own work stays off that thread.
     let is_for_node = wait.is_some() && !state_type.is_reserved();
     let writing = write_and_confirm(cluster.clone(), state_type, key, value, options, wait);
-    if is_for_node { cluster.driver().on_node_runtime(writing).await? } else { writing.await }
+    if is_for_node {
+        cluster.driver().on_node_runtime(writing).await?
+    } else {
+        writing.await
+    }
 }
 
 async fn write_and_confirm(
@@ -286,7 +382,11 @@ async fn write_and_confirm(
     wait: Option<Duration>,
 ) -> Result<RecordWritten, Refusal> {
     let (record, warning) = write(&cluster, &state_type, &key, &value, options)?;
-    let mut answer = RecordWritten { record: Some(of_record(&record)), warning, ..RecordWritten::default() };
+    let mut answer = RecordWritten {
+        record: Some(of_record(&record)),
+        warning,
+        ..RecordWritten::default()
+    };
     let Some(limit) = wait else { return Ok(answer) };
     let holders = cluster.holders(&state_type, &key, limit).await.map_err(|error| {
         format!("{state_type}/{key} was written, but its replication could not be confirmed: {error}")
@@ -312,7 +412,9 @@ fn write(
 ) -> Result<(SyncableState, Option<String>), Refusal> {
     let mut warning = None;
     let written = match cluster.broadcast_with(state_type, key, value, options) {
-        Err(Error::Unreadable { fault, expected, .. }) if *state_type != StateType::DRAIN => {
+        Err(Error::Unreadable {
+            fault, expected, ..
+        }) if *state_type != StateType::DRAIN => {
             let reader = if state_type.as_str() == BuiltIn::Backend.name() {
                 "the shared list of backends"
             } else {
@@ -350,10 +452,18 @@ async fn get(
             client.send(&item(&aged(record))).await?;
         }
         let count = usize::from(record.is_some());
-        return client.send(&good(json!(ScanEnd { count, more: false, per_node: false }))).await;
+        return client
+            .send(&good(json!(ScanEnd {
+                count,
+                more: false,
+                per_node: false
+            })))
+            .await;
     }
     let wanted = move |record: SyncableState| {
-        key.as_ref().is_none_or(|key| record.key == *key).then(|| item(&aged(&record)))
+        key.as_ref()
+            .is_none_or(|key| record.key == *key)
+            .then(|| item(&aged(&record)))
     };
     read(cluster, state_type, limit, wanted, client).await
 }
@@ -361,7 +471,10 @@ async fn get(
 /// A record with its age, according to its writer's clock.
 fn aged(record: &SyncableState) -> RecordRow {
     let age = millis(record.timestamp.elapsed().unwrap_or_default());
-    RecordRow { age: Some(age), ..of_record(record) }
+    RecordRow {
+        age: Some(age),
+        ..of_record(record)
+    }
 }
 
 async fn keys(
@@ -417,7 +530,13 @@ async fn read(
         count += 1;
     }
     let has_more = reading.await.unwrap_or_default();
-    client.send(&good(json!(ScanEnd { count, more: has_more, per_node }))).await
+    client
+        .send(&good(json!(ScanEnd {
+            count,
+            more: has_more,
+            per_node
+        })))
+        .await
 }
 
 fn types(cluster: &Cluster) -> TypeList {

@@ -30,8 +30,8 @@ use crate::{
         },
     },
     lb::{
-        Drain, DrainAnswer, DrainState, DrainView, Fleet, NodeProgress, Order, fleet::BalancerRecords,
-        roll_claim::RollClaim,
+        Drain, DrainAnswer, DrainState, DrainView, Fleet, NodeProgress, Order,
+        fleet::BalancerRecords, roll_claim::RollClaim,
     },
     util::cold::CollectMap as _,
 };
@@ -92,14 +92,29 @@ async fn carry_out(
 ) -> Result<ForEach<DrainReport>, Abort> {
     let fleet = service.fleet()?;
     let mut given = GivenOrders::default();
-    given.extend(service, request, Purpose::Give { force: request.force }).await?;
+    given
+        .extend(
+            service,
+            request,
+            Purpose::Give {
+                force: request.force,
+            },
+        )
+        .await?;
     let views = match request.wait {
         Some(limit) => wait(service, request, &mut given, limit, client).await?,
         None => given.views(fleet),
     };
     let GivenOrders { targets, passed } = given;
     let is_waiting = views.iter().any(|view| !view.waiting_for.is_empty());
-    let is_small = || fleet.pool_sizes().values().map(|(size, _)| size).sum::<usize>() <= DETAILED_MAX;
+    let is_small = || {
+        fleet
+            .pool_sizes()
+            .values()
+            .map(|(size, _)| size)
+            .sum::<usize>()
+            <= DETAILED_MAX
+    };
     let seen = if is_waiting && (request.wait.is_some() || is_small()) {
         BalancerReports::ask(fleet).await.ok()
     } else {
@@ -110,7 +125,11 @@ async fn carry_out(
     for (target, view) in targets.iter().zip(&views) {
         let mut report = report(service, request.strict, target, view, seen.as_ref()).await;
         // The order has not reached these nodes yet, but their reports or records say that they will not obey.
-        for (node, _) in view.nodes.iter().filter(|(_, at)| at.serves && at.open.is_none()) {
+        for (node, _) in view
+            .nodes
+            .iter()
+            .filter(|(_, at)| at.serves && at.open.is_none())
+        {
             let reported = seen.as_ref().and_then(|seen| seen.why_ignoring(node));
             if let Some(why) = reported.or_else(|| known.why_ignoring(node)) {
                 report.progress.held_by.insert(node.clone(), why);
@@ -126,7 +145,12 @@ async fn carry_out(
         );
         reports.push(report);
     }
-    Ok(for_each(fleet, reports, passed, ignoring(&known, service.cluster(), fleet)))
+    Ok(for_each(
+        fleet,
+        reports,
+        passed,
+        ignoring(&known, service.cluster(), fleet),
+    ))
 }
 
 /// Returns the views that have ended the wait. Later ones could show another client's order.
@@ -145,7 +169,10 @@ async fn wait(
     let mut is_over = false;
     loop {
         let views = given.views(fleet);
-        if let Some(at) = views.iter().position(|view| view.state == DrainState::Active) {
+        if let Some(at) = views
+            .iter()
+            .position(|view| view.state == DrainState::Active)
+        {
             let key = &given.targets[at].key;
             return Err(format!("the order to drain {key} was cancelled or has expired").into());
         }
@@ -216,7 +243,10 @@ struct GivenOrders {
 
 impl GivenOrders {
     fn views(&self, fleet: &Fleet) -> Vec<DrainView> {
-        self.targets.iter().map(|target| fleet.drains().status(&target.key)).collect()
+        self.targets
+            .iter()
+            .map(|target| fleet.drains().status(&target.key))
+            .collect()
     }
 
     /// Looks the request's selectors up, and gives the order for each target that is new.
@@ -237,7 +267,14 @@ impl GivenOrders {
         self.passed.emptied.append(&mut passed.emptied);
         self.passed.silent.append(&mut passed.silent);
         for target in targets {
-            give(fleet, &target.key, Drain { pools: target.pools.clone(), ..request.drain.clone() })?;
+            give(
+                fleet,
+                &target.key,
+                Drain {
+                    pools: target.pools.clone(),
+                    ..request.drain.clone()
+                },
+            )?;
             self.targets.push(target);
         }
         Ok(())
@@ -251,16 +288,29 @@ impl GivenOrders {
 ///
 /// The other orders are written again. This node may have missed their end, and then the progress on them is stale too.
 fn give(fleet: &Fleet, target: &str, mut asked: Drain) -> Result<(), Refusal> {
-    asked.proxy_name = fleet.backends().get(target).and_then(|entry| entry.pool).unwrap_or_default();
+    asked.proxy_name = fleet
+        .backends()
+        .get(target)
+        .and_then(|entry| entry.pool)
+        .unwrap_or_default();
     let mut others = fleet.drains().status(target).orders;
     asked.below_floor |= others.iter().any(|order| order.drain.below_floor);
-    let mut replaced: Vec<_> = others.extract_if(.., |order| sources::has_given(order)).collect();
-    let is_own =
-        |it: &Order| it.drain.who == asked.who && (asked.why.is_empty() || it.drain.why == asked.why);
+    let mut replaced: Vec<_> = others
+        .extract_if(.., |order| sources::has_given(order))
+        .collect();
+    let is_own = |it: &Order| {
+        it.drain.who == asked.who && (asked.why.is_empty() || it.drain.why == asked.why)
+    };
     if let Some(at) = others.iter().rposition(is_own) {
-        let Order { drain, given_at, .. } = &others[at];
-        let rest = drain.deadline.map(|all| all.saturating_sub(given_at.elapsed().unwrap_or_default()));
-        let is_shorter = asked.deadline.is_some_and(|limit| rest.is_none_or(|rest| limit < rest));
+        let Order {
+            drain, given_at, ..
+        } = &others[at];
+        let rest = drain
+            .deadline
+            .map(|all| all.saturating_sub(given_at.elapsed().unwrap_or_default()));
+        let is_shorter = asked
+            .deadline
+            .is_some_and(|limit| rest.is_none_or(|rest| limit < rest));
         asked.close_after = asked.close_after.or(drain.close_after);
         // An order that is repeated only to wait, or to add a flag, keeps its time limit.
         if asked.deadline.is_none() && (asked.why.is_empty() || rest.is_none()) {
@@ -276,11 +326,17 @@ fn give(fleet: &Fleet, target: &str, mut asked: Drain) -> Result<(), Refusal> {
         let key = drain_key(target, &order);
         fleet.drains().replace(
             target,
-            Drain { repeats: Some(unix_millis(order.given_at)), ..order.drain },
+            Drain {
+                repeats: Some(unix_millis(order.given_at)),
+                ..order.drain
+            },
             &[key],
         )?;
     }
-    let replaced: Vec<_> = replaced.iter().map(|order| drain_key(target, order)).collect();
+    let replaced: Vec<_> = replaced
+        .iter()
+        .map(|order| drain_key(target, order))
+        .collect();
     fleet.drains().replace(target, asked, &replaced)?;
     Ok(())
 }
@@ -288,7 +344,11 @@ fn give(fleet: &Fleet, target: &str, mut asked: Drain) -> Result<(), Refusal> {
 fn progress(service: &Service, backend: &str, view: &DrainView) -> DrainProgress {
     let mut held_by = BTreeMap::new();
     let mut unknown = BTreeMap::new();
-    for (node, at) in view.nodes.iter().filter(|(node, _)| view.waiting_for.contains(*node)) {
+    for (node, at) in view
+        .nodes
+        .iter()
+        .filter(|(node, _)| view.waiting_for.contains(*node))
+    {
         if let Some(why) = &at.held {
             held_by.insert(node.clone(), why.clone());
         }
@@ -301,7 +361,10 @@ fn progress(service: &Service, backend: &str, view: &DrainView) -> DrainProgress
         }
     }
     let notes = |note: fn(&NodeProgress) -> &Option<String>| {
-        view.nodes.iter().filter_map(|(node, at)| Some((node.clone(), note(at).clone()?))).collect_map()
+        view.nodes
+            .iter()
+            .filter_map(|(node, at)| Some((node.clone(), note(at).clone()?)))
+            .collect_map()
     };
     DrainProgress {
         backend: backend.into(),
@@ -326,10 +389,17 @@ pub(super) async fn report(
     let mut progress = progress(service, &target.key, view);
     if let Some(seen) = seen {
         let nodes = service.cluster().all_nodes();
-        for node in seen.silent.iter().filter(|node| view.waiting_for.contains(*node)) {
+        for node in seen
+            .silent
+            .iter()
+            .filter(|node| view.waiting_for.contains(*node))
+        {
             // A node behind a hub answers no query, but its records are current.
             if nodes.get(node).is_none_or(|info| !is_behind_hub(info)) {
-                progress.unknown.entry(node.clone()).or_insert_with(|| "it does not answer".into());
+                progress
+                    .unknown
+                    .entry(node.clone())
+                    .or_insert_with(|| "it does not answer".into());
             }
         }
     }
@@ -344,13 +414,18 @@ pub(super) async fn report(
     let answer = match unknown {
         Some(because) => DrainAnswer::Unknown { because },
         None if view.state == DrainState::Drained => DrainAnswer::Drained,
-        None => DrainAnswer::Open { count: view.open, why: None },
+        None => DrainAnswer::Open {
+            count: view.open,
+            why: None,
+        },
     };
     if answer != DrainAnswer::Drained && progress.state == DrainState::Drained {
         progress.state = DrainState::Draining;
     }
     let balancers = match seen {
-        Some(seen) if !view.waiting_for.is_empty() => Some(awaited_balancers(seen, &target.key, view)),
+        Some(seen) if !view.waiting_for.is_empty() => {
+            Some(awaited_balancers(seen, &target.key, view))
+        }
         _ => None,
     };
     let served_by = view.nodes.values().filter(|node| node.serves).count();
@@ -366,11 +441,18 @@ pub(super) async fn report(
 }
 
 /// The balancers of the awaited nodes at which a backend is not drained.
-pub(super) fn awaited_balancers(seen: &BalancerReports, backend: &str, view: &DrainView) -> Vec<AtBalancer> {
+pub(super) fn awaited_balancers(
+    seen: &BalancerReports,
+    backend: &str,
+    view: &DrainView,
+) -> Vec<AtBalancer> {
     let mut all = seen.of(backend, Some(view));
     all.retain(|at| {
         at.answer != Some(DrainAnswer::Drained)
-            && view.waiting_for.iter().any(|node| node.as_str() == at.node_id)
+            && view
+                .waiting_for
+                .iter()
+                .any(|node| node.as_str() == at.node_id)
     });
     all
 }
@@ -391,7 +473,11 @@ async fn doubt(
     if lost.is_empty() || !(strict.of_lost_nodes || is_isolated) {
         return targets::blind_balancer(service, target).await;
     }
-    let cause = if is_isolated { "this node is cut off from most of its cluster, and " } else { "" };
+    let cause = if is_isolated {
+        "this node is cut off from most of its cluster, and "
+    } else {
+        ""
+    };
     Some(format!(
         "{cause}{} never confirmed; phalanx forget removes a node whose balancer is gone",
         lost.join(", ")
@@ -417,9 +503,20 @@ pub(super) async fn undrain(
         if undrained {
             line.note_author(service.cluster(), who);
         }
-        answers.push(Undrained { undrained, state: fleet.look(&key).state, backend: key, orders, rolls });
+        answers.push(Undrained {
+            undrained,
+            state: fleet.look(&key).state,
+            backend: key,
+            orders,
+            rolls,
+        });
     }
     service.shared.everywhere.clear().await;
     let known = BalancerRecords::of(service.cluster(), fleet);
-    Ok(for_each(fleet, answers, Passed::default(), ignoring(&known, service.cluster(), fleet)))
+    Ok(for_each(
+        fleet,
+        answers,
+        Passed::default(),
+        ignoring(&known, service.cluster(), fleet),
+    ))
 }

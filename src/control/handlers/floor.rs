@@ -27,12 +27,22 @@ pub(super) async fn check(
     answers: FloorAnswers,
     below_floor: bool,
 ) -> Result<Passed, Refusal> {
-    let (mut margins, silent) = service.fleet()?.margins_everywhere(service.cluster(), change, answers).await;
+    let (mut margins, silent) = service
+        .fleet()?
+        .margins_everywhere(service.cluster(), change, answers)
+        .await;
     if !below_floor && margins.iter().any(|margin| margin.crosses_floor) {
         margins.retain(|margin| margin.crosses_floor);
         let backends = change.losses().map(|(name, _)| name.clone()).collect();
-        return Err(Refusal::Floor { backends, margins, has_additions: !change.added.is_empty() });
+        return Err(Refusal::Floor {
+            backends,
+            margins,
+            has_additions: !change.added.is_empty(),
+        });
     }
     margins.retain(|margin| margin.is_last);
-    Ok(Passed { emptied: margins, silent })
+    Ok(Passed {
+        emptied: margins,
+        silent,
+    })
 }

@@ -8,7 +8,8 @@ use crate::{
         Service,
         messages::{
             answers::{
-                KeyUsage, LimitList, LimitedRow, RuleChange, RuleRemoval, RuleRow, RuleUsage, UsageRow,
+                KeyUsage, LimitList, LimitedRow, RuleChange, RuleRemoval, RuleRow, RuleUsage,
+                UsageRow,
             },
             declarations::{DeclaredRule, KeyFault},
             json::readable_as,
@@ -39,9 +40,13 @@ impl TypedRule {
     fn with_pattern(&self, keys: String) -> Result<LimitRule, String> {
         let mut rule = match (self.rate, self.unlimited) {
             (Some(rate), false) => LimitRule::new(keys, rate),
-            (None, true) if !(self.shared || self.dry_run || self.debt) => LimitRule::unlimited(keys),
+            (None, true) if !(self.shared || self.dry_run || self.debt) => {
+                LimitRule::unlimited(keys)
+            }
             (None, true) => {
-                return Err("an unlimited rule counts nothing; leave out shared, dry_run and debt".into());
+                return Err(
+                    "an unlimited rule counts nothing; leave out shared, dry_run and debt".into(),
+                );
             }
             _ => return Err("give either a rate or unlimited".into()),
         };
@@ -53,16 +58,41 @@ impl TypedRule {
 }
 
 pub(super) fn declaration(name: &str, rule: &LimitRule) -> DeclaredRule {
-    let RuleRow { name, keys, rate, shared, dry_run, debt, .. } = of_rule(name, rule);
-    DeclaredRule { name, keys, rate, shared, dry_run, debt }
+    let RuleRow {
+        name,
+        keys,
+        rate,
+        shared,
+        dry_run,
+        debt,
+        ..
+    } = of_rule(name, rule);
+    DeclaredRule {
+        name,
+        keys,
+        rate,
+        shared,
+        dry_run,
+        debt,
+    }
 }
 
 /// Validates a file's rule. The `stored` one passes as it is, because a program's pattern need not be in normal form.
-pub(super) fn declared(rule: &DeclaredRule, stored: Option<&LimitRule>) -> Result<LimitRule, KeyFault> {
+pub(super) fn declared(
+    rule: &DeclaredRule,
+    stored: Option<&LimitRule>,
+) -> Result<LimitRule, KeyFault> {
     if let Some(stored) = stored.filter(|stored| declaration(&rule.name, stored) == *rule) {
         return Ok(stored.clone());
     }
-    let DeclaredRule { name, keys, rate, shared, dry_run, debt } = rule.clone();
+    let DeclaredRule {
+        name,
+        keys,
+        rate,
+        shared,
+        dry_run,
+        debt,
+    } = rule.clone();
     typed_limits::check_name(&name).map_err(|error| ("name", error.to_string()))?;
     let pattern = match stored {
         Some(stored) if stored.keys == keys => keys.clone(),
@@ -73,11 +103,21 @@ pub(super) fn declared(rule: &DeclaredRule, stored: Option<&LimitRule>) -> Resul
     let rate = if unlimited {
         None
     } else {
-        Some(rate.parse::<Rate>().map_err(|error| ("rate", error.to_string()))?)
+        Some(
+            rate.parse::<Rate>()
+                .map_err(|error| ("rate", error.to_string()))?,
+        )
     };
-    TypedRule { keys, rate, shared, unlimited, dry_run, debt }
-        .with_pattern(pattern)
-        .map_err(|fault| ("rate", fault))
+    TypedRule {
+        keys,
+        rate,
+        shared,
+        unlimited,
+        dry_run,
+        debt,
+    }
+    .with_pattern(pattern)
+    .map_err(|fault| ("rate", fault))
 }
 
 /// All rules, and the keys that any node has just denied.
@@ -87,15 +127,33 @@ pub(in crate::control) fn all(service: &Service) -> Result<LimitList, Refusal> {
     for row in &mut limited {
         row.dry_run = rule_of_bucket(&rules, &row.key).is_some_and(|rule| rule.dry_run);
     }
-    Ok(LimitList { rules: rules.iter().map(|(name, rule)| of_rule(name, rule)).collect(), limited })
+    Ok(LimitList {
+        rules: rules
+            .iter()
+            .map(|(name, rule)| of_rule(name, rule))
+            .collect(),
+        limited,
+    })
 }
 
 /// A bucket begins with its rule's name, which may have spaces itself.
-fn rule_of_bucket<'a>(rules: &'a BTreeMap<String, LimitRule>, bucket: &str) -> Option<&'a LimitRule> {
-    rules.get(bucket).or_else(|| bucket.rmatch_indices(' ').find_map(|(at, _)| rules.get(&bucket[..at])))
+fn rule_of_bucket<'a>(
+    rules: &'a BTreeMap<String, LimitRule>,
+    bucket: &str,
+) -> Option<&'a LimitRule> {
+    rules.get(bucket).or_else(|| {
+        bucket
+            .rmatch_indices(' ')
+            .find_map(|(at, _)| rules.get(&bucket[..at]))
+    })
 }
 
-pub(super) fn set(service: &Service, name: &str, rule: &TypedRule, who: &str) -> Result<RuleChange, Refusal> {
+pub(super) fn set(
+    service: &Service,
+    name: &str,
+    rule: &TypedRule,
+    who: &str,
+) -> Result<RuleChange, Refusal> {
     let rule = rule.checked()?;
     let rules = service.limit_rules()?;
     let line = OrderLine::of_rule(name, Some(&rule));
@@ -111,13 +169,20 @@ pub(super) fn set(service: &Service, name: &str, rule: &TypedRule, who: &str) ->
     Ok(answer)
 }
 
-pub(in crate::control) fn remove(service: &Service, name: &str, who: &str) -> Result<RuleRemoval, Refusal> {
+pub(in crate::control) fn remove(
+    service: &Service,
+    name: &str,
+    who: &str,
+) -> Result<RuleRemoval, Refusal> {
     let line = OrderLine::of_rule(name, None);
     let removed = service.limit_rules()?.remove(name)?;
     if removed {
         line.note_author(service.cluster(), who);
     }
-    Ok(RuleRemoval { removed, current: service.is_current() })
+    Ok(RuleRemoval {
+        removed,
+        current: service.is_current(),
+    })
 }
 
 /// The rules that apply to a key, each with its bucket.
@@ -144,7 +209,9 @@ pub(super) async fn reset(
 ) -> Result<KeyUsage, Refusal> {
     let key = show(service, key).await?.key;
     let mut chosen = service.limit_rules()?.applying(&key);
-    chosen.retain(|(name, rule)| !rule.is_unlimited() && only.map_or(!rule.shared, |only| only == &**name));
+    chosen.retain(|(name, rule)| {
+        !rule.is_unlimited() && only.map_or(!rule.shared, |only| only == &**name)
+    });
     let mut rules = Vec::new();
     let mut failed = Vec::new();
     for (name, rule) in chosen {
@@ -159,13 +226,18 @@ pub(super) async fn reset(
     if !failed.is_empty() {
         return Err(not_reset(&failed).into());
     }
-    Ok(KeyUsage { key, rules, current: service.is_current() })
+    Ok(KeyUsage {
+        key,
+        rules,
+        current: service.is_current(),
+    })
 }
 
 /// Names each rule that was not reset, with its error.
 fn not_reset(failed: &[(Arc<str>, Error)]) -> String {
-    let faults =
-        failed.iter().map(|(name, error)| format!("the rule {} was not reset: {error}", shown::quoted(name)));
+    let faults = failed
+        .iter()
+        .map(|(name, error)| format!("the rule {} was not reset: {error}", shown::quoted(name)));
     faults.collect::<Vec<_>>().join("; ")
 }
 
@@ -179,15 +251,24 @@ async fn usage(service: &Service, key: String) -> Result<KeyUsage, Refusal> {
         };
         rules.push(of_usage(&name, &rule, usage.as_ref()));
     }
-    Ok(KeyUsage { key, rules, current: service.is_current() })
+    Ok(KeyUsage {
+        key,
+        rules,
+        current: service.is_current(),
+    })
 }
 
 fn is_used(key: &KeyUsage) -> bool {
-    key.rules.iter().any(|row| !row.rule.shared && row.usage.as_ref().is_some_and(|usage| usage.used > 0))
+    key.rules
+        .iter()
+        .any(|row| !row.rule.shared && row.usage.as_ref().is_some_and(|usage| usage.used > 0))
 }
 
 fn of_usage(name: &str, rule: &LimitRule, usage: Option<&LimitUsage>) -> RuleUsage {
-    RuleUsage { rule: of_rule(name, rule), usage: usage.map(usage_row) }
+    RuleUsage {
+        rule: of_rule(name, rule),
+        usage: usage.map(usage_row),
+    }
 }
 
 fn usage_row(usage: &LimitUsage) -> UsageRow {
@@ -204,7 +285,11 @@ fn of_rule(name: &str, rule: &LimitRule) -> RuleRow {
         name: name.into(),
         keys: rule.keys.clone(),
         shared: rule.shared,
-        rate: if rule.is_unlimited() { "unlimited".into() } else { rule.rate.to_string() },
+        rate: if rule.is_unlimited() {
+            "unlimited".into()
+        } else {
+            rule.rate.to_string()
+        },
         count: rule.rate.count(),
         period: u64::try_from(rule.rate.period().as_millis()).unwrap_or(u64::MAX),
         burst: rule.rate.burst_size(),
@@ -221,7 +306,13 @@ mod tests {
 
     #[test]
     fn every_rule_that_was_not_reset_is_named() {
-        let fault = not_reset(&[("login".into(), Error::NotRunning), ("search".into(), Error::NotRunning)]);
-        assert!(fault.contains("login") && fault.contains("search"), "{fault}");
+        let fault = not_reset(&[
+            ("login".into(), Error::NotRunning),
+            ("search".into(), Error::NotRunning),
+        ]);
+        assert!(
+            fault.contains("login") && fault.contains("search"),
+            "{fault}"
+        );
     }
 }

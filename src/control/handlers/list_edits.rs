@@ -49,18 +49,28 @@ pub(super) enum EntryOrder {
 
 impl EntryEdit {
     pub(super) fn switches_off(&self, fleet: &Fleet, name: &str) -> bool {
-        self.write_for(fleet, name).is_ok_and(|write| write.switches_off())
+        self.write_for(fleet, name)
+            .is_ok_and(|write| write.switches_off())
     }
 
     fn write_for(&self, fleet: &Fleet, name: &str) -> Result<EntryWrite, Refusal> {
         Backends::check_name(name)?;
         let old = fleet.backends().listing(name);
-        let mut write = EntryWrite { name: name.into(), new: old.clone(), old, fields: Vec::new() };
+        let mut write = EntryWrite {
+            name: name.into(),
+            new: old.clone(),
+            old,
+            fields: Vec::new(),
+        };
         let EntryWrite { new, fields, .. } = &mut write;
         match &self.order {
             EntryOrder::Add(values, labels) => add(&mut write, values, labels)?,
             EntryOrder::Disable(why) => {
-                Backend { disabled: why.clone(), ..Backend::default() }.check_new()?;
+                Backend {
+                    disabled: why.clone(),
+                    ..Backend::default()
+                }
+                .check_new()?;
                 new.entry.disabled.clone_from(why);
                 fields.push(EntryField::Disabled);
             }
@@ -76,8 +86,13 @@ impl EntryEdit {
                 }
             }
         }
-        let EntryWrite { old, new, fields, .. } = &mut write;
-        let author = Author { who: shown::beginning(&self.who, 120), at_ms: unix_millis(clock::wall_now()) };
+        let EntryWrite {
+            old, new, fields, ..
+        } = &mut write;
+        let author = Author {
+            who: shown::beginning(&self.who, 120),
+            at_ms: unix_millis(clock::wall_now()),
+        };
         if fields.contains(&EntryField::Disabled) {
             new.disabled_by = Some(author.into());
         } else if fields.contains(&EntryField::OperatorWeight) {
@@ -97,16 +112,30 @@ fn add(
     labels: &BTreeMap<String, Option<String>>,
 ) -> Result<(), Refusal> {
     let mut given = write.old.clone();
-    given.entry = Backend { labels: given.entry.labels, ..values.clone() };
+    given.entry = Backend {
+        labels: given.entry.labels,
+        ..values.clone()
+    };
     given.entry.labels.retain(|name| !labels.contains_key(name));
-    given.entry.labels.extend(labels.iter().filter_map(|(name, text)| Some((name.clone(), text.clone()?))));
+    given.entry.labels.extend(
+        labels
+            .iter()
+            .filter_map(|(name, text)| Some((name.clone(), text.clone()?))),
+    );
     given.entry.check_new()?;
     values.check_typed().map_err(|(_, fault)| fault)?;
     // A file or a source would take a declared weight back.
-    given.operator_weight = if given.owner.is_hand() { None } else { values.weight };
+    given.operator_weight = if given.owner.is_hand() {
+        None
+    } else {
+        values.weight
+    };
     let fields = [
         (EntryField::Address, values.address.is_some()),
-        (EntryField::Weight, values.weight.is_some() && given.owner.is_hand()),
+        (
+            EntryField::Weight,
+            values.weight.is_some() && given.owner.is_hand(),
+        ),
         (EntryField::OperatorWeight, values.weight.is_some()),
         (EntryField::Zone, values.zone.is_some()),
         (EntryField::Pool, values.pool.is_some()),
@@ -136,14 +165,19 @@ pub(super) async fn edit(
     if !fleet.has_synced() && !cluster.config().seeds.is_empty() {
         let _ = cluster.wait_synced(SYNC_WITHIN).await; // the edit is merged later
     }
-    let writes =
-        targets.iter().map(|target| edit.write_for(fleet, &target.key)).collect::<Result<Vec<_>, _>>()?;
+    let writes = targets
+        .iter()
+        .map(|target| edit.write_for(fleet, &target.key))
+        .collect::<Result<Vec<_>, _>>()?;
     // A full list must not keep an operator from switching a backend off.
     if matches!(edit.order, EntryOrder::Add(..)) {
         fleet.backends().check_room(&writes)?;
     }
     let mut change = PoolChange::of(&writes, false);
-    let off = targets.iter().zip(&writes).filter(|(_, write)| write.switches_off());
+    let off = targets
+        .iter()
+        .zip(&writes)
+        .filter(|(_, write)| write.switches_off());
     change.taken = targets::taking(off.map(|(target, _)| target)).taken;
     let passed = floor::check(service, &change, floors, edit.below_floor).await?;
     if edit.below_floor {
@@ -199,19 +233,29 @@ async fn obeying_balancers(
 
 fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
     use EntryField::{Address, Labels, Pool, Zone};
-    let left =
-        |pool| format!("it has left pool {}: to keep it in several, give --pool for each", shown::bare(pool));
+    let left = |pool| {
+        format!(
+            "it has left pool {}: to keep it in several, give --pool for each",
+            shown::bare(pool)
+        )
+    };
     let is_left = |old: &&str| write.new.entry.pools().all(|new| new != *old);
     let mut notes: Vec<_> = write.old.entry.pools().filter(is_left).map(left).collect();
     if write.fields.contains(&Pool) {
         for pool in write.new.entry.pools() {
             if service.shared.pools.lacks(service.cluster(), fleet, pool) {
-                notes.push(format!("no balancer has pool {}, so it gets no requests", shown::bare(pool)));
+                notes.push(format!(
+                    "no balancer has pool {}, so it gets no requests",
+                    shown::bare(pool)
+                ));
             }
         }
     }
     let changed = write.old.differences(&write.new);
-    if !changed.iter().any(|field| matches!(field, Address | Zone | Pool | Labels)) {
+    if !changed
+        .iter()
+        .any(|field| matches!(field, Address | Zone | Pool | Labels))
+    {
         return notes;
     }
     match &write.new.owner {
@@ -220,7 +264,10 @@ fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
             notes.push("a file declares it: change that too, or the next apply undoes this".into());
         }
         EntryOwner::Source(source) => {
-            notes.push(format!("source {} keeps it, and will undo this", shown::bare(source)));
+            notes.push(format!(
+                "source {} keeps it, and will undo this",
+                shown::bare(source)
+            ));
         }
     }
     notes
@@ -232,10 +279,17 @@ pub(super) fn check_room_for_record(
     name: &str,
     value: &serde_json::Value,
 ) -> Result<(), String> {
-    let (Ok(fleet), Ok(entry)) = (service.fleet(), Backend::deserialize(value)) else { return Ok(()) };
+    let (Ok(fleet), Ok(entry)) = (service.fleet(), Backend::deserialize(value)) else {
+        return Ok(());
+    };
     let old = fleet.backends().listing(name);
     let new = entry.into();
-    fleet.backends().check_room(&[EntryWrite { name: name.into(), fields: old.differences(&new), old, new }])
+    fleet.backends().check_room(&[EntryWrite {
+        name: name.into(),
+        fields: old.differences(&new),
+        old,
+        new,
+    }])
 }
 
 pub(super) async fn remove(
@@ -251,20 +305,35 @@ pub(super) async fn remove(
     }
     let listed = fleet.backends().get(name);
     // A balancer may still hold an entry that is no longer listed.
-    let is_held = listed.is_none() && below_floor && targets::known(service, name, false).await.is_ok();
+    let is_held =
+        listed.is_none() && below_floor && targets::known(service, name, false).await.is_ok();
     if listed.is_none() && !is_held {
         check_not_configured(service, fleet, name).await?;
         targets::check_no_node(service, name)?;
         let near = targets::near(name, fleet.backends().all().keys());
         if !fleet.is_current() {
-            return Err(Refusal::UnknownHere { backend: name.into(), near });
+            return Err(Refusal::UnknownHere {
+                backend: name.into(),
+                near,
+            });
         }
-        return Err(Refusal::Unknown { backend: name.into(), near, can_force: false });
+        return Err(Refusal::Unknown {
+            backend: name.into(),
+            near,
+            can_force: false,
+        });
     }
-    let change = PoolChange { removed: vec![(name.into(), None)], ..PoolChange::default() };
+    let change = PoolChange {
+        removed: vec![(name.into(), None)],
+        ..PoolChange::default()
+    };
     let floor::Passed { emptied, silent } =
         floor::check(service, &change, FloorAnswers::default(), below_floor).await?;
-    let lines = OrderLine::of_entry(name, &listed.clone().unwrap_or_default(), &Backend::default());
+    let lines = OrderLine::of_entry(
+        name,
+        &listed.clone().unwrap_or_default(),
+        &Backend::default(),
+    );
     if below_floor {
         fleet.remove_below_floor(name)?;
     } else {
@@ -273,16 +342,23 @@ pub(super) async fn remove(
     for line in lines {
         line.note_author(cluster, who);
     }
-    Ok(EntryRemoval { backend: name.into(), removed: listed, emptied, silent })
+    Ok(EntryRemoval {
+        backend: name.into(),
+        removed: listed,
+        emptied,
+        silent,
+    })
 }
 
 /// Fails if a backend that the list lacks is a server of a balancer's own configuration.
 async fn check_not_configured(service: &Service, fleet: &Fleet, name: &str) -> Result<(), Refusal> {
     let seen = service.shared.everywhere.ask(fleet).await?;
-    let has_server = |view: &BalancerView| view.members.values().flatten().any(|member| member == name);
+    let has_server =
+        |view: &BalancerView| view.members.values().flatten().any(|member| member == name);
     let owners = seen.balancers().filter(|(.., view)| has_server(view));
-    let places: Vec<_> =
-        owners.map(|(node, balancer, _)| format!("{node}/{}", shown::bare(balancer))).collect();
+    let places: Vec<_> = owners
+        .map(|(node, balancer, _)| format!("{node}/{}", shown::bare(balancer)))
+        .collect();
     if places.is_empty() {
         return Ok(());
     }
@@ -292,5 +368,8 @@ async fn check_not_configured(service: &Service, fleet: &Fleet, name: &str) -> R
          remove it there, or switch it off with phalanx disable {shown}",
         shown::listed(places)
     );
-    Err(Refusal::Mistaken { backend: name.into(), error })
+    Err(Refusal::Mistaken {
+        backend: name.into(),
+        error,
+    })
 }

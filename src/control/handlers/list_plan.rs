@@ -15,7 +15,14 @@ pub(super) const NOTED_MAX: usize = 100;
 
 /// Whether an entry says more than an order on a backend of a balancer's own configuration does.
 pub(in crate::control) fn is_declared(listing: &Listing) -> bool {
-    let Backend { address, zone, pool, labels, weight, .. } = &listing.entry;
+    let Backend {
+        address,
+        zone,
+        pool,
+        labels,
+        weight,
+        ..
+    } = &listing.entry;
     let has_place = address.is_some() || zone.is_some() || pool.is_some();
     has_place || !labels.is_empty() || (weight.is_some() && !listing.owner.is_hand())
 }
@@ -28,29 +35,62 @@ pub(in crate::control) fn declare(
     entry: Backend,
     owner: &EntryOwner,
 ) -> Option<EntryWrite> {
-    let entry = Backend { disabled: old.entry.disabled.clone(), below_floor: old.entry.below_floor, ..entry };
-    if entry == old.entry && (old.owner == *owner || (old.owner.is_hand() && *owner == EntryOwner::File)) {
+    let entry = Backend {
+        disabled: old.entry.disabled.clone(),
+        below_floor: old.entry.below_floor,
+        ..entry
+    };
+    if entry == old.entry
+        && (old.owner == *owner || (old.owner.is_hand() && *owner == EntryOwner::File))
+    {
         return None;
     }
     let may_be_order =
         entry.weight != old.entry.weight && fleet.backends().has_weight_of_unknown_origin(name);
-    let operator_weight = if may_be_order { old.weight() } else { old.operator_weight };
-    let mut new = Listing { entry, operator_weight, owner: owner.clone(), ..old.clone() };
+    let operator_weight = if may_be_order {
+        old.weight()
+    } else {
+        old.operator_weight
+    };
+    let mut new = Listing {
+        entry,
+        operator_weight,
+        owner: owner.clone(),
+        ..old.clone()
+    };
     new.entry.below_floor &= new.is_off();
-    Some(EntryWrite { name: name.into(), fields: old.differences(&new), old, new })
+    Some(EntryWrite {
+        name: name.into(),
+        fields: old.differences(&new),
+        old,
+        new,
+    })
 }
 
 /// The write that takes a backend off the list. An order that switches it off stays, because the backend may return, or
 /// may be in a balancer's own configuration.
 pub(in crate::control) fn withdraw(name: &str, old: Listing) -> EntryWrite {
-    let mut new = Listing { entry: Backend::default(), owner: EntryOwner::Hand, ..old.clone() };
+    let mut new = Listing {
+        entry: Backend::default(),
+        owner: EntryOwner::Hand,
+        ..old.clone()
+    };
     if new.operator_weight != Some(0) {
         new.operator_weight = None;
     }
     new.entry.disabled.clone_from(&old.entry.disabled);
     new.entry.below_floor = old.entry.below_floor && new.is_off();
-    let fields = if new.is_off() { old.differences(&new) } else { Vec::new() };
-    EntryWrite { name: name.into(), old, new, fields }
+    let fields = if new.is_off() {
+        old.differences(&new)
+    } else {
+        Vec::new()
+    };
+    EntryWrite {
+        name: name.into(),
+        old,
+        new,
+        fields,
+    }
 }
 
 /// Performs the writes in one step, and tells all nodes their author.

@@ -46,23 +46,48 @@ impl<'a> PlainWrite<'a> {
             state_type: set.state_type,
             key: set.key,
             value: Value::encode(&set.value).ok()?,
-            options: Options { urgent: set.urgent, ttl: set.ttl.map(Duration::from_millis) },
+            options: Options {
+                urgent: set.urgent,
+                ttl: set.ttl.map(Duration::from_millis),
+            },
             len: line.len(),
         })
     }
 }
 
 /// Writes the first requests of `input` that are for one type of a program's. Returns the bytes that they had.
-pub(in crate::control) fn answer_sets(cluster: &Cluster, input: &[u8], answers: &mut LineBuffer) -> usize {
+pub(in crate::control) fn answer_sets(
+    cluster: &Cluster,
+    input: &[u8],
+    answers: &mut LineBuffer,
+) -> usize {
     let text = str::from_utf8(input).or_else(|fault| str::from_utf8(&input[..fault.valid_up_to()]));
-    let mut writes = text.unwrap_or_default().split_inclusive('\n').map_while(PlainWrite::of).peekable();
-    let Some(of) = writes.peek().and_then(|first| plain_type(cluster, first)) else { return 0 };
-    let writes: Vec<_> = writes.take(BATCH_MAX).take_while(|write| write.state_type == of.as_str()).collect();
+    let mut writes = text
+        .unwrap_or_default()
+        .split_inclusive('\n')
+        .map_while(PlainWrite::of)
+        .peekable();
+    let Some(of) = writes.peek().and_then(|first| plain_type(cluster, first)) else {
+        return 0;
+    };
+    let writes: Vec<_> = writes
+        .take(BATCH_MAX)
+        .take_while(|write| write.state_type == of.as_str())
+        .collect();
     let mut records = Vec::with_capacity(writes.len());
     let mut taken = 0;
     cluster.driver().edit_records(|editor| {
-        for PlainWrite { key, value, options, len, .. } in writes {
-            let Ok(record) = editor.write(&of, key, value, None, options) else { break };
+        for PlainWrite {
+            key,
+            value,
+            options,
+            len,
+            ..
+        } in writes
+        {
+            let Ok(record) = editor.write(&of, key, value, None, options) else {
+                break;
+            };
             records.extend(record);
             taken += len;
         }
@@ -74,6 +99,8 @@ pub(in crate::control) fn answer_sets(cluster: &Cluster, input: &[u8], answers: 
 }
 
 fn plain_type(cluster: &Cluster, first: &PlainWrite<'_>) -> Option<StateType> {
-    let (of, ..) = cluster.checked(named(cluster, first.state_type), first.key.into(), &()).ok()?;
+    let (of, ..) = cluster
+        .checked(named(cluster, first.state_type), first.key.into(), &())
+        .ok()?;
     (!of.is_reserved()).then_some(of)
 }

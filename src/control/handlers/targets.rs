@@ -38,7 +38,11 @@ pub(in crate::control) struct Named {
 }
 
 impl Named {
-    pub(in crate::control) fn new(backend: String, also: Vec<String>, zone: Option<String>) -> Self {
+    pub(in crate::control) fn new(
+        backend: String,
+        also: Vec<String>,
+        zone: Option<String>,
+    ) -> Self {
         let mut selectors = also;
         if !backend.is_empty() || zone.is_none() {
             selectors.insert(0, backend);
@@ -49,7 +53,10 @@ impl Named {
     /// Whether each selector is the key of a target, and so means no host and no zone.
     pub(super) fn are_names_of(&self, targets: &[OrderTarget]) -> bool {
         self.zone.is_none()
-            && self.selectors.iter().all(|selector| targets.iter().any(|target| target.key == *selector))
+            && self
+                .selectors
+                .iter()
+                .all(|selector| targets.iter().any(|target| target.key == *selector))
     }
 }
 
@@ -75,7 +82,10 @@ impl Purpose {
         match self {
             Self::Give { .. } | Self::Extend => false,
             Self::Undrain => !fleet.drains().status(key).orders.is_empty(),
-            Self::Enable => fleet.backends().get(key).is_some_and(|entry| entry.disabled.is_some()),
+            Self::Enable => fleet
+                .backends()
+                .get(key)
+                .is_some_and(|entry| entry.disabled.is_some()),
         }
     }
 }
@@ -93,18 +103,33 @@ pub(in crate::control) struct OrderTarget {
 impl OrderTarget {
     /// A target whose servers are not listed.
     pub(in crate::control) const fn new(key: String) -> Self {
-        Self { key, servers: Vec::new(), pools: BTreeSet::new() }
+        Self {
+            key,
+            servers: Vec::new(),
+            pools: BTreeSet::new(),
+        }
     }
 
     /// The target for all servers of a name.
     fn of_name(name: String, known: &KnownServers) -> Self {
-        let pools = known.named(&name).iter().map(|it| it.server.pool.clone()).collect();
-        Self { pools, ..Self::new(name) }
+        let pools = known
+            .named(&name)
+            .iter()
+            .map(|it| it.server.pool.clone())
+            .collect();
+        Self {
+            pools,
+            ..Self::new(name)
+        }
     }
 
     fn of_scope(key: String, servers: Vec<PoolServer>) -> Self {
         let pools = servers.iter().map(|server| server.pool.clone()).collect();
-        Self { key, servers, pools }
+        Self {
+            key,
+            servers,
+            pools,
+        }
     }
 }
 
@@ -115,7 +140,11 @@ pub(super) fn taking<'a>(targets: impl IntoIterator<Item = &'a OrderTarget>) -> 
         if servers.is_empty() {
             change.taken.push((key.clone(), None));
         }
-        change.taken.extend(servers.iter().map(|server| (server.name.clone(), Some(server.pool.clone()))));
+        change.taken.extend(
+            servers
+                .iter()
+                .map(|server| (server.name.clone(), Some(server.pool.clone()))),
+        );
     }
     change
 }
@@ -126,7 +155,9 @@ pub(super) async fn resolve(
     named: &Named,
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    Ok(resolve_with_floors(service, named, purpose, &|_| false).await?.0)
+    Ok(resolve_with_floors(service, named, purpose, &|_| false)
+        .await?
+        .0)
 }
 
 /// Returns the targets as [`resolve`] does, and the answers on floors that have come in the same round trip.
@@ -153,7 +184,9 @@ async fn look_up(
 ) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
     let fleet = service.fleet()?;
     if named.selectors.len() > SELECTORS_MAX {
-        return Err(format!("an order names at most {SELECTORS_MAX} backends; give several").into());
+        return Err(
+            format!("an order names at most {SELECTORS_MAX} backends; give several").into(),
+        );
     }
     let mut selectors = named.selectors.clone();
     if let Some(zone) = &named.zone {
@@ -162,8 +195,18 @@ async fn look_up(
             found => selectors.extend(found.unwrap_or_default()),
         }
     }
-    let search = ServerSearch { service, fleet, selectors: &selectors, purpose, takes_out };
-    let FoundServers { servers, silent, floors } = search.run().await;
+    let search = ServerSearch {
+        service,
+        fleet,
+        selectors: &selectors,
+        purpose,
+        takes_out,
+    };
+    let FoundServers {
+        servers,
+        silent,
+        floors,
+    } = search.run().await;
     if purpose == (Purpose::Give { force: false }) && !silent.is_empty() {
         return Err(Refusal::Unanswered(silent));
     }
@@ -186,13 +229,16 @@ async fn look_up(
             }
         }
     }
-    let twins =
-        twins(fleet, &keys).into_iter().filter(|name| purpose.gives() || purpose.ends_order_of(fleet, name));
+    let twins = twins(fleet, &keys)
+        .into_iter()
+        .filter(|name| purpose.gives() || purpose.ends_order_of(fleet, name));
     targets.extend(twins.map(OrderTarget::new));
     if purpose.gives() {
         for target in &targets {
             if let Some(fault) = blind_balancer(service, target).await {
-                return Err(format!("{fault}; nothing was changed: give the order for that name").into());
+                return Err(
+                    format!("{fault}; nothing was changed: give the order for that name").into(),
+                );
             }
         }
     }
@@ -205,7 +251,10 @@ fn twins(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
     let pools = |entry: &Backend| entry.servers("").into_iter().map(|server| server.pool);
     for entry in names.iter().filter_map(|name| fleet.backends().get(name)) {
         if let Some(address) = &entry.address {
-            pools_at.entry(address.clone()).or_default().extend(pools(&entry));
+            pools_at
+                .entry(address.clone())
+                .or_default()
+                .extend(pools(&entry));
         }
     }
     if pools_at.is_empty() {
@@ -220,8 +269,9 @@ fn twins(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
 
 /// The names of the listed backends of a zone.
 pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal> {
-    let names =
-        fleet.backends().select(|name, it| (it.entry.zone.as_deref() == Some(zone)).then(|| name.into()));
+    let names = fleet
+        .backends()
+        .select(|name, it| (it.entry.zone.as_deref() == Some(zone)).then(|| name.into()));
     if !names.is_empty() {
         return Ok(names);
     }
@@ -235,7 +285,11 @@ pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal>
         return Err(Refusal::Mistaken { backend, error });
     }
     let near = near(zone, &zones).map(|zone| format!("--zone {zone}"));
-    Err(Refusal::Unknown { backend, near, can_force: false })
+    Err(Refusal::Unknown {
+        backend,
+        near,
+        can_force: false,
+    })
 }
 
 /// The standing orders that a selector ends: its own, and those for scopes of the one machine that has this name.
@@ -245,8 +299,11 @@ fn lifted(
     stands: impl Fn(&str) -> bool,
 ) -> Result<Vec<OrderTarget>, Refusal> {
     let namesakes = known.named(selector);
-    let mut keys: BTreeSet<_> =
-        namesakes.iter().flat_map(|it| it.server.scopes()).filter(|scope| stands(scope)).collect();
+    let mut keys: BTreeSet<_> = namesakes
+        .iter()
+        .flat_map(|it| it.server.scopes())
+        .filter(|scope| stands(scope))
+        .collect();
     if !keys.is_empty() && are_several_machines(&namesakes) {
         if !stands(selector) {
             return Err(Refusal::Ambiguous {
@@ -262,13 +319,22 @@ fn lifted(
 }
 
 /// The targets for one selector; none if no server has it.
-fn targets_of(selector: &str, known: &KnownServers, purpose: Purpose) -> Result<Vec<OrderTarget>, Refusal> {
+fn targets_of(
+    selector: &str,
+    known: &KnownServers,
+    purpose: Purpose,
+) -> Result<Vec<OrderTarget>, Refusal> {
     let meant = known.meant_by(selector);
     if meant.iter().any(|it| it.server.name == selector) {
         check_unambiguous(selector, &meant, purpose)?;
         return Ok(vec![OrderTarget::of_name(selector.into(), known)]);
     }
-    let is_by_pool = meant.iter().all(|it| it.server.scopes().next().is_some_and(|scope| scope == selector));
+    let is_by_pool = meant.iter().all(|it| {
+        it.server
+            .scopes()
+            .next()
+            .is_some_and(|scope| scope == selector)
+    });
     if selector.contains('/') && is_by_pool {
         check_unambiguous(selector, &meant, purpose)?;
     }
@@ -279,17 +345,29 @@ fn targets_of(selector: &str, known: &KnownServers, purpose: Purpose) -> Result<
         // The list's own entry without a pool stands for the servers that follow it.
         let is_covered = |other: &&KnownServer| {
             other.is_meant_by(selector)
-                || (other.server.pool.is_empty() && namesakes.len() > 1 && one.may_be_machine_of(other))
+                || (other.server.pool.is_empty()
+                    && namesakes.len() > 1
+                    && one.may_be_machine_of(other))
         };
         let keeps_name = !server.is_dynamic || selector.contains('/');
         if keeps_name && namesakes.iter().all(is_covered) {
             targets.entry(server.name.clone()).or_default();
             continue;
         }
-        let is_all_of_pool =
-            keeps_name && namesakes.iter().filter(|other| other.server.pool == server.pool).all(is_covered);
-        let scope = if is_all_of_pool { server.scopes().next() } else { server.scopes().last() };
-        targets.entry(scope.unwrap_or_else(|| server.name.clone())).or_default().push(server.clone());
+        let is_all_of_pool = keeps_name
+            && namesakes
+                .iter()
+                .filter(|other| other.server.pool == server.pool)
+                .all(is_covered);
+        let scope = if is_all_of_pool {
+            server.scopes().next()
+        } else {
+            server.scopes().last()
+        };
+        targets
+            .entry(scope.unwrap_or_else(|| server.name.clone()))
+            .or_default()
+            .push(server.clone());
     }
     let target = |(key, servers): (String, Vec<_>)| {
         if servers.is_empty() {
@@ -302,7 +380,11 @@ fn targets_of(selector: &str, known: &KnownServers, purpose: Purpose) -> Result<
 }
 
 /// Refuses a new order for a selector that stands for different machines, unless the order is forced.
-fn check_unambiguous(selector: &str, meant: &[&KnownServer], purpose: Purpose) -> Result<(), Refusal> {
+fn check_unambiguous(
+    selector: &str,
+    meant: &[&KnownServer],
+    purpose: Purpose,
+) -> Result<(), Refusal> {
     if purpose == (Purpose::Give { force: false }) && are_several_machines(meant) {
         return Err(Refusal::Ambiguous {
             backend: selector.into(),
@@ -316,11 +398,22 @@ fn check_unambiguous(selector: &str, meant: &[&KnownServer], purpose: Purpose) -
 /// The selectors that tell these servers apart.
 fn choices(servers: &[&KnownServer]) -> Vec<String> {
     let choice = |one: &&KnownServer| {
-        let mut in_pool = servers.iter().filter(|other| other.server.pool == one.server.pool);
+        let mut in_pool = servers
+            .iter()
+            .filter(|other| other.server.pool == one.server.pool);
         let is_one = in_pool.all(|other| one.may_be_machine_of(other));
-        if is_one { one.server.scopes().next() } else { one.server.scopes().last() }
+        if is_one {
+            one.server.scopes().next()
+        } else {
+            one.server.scopes().last()
+        }
     };
-    servers.iter().filter_map(choice).collect::<BTreeSet<_>>().into_iter().collect()
+    servers
+        .iter()
+        .filter_map(choice)
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .collect()
 }
 
 /// Names a balancer that has a server of a scope, and knows backends only by their names. It would ignore the order, and
@@ -329,10 +422,20 @@ pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> O
     if target.servers.is_empty() {
         return None;
     }
-    let seen = service.shared.everywhere.ask(service.fleet().ok()?).await.ok()?;
+    let seen = service
+        .shared
+        .everywhere
+        .ask(service.fleet().ok()?)
+        .await
+        .ok()?;
     for (node, balancer, view) in seen.balancers().filter(|(.., view)| !view.knows_scopes) {
-        if let Some(server) = target.servers.iter().find(|server| view.carried.contains_key(&server.name)) {
-            let [balancer, key, name] = [balancer, &target.key, &server.name].map(|text| shown::bare(text));
+        if let Some(server) = target
+            .servers
+            .iter()
+            .find(|server| view.carried.contains_key(&server.name))
+        {
+            let [balancer, key, name] =
+                [balancer, &target.key, &server.name].map(|text| shown::bare(text));
             return Some(format!(
                 "{node}/{balancer} is a program or an older agent, and knows {key} only as {name}"
             ));
@@ -342,7 +445,11 @@ pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> O
 }
 
 /// Fails unless some node knows the backend. For an order, the nodes are asked anew, and the refusal offers `--force`.
-pub(in crate::control) async fn known(service: &Service, name: &str, is_order: bool) -> Result<(), Refusal> {
+pub(in crate::control) async fn known(
+    service: &Service,
+    name: &str,
+    is_order: bool,
+) -> Result<(), Refusal> {
     let fleet = service.fleet()?;
     if fleet.backends().get(name).is_some()
         || fleet.look(name).drain.is_some()
@@ -365,9 +472,16 @@ pub(in crate::control) async fn known(service: &Service, name: &str, is_order: b
     check_no_node(service, name)?;
     let near = near(name, &names);
     if service.is_joining() {
-        return Err(Refusal::UnknownHere { backend: name.into(), near });
+        return Err(Refusal::UnknownHere {
+            backend: name.into(),
+            near,
+        });
     }
-    Err(Refusal::Unknown { backend: name.into(), near, can_force: is_order })
+    Err(Refusal::Unknown {
+        backend: name.into(),
+        near,
+        can_force: is_order,
+    })
 }
 
 /// Fails if a name that no backend has is a node's. A backend of a similar name would be the wrong suggestion.
@@ -378,7 +492,10 @@ pub(super) fn check_no_node(service: &Service, name: &str) -> Result<(), Refusal
     let error = format!(
         "{name} is a node, not a backend; phalanx backends lists the backends, and phalanx explain {name} describes the node"
     );
-    Err(Refusal::Mistaken { backend: name.into(), error })
+    Err(Refusal::Mistaken {
+        backend: name.into(),
+        error,
+    })
 }
 
 /// The closest known name, if it is close enough for a typo.
@@ -387,7 +504,9 @@ pub(in crate::control) fn near<'a>(
     names: impl IntoIterator<Item = &'a String>,
 ) -> Option<String> {
     let letters: Vec<char> = name.chars().take(64).collect();
-    let near = names.into_iter().map(|known| (config::distance(&letters, known), known));
+    let near = names
+        .into_iter()
+        .map(|known| (config::distance(&letters, known), known));
     let (distance, known) = near.min()?;
     (distance <= letters.len().div_ceil(3)).then(|| known.clone())
 }
@@ -402,7 +521,13 @@ mod tests {
             let (pool, name) = scope.split_once('/').unwrap();
             let address = address.parse().ok();
             let is_dynamic = name.starts_with("dns");
-            PoolServer { pool: pool.into(), name: name.into(), address, is_dynamic, ..PoolServer::default() }
+            PoolServer {
+                pool: pool.into(),
+                name: name.into(),
+                address,
+                is_dynamic,
+                ..PoolServer::default()
+            }
         };
         let mut known = KnownServers::default();
         for text in servers {
@@ -412,13 +537,21 @@ mod tests {
     }
 
     fn keys(selector: &str, servers: &[&str]) -> String {
-        shown(targets_of(selector, &parsed(servers), Purpose::Give { force: false }))
+        shown(targets_of(
+            selector,
+            &parsed(servers),
+            Purpose::Give { force: false },
+        ))
     }
 
     /// The keys, or the choices after `!`.
     fn shown(targets: Result<Vec<OrderTarget>, Refusal>) -> String {
         match targets {
-            Ok(targets) => targets.into_iter().map(|target| target.key).collect::<Vec<_>>().join(" "),
+            Ok(targets) => targets
+                .into_iter()
+                .map(|target| target.key)
+                .collect::<Vec<_>>()
+                .join(" "),
             Err(Refusal::Ambiguous { choices, .. }) => format!("! {}", choices.join(" ")),
             Err(_) => unreachable!(),
         }
@@ -426,7 +559,11 @@ mod tests {
 
     #[test]
     fn an_order_is_written_for_the_name_wherever_that_means_the_same_servers() {
-        let one_machine = ["web/a 10.0.0.1:80", "api/a 10.0.0.1:81", "web/b 10.0.0.2:80"];
+        let one_machine = [
+            "web/a 10.0.0.1:80",
+            "api/a 10.0.0.1:81",
+            "web/b 10.0.0.2:80",
+        ];
         for (selector, found) in [
             ("a", "a"),
             ("api/a", "api/a"),
@@ -449,14 +586,24 @@ mod tests {
             (two, &["api/a"], "! api/a"),
             (two, &["a", "api/a"], "a"),
         ] {
-            assert_eq!(shown(lifted("a", &parsed(&servers), |key| standing.contains(&key))), ended);
+            assert_eq!(
+                shown(lifted("a", &parsed(&servers), |key| standing.contains(&key))),
+                ended
+            );
         }
     }
 
     #[test]
     fn a_name_that_stands_for_different_machines_is_refused_with_the_choices() {
-        assert_eq!(keys("srv1", &["web/srv1 10.0.0.1:80", "api/srv1 10.0.0.2:80"]), "! api/srv1 web/srv1");
-        let by_dns = ["web/dns1 10.0.0.1:80", "web/dns1 10.0.0.2:80", "web/dns2 10.0.0.1:80"];
+        assert_eq!(
+            keys("srv1", &["web/srv1 10.0.0.1:80", "api/srv1 10.0.0.2:80"]),
+            "! api/srv1 web/srv1"
+        );
+        let by_dns = [
+            "web/dns1 10.0.0.1:80",
+            "web/dns1 10.0.0.2:80",
+            "web/dns2 10.0.0.1:80",
+        ];
         for selector in ["dns1", "web/dns1"] {
             assert_eq!(keys(selector, &by_dns), "! 10.0.0.1:80 10.0.0.2:80");
         }

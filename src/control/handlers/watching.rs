@@ -43,18 +43,36 @@ pub(in crate::control) struct ClientWatch {
 
 impl ClientWatch {
     pub(super) fn new(cluster: &Cluster, state_type: Option<String>, nodes: bool) -> Self {
-        let types = state_type.map(|name| all_named(cluster, name)).unwrap_or_default();
+        let types = state_type
+            .map(|name| all_named(cluster, name))
+            .unwrap_or_default();
         Self {
-            events: if nodes || types.is_empty() { vec![cluster.events()] } else { Vec::new() },
+            events: if nodes || types.is_empty() {
+                vec![cluster.events()]
+            } else {
+                Vec::new()
+            },
             skips_record_events: nodes,
-            changes: types.iter().map(|of| cluster.driver().watch_for_client(of)).collect(),
+            changes: types
+                .iter()
+                .map(|of| cluster.driver().watch_for_client(of))
+                .collect(),
             types,
         }
     }
 
-    pub(in crate::control) async fn serve(self, client: ControlClient, service: &Service) -> io::Result<()> {
+    pub(in crate::control) async fn serve(
+        self,
+        client: ControlClient,
+        service: &Service,
+    ) -> io::Result<()> {
         let socket = WatchSocket(client.into_std()?);
-        let runtime = service.shared.control.watch_runtime.clone().unwrap_or_else(Handle::current);
+        let runtime = service
+            .shared
+            .control
+            .watch_runtime
+            .clone()
+            .unwrap_or_else(Handle::current);
         let mut task = JoinSet::new();
         task.spawn_on(self.stream(socket, service.clone()), &runtime);
         task.join_next().await.expect("the set has a task")?
@@ -82,12 +100,18 @@ impl ClientWatch {
                 yield_now().await;
             }
         }
-        let last = line(&good(json!(WatchEnd { ended: "the agent is ending" })));
+        let last = line(&good(json!(WatchEnd {
+            ended: "the agent is ending"
+        })));
         timeout(ANSWER_WITHIN, socket.write_all(&last)).await?
     }
 
     /// The lines of an item, and of those that already wait behind it.
-    async fn lines_from(&mut self, mut watched: WatchedItem, cluster: &Cluster) -> io::Result<Vec<u8>> {
+    async fn lines_from(
+        &mut self,
+        mut watched: WatchedItem,
+        cluster: &Cluster,
+    ) -> io::Result<Vec<u8>> {
         let mut lines = LineBuffer::default();
         loop {
             if watched.value_len() > VALUE_LEN_MAX {
@@ -123,8 +147,16 @@ impl ClientWatch {
 
 /// The known types with this name, or both possible kinds if there is none yet.
 fn all_named(cluster: &Cluster, name: String) -> Vec<StateType> {
-    let known: Vec<_> = cluster.state_types().into_keys().filter(|known| known.as_str() == name).collect();
-    if known.is_empty() { vec![StateType::shared(name.clone()), StateType::per_node(name)] } else { known }
+    let known: Vec<_> = cluster
+        .state_types()
+        .into_keys()
+        .filter(|known| known.as_str() == name)
+        .collect();
+    if known.is_empty() {
+        vec![StateType::shared(name.clone()), StateType::per_node(name)]
+    } else {
+        known
+    }
 }
 
 enum WatchedItem {
@@ -136,9 +168,15 @@ impl WatchedItem {
     fn value_len(&self) -> usize {
         let len = |record: &SyncableState| record.value.as_bytes().len();
         match self {
-            Self::Event(ClusterEvent { data: EventData::State { record, .. }, .. }) => len(record),
+            Self::Event(ClusterEvent {
+                data: EventData::State { record, .. },
+                ..
+            }) => len(record),
             Self::Event(_) => 0,
-            Self::Change(StateChange::Put { new, old: Some(old) }) => len(new) + len(old),
+            Self::Change(StateChange::Put {
+                new,
+                old: Some(old),
+            }) => len(new) + len(old),
             Self::Change(change) => change.record().map_or(0, len),
         }
     }
@@ -171,8 +209,10 @@ impl WatchSocket {
     /// Returns once the client has disconnected. A half-closed client still reads.
     async fn hung_up(&self) -> io::Result<()> {
         // As a pipe, the copy is watched only for input. A client that sends some, or has shut its half down, is polled.
-        if let Ok(input) =
-            self.0.try_clone().and_then(|copy| pipe::Receiver::from_owned_fd_unchecked(copy.into()))
+        if let Ok(input) = self
+            .0
+            .try_clone()
+            .and_then(|copy| pipe::Receiver::from_owned_fd_unchecked(copy.into()))
         {
             input.readable().await?;
         }
@@ -187,6 +227,8 @@ impl WatchSocket {
             sleep(POLL).await; // the process is out of file descriptors, which must not end a watch
             return Ok(Ready::EMPTY);
         };
-        tokio::net::UnixStream::from_std(copy)?.ready(Interest::WRITABLE).await
+        tokio::net::UnixStream::from_std(copy)?
+            .ready(Interest::WRITABLE)
+            .await
     }
 }

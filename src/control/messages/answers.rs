@@ -9,8 +9,8 @@ use serde_json::{Map, Number, Value};
 use crate::{
     NodeId,
     lb::{
-        Backend, BackendState, BalancerCondition, DrainAnswer, DrainState, Hold, PoolMargin, PoolServer,
-        are_apart, external::Unused, roll_claim::RollClaim,
+        Backend, BackendState, BalancerCondition, DrainAnswer, DrainState, Hold, PoolMargin,
+        PoolServer, are_apart, external::Unused, roll_claim::RollClaim,
     },
 };
 
@@ -233,7 +233,10 @@ impl AtBalancer {
         if self.unused.is_empty() {
             return self.unusable.as_ref();
         }
-        self.unused.iter().find(|unused| !unused.is_used_elsewhere).map(|unused| &unused.why)
+        self.unused
+            .iter()
+            .find(|unused| !unused.is_used_elsewhere)
+            .map(|unused| &unused.why)
     }
 }
 
@@ -310,7 +313,10 @@ impl IgnoringNodes {
     /// Says in one sentence for each cause where an order has no effect.
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
-        let causes = [(&self.observing, "only observe"), (&self.frozen, "are frozen")];
+        let causes = [
+            (&self.observing, "only observe"),
+            (&self.frozen, "are frozen"),
+        ];
         let present = causes.into_iter().filter(|(nodes, _)| !nodes.is_empty());
         present
             .map(|(nodes, cause)| {
@@ -409,7 +415,10 @@ impl DrainProgress {
             "old workers to exit, or to be seen".into()
         };
         let ending = if self.open == 1 { "" } else { "s" };
-        let text = format!("{} connection{ending} open; waiting for {awaited}", self.open);
+        let text = format!(
+            "{} connection{ending} open; waiting for {awaited}",
+            self.open
+        );
         text + &self.clauses(&self.held_by)
     }
 
@@ -430,7 +439,11 @@ impl DrainProgress {
         }
         let mut text = String::new();
         for (why, nodes) in groups {
-            let are_all = self.waiting_for.iter().map(NodeId::as_str).eq(nodes.iter().copied());
+            let are_all = self
+                .waiting_for
+                .iter()
+                .map(NodeId::as_str)
+                .eq(nodes.iter().copied());
             let place = match nodes[..] {
                 [node] => node.into(),
                 _ if are_all => "each of them".into(),
@@ -443,7 +456,10 @@ impl DrainProgress {
 
     /// The ways in which the nodes' confirmations prove less than usual.
     pub fn notes(&self) -> impl Iterator<Item = String> {
-        self.old_workers.iter().chain(&self.caveats).map(|(node, note)| format!("{node}/{note}"))
+        self.old_workers
+            .iter()
+            .chain(&self.caveats)
+            .map(|(node, note)| format!("{node}/{note}"))
     }
 }
 
@@ -474,7 +490,10 @@ impl DrainReport {
     pub fn answer(&self) -> DrainAnswer {
         self.answer.clone().unwrap_or(match self.progress.state {
             DrainState::Drained => DrainAnswer::Drained,
-            _ => DrainAnswer::Open { count: self.progress.open, why: None },
+            _ => DrainAnswer::Open {
+                count: self.progress.open,
+                why: None,
+            },
         })
     }
 }
@@ -657,8 +676,14 @@ mod tests {
     fn a_drain_gives_each_reason_once() {
         for (reasons, clauses) in [
             (json!({ "a": "x" }), "; at a, x"),
-            (json!({ "a": "x", "b": "y", "c": "x" }), "; at each of a, c, x; at b, y"),
-            (json!({ "a": "x", "b": "x", "c": "x" }), "; at each of them, x"),
+            (
+                json!({ "a": "x", "b": "y", "c": "x" }),
+                "; at each of a, c, x; at b, y",
+            ),
+            (
+                json!({ "a": "x", "b": "x", "c": "x" }),
+                "; at each of them, x",
+            ),
         ] {
             for field in ["held_by", "unknown"] {
                 let progress = json!({ "waiting_for": ["a", "b", "c"], field: reasons });

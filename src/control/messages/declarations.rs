@@ -21,7 +21,10 @@ pub const RULES_MAX: usize = 10_000;
 pub(in crate::control) type KeyFault = (&'static str, String);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, expecting = "a table with a backend's name and address")]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a table with a backend's name and address"
+)]
 #[non_exhaustive]
 pub struct DeclaredBackend {
     pub name: String,
@@ -44,7 +47,13 @@ pub struct DeclaredBackend {
 
 impl DeclaredBackend {
     pub(in crate::control) fn of(name: &str, entry: &Backend) -> Self {
-        let Backend { address, weight, zone, labels, .. } = entry.clone();
+        let Backend {
+            address,
+            weight,
+            zone,
+            labels,
+            ..
+        } = entry.clone();
         Self {
             name: name.into(),
             address,
@@ -56,8 +65,21 @@ impl DeclaredBackend {
     }
 
     pub(in crate::control) fn entry(&self) -> Backend {
-        let Self { address, weight, zone, labels, pools, .. } = self.clone();
-        let mut entry = Backend { address, weight, zone, labels, ..Backend::default() };
+        let Self {
+            address,
+            weight,
+            zone,
+            labels,
+            pools,
+            ..
+        } = self.clone();
+        let mut entry = Backend {
+            address,
+            weight,
+            zone,
+            labels,
+            ..Backend::default()
+        };
         entry.set_pools(pools);
         entry
     }
@@ -73,12 +95,29 @@ impl DeclaredBackend {
         let entry = self.entry();
         let none = Backend::default;
         if entry == none() {
-            return Err(("name", "the backend has only a name; give it an address".into()));
+            return Err((
+                "name",
+                "the backend has only a name; give it an address".into(),
+            ));
         }
-        let Backend { address, zone, pool, other_pools, labels, .. } = entry;
+        let Backend {
+            address,
+            zone,
+            pool,
+            other_pools,
+            labels,
+            ..
+        } = entry;
         let parts = [
             ("address", Backend { address, ..none() }),
-            ("pool", Backend { pool, other_pools, ..none() }),
+            (
+                "pool",
+                Backend {
+                    pool,
+                    other_pools,
+                    ..none()
+                },
+            ),
             ("zone", Backend { zone, ..none() }),
             ("labels", Backend { labels, ..none() }),
         ];
@@ -116,7 +155,10 @@ pub fn one_or_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Str
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, expecting = "a table with a rule's name, keys and rate")]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a table with a rule's name, keys and rate"
+)]
 #[non_exhaustive]
 pub struct DeclaredRule {
     pub name: String,
@@ -202,6 +244,10 @@ pub struct AppliedChanges {
 impl fmt::Display for AppliedChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [added, changed, removed] = [self.added.len(), self.changed.len(), self.removed.len()];
-        write!(f, "{added} added, {changed} changed, {removed} removed, {} unchanged", self.unchanged)
+        write!(
+            f,
+            "{added} added, {changed} changed, {removed} removed, {} unchanged",
+            self.unchanged
+        )
     }
 }

@@ -30,11 +30,24 @@ pub struct EventRow {
 #[non_exhaustive]
 pub enum EventDetail {
     #[non_exhaustive]
-    Cluster { node_id: Option<NodeId>, data: EventSubject },
+    Cluster {
+        node_id: Option<NodeId>,
+        data: EventSubject,
+    },
     #[non_exhaustive]
-    Backend { backend: String, state: BackendState, was: BackendState },
+    Backend {
+        backend: String,
+        state: BackendState,
+        was: BackendState,
+    },
     #[non_exhaustive]
-    Order { what: String, who: String, why: String, node_id: Option<NodeId>, signer: Option<OrderSigner> },
+    Order {
+        what: String,
+        who: String,
+        why: String,
+        node_id: Option<NodeId>,
+        signer: Option<OrderSigner>,
+    },
 }
 
 /// An [`EventData`](crate::EventData) with readable times and values.
@@ -45,7 +58,10 @@ pub enum EventSubject {
     #[non_exhaustive]
     Member { info: Value, cause: String },
     #[non_exhaustive]
-    State { record: Box<RecordRow>, removed: bool },
+    State {
+        record: Box<RecordRow>,
+        removed: bool,
+    },
     #[non_exhaustive]
     Zone { zone: Option<String>, nodes: usize },
     #[serde(untagged)]
@@ -65,9 +81,19 @@ pub struct OrderSigner {
 #[derive(Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub(in crate::control) enum BackendChange<'a> {
-    Backend { timestamp: String, was: Option<BackendState>, backend: &'a Value },
-    Gone { timestamp: String, was: Option<BackendState>, backend: GoneBackend<'a> },
-    Complete { backends: usize },
+    Backend {
+        timestamp: String,
+        was: Option<BackendState>,
+        backend: &'a Value,
+    },
+    Gone {
+        timestamp: String,
+        was: Option<BackendState>,
+        backend: GoneBackend<'a>,
+    },
+    Complete {
+        backends: usize,
+    },
 }
 
 #[derive(Serialize)]
@@ -89,9 +115,20 @@ mod tests {
 
     #[test]
     fn an_event_has_the_fields_of_its_kind_beside_the_common_ones() {
-        let data = EventSubject::Zone { zone: None, nodes: 2 };
-        let detail = EventDetail::Cluster { node_id: None, data };
-        let event = EventRow { kind: "k".into(), timestamp: "t".into(), text: "x".into(), detail };
+        let data = EventSubject::Zone {
+            zone: None,
+            nodes: 2,
+        };
+        let detail = EventDetail::Cluster {
+            node_id: None,
+            data,
+        };
+        let event = EventRow {
+            kind: "k".into(),
+            timestamp: "t".into(),
+            text: "x".into(),
+            detail,
+        };
         assert_eq!(
             json!(event).to_string(),
             r#"{"data":{"zone":{"nodes":2,"zone":null}},"kind":"k","node_id":null,"text":"x","timestamp":"t"}"#

@@ -25,26 +25,37 @@ pub fn plain(value: &impl Serialize) -> Value {
 /// Converts a value to the type that an answer has for it, with the times of [`plain`].
 pub(in crate::control) fn readable_as<T: DeserializeOwned + Default>(value: &impl Serialize) -> T {
     let converted = serde_json::from_value(plain(value));
-    debug_assert!(converted.is_ok(), "an answer's type reads the library's: {:?}", converted.as_ref().err());
+    debug_assert!(
+        converted.is_ok(),
+        "an answer's type reads the library's: {:?}",
+        converted.as_ref().err()
+    );
     converted.unwrap_or_default()
 }
 
 pub(in crate::control) fn unix_millis(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+        .map_or(0, |since| {
+            u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+        })
 }
 
 fn readable(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(readable).collect(),
         Value::Object(fields) => {
-            if let Some(since_epoch) = duration_in(&fields, "secs_since_epoch", "nanos_since_epoch") {
+            if let Some(since_epoch) = duration_in(&fields, "secs_since_epoch", "nanos_since_epoch")
+            {
                 return moment(SystemTime::UNIX_EPOCH + since_epoch).into();
             }
             if let Some(span) = duration_in(&fields, "secs", "nanos") {
                 return millis(span).into();
             }
-            fields.into_iter().map(|(name, value)| (name, readable(value))).collect::<Map<_, _>>().into()
+            fields
+                .into_iter()
+                .map(|(name, value)| (name, readable(value)))
+                .collect::<Map<_, _>>()
+                .into()
         }
         other => other,
     }
@@ -57,7 +68,10 @@ fn duration_in(fields: &Map<String, Value>, seconds: &str, nanos: &str) -> Optio
     }
     let seconds = fields.get(seconds)?.as_u64()?;
     let nanos = fields.get(nanos)?.as_u64()?;
-    Some(Duration::new(seconds, u32::try_from(nanos).unwrap_or_default()))
+    Some(Duration::new(
+        seconds,
+        u32::try_from(nanos).unwrap_or_default(),
+    ))
 }
 
 /// A duration in milliseconds, with microsecond precision.
@@ -75,7 +89,9 @@ pub fn millis(span: Duration) -> Number {
 /// A time in UTC, with millisecond precision.
 #[must_use]
 pub fn moment(time: SystemTime) -> String {
-    let millis = time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.subsec_millis());
+    let millis = time
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |since| since.subsec_millis());
     format!("{}.{millis:03}Z", utc(time).trim_end_matches('Z'))
 }
 
@@ -93,18 +109,28 @@ pub(in crate::control) fn of_record(record: &SyncableState) -> RecordRow {
 
 pub(in crate::control) fn of_event(event: &ClusterEvent) -> EventRow {
     let data = match &event.data {
-        EventData::Member { info, cause } => EventSubject::Member { info: plain(info), cause: cause.clone() },
-        EventData::State { record, removed } => {
-            EventSubject::State { record: Box::new(of_record(record)), removed: *removed }
-        }
-        EventData::Zone { zone, nodes } => EventSubject::Zone { zone: zone.clone(), nodes: *nodes },
+        EventData::Member { info, cause } => EventSubject::Member {
+            info: plain(info),
+            cause: cause.clone(),
+        },
+        EventData::State { record, removed } => EventSubject::State {
+            record: Box::new(of_record(record)),
+            removed: *removed,
+        },
+        EventData::Zone { zone, nodes } => EventSubject::Zone {
+            zone: zone.clone(),
+            nodes: *nodes,
+        },
         other => EventSubject::Other(plain(other)),
     };
     EventRow {
         kind: event.kind.as_str().into(),
         timestamp: moment(event.timestamp),
         text: event.to_string(),
-        detail: EventDetail::Cluster { node_id: event.node_id.clone(), data },
+        detail: EventDetail::Cluster {
+            node_id: event.node_id.clone(),
+            data,
+        },
     }
 }
 
@@ -192,7 +218,9 @@ impl<'de> Visitor<'de> for AnyValue {
                 Value::String(text) => text,
                 // Escaping doubles with each level of nested keys: seventy bytes could become gigabytes.
                 other => match other.to_string() {
-                    text if text.contains('\\') => return Err(A::Error::custom("a key nests too deep")),
+                    text if text.contains('\\') => {
+                        return Err(A::Error::custom("a key nests too deep"));
+                    }
                     text => text,
                 },
             };
@@ -217,10 +245,22 @@ mod tests {
         let whole = json!({ "up": true, "list": [1, -2, 0.5, null], "deep": { "text": "ä" } });
         assert_eq!(of_value(&crate::Value::encode(&whole).unwrap()), whole);
         assert_eq!(decoded(&[0xc4, 2, 0, 0xff]), json!({ "$bytes": "00ff" }));
-        assert_eq!(decoded(&[0xd4, 7, 0xab]), json!({ "$extension": [7, "ab"] }));
-        assert_eq!(decoded(&[0x82, 1, 0xa1, b'a', 0xc3, 0xc0]), json!({ "1": "a", "true": null }));
-        assert_eq!(of_value(&crate::Value::encode(&f64::NAN).unwrap()), json!("NaN"));
-        assert_eq!(decoded(&[0xcf, 255, 255, 255, 255, 255, 255, 255, 255]), json!(u64::MAX));
+        assert_eq!(
+            decoded(&[0xd4, 7, 0xab]),
+            json!({ "$extension": [7, "ab"] })
+        );
+        assert_eq!(
+            decoded(&[0x82, 1, 0xa1, b'a', 0xc3, 0xc0]),
+            json!({ "1": "a", "true": null })
+        );
+        assert_eq!(
+            of_value(&crate::Value::encode(&f64::NAN).unwrap()),
+            json!("NaN")
+        );
+        assert_eq!(
+            decoded(&[0xcf, 255, 255, 255, 255, 255, 255, 255, 255]),
+            json!(u64::MAX)
+        );
     }
 
     #[test]

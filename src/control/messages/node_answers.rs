@@ -233,7 +233,9 @@ pub struct RecordRemoval {
 ///
 /// # Errors
 /// If the input is malformed.
-pub fn if_readable<'de, D: Deserializer<'de>, T: DeserializeOwned>(field: D) -> Result<Option<T>, D::Error> {
+pub fn if_readable<'de, D: Deserializer<'de>, T: DeserializeOwned>(
+    field: D,
+) -> Result<Option<T>, D::Error> {
     let value = Value::deserialize(field)?;
     Ok(serde_json::from_value(value).ok())
 }

@@ -53,7 +53,10 @@ impl LineBuffer {
         self.field(r#"{"key":"#, &record.key);
         self.field(r#","source_node":"#, record.source_node.as_str());
         self.field(r#","state_type":"#, record.state_type.as_str());
-        let known = self.last_time.take().filter(|(time, _)| *time == record.timestamp);
+        let known = self
+            .last_time
+            .take()
+            .filter(|(time, _)| *time == record.timestamp);
         let (time, text) = known.unwrap_or_else(|| (record.timestamp, moment(record.timestamp)));
         self.field(r#","timestamp":"#, &text);
         self.last_time = Some((time, text));

@@ -61,24 +61,45 @@ struct RefusalAnswer<'a> {
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Details<'a> {
-    Mistake { mistake: &'a DeclaredMistake },
-    Unknown { unknown: &'a str, near: Option<&'a str> },
-    Ambiguous { choices: &'a [String] },
-    Unanswered { choices: &'a [String], silent: &'a BTreeSet<NodeId> },
-    Floor { margins: &'a [PoolMargin] },
+    Mistake {
+        mistake: &'a DeclaredMistake,
+    },
+    Unknown {
+        unknown: &'a str,
+        near: Option<&'a str>,
+    },
+    Ambiguous {
+        choices: &'a [String],
+    },
+    Unanswered {
+        choices: &'a [String],
+        silent: &'a BTreeSet<NodeId>,
+    },
+    Floor {
+        margins: &'a [PoolMargin],
+    },
 }
 
 /// The answer to a request that has failed for a reason without details.
 pub(in crate::control) fn failure(fault: &str) -> Value {
-    json!(RefusalAnswer { ok: false, error: fault, details: None })
+    json!(RefusalAnswer {
+        ok: false,
+        error: fault,
+        details: None
+    })
 }
 
 fn detailed(error: &str, details: Details<'_>) -> Value {
-    json!(RefusalAnswer { ok: false, error, details: Some(details) })
+    json!(RefusalAnswer {
+        ok: false,
+        error,
+        details: Some(details)
+    })
 }
 
 fn suggestion(near: Option<&str>) -> String {
-    near.map(|near| format!("; did you mean {}?", shown::bare(near))).unwrap_or_default()
+    near.map(|near| format!("; did you mean {}?", shown::bare(near)))
+        .unwrap_or_default()
 }
 
 impl From<String> for Refusal {
@@ -102,13 +123,22 @@ impl Refusal {
     /// The refusal for a command that has no `--force`.
     pub(in crate::control) fn without_force(self) -> Self {
         match self {
-            Self::Unknown { backend, near, .. } => Self::Unknown { backend, near, can_force: false },
-            Self::Ambiguous { backend, choices, .. } => {
-                Self::Ambiguous { backend, choices, can_force: false }
-            }
-            Self::Unanswered(nodes) => {
-                Self::Fault(format!("no answer from {}; try again", listed(nodes.iter().map(NodeId::as_str))))
-            }
+            Self::Unknown { backend, near, .. } => Self::Unknown {
+                backend,
+                near,
+                can_force: false,
+            },
+            Self::Ambiguous {
+                backend, choices, ..
+            } => Self::Ambiguous {
+                backend,
+                choices,
+                can_force: false,
+            },
+            Self::Unanswered(nodes) => Self::Fault(format!(
+                "no answer from {}; try again",
+                listed(nodes.iter().map(NodeId::as_str))
+            )),
             other => other,
         }
     }
@@ -118,24 +148,57 @@ impl Refusal {
         match self {
             Self::Fault(fault) => failure(fault),
             Self::Mistake(mistake) => detailed(&mistake.fault, Details::Mistake { mistake }),
-            Self::Unknown { backend, near, can_force } => {
+            Self::Unknown {
+                backend,
+                near,
+                can_force,
+            } => {
                 let meant = suggestion(near.as_deref());
-                let force = if *can_force { " (--force accepts unknown names)" } else { "" };
+                let force = if *can_force {
+                    " (--force accepts unknown names)"
+                } else {
+                    ""
+                };
                 let error = format!("no backend {}{meant}{force}", shown::bare(backend));
-                detailed(&error, Details::Unknown { unknown: backend, near: near.as_deref() })
+                detailed(
+                    &error,
+                    Details::Unknown {
+                        unknown: backend,
+                        near: near.as_deref(),
+                    },
+                )
             }
             Self::UnknownHere { backend, near } => {
                 let name = shown::bare(backend);
                 let meant = suggestion(near.as_deref());
-                let error =
-                    format!("no backend {name} at this node, which is not in sync with its cluster{meant}");
-                detailed(&error, Details::Unknown { unknown: backend, near: near.as_deref() })
+                let error = format!(
+                    "no backend {name} at this node, which is not in sync with its cluster{meant}"
+                );
+                detailed(
+                    &error,
+                    Details::Unknown {
+                        unknown: backend,
+                        near: near.as_deref(),
+                    },
+                )
             }
-            Self::Mistaken { backend, error } => {
-                detailed(error, Details::Unknown { unknown: backend, near: None })
-            }
-            Self::Ambiguous { backend, choices, can_force } => {
-                let force = if *can_force { " (--force means all of them)" } else { "" };
+            Self::Mistaken { backend, error } => detailed(
+                error,
+                Details::Unknown {
+                    unknown: backend,
+                    near: None,
+                },
+            ),
+            Self::Ambiguous {
+                backend,
+                choices,
+                can_force,
+            } => {
+                let force = if *can_force {
+                    " (--force means all of them)"
+                } else {
+                    ""
+                };
                 let error = format!(
                     "{} stands for different machines; name one of {}; nothing was changed{force}",
                     shown::bare(backend),
@@ -149,13 +212,30 @@ impl Refusal {
                      try again (--force gives the order without that answer)",
                     listed(nodes.iter().map(NodeId::as_str))
                 );
-                detailed(&error, Details::Unanswered { choices: &[], silent: nodes })
+                detailed(
+                    &error,
+                    Details::Unanswered {
+                        choices: &[],
+                        silent: nodes,
+                    },
+                )
             }
-            Self::Floor { backends, margins, has_additions } => {
-                let left = margins.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+            Self::Floor {
+                backends,
+                margins,
+                has_additions,
+            } => {
+                let left = margins
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect::<Vec<_>>()
+                    .join("; ");
                 let backends = listed(backends.iter().map(|name| shown::bare(name)));
-                let first =
-                    if *has_additions { ": add new backends first, and let them pass a check" } else { "" };
+                let first = if *has_additions {
+                    ": add new backends first, and let them pass a check"
+                } else {
+                    ""
+                };
                 let error = format!(
                     "without {backends}, {left}; nothing was changed{first} (--below-floor overrides the floor)"
                 );
@@ -171,15 +251,26 @@ mod tests {
 
     #[test]
     fn a_node_out_of_sync_says_so_in_the_error_and_not_in_the_unknown_name() {
-        let answer = Refusal::UnknownHere { backend: "a".into(), near: None }.to_json();
+        let answer = Refusal::UnknownHere {
+            backend: "a".into(),
+            near: None,
+        }
+        .to_json();
         assert_eq!(answer["unknown"], "a");
-        assert_eq!(answer["error"], "no backend a at this node, which is not in sync with its cluster");
+        assert_eq!(
+            answer["error"],
+            "no backend a at this node, which is not in sync with its cluster"
+        );
     }
 
     #[test]
     fn a_refusal_has_only_the_fields_of_its_kind() {
         assert_eq!(failure("no").to_string(), r#"{"error":"no","ok":false}"#);
-        let unknown = Refusal::Unknown { backend: "a".into(), near: None, can_force: false };
+        let unknown = Refusal::Unknown {
+            backend: "a".into(),
+            near: None,
+            can_force: false,
+        };
         assert_eq!(
             unknown.to_json().to_string(),
             r#"{"error":"no backend a","near":null,"ok":false,"unknown":"a"}"#

@@ -45,14 +45,20 @@ impl KnownServers {
 
     /// Adds a server, whose name has this entry in the shared list.
     pub(super) fn add(&mut self, server: PoolServer, entry: &Backend) {
-        self.0.entry(server.name.clone()).or_default().insert(KnownServer::new(server, entry));
+        self.0
+            .entry(server.name.clone())
+            .or_default()
+            .insert(KnownServer::new(server, entry));
     }
 
     /// The servers that a selector means: by name, as `pool/name`, by address or by host. A name means no others.
     pub(super) fn meant_by(&self, selector: &str) -> Vec<&KnownServer> {
         match self.0.get(selector) {
             Some(namesakes) => namesakes.iter().collect(),
-            None => self.all().filter(|known| known.is_meant_by(selector)).collect(),
+            None => self
+                .all()
+                .filter(|known| known.is_meant_by(selector))
+                .collect(),
         }
     }
 
@@ -71,7 +77,11 @@ impl KnownServers {
         }
         // Programs, large balancers and earlier releases report only names.
         for pool in &row.pools {
-            if self.named(&row.name).iter().all(|known| known.server.pool != *pool) {
+            if self
+                .named(&row.name)
+                .iter()
+                .all(|known| known.server.pool != *pool)
+            {
                 self.add(by_name(pool, &row.name), &row.entry);
             }
         }
@@ -86,13 +96,23 @@ impl KnownServer {
         if let Some(listed) = entry.servers(&server.name).into_iter().find(applies) {
             server.address = listed.address.or(server.address);
             server.host = listed.host;
-            return Self { server, address: entry.address.clone(), origin: AddressOrigin::List };
+            return Self {
+                server,
+                address: entry.address.clone(),
+                origin: AddressOrigin::List,
+            };
         }
         let address = match (&server.host, server.address) {
-            (Some(host), Some(address)) if !server.is_dynamic => Some(format!("{host}:{}", address.port())),
+            (Some(host), Some(address)) if !server.is_dynamic => {
+                Some(format!("{host}:{}", address.port()))
+            }
             (_, address) => address.map(|address| address.to_string()),
         };
-        Self { server, address, origin: AddressOrigin::Balancer }
+        Self {
+            server,
+            address,
+            origin: AddressOrigin::Balancer,
+        }
     }
 
     pub(super) fn is_meant_by(&self, selector: &str) -> bool {
@@ -103,13 +123,16 @@ impl KnownServer {
             return address == selector;
         }
         // A balancer has not resolved the host, and reports no port.
-        selector.rsplit_once(':').is_some_and(|(host, _)| self.server.host.as_deref() == Some(host))
+        selector
+            .rsplit_once(':')
+            .is_some_and(|(host, _)| self.server.host.as_deref() == Some(host))
     }
 
     /// Whether both have one address, and so are one process.
     pub(super) fn is_at(&self, other: &Self) -> bool {
         let is_same_text = self.address.is_some() && self.address == other.address;
-        is_same_text || (self.server.address.is_some() && self.server.address == other.server.address)
+        is_same_text
+            || (self.server.address.is_some() && self.server.address == other.server.address)
     }
 
     pub(super) fn is_on_host_of(&self, other: &Self) -> bool {
@@ -120,8 +143,11 @@ impl KnownServer {
 
     /// One machine may serve several pools on different ports. Within a pool, another port is another backend.
     pub(super) fn may_be_machine_of(&self, other: &Self) -> bool {
-        let (Some(at), Some(other_at)) = (self.server.address, other.server.address) else { return true };
-        self.is_on_host_of(other) && (self.server.pool != other.server.pool || at.port() == other_at.port())
+        let (Some(at), Some(other_at)) = (self.server.address, other.server.address) else {
+            return true;
+        };
+        self.is_on_host_of(other)
+            && (self.server.pool != other.server.pool || at.port() == other_at.port())
     }
 }
 
@@ -133,18 +159,34 @@ impl BackendList {
         for row in &self.backends {
             known.add_row(row);
         }
-        let rows: BTreeMap<_, _> = self.backends.iter().map(|row| (row.name.as_str(), row)).collect();
-        let use_of = |name: &str| rows.get(name).copied().map(BackendUse::from).unwrap_or_default();
+        let rows: BTreeMap<_, _> = self
+            .backends
+            .iter()
+            .map(|row| (row.name.as_str(), row))
+            .collect();
+        let use_of = |name: &str| {
+            rows.get(name)
+                .copied()
+                .map(BackendUse::from)
+                .unwrap_or_default()
+        };
         let mut usage = ServerUsage::default();
         for selector in selectors {
             let meant = known.meant_by(selector);
-            let mut servers: BTreeSet<_> = meant.into_iter().map(|known| known.server.clone()).collect();
+            let mut servers: BTreeSet<_> = meant
+                .into_iter()
+                .map(|known| known.server.clone())
+                .collect();
             if servers.is_empty() {
                 servers.insert(by_name("", selector));
             }
             usage.add(&servers, &use_of);
             let pools = servers.into_iter().map(|server| server.pool).collect();
-            usage.pending.extend(self.unread.iter().filter_map(|balancer| balancer.doubt_on(&pools)));
+            usage.pending.extend(
+                self.unread
+                    .iter()
+                    .filter_map(|balancer| balancer.doubt_on(&pools)),
+            );
         }
         usage
     }
@@ -152,9 +194,15 @@ impl BackendList {
 
 /// A server whose address is not known.
 pub(super) fn by_name(pool: &str, name: &str) -> PoolServer {
-    PoolServer { pool: pool.into(), name: name.into(), ..PoolServer::default() }
+    PoolServer {
+        pool: pool.into(),
+        name: name.into(),
+        ..PoolServer::default()
+    }
 }
 
 pub(super) fn are_several_machines(servers: &[&KnownServer]) -> bool {
-    servers.iter().any(|one| servers.iter().any(|other| !one.may_be_machine_of(other)))
+    servers
+        .iter()
+        .any(|one| servers.iter().any(|other| !one.may_be_machine_of(other)))
 }

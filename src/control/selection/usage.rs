@@ -35,7 +35,11 @@ pub(in crate::control) struct BackendUse {
 
 impl From<&BackendRow> for BackendUse {
     fn from(row: &BackendRow) -> Self {
-        Self { state: row.state, why: row.why.clone(), balancers: row.balancers.clone() }
+        Self {
+            state: row.state,
+            why: row.why.clone(),
+            balancers: row.balancers.clone(),
+        }
     }
 }
 
@@ -58,25 +62,45 @@ impl ServerUsage {
     ) {
         let mut pools_by_name = BTreeMap::<&str, BTreeSet<&str>>::new();
         for server in servers {
-            pools_by_name.entry(&server.name).or_default().insert(&server.pool);
+            pools_by_name
+                .entry(&server.name)
+                .or_default()
+                .insert(&server.pool);
         }
         for (name, pools) in &pools_by_name {
             self.add_backend(name, pools, &use_of(name));
         }
         // A balancer reports an order for a pool or an address under that scope, and not under the server's name.
-        for scope in servers.iter().flat_map(PoolServer::scopes).collect::<BTreeSet<_>>() {
+        for scope in servers
+            .iter()
+            .flat_map(PoolServer::scopes)
+            .collect::<BTreeSet<_>>()
+        {
             for at in use_of(&scope).balancers {
-                if let Some(unused) = at.unused.iter().find(|unused| unused.cause == UnusedCause::Pending) {
-                    self.pending.push(format!("{scope} at {}: {}", at.place(), unused.why));
+                if let Some(unused) = at
+                    .unused
+                    .iter()
+                    .find(|unused| unused.cause == UnusedCause::Pending)
+                {
+                    self.pending
+                        .push(format!("{scope} at {}: {}", at.place(), unused.why));
                 }
             }
         }
     }
 
     fn add_backend(&mut self, name: &str, pools: &BTreeSet<&str>, backend: &BackendUse) {
-        let BackendUse { state, why, balancers } = backend;
+        let BackendUse {
+            state,
+            why,
+            balancers,
+        } = backend;
         let own_view = || {
-            if why.is_empty() { format!("{name} is {state}") } else { format!("{name} is {state}: {why}") }
+            if why.is_empty() {
+                format!("{name} is {state}")
+            } else {
+                format!("{name} is {state}: {why}")
+            }
         };
         match state {
             BackendState::Ready => {}
@@ -108,12 +132,27 @@ impl ServerUsage {
             self.failing.push(line(why));
             return;
         }
-        let reasons: Vec<_> = at.unused.iter().filter(|unused| is_meant(&unused.pool)).collect();
-        let reason = |cause| reasons.iter().find(|unused| unused.cause == cause).map(|it| line(&it.why));
+        let reasons: Vec<_> = at
+            .unused
+            .iter()
+            .filter(|unused| is_meant(&unused.pool))
+            .collect();
+        let reason = |cause| {
+            reasons
+                .iter()
+                .find(|unused| unused.cause == cause)
+                .map(|it| line(&it.why))
+        };
         // One pool is enough: a replica fails the checks of the pool for writes.
-        let is_open =
-            |pool: &str| reasons.iter().all(|unused| !unused.pool.is_empty() && unused.pool != pool);
-        let has_open_pool = at.servers.iter().any(|server| is_meant(&server.pool) && is_open(&server.pool));
+        let is_open = |pool: &str| {
+            reasons
+                .iter()
+                .all(|unused| !unused.pool.is_empty() && unused.pool != pool)
+        };
+        let has_open_pool = at
+            .servers
+            .iter()
+            .any(|server| is_meant(&server.pool) && is_open(&server.pool));
         if let Some(text) = reason(UnusedCause::Pending) {
             self.pending.push(text);
         } else if reasons.is_empty() || has_open_pool {
@@ -141,9 +180,20 @@ mod tests {
     /// A balancer has srv1 in the pools web and api.
     fn list(unused: Vec<Unused>) -> BackendList {
         let servers = vec![by_name("web", "srv1"), by_name("api", "srv1")];
-        let balancers = vec![AtBalancer { unused, servers, ..AtBalancer::default() }];
-        let row = BackendRow { name: "srv1".into(), balancers, ..BackendRow::default() };
-        BackendList { backends: vec![row], ..BackendList::default() }
+        let balancers = vec![AtBalancer {
+            unused,
+            servers,
+            ..AtBalancer::default()
+        }];
+        let row = BackendRow {
+            name: "srv1".into(),
+            balancers,
+            ..BackendRow::default()
+        };
+        BackendList {
+            backends: vec![row],
+            ..BackendList::default()
+        }
     }
 
     fn kinds(list: &BackendList, selector: &str) -> String {
@@ -155,7 +205,11 @@ mod tests {
             ("failing", usage.failing.len()),
             ("pending", usage.pending.len()),
         ];
-        counts.iter().flat_map(|(kind, count)| vec![*kind; *count]).collect::<Vec<_>>().join(", ")
+        counts
+            .iter()
+            .flat_map(|(kind, count)| vec![*kind; *count])
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 
     #[test]
@@ -180,15 +234,25 @@ mod tests {
 
     #[test]
     fn a_backup_is_not_back_while_its_balancer_obeys_the_drain() {
-        let list = list(vec![Unused::new("web", Backup, "it is a backup"), Unused::by_order()]);
+        let list = list(vec![
+            Unused::new("web", Backup, "it is a backup"),
+            Unused::by_order(),
+        ]);
         assert_eq!(kinds(&list, "web/srv1"), "pending");
     }
 
     #[test]
     fn a_server_is_not_back_while_its_balancer_obeys_an_order_for_its_scope() {
         let mut list = list(Vec::new());
-        let balancers = vec![AtBalancer { unused: vec![Unused::by_order()], ..AtBalancer::default() }];
-        list.backends.push(BackendRow { name: "web/srv1".into(), balancers, ..BackendRow::default() });
+        let balancers = vec![AtBalancer {
+            unused: vec![Unused::by_order()],
+            ..AtBalancer::default()
+        }];
+        list.backends.push(BackendRow {
+            name: "web/srv1".into(),
+            balancers,
+            ..BackendRow::default()
+        });
         assert_eq!(kinds(&list, "web/srv1"), "used, pending");
         assert_eq!(kinds(&list, "api/srv1"), "used");
     }

@@ -5,13 +5,14 @@
 use crate::{
     Cluster, StateType,
     control::{
-        messages::protocol::{ApplyRequest, BACKENDS, DRAINS, FORGETS, LIMIT_RULES, Request, RollStep},
+        messages::protocol::{
+            ApplyRequest, BACKENDS, DRAINS, FORGETS, LIMIT_RULES, Request, RollStep,
+        },
         status::roles,
     },
 };
 
-const READ_ONLY: &str =
-    "this user may only read from the control socket; become the agent's user, or root; nothing was changed";
+const READ_ONLY: &str = "this user may only read from the control socket; become the agent's user, or root; nothing was changed";
 
 /// The rights of a connected client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +24,11 @@ pub(in crate::control) enum ClientAccess {
 }
 
 impl ClientAccess {
-    pub(in crate::control) fn check(self, request: &Request, cluster: &Cluster) -> Result<(), String> {
+    pub(in crate::control) fn check(
+        self,
+        request: &Request,
+        cluster: &Cluster,
+    ) -> Result<(), String> {
         match Action::of(request) {
             Action::Read => Ok(()),
             Action::Manage if self == Self::Full => Ok(()),
@@ -36,11 +41,15 @@ impl ClientAccess {
         }
     }
 
-    pub(in crate::control) fn check_write(self, state_type: &str, cluster: &Cluster) -> Result<(), String> {
+    pub(in crate::control) fn check_write(
+        self,
+        state_type: &str,
+        cluster: &Cluster,
+    ) -> Result<(), String> {
         match self {
-            Self::Full => {
-                cluster.check_grant(&StateType::from(state_type)).map_err(|error| error.to_string())
-            }
+            Self::Full => cluster
+                .check_grant(&StateType::from(state_type))
+                .map_err(|error| error.to_string()),
             Self::ReadOnly => Err(READ_ONLY.into()),
         }
     }

@@ -122,7 +122,11 @@ impl ControlClient {
     }
 
     pub(in crate::control) async fn is_gone(&self) -> bool {
-        self.0.get_ref().ready(Interest::WRITABLE).await.is_ok_and(Ready::is_write_closed)
+        self.0
+            .get_ref()
+            .ready(Interest::WRITABLE)
+            .await
+            .is_ok_and(Ready::is_write_closed)
     }
 }
 

@@ -30,7 +30,9 @@ impl PathLock {
             let file = files::open_lock(&path)?;
             let opened = file.metadata()?;
             if opened.uid() != me() {
-                return Err(io::Error::other("another user owns the .binding file next to it"));
+                return Err(io::Error::other(
+                    "another user owns the .binding file next to it",
+                ));
             }
             retry_on_intr(|| flock(&file, FlockOperation::LockExclusive))?;
             // The previous holder has removed its file.

@@ -18,7 +18,9 @@ impl RefusalLog {
     /// Logs the answer if it is a refusal. The request's other fields are left out, since a value may be a secret.
     pub(in crate::control) fn note(&self, cluster: &Cluster, answer: &Value) {
         let Some(request) = &self.0 else { return };
-        let Some(why) = answer["error"].as_str().or(answer["refusal"].as_str()) else { return };
+        let Some(why) = answer["error"].as_str().or(answer["refusal"].as_str()) else {
+            return;
+        };
         tracing::debug!(
             target: "phalanx::control",
             node = %cluster.node_id(),

@@ -81,8 +81,14 @@ impl ControlSocket {
         let (socket, _lock) = bind(path, readers)?;
         // Only the file's mode keeps strangers from reading, so the socket listens after that is set.
         let opened = set_access(path, readers).and_then(|inode| {
-            let listener = listen(socket).map_err(|error| unusable(path, "it cannot be opened", &error))?;
-            Ok(Self { listener, path: path.into(), inode, has_readers: readers.is_some() })
+            let listener =
+                listen(socket).map_err(|error| unusable(path, "it cannot be opened", &error))?;
+            Ok(Self {
+                listener,
+                path: path.into(),
+                inode,
+                has_readers: readers.is_some(),
+            })
         });
         if opened.is_err() {
             let _ = files::remove(path); // the next agent would replace it
@@ -136,7 +142,10 @@ impl ControlSocket {
                 },
                 () = service.stopped() => break,
             };
-            let fault = match self.access_of(&stream).and_then(|access| Ok((access, room.take(access)?))) {
+            let fault = match self
+                .access_of(&stream)
+                .and_then(|access| Ok((access, room.take(access)?)))
+            {
                 Ok((access, place)) => {
                     let service = service.clone();
                     clients.spawn(boxed(async move {
@@ -194,7 +203,10 @@ struct ClientSlots {
 
 impl ClientSlots {
     fn new() -> Self {
-        Self { full: Semaphore::new(CLIENTS_MAX).into(), read_only: Semaphore::new(READERS_MAX).into() }
+        Self {
+            full: Semaphore::new(CLIENTS_MAX).into(),
+            read_only: Semaphore::new(READERS_MAX).into(),
+        }
     }
 
     fn take(&self, access: ClientAccess) -> Result<OwnedSemaphorePermit, String> {
@@ -248,8 +260,7 @@ fn set_access(path: &Path, readers: Option<u32>) -> Result<u64, Error> {
     let unset = |error| unusable(path, "its mode cannot be set", &error);
     let file = fs::symlink_metadata(path).map_err(unset)?;
     if readers.is_some() && me() == OVERFLOW_USER {
-        let fault =
-            "in a user namespace, readers look like the user nobody; run the program as a user of its own";
+        let fault = "in a user namespace, readers look like the user nobody; run the program as a user of its own";
         return Err(faulty(path, fault.into()));
     }
     // A sandbox may forbid the call, so it is made only if needed.
@@ -262,7 +273,10 @@ fn set_access(path: &Path, readers: Option<u32>) -> Result<u64, Error> {
         };
         given.map_err(|error| {
             let remedy = "add this user to the group, and allow chown in its sandbox";
-            faulty(path, format!("it cannot be opened to group {group} ({error}); {remedy}"))
+            faulty(
+                path,
+                format!("it cannot be opened to group {group} ({error}); {remedy}"),
+            )
         })?;
     }
     files::set_mode(path, if readers.is_some() { 0o660 } else { 0o600 }).map_err(unset)?;
@@ -276,7 +290,8 @@ fn listen(socket: Socket) -> io::Result<UnixListener> {
 }
 
 fn missing_dir(path: &Path) -> Option<&Path> {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.exists())
+    path.parent()
+        .filter(|dir| !dir.as_os_str().is_empty() && !dir.exists())
 }
 
 fn unusable(path: &Path, what: &str, error: &io::Error) -> Error {
@@ -284,23 +299,35 @@ fn unusable(path: &Path, what: &str, error: &io::Error) -> Error {
 }
 
 fn faulty(path: &Path, fault: String) -> Error {
-    Error::Socket { path: path.into(), fault }
+    Error::Socket {
+        path: path.into(),
+        fault,
+    }
 }
 
 /// Removes a stale socket. Fails if a process listens there, or if the file is not a socket.
 fn remove_stale(path: &Path) -> Result<(), Error> {
     let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
     if !is_socket {
-        return Err(faulty(path, "the file there is not a socket; name another path".into()));
+        return Err(faulty(
+            path,
+            "the file there is not a socket; name another path".into(),
+        ));
     }
     match net::UnixStream::connect(path) {
-        Err(error) if error.kind() == ErrorKind::ConnectionRefused => files::remove(path).map_err(|error| {
-            faulty(path, format!("the stale socket cannot be removed ({error}); remove it"))
-        }),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => {
-            Err(faulty(path, format!("another user's program may listen there ({error}); name another path")))
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+            files::remove(path).map_err(|error| {
+                faulty(
+                    path,
+                    format!("the stale socket cannot be removed ({error}); remove it"),
+                )
+            })
         }
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(faulty(
+            path,
+            format!("another user's program may listen there ({error}); name another path"),
+        )),
         Ok(_) => Err(Error::SocketTaken { path: path.into() }),
     }
 }
@@ -312,7 +339,11 @@ async fn refuse(stream: UnixStream, fault: String) {
 }
 
 /// Answers a client's requests in order, until it disconnects or the service stops.
-async fn serve_client(mut client: ControlClient, access: ClientAccess, service: &Service) -> io::Result<()> {
+async fn serve_client(
+    mut client: ControlClient,
+    access: ClientAccess,
+    service: &Service,
+) -> io::Result<()> {
     let mut state = ClientState::default();
     let mut stopped = std::pin::pin!(service.stopped());
     loop {
@@ -323,7 +354,9 @@ async fn serve_client(mut client: ControlClient, access: ClientAccess, service: 
         }
         if access == ClientAccess::Full
             && for_operator(
-                client.answer_arrived(|input, answers| answer_sets(service.cluster(), input, answers)),
+                client.answer_arrived(|input, answers| {
+                    answer_sets(service.cluster(), input, answers)
+                }),
             )
             .await?
         {
@@ -340,7 +373,14 @@ async fn serve_client(mut client: ControlClient, access: ClientAccess, service: 
         };
         match request? {
             Ok(request) => {
-                for_operator(dispatch::answer(request, access, service, &mut client, &mut state)).await?;
+                for_operator(dispatch::answer(
+                    request,
+                    access,
+                    service,
+                    &mut client,
+                    &mut state,
+                ))
+                .await?;
             }
             Err(fault) => client.send(&failure(&fault)).await?,
         }
@@ -374,18 +414,32 @@ mod tests {
         let lock = PathLock::take(&path).unwrap();
         let same = path.clone();
         let mut second = tokio::task::spawn_blocking(move || ControlSocket::open(&same).map(drop));
-        assert!(timeout(Duration::from_millis(100), &mut second).await.is_err());
+        assert!(
+            timeout(Duration::from_millis(100), &mut second)
+                .await
+                .is_err()
+        );
         fs::remove_file(&path).unwrap();
         let _first = net::UnixListener::bind(&path).unwrap();
         drop(lock);
-        assert!(matches!(second.await.unwrap(), Err(Error::SocketTaken { .. })));
+        assert!(matches!(
+            second.await.unwrap(),
+            Err(Error::SocketTaken { .. })
+        ));
         net::UnixStream::connect(&path).unwrap();
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no lock file stays");
+        assert_eq!(
+            fs::read_dir(dir.path()).unwrap().count(),
+            1,
+            "no lock file stays"
+        );
     }
 
     #[test]
     fn repeated_events_are_logged_at_powers_of_ten() {
         let mut rarely = LogLimit::default();
-        assert_eq!((0..5_000).filter_map(|_| rarely.note()).collect::<Vec<_>>(), [1, 10, 100, 1_000]);
+        assert_eq!(
+            (0..5_000).filter_map(|_| rarely.note()).collect::<Vec<_>>(),
+            [1, 10, 100, 1_000]
+        );
     }
 }

@@ -48,7 +48,12 @@ impl SourceCandidate {
     /// Creates a candidate that has claimed nothing.
     #[must_use]
     pub fn new(service: &Service, name: &str) -> Self {
-        Self { service: service.clone(), name: name.into(), claimed_at: None, shared: None }
+        Self {
+            service: service.clone(),
+            name: name.into(),
+            claimed_at: None,
+            shared: None,
+        }
     }
 
     /// Shares this node's condition, given the size of its last answer or the fault, and a writer's `trouble`. Returns the
@@ -62,18 +67,38 @@ impl SourceCandidate {
         };
         let cluster = self.service.cluster();
         let now = clock::monotonic();
-        self.claimed_at = if state == SourceState::Writing { self.claimed_at.or(Some(now)) } else { None };
-        let record = SourceRecord { state, why, found: answer.ok() };
-        if self.shared.as_ref().is_none_or(|(shared, at)| *shared != record || at.elapsed() >= RENEW_AFTER) {
-            let options = Options { ttl: Some(LASTS), urgent: true };
-            let written =
-                cluster.broadcast_with(BuiltIn::SourceClaim.state_type(), &self.name, &record, options);
+        self.claimed_at = if state == SourceState::Writing {
+            self.claimed_at.or(Some(now))
+        } else {
+            None
+        };
+        let record = SourceRecord {
+            state,
+            why,
+            found: answer.ok(),
+        };
+        if self
+            .shared
+            .as_ref()
+            .is_none_or(|(shared, at)| *shared != record || at.elapsed() >= RENEW_AFTER)
+        {
+            let options = Options {
+                ttl: Some(LASTS),
+                urgent: true,
+            };
+            let written = cluster.broadcast_with(
+                BuiltIn::SourceClaim.state_type(),
+                &self.name,
+                &record,
+                options,
+            );
             self.shared = written.is_ok().then_some((record, now));
         }
         if self.shared.is_none() {
             self.claimed_at = None; // the other nodes have not been told of the claim
         }
-        self.claimed_at.filter(|at| at.elapsed() >= SETTLES || cluster.cluster_size() == 1)
+        self.claimed_at
+            .filter(|at| at.elapsed() >= SETTLES || cluster.cluster_size() == 1)
     }
 
     fn obstacle(&self) -> Option<String> {
@@ -100,15 +125,23 @@ impl SourceCandidate {
                 && row.node_id != own.1
                 && (row.state != SourceState::Writing, &row.node_id) < (own.0, &own.1)
         };
-        let rivals: Vec<_> = rows(cluster, Some(&self.name)).into_iter().filter(outranks).collect();
+        let rivals: Vec<_> = rows(cluster, Some(&self.name))
+            .into_iter()
+            .filter(outranks)
+            .collect();
         if rivals.is_empty() || cluster.config().roles != Roles::Enforce {
             return rivals.is_empty();
         }
         // Any member can write a claim, but only one with the grant can act on it.
         let may_write = |roles: &RolesStatus, node: &NodeId| {
-            roles.members.get(node).is_some_and(|member| member.grants.may_write(BACKENDS))
+            roles
+                .members
+                .get(node)
+                .is_some_and(|member| member.grants.may_write(BACKENDS))
         };
-        cluster.roles().is_ok_and(|roles| !rivals.iter().any(|rival| may_write(&roles, &rival.node_id)))
+        cluster
+            .roles()
+            .is_ok_and(|roles| !rivals.iter().any(|rival| may_write(&roles, &rival.node_id)))
     }
 }
 
@@ -120,7 +153,13 @@ fn rows(cluster: &Cluster, only: Option<&str>) -> Vec<SourceRow> {
             && (cluster.is_alive(&record.source_node) || cluster.is_suspected(&record.source_node))
             && let Ok(SourceRecord { state, why, found }) = record.value.decode_compact()
         {
-            rows.push(SourceRow { source: record.key, node_id: record.source_node, state, why, found });
+            rows.push(SourceRow {
+                source: record.key,
+                node_id: record.source_node,
+                state,
+                why,
+                found,
+            });
         }
     });
     rows
@@ -128,13 +167,18 @@ fn rows(cluster: &Cluster, only: Option<&str>) -> Vec<SourceRow> {
 
 pub(in crate::control) fn list(cluster: &Cluster) -> SourceList {
     let mut sources = rows(cluster, None);
-    sources.cold_sort_by(|a, b| (&a.source, a.state, &a.node_id).cmp(&(&b.source, b.state, &b.node_id)));
+    sources.cold_sort_by(|a, b| {
+        (&a.source, a.state, &a.node_id).cmp(&(&b.source, b.state, &b.node_id))
+    });
     SourceList { sources }
 }
 
 /// The names of the sources that some live node runs.
 pub(in crate::control) fn running(cluster: &Cluster) -> BTreeSet<String> {
-    rows(cluster, None).into_iter().map(|row| row.source).collect()
+    rows(cluster, None)
+        .into_iter()
+        .map(|row| row.source)
+        .collect()
 }
 
 /// The names of the sources that no node can write, or whose writer cannot follow its answer.
@@ -143,11 +187,17 @@ pub(in crate::control) fn troubles(cluster: &Cluster) -> Vec<String> {
     for row in list(cluster).sources {
         best.entry(row.source).or_insert(row.why);
     }
-    best.into_iter().filter(|(_, why)| !why.is_empty()).map(|(name, _)| name).collect()
+    best.into_iter()
+        .filter(|(_, why)| !why.is_empty())
+        .map(|(name, _)| name)
+        .collect()
 }
 
 /// The names of the sources that only nodes without the grants run.
-pub(in crate::control) fn without_grant(cluster: &Cluster, roles: &RolesStatus) -> BTreeSet<String> {
+pub(in crate::control) fn without_grant(
+    cluster: &Cluster,
+    roles: &RolesStatus,
+) -> BTreeSet<String> {
     let mut names = running(cluster);
     for row in rows(cluster, None) {
         let grants = roles.members.get(&row.node_id).map(|member| &member.grants);

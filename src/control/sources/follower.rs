@@ -68,9 +68,15 @@ impl SourceFollower {
     /// The IP addresses of the source's listed backends.
     #[must_use]
     pub fn listed_addresses(&self) -> Vec<SocketAddr> {
-        let Ok(fleet) = self.service.fleet() else { return Vec::new() };
+        let Ok(fleet) = self.service.fleet() else {
+            return Vec::new();
+        };
         fleet.backends().select(|_, it| {
-            if it.owner == self.owner { it.entry.address.as_ref()?.parse().ok() } else { None }
+            if it.owner == self.owner {
+                it.entry.address.as_ref()?.parse().ok()
+            } else {
+                None
+            }
         })
     }
 
@@ -85,7 +91,9 @@ impl SourceFollower {
     pub async fn step(&mut self, found: &[DeclaredBackend]) -> bool {
         self.troubles.clear();
         let service = self.service.clone();
-        let Ok(fleet) = service.fleet() else { return false };
+        let Ok(fleet) = service.fleet() else {
+            return false;
+        };
         match self.try_step(fleet, found).await {
             Ok(has_more) => has_more,
             Err(error) => {
@@ -97,18 +105,22 @@ impl SourceFollower {
 
     async fn try_step(&mut self, fleet: &Fleet, found: &[DeclaredBackend]) -> Result<bool, Error> {
         let wanted: BTreeSet<_> = found.iter().map(|backend| backend.name.as_str()).collect();
-        let Some(has_added) = self.add(fleet, found)? else { return Ok(false) };
-        let gone = fleet
-            .backends()
-            .select(|name, it| (it.owner == self.owner && !wanted.contains(name)).then(|| name.to_owned()));
+        let Some(has_added) = self.add(fleet, found)? else {
+            return Ok(false);
+        };
+        let gone = fleet.backends().select(|name, it| {
+            (it.owner == self.owner && !wanted.contains(name)).then(|| name.to_owned())
+        });
         let has_undrained = self.undrain(fleet, &wanted, &gone)?;
-        self.draining.retain(|name, _| gone.binary_search(name).is_ok());
+        self.draining
+            .retain(|name, _| gone.binary_search(name).is_ok());
         // The replacements reach the balancers before the drains do.
         if has_added || has_undrained {
             return Ok(true);
         }
-        let (draining, in_use): (Vec<_>, Vec<_>) =
-            gone.into_iter().partition(|name| fleet.drains().status(name).state != DrainState::Active);
+        let (draining, in_use): (Vec<_>, Vec<_>) = gone
+            .into_iter()
+            .partition(|name| fleet.drains().status(name).state != DrainState::Active);
         self.remove(fleet, &draining)?;
         let has_drained = self.drain(fleet, in_use, found.is_empty()).await?;
         Ok(has_drained || !draining.is_empty() || !self.lingering.is_empty())
@@ -123,10 +135,19 @@ impl SourceFollower {
             if old.owner != self.owner && list_plan::is_declared(&old) {
                 foreign.push(backend.name.clone());
             } else {
-                writes.extend(list_plan::declare(fleet, &backend.name, old, backend.entry(), &self.owner));
+                writes.extend(list_plan::declare(
+                    fleet,
+                    &backend.name,
+                    old,
+                    backend.entry(),
+                    &self.owner,
+                ));
             }
         }
-        self.note("listed by hand, by a file or by another source, and left alone", &foreign);
+        self.note(
+            "listed by hand, by a file or by another source, and left alone",
+            &foreign,
+        );
         if let Err(fault) = fleet.backends().check_room(&writes) {
             self.troubles.push(fault);
             return Ok(None);
@@ -136,14 +157,26 @@ impl SourceFollower {
     }
 
     /// Cancels this source's drains of the backends that have returned, or were removed. Returns whether one has returned.
-    fn undrain(&mut self, fleet: &Fleet, wanted: &BTreeSet<&str>, gone: &[String]) -> Result<bool, Error> {
+    fn undrain(
+        &mut self,
+        fleet: &Fleet,
+        wanted: &BTreeSet<&str>,
+        gone: &[String],
+    ) -> Result<bool, Error> {
         let cluster = self.service.cluster();
         let earlier = std::mem::take(&mut self.lingering);
         let mut has_returned = false;
-        for (name, view) in
-            fleet.drains().all().into_iter().filter(|(name, _)| gone.binary_search(name).is_err())
+        for (name, view) in fleet
+            .drains()
+            .all()
+            .into_iter()
+            .filter(|(name, _)| gone.binary_search(name).is_err())
         {
-            for order in view.orders.iter().filter(|order| order.drain.who == self.author) {
+            for order in view
+                .orders
+                .iter()
+                .filter(|order| order.drain.who == self.author)
+            {
                 let since = earlier.get(&name).copied().unwrap_or_else(clock::monotonic);
                 let is_wanted = wanted.contains(name.as_str());
                 if is_wanted || since.elapsed() >= DRAIN_LINGERS {
@@ -162,7 +195,10 @@ impl SourceFollower {
     fn remove(&mut self, fleet: &Fleet, draining: &[String]) -> Result<(), Error> {
         let mut writes = Vec::new();
         for name in draining {
-            let since = self.draining.entry(name.clone()).or_insert_with(clock::monotonic);
+            let since = self
+                .draining
+                .entry(name.clone())
+                .or_insert_with(clock::monotonic);
             if fleet.look(name).state == BackendState::Ready {
                 *since = clock::monotonic(); // this node holds the drain, so it has not begun
                 continue;
@@ -189,25 +225,46 @@ impl SourceFollower {
 
     /// Drains these backends, unless no working one would remain. Without a floor, an empty answer may empty the pool.
     /// Returns whether there was one to drain.
-    async fn drain(&mut self, fleet: &Fleet, names: Vec<String>, is_empty: bool) -> Result<bool, Error> {
-        let (mut ready, unused): (Vec<_>, Vec<_>) =
-            names.into_iter().partition(|name| fleet.look(name).state == BackendState::Ready);
+    async fn drain(
+        &mut self,
+        fleet: &Fleet,
+        names: Vec<String>,
+        is_empty: bool,
+    ) -> Result<bool, Error> {
+        let (mut ready, unused): (Vec<_>, Vec<_>) = names
+            .into_iter()
+            .partition(|name| fleet.look(name).state == BackendState::Ready);
         let taken = ready.iter().map(|name| (name.clone(), None)).collect();
-        let change = PoolChange { taken, ..PoolChange::default() };
-        let (margins, _) =
-            fleet.margins_everywhere(self.service.cluster(), &change, FloorAnswers::default()).await;
-        if margins.iter().any(|margin| margin.is_last && (margin.floor > 0 || !is_empty)) {
+        let change = PoolChange {
+            taken,
+            ..PoolChange::default()
+        };
+        let (margins, _) = fleet
+            .margins_everywhere(self.service.cluster(), &change, FloorAnswers::default())
+            .await;
+        if margins
+            .iter()
+            .any(|margin| margin.is_last && (margin.floor > 0 || !is_empty))
+        {
             self.note("gone, but kept by the floor", &ready);
             ready.clear();
         }
         // A new order would replace the one that an operator has given while the nodes were asked.
-        for name in unused.iter().chain(&ready).filter(|name| fleet.drains().status(name).orders.is_empty()) {
+        for name in unused
+            .iter()
+            .chain(&ready)
+            .filter(|name| fleet.drains().status(name).orders.is_empty())
+        {
             let entry = fleet.backends().get(name).unwrap_or_default();
             // The floor does not bound a removal. But a backend that fails here may be all that works elsewhere.
             let drain = Drain {
                 below_floor: ready.binary_search(name).is_ok(),
                 pools: entry.pools().map(Into::into).collect(),
-                ..Drain::new(entry.pool.unwrap_or_default(), &self.author, "it has left its source")
+                ..Drain::new(
+                    entry.pool.unwrap_or_default(),
+                    &self.author,
+                    "it has left its source",
+                )
             };
             fleet.drains().start(name, drain)?;
             self.draining.remove(name);
@@ -217,8 +274,13 @@ impl SourceFollower {
 
     fn note(&mut self, trouble: &str, names: &[String]) {
         if let [first, others @ ..] = names {
-            let more = if others.is_empty() { "is".into() } else { format!("and {} more are", others.len()) };
-            self.troubles.push(format!("{} {more} {trouble}", shown::bare(first)));
+            let more = if others.is_empty() {
+                "is".into()
+            } else {
+                format!("and {} more are", others.len())
+            };
+            self.troubles
+                .push(format!("{} {more} {trouble}", shown::bare(first)));
         }
     }
 }

@@ -25,7 +25,10 @@ use crate::{
 };
 
 /// Lists all backends, or only one, with the open connections at each balancer.
-pub(in crate::control) async fn all(service: &Service, only: Option<&str>) -> Result<BackendList, Refusal> {
+pub(in crate::control) async fn all(
+    service: &Service,
+    only: Option<&str>,
+) -> Result<BackendList, Refusal> {
     let fleet = service.fleet()?;
     let seen = service.shared.everywhere.ask(fleet).await?;
     let records = BalancerRecords::of(service.cluster(), fleet);
@@ -35,7 +38,11 @@ pub(in crate::control) async fn all(service: &Service, only: Option<&str>) -> Re
             targets::known(service, name, false).await?;
             [name.to_owned()].into()
         }
-        None => fleet.look_at_all().into_keys().chain(seen.names()).collect(),
+        None => fleet
+            .look_at_all()
+            .into_keys()
+            .chain(seen.names())
+            .collect(),
     };
     let mut pools = BTreeMap::<&str, BTreeSet<String>>::new();
     for (pool, members) in seen.balancers().flat_map(|(.., view)| &view.members) {
@@ -48,9 +55,13 @@ pub(in crate::control) async fn all(service: &Service, only: Option<&str>) -> Re
     for name in &names {
         let mut view = fleet.look(name);
         let mut balancers = seen.of(name, view.drain.as_ref());
-        let open = balancers.iter().map(|at| at.open).reduce(u64::saturating_add);
+        let open = balancers
+            .iter()
+            .map(|at| at.open)
+            .reduce(u64::saturating_add);
         for at in &mut balancers {
-            at.kept = !at.obeys && at.why_unused().is_none() && records.is_kept_at(&at.node_id, &view);
+            at.kept =
+                !at.obeys && at.why_unused().is_none() && records.is_kept_at(&at.node_id, &view);
         }
         // The record of a node that cannot be asked has its exceptions too.
         let of_records = unused.get(name).into_iter().flatten();
@@ -67,7 +78,8 @@ pub(in crate::control) async fn all(service: &Service, only: Option<&str>) -> Re
             records.replace_verdict(&mut view);
         }
         let mut row = described(view, fleet.backends().listing(name), only.is_some());
-        row.pools.extend(pools.get(name.as_str()).into_iter().flatten().cloned());
+        row.pools
+            .extend(pools.get(name.as_str()).into_iter().flatten().cloned());
         row.open = open;
         row.balancers = balancers;
         add_use(&mut row);
@@ -76,11 +88,17 @@ pub(in crate::control) async fn all(service: &Service, only: Option<&str>) -> Re
         {
             row.why = format!("no balancer has pool {pool}");
         }
-        row.balancers.extend(balancers::unanswered(&records, &fleet.drains().status(name), &seen));
+        row.balancers.extend(balancers::unanswered(
+            &records,
+            &fleet.drains().status(name),
+            &seen,
+        ));
         backends.push(row);
     }
     Ok(BackendList {
-        summary: only.is_none().then(|| summary::of_list(service.cluster(), fleet, &backends)),
+        summary: only
+            .is_none()
+            .then(|| summary::of_list(service.cluster(), fleet, &backends)),
         backends,
         silent: seen.silent.clone(),
         current: fleet.is_current(),
@@ -100,13 +118,27 @@ fn described(mut view: BackendView, listing: Listing, is_whole: bool) -> Backend
         let Some(author) = author else { continue };
         let at = author.time();
         // This node knows only when it has learnt of the order, which may be its own start.
-        if view.state == BackendState::Disabled && (field == "disabled" || view.entry.disabled.is_none()) {
+        if view.state == BackendState::Disabled
+            && (field == "disabled" || view.entry.disabled.is_none())
+        {
             view.since = Some(at);
         }
-        authors.insert(field.into(), AuthorPart { who: author.who, given_at: moment(at) });
+        authors.insert(
+            field.into(),
+            AuthorPart {
+                who: author.who,
+                given_at: moment(at),
+            },
+        );
     }
-    let mut row = if is_whole { whole(&view) } else { readable_as(&brief(&view)) };
-    row.since_ago = view.since.map(|since| millis(since.elapsed().unwrap_or_default()));
+    let mut row = if is_whole {
+        whole(&view)
+    } else {
+        readable_as(&brief(&view))
+    };
+    row.since_ago = view
+        .since
+        .map(|since| millis(since.elapsed().unwrap_or_default()));
     row.pools = view.entry.pools().map(Into::into).collect();
     row.authors = authors;
     if let EntryOwner::Source(source) = listing.owner {
@@ -123,11 +155,18 @@ fn add_use(row: &mut BackendRow) {
             places.entry(why).or_default().push(at.place());
         }
     }
-    let is_ordered = !matches!(row.state, BackendState::Ready | BackendState::Down | BackendState::Broken);
+    let is_ordered = !matches!(
+        row.state,
+        BackendState::Ready | BackendState::Down | BackendState::Broken
+    );
     if is_ordered || places.is_empty() {
         return;
     }
-    let used = row.balancers.iter().filter(|at| at.why_unused().is_none() && !at.silent).count();
+    let used = row
+        .balancers
+        .iter()
+        .filter(|at| at.why_unused().is_none() && !at.silent)
+        .count();
     row.used_at = Some(used);
     let fails = |at: &AtBalancer| {
         at.unusable.is_some() || at.unused.iter().any(|it| it.cause == UnusedCause::Failing)
@@ -140,7 +179,11 @@ fn add_use(row: &mut BackendRow) {
         return;
     }
     let mut parts = vec![format!("at {used} of {}", row.balancers.len())];
-    parts.extend(places.iter().map(|(why, places)| format!("{}: {why}", listed(places))));
+    parts.extend(
+        places
+            .iter()
+            .map(|(why, places)| format!("{}: {why}", listed(places))),
+    );
     if !row.why.is_empty() {
         parts.push(row.why.clone());
     }
@@ -150,7 +193,13 @@ fn add_use(row: &mut BackendRow) {
 /// A backend with each node's observation.
 fn whole(view: &BackendView) -> BackendRow {
     let mut row: BackendRow = readable_as(view);
-    for (shown, opinion) in row.health.opinions.iter_mut().flatten().zip(&view.health.opinions) {
+    for (shown, opinion) in row
+        .health
+        .opinions
+        .iter_mut()
+        .flatten()
+        .zip(&view.health.opinions)
+    {
         // Records store this time as a number.
         let checked = opinion.health.last_check;
         shown.health.last_check = moment(checked).into();
@@ -162,7 +211,11 @@ fn whole(view: &BackendView) -> BackendRow {
 /// A backend without per-node detail.
 pub(in crate::control) fn brief(view: &BackendView) -> Value {
     let mut fields = plain(view);
-    for (part, detail) in [("health", "opinions"), ("circuit", "opinions"), ("drain", "nodes")] {
+    for (part, detail) in [
+        ("health", "opinions"),
+        ("circuit", "opinions"),
+        ("drain", "nodes"),
+    ] {
         if let Value::Object(part) = &mut fields[part] {
             part.remove(detail);
         }

@@ -8,7 +8,8 @@ use crate::{
     DirectFault, Error, NodeId,
     control::messages::answers::{AtBalancer, UnreadBalancer},
     lb::{
-        BalancerView, Carried, DrainView, Fleet, PoolServer, external::Unused, steering::hold_of_all_drains,
+        BalancerView, Carried, DrainView, Fleet, PoolServer, external::Unused,
+        steering::hold_of_all_drains,
     },
     util::{clock, cold::ColdSort as _},
 };
@@ -33,7 +34,10 @@ impl OpenCache {
         *self.0.lock().await = None;
     }
 
-    pub(in crate::control) async fn ask(&self, fleet: &Fleet) -> Result<Arc<BalancerReports>, Error> {
+    pub(in crate::control) async fn ask(
+        &self,
+        fleet: &Fleet,
+    ) -> Result<Arc<BalancerReports>, Error> {
         let mut last = self.0.lock().await;
         if let Some((at, seen)) = &*last
             && at.elapsed() < FRESH
@@ -58,15 +62,22 @@ impl BalancerReports {
                     seen.nodes.insert(node, balancers);
                 }
                 // The node has no fleet, or runs an older version.
-                Err(Error::Direct { fault: DirectFault::NoHandler, .. }) => {}
+                Err(Error::Direct {
+                    fault: DirectFault::NoHandler,
+                    ..
+                }) => {}
                 Err(_) => seen.silent.push(node),
             }
         }
         Ok(seen)
     }
 
-    pub(in crate::control) fn balancers(&self) -> impl Iterator<Item = (&NodeId, &String, &BalancerView)> {
-        self.nodes.iter().flat_map(|(node, all)| all.iter().map(move |(name, view)| (node, name, view)))
+    pub(in crate::control) fn balancers(
+        &self,
+    ) -> impl Iterator<Item = (&NodeId, &String, &BalancerView)> {
+        self.nodes
+            .iter()
+            .flat_map(|(node, all)| all.iter().map(move |(name, view)| (node, name, view)))
     }
 
     /// Says why a node's balancers obey no order, if the node observes or is frozen. Its record may lag behind this.
@@ -76,25 +87,37 @@ impl BalancerReports {
     }
 
     pub(in crate::control) fn unread(&self) -> impl Iterator<Item = UnreadBalancer> {
-        self.balancers().filter(|(.., view)| view.is_unread()).map(|(node, name, view)| UnreadBalancer {
-            place: format!("{node}/{name}"),
-            why: view.status().why,
-            pools: view.pools.clone(),
-        })
+        self.balancers()
+            .filter(|(.., view)| view.is_unread())
+            .map(|(node, name, view)| UnreadBalancer {
+                place: format!("{node}/{name}"),
+                why: view.status().why,
+                pools: view.pools.clone(),
+            })
     }
 
     /// The backends of all balancers, with repetitions.
     pub(in crate::control) fn names(&self) -> impl Iterator<Item = String> {
-        self.balancers().flat_map(|(.., view)| view.carried.keys().cloned())
+        self.balancers()
+            .flat_map(|(.., view)| view.carried.keys().cloned())
     }
 
     /// The balancers that have a backend. With its `drain`, each has its answer, and those that may have it count too.
-    pub(in crate::control) fn of(&self, backend: &str, drain: Option<&DrainView>) -> Vec<AtBalancer> {
+    pub(in crate::control) fn of(
+        &self,
+        backend: &str,
+        drain: Option<&DrainView>,
+    ) -> Vec<AtBalancer> {
         let mut all = Vec::new();
         let order = drain.and_then(|drain| drain.orders.last());
         for (node, balancer, view) in self.balancers() {
-            let is_concerned = order.is_some_and(|order| !view.is_unconcerned(backend, &order.drain));
-            let answer = if is_concerned { view.answer(backend) } else { None };
+            let is_concerned =
+                order.is_some_and(|order| !view.is_unconcerned(backend, &order.drain));
+            let answer = if is_concerned {
+                view.answer(backend)
+            } else {
+                None
+            };
             let carried = match view.carried.get(backend) {
                 Some(carried) => *carried,
                 None if answer.is_some() => Carried::default(),
@@ -123,7 +146,14 @@ impl BalancerReports {
     }
 }
 
-fn servers_named<'a>(view: &'a BalancerView, name: &'a str) -> impl Iterator<Item = &'a PoolServer> {
-    let first = view.servers.partition_point(|server| server.name.as_str() < name);
-    view.servers[first..].iter().take_while(move |server| server.name == name)
+fn servers_named<'a>(
+    view: &'a BalancerView,
+    name: &'a str,
+) -> impl Iterator<Item = &'a PoolServer> {
+    let first = view
+        .servers
+        .partition_point(|server| server.name.as_str() < name);
+    view.servers[first..]
+        .iter()
+        .take_while(move |server| server.name == name)
 }

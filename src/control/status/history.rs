@@ -41,25 +41,33 @@ impl History {
         let kept = Kept::default();
         let events = Arc::clone(&kept);
         let subscription =
-            cluster.driver().subscribe_without_records(Box::new(move |event: &ClusterEvent| {
-                keep(&events, of_event(event));
-                if event.kind == EventKind::ClusterHandedOver {
-                    end.send_replace(true);
-                }
-            }));
-        Self { kept, subscriptions: vec![subscription] }
+            cluster
+                .driver()
+                .subscribe_without_records(Box::new(move |event: &ClusterEvent| {
+                    keep(&events, of_event(event));
+                    if event.kind == EventKind::ClusterHandedOver {
+                        end.send_replace(true);
+                    }
+                }));
+        Self {
+            kept,
+            subscriptions: vec![subscription],
+        }
     }
 
     /// Also records changes of backend state.
     pub(in crate::control) fn follow(&mut self, fleet: &Fleet) {
         let kept = Arc::clone(&self.kept);
-        self.subscriptions.push(follow(fleet.look_at_changes(), move |change: &Change<BackendView>| {
-            if let Change::Changed { old, new, .. } = change
-                && let Some(event) = event(old.as_deref(), new.as_deref())
-            {
-                keep(&kept, event);
-            }
-        }));
+        self.subscriptions.push(follow(
+            fleet.look_at_changes(),
+            move |change: &Change<BackendView>| {
+                if let Change::Changed { old, new, .. } = change
+                    && let Some(event) = event(old.as_deref(), new.as_deref())
+                {
+                    keep(&kept, event);
+                }
+            },
+        ));
     }
 
     /// The last `limit` events, the oldest first.
@@ -79,7 +87,13 @@ impl History {
     pub(in crate::control) fn after(&self, place: usize) -> (usize, Vec<EventRow>) {
         let Events { kept, count } = &*lock(&self.kept);
         let new = count.saturating_sub(place);
-        (*count, kept.iter().skip(kept.len().saturating_sub(new)).cloned().collect())
+        (
+            *count,
+            kept.iter()
+                .skip(kept.len().saturating_sub(new))
+                .cloned()
+                .collect(),
+        )
     }
 }
 
@@ -114,8 +128,17 @@ fn event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<EventRo
         Some(new) if new.why.is_empty() => format!("backend {} is {is}", view.name),
         Some(new) => format!("backend {} is {is}: {}", view.name, new.why),
     };
-    let detail = EventDetail::Backend { backend: view.name.clone(), state: is, was };
-    Some(EventRow { kind: "backend".into(), timestamp: moment(clock::wall_now()), text, detail })
+    let detail = EventDetail::Backend {
+        backend: view.name.clone(),
+        state: is,
+        was,
+    };
+    Some(EventRow {
+        kind: "backend".into(),
+        timestamp: moment(clock::wall_now()),
+        text,
+        detail,
+    })
 }
 
 #[cfg(test)]
@@ -124,17 +147,31 @@ mod tests {
     use crate::control::messages::events::EventSubject;
 
     fn numbered(number: usize) -> EventRow {
-        let detail = EventDetail::Cluster { node_id: None, data: EventSubject::Other("none".into()) };
-        EventRow { kind: String::new(), timestamp: String::new(), text: number.to_string(), detail }
+        let detail = EventDetail::Cluster {
+            node_id: None,
+            data: EventSubject::Other("none".into()),
+        };
+        EventRow {
+            kind: String::new(),
+            timestamp: String::new(),
+            text: number.to_string(),
+            detail,
+        }
     }
 
     fn numbers(events: &[EventRow]) -> Vec<usize> {
-        events.iter().map(|event| event.text.parse().unwrap()).collect()
+        events
+            .iter()
+            .map(|event| event.text.parse().unwrap())
+            .collect()
     }
 
     #[test]
     fn recent_events_are_kept_and_a_follower_gets_each_once() {
-        let history = History { kept: Kept::default(), subscriptions: Vec::new() };
+        let history = History {
+            kept: Kept::default(),
+            subscriptions: Vec::new(),
+        };
         for number in 0..EVENTS_MAX + 3 {
             history.add(numbered(number));
         }

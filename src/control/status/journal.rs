@@ -104,23 +104,44 @@ impl OrderLine {
             // Nodes expire an order by their own clocks, which differ a little from its author's.
             let passed = last.given_at.elapsed().unwrap_or_default() + Duration::from_secs(1);
             let line = Self::undrain(name);
-            if last.drain.deadline.is_some_and(|deadline| passed >= deadline) {
-                return vec![Self { why: "its time is over".into(), author: OrderAuthor::Nobody, ..line }];
+            if last
+                .drain
+                .deadline
+                .is_some_and(|deadline| passed >= deadline)
+            {
+                return vec![Self {
+                    why: "its time is over".into(),
+                    author: OrderAuthor::Nobody,
+                    ..line
+                }];
             }
             let signer = OrderSigner::of::<Drain>(cluster, DRAINS, &drain_key(name, last), None);
             return vec![Self { signer, ..line }];
         }
-        let said = |drain: &Drain| Drain { repeats: None, ..drain.clone() };
-        let is_repeated =
-            |drain: &Drain| drain.repeats.is_some() && old.iter().any(|old| said(&old.drain) == said(drain));
-        let given = new
-            .iter()
-            .filter(|order| old.iter().all(|old| !is_same(old, order)) && !is_repeated(&order.drain));
-        given.map(|order| Self::of_new_drain(cluster, name, order, old)).collect()
+        let said = |drain: &Drain| Drain {
+            repeats: None,
+            ..drain.clone()
+        };
+        let is_repeated = |drain: &Drain| {
+            drain.repeats.is_some() && old.iter().any(|old| said(&old.drain) == said(drain))
+        };
+        let given = new.iter().filter(|order| {
+            old.iter().all(|old| !is_same(old, order)) && !is_repeated(&order.drain)
+        });
+        given
+            .map(|order| Self::of_new_drain(cluster, name, order, old))
+            .collect()
     }
 
     fn of_new_drain(cluster: &Cluster, name: &str, order: &Order, old: &[Order]) -> Self {
-        let Drain { who, why, deadline, close_after, below_floor, .. } = order.drain.clone();
+        let Drain {
+            who,
+            why,
+            deadline,
+            close_after,
+            below_floor,
+            ..
+        } = order.drain.clone();
         let mut what = format!("drain {name}");
         for (option, span) in [("--for", deadline), ("--then-close", close_after)] {
             if let Some(span) = span {
@@ -131,11 +152,26 @@ impl OrderLine {
             what.push_str(" --below-floor");
         }
         // A repeated order keeps its first time. It is news only to a node that had the first one.
-        let is_amendment = old.iter().any(|old| order.drain.repeats == Some(unix_millis(old.given_at)));
-        let at = if is_amendment { clock::wall_now() } else { order.given_at };
-        let author = OrderAuthor::Known { who, node: order.given_through.clone() };
+        let is_amendment = old
+            .iter()
+            .any(|old| order.drain.repeats == Some(unix_millis(old.given_at)));
+        let at = if is_amendment {
+            clock::wall_now()
+        } else {
+            order.given_at
+        };
+        let author = OrderAuthor::Known {
+            who,
+            node: order.given_through.clone(),
+        };
         let signer = OrderSigner::of(cluster, DRAINS, &drain_key(name, order), Some(&order.drain));
-        Self { what, why, at, author, signer }
+        Self {
+            what,
+            why,
+            at,
+            author,
+            signer,
+        }
     }
 
     fn of_changed_entry(
@@ -152,29 +188,56 @@ impl OrderLine {
             found => found,
         };
         let lines = Self::of_entry(name, old.unwrap_or(&empty), new.unwrap_or(&empty));
-        lines.into_iter().map(|line| Self { signer: signer.clone(), ..line }).collect()
+        lines
+            .into_iter()
+            .map(|line| Self {
+                signer: signer.clone(),
+                ..line
+            })
+            .collect()
     }
 
     /// The orders that turn one entry into another. A missing entry is the default.
     pub(in crate::control) fn of_entry(name: &str, old: &Backend, new: &Backend) -> Vec<Self> {
         let line = |what: String| Self::new(what, BACKENDS, name);
-        let place =
-            |entry: &Backend| Backend { weight: None, disabled: None, below_floor: false, ..entry.clone() };
+        let place = |entry: &Backend| Backend {
+            weight: None,
+            disabled: None,
+            below_floor: false,
+            ..entry.clone()
+        };
         let has_moved = place(old) != place(new);
         let mut lines = Vec::new();
         if has_moved && place(new) == Backend::default() {
             return vec![line(format!("backends remove {name}"))];
         } else if has_moved {
             let mut what = format!("backends add {name}");
-            let weight = if old.weight == new.weight { None } else { new.weight.map(|it| it.to_string()) };
-            let pools = new.pools().map(str::to_owned).reduce(|all, pool| all + " --pool " + &pool);
-            for (option, value) in
-                [("", &new.address), ("--pool ", &pools), ("--zone ", &new.zone), ("--weight ", &weight)]
-            {
+            let weight = if old.weight == new.weight {
+                None
+            } else {
+                new.weight.map(|it| it.to_string())
+            };
+            let pools = new
+                .pools()
+                .map(str::to_owned)
+                .reduce(|all, pool| all + " --pool " + &pool);
+            for (option, value) in [
+                ("", &new.address),
+                ("--pool ", &pools),
+                ("--zone ", &new.zone),
+                ("--weight ", &weight),
+            ] {
                 what.extend(value.as_ref().map(|value| format!(" {option}{value}")));
             }
-            what.extend(new.labels.iter().flat_map(|(label, text)| [" --label ", label, "=", text]));
-            let removed = old.labels.keys().filter(|label| new.labels.get(label).is_none());
+            what.extend(
+                new.labels
+                    .iter()
+                    .flat_map(|(label, text)| [" --label ", label, "=", text]),
+            );
+            let removed = old
+                .labels
+                .keys()
+                .filter(|label| new.labels.get(label).is_none());
             what.extend(removed.flat_map(|label| [" --remove-label ", label]));
             lines.push(line(what));
         } else if old.weight != new.weight {
@@ -185,7 +248,10 @@ impl OrderLine {
         }
         match &new.disabled {
             _ if old.disabled == new.disabled => {}
-            Some(why) => lines.push(Self { why: why.clone(), ..line(format!("disable {name}")) }),
+            Some(why) => lines.push(Self {
+                why: why.clone(),
+                ..line(format!("disable {name}"))
+            }),
             None => lines.push(line(format!("enable {name}"))),
         }
         lines
@@ -197,7 +263,10 @@ impl OrderLine {
         _: Option<&LimitRule>,
         new: Option<&LimitRule>,
     ) -> Vec<Self> {
-        vec![Self { signer: OrderSigner::of(cluster, LIMIT_RULES, name, new), ..Self::of_rule(name, new) }]
+        vec![Self {
+            signer: OrderSigner::of(cluster, LIMIT_RULES, name, new),
+            ..Self::of_rule(name, new)
+        }]
     }
 
     pub(in crate::control) fn of_rule(name: &str, rule: Option<&LimitRule>) -> Self {
@@ -210,11 +279,17 @@ impl OrderLine {
 
     /// A rule as `limits set` takes it.
     pub(in crate::control) fn rule_arguments(rule: &LimitRule) -> String {
-        let rate = if rule.is_unlimited() { "unlimited".into() } else { rule.rate.to_string() };
+        let rate = if rule.is_unlimited() {
+            "unlimited".into()
+        } else {
+            rule.rate.to_string()
+        };
         let mut text = format!("{} {rate}", rule.keys);
-        for (is_set, flag) in
-            [(rule.shared, " --shared"), (rule.dry_run, " --dry-run"), (rule.debt, " --debt")]
-        {
+        for (is_set, flag) in [
+            (rule.shared, " --shared"),
+            (rule.dry_run, " --dry-run"),
+            (rule.debt, " --debt"),
+        ] {
             if is_set {
                 text.push_str(flag);
             }
@@ -223,7 +298,11 @@ impl OrderLine {
     }
 
     pub(in crate::control) fn of_apply(changes: usize) -> Self {
-        Self::new(format!("{APPLY}{changes} of the backends and limit rules changed"), NOTES, "")
+        Self::new(
+            format!("{APPLY}{changes} of the backends and limit rules changed"),
+            NOTES,
+            "",
+        )
     }
 
     pub(in crate::control) fn of_forget(node: &NodeId) -> Self {
@@ -238,9 +317,13 @@ impl OrderLine {
 
     /// The line of a reset, `forget` or `apply`, if the change is the note of one.
     fn of_note(cluster: &Cluster, change: StateChange) -> Option<Self> {
-        let StateChange::Put { old, new, .. } = change else { return None };
+        let StateChange::Put { old, new, .. } = change else {
+            return None;
+        };
         let is_adoption = old.is_some_and(|old| old.value == new.value);
-        let is_own_line = [RESET, APPLY, FORGET].iter().any(|word| new.key.starts_with(word));
+        let is_own_line = [RESET, APPLY, FORGET]
+            .iter()
+            .any(|word| new.key.starts_with(word));
         if is_adoption || !is_own_line {
             return None;
         }
@@ -250,7 +333,10 @@ impl OrderLine {
             what: new.key,
             why: String::new(),
             at: note.time(),
-            author: OrderAuthor::Known { who: note.who, node: new.source_node },
+            author: OrderAuthor::Known {
+                who: note.who,
+                node: new.source_node,
+            },
         })
     }
 
@@ -260,15 +346,25 @@ impl OrderLine {
 
     /// Tells all nodes who has given the order. Called after the order, so that a later one has a later version.
     pub(in crate::control) fn note_author(&self, cluster: &Cluster, who: &str) {
-        let note = Author { who: shown::beginning(who, 120), at_ms: unix_millis(self.at) };
-        let options = Options { ttl: Some(NOTE_STAYS), urgent: true };
+        let note = Author {
+            who: shown::beginning(who, 120),
+            at_ms: unix_millis(self.at),
+        };
+        let options = Options {
+            ttl: Some(NOTE_STAYS),
+            urgent: true,
+        };
         let _ = cluster.broadcast_with(StateType::shared(NOTES), self.key(), &note, options); // the line then lacks its author
     }
 }
 
 /// The key of a drain's record.
 pub(in crate::control) fn drain_key(name: &str, order: &Order) -> String {
-    if is_plain(order) { name.into() } else { format!("{name}#{}", order.id) }
+    if is_plain(order) {
+        name.into()
+    } else {
+        format!("{name}#{}", order.id)
+    }
 }
 
 /// Whether two orders are one. The id of a plain record changes when an operator adopts it.
@@ -296,18 +392,30 @@ pub(in crate::control) struct Journal {
 impl Journal {
     pub(in crate::control) fn new() -> Self {
         let (lines, waiting) = mpsc::channel(WAITING_MAX);
-        Self { lines, waiting: waiting.into(), started: clock::wall_now(), subscriptions: Vec::new() }
+        Self {
+            lines,
+            waiting: waiting.into(),
+            started: clock::wall_now(),
+            subscriptions: Vec::new(),
+        }
     }
 
     pub(in crate::control) fn follow_fleet(&mut self, cluster: &Cluster, fleet: &Fleet) {
-        self.subscriptions
-            .push(follow(fleet.backends().changes(), self.callback(cluster, OrderLine::of_changed_entry)));
-        self.subscriptions
-            .push(follow(fleet.drains().changes(), self.callback(cluster, OrderLine::of_drain)));
+        self.subscriptions.push(follow(
+            fleet.backends().changes(),
+            self.callback(cluster, OrderLine::of_changed_entry),
+        ));
+        self.subscriptions.push(follow(
+            fleet.drains().changes(),
+            self.callback(cluster, OrderLine::of_drain),
+        ));
     }
 
     pub(in crate::control) fn follow_rules(&mut self, cluster: &Cluster, rules: &LimitRules) {
-        self.subscriptions.push(follow(rules.changes(), self.callback(cluster, OrderLine::of_changed_rule)));
+        self.subscriptions.push(follow(
+            rules.changes(),
+            self.callback(cluster, OrderLine::of_changed_rule),
+        ));
     }
 
     /// The callback looks the signer up at once, since the record may be replaced while its line waits for a note.
@@ -320,9 +428,10 @@ impl Journal {
         let sender = self.lines.clone();
         move |change| {
             let is_whole = match change {
-                Change::Changed { key, old, new } => {
-                    enqueue(&sender, lines(&cluster, key, old.as_deref(), new.as_deref()))
-                }
+                Change::Changed { key, old, new } => enqueue(
+                    &sender,
+                    lines(&cluster, key, old.as_deref(), new.as_deref()),
+                ),
                 Change::Lagged { .. } => false,
             };
             if !is_whole {
@@ -372,8 +481,8 @@ pub(in crate::control) async fn keep(service: &Service) {
         };
         let started = control.journal.started;
         let (who, node, at) = author(service.cluster(), &line, noticed, started, &mut used).await;
-        let is_settled =
-            started.elapsed().is_ok_and(|age| age >= STARTING) && service.fleet().is_ok_and(Fleet::is_synced);
+        let is_settled = started.elapsed().is_ok_and(|age| age >= STARTING)
+            && service.fleet().is_ok_and(Fleet::is_synced);
         if unix_millis(at) < unix_millis(started) && !is_settled {
             continue;
         }
@@ -385,20 +494,40 @@ pub(in crate::control) async fn keep(service: &Service) {
             let _ = write!(text, ", at {node}");
         }
         // The reason of `disable` ends in its author.
-        let why = line.why.strip_suffix(&format!(" ({who})")).unwrap_or(&line.why);
-        let why = if why.strip_prefix("by ") == Some(&who) { "" } else { why };
+        let why = line
+            .why
+            .strip_suffix(&format!(" ({who})"))
+            .unwrap_or(&line.why);
+        let why = if why.strip_prefix("by ") == Some(&who) {
+            ""
+        } else {
+            why
+        };
         if !why.is_empty() {
             let _ = write!(text, ": {why}");
         }
         let signed = match &line.signer {
-            Some(OrderSigner { node_id, serial }) => format!("{node_id} (certificate {serial}) signed the "),
+            Some(OrderSigner { node_id, serial }) => {
+                format!("{node_id} (certificate {serial}) signed the ")
+            }
             None => String::new(),
         };
         tracing::info!(target: "phalanx::control::journal", "{signed}{}", shown::one_line(&text));
         let timestamp = moment(at.min(clock::wall_now()));
         let why = why.to_owned();
-        let detail = EventDetail::Order { what: line.what, who, why, node_id: node, signer: line.signer };
-        control.history.add(EventRow { kind: "order".into(), timestamp, text: signed + &text, detail });
+        let detail = EventDetail::Order {
+            what: line.what,
+            who,
+            why,
+            node_id: node,
+            signer: line.signer,
+        };
+        control.history.add(EventRow {
+            kind: "order".into(),
+            timestamp,
+            text: signed + &text,
+            detail,
+        });
         // Commands may share this thread, and must not wait for all the lines of a large `apply`.
         tokio::task::yield_now().await;
     }
@@ -441,7 +570,11 @@ async fn author(
         }
         if is_overdue {
             let at = record.as_ref().map_or(line.at, |record| record.timestamp);
-            return (String::new(), signer.cloned().or(record.map(|record| record.source_node)), at);
+            return (
+                String::new(),
+                signer.cloned().or(record.map(|record| record.source_node)),
+                at,
+            );
         }
         sleep(POLL).await;
     }

@@ -15,16 +15,26 @@ use crate::{
 
 /// Measures until the socket closes.
 pub(in crate::control) async fn measure(service: &Service) {
-    service.cluster().driver().arrivals().sample_until(service.stopped()).await;
+    service
+        .cluster()
+        .driver()
+        .arrivals()
+        .sample_until(service.stopped())
+        .await;
 }
 
 /// Each writer's sample count, median and 99th percentile.
-pub(in crate::control) fn rows(samples: impl IntoIterator<Item = (NodeId, Duration)>) -> Vec<LatencyRow> {
+pub(in crate::control) fn rows(
+    samples: impl IntoIterator<Item = (NodeId, Duration)>,
+) -> Vec<LatencyRow> {
     let mut writers: SmallMap<NodeId, Vec<Duration>> = SmallMap::new();
     for (writer, took) in samples {
         writers.entry(writer).or_default().push(took);
     }
-    writers.into_iter().map(|(writer, spans)| row(&writer, spans)).collect()
+    writers
+        .into_iter()
+        .map(|(writer, spans)| row(&writer, spans))
+        .collect()
 }
 
 fn row(writer: &NodeId, mut spans: Vec<Duration>) -> LatencyRow {
@@ -48,9 +58,17 @@ mod tests {
     #[test]
     fn median_and_p99_are_reported_per_writer() {
         let name = |name| NodeId::new(name).unwrap();
-        let of_b = (1..=200).rev().map(|ms| (name("b"), Duration::from_millis(ms)));
+        let of_b = (1..=200)
+            .rev()
+            .map(|ms| (name("b"), Duration::from_millis(ms)));
         let row = json!(rows(of_b.chain([(name("a"), Duration::from_millis(7))])));
-        assert_eq!(row[0], json!({ "node_id": "a", "changes": 1, "median": 7, "p99": 7 }));
-        assert_eq!(row[1], json!({ "node_id": "b", "changes": 200, "median": 100, "p99": 198 }));
+        assert_eq!(
+            row[0],
+            json!({ "node_id": "a", "changes": 1, "median": 7, "p99": 7 })
+        );
+        assert_eq!(
+            row[1],
+            json!({ "node_id": "b", "changes": 200, "median": 100, "p99": 198 })
+        );
     }
 }

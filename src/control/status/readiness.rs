@@ -62,9 +62,15 @@ impl BackendRow {
             return by_state;
         }
         // `held` has no type, so that a newer agent's cause cannot make the list unreadable.
-        let is_kept = self.rest.get("held").is_some_and(|held| held["cause"] == "health");
+        let is_kept = self
+            .rest
+            .get("held")
+            .is_some_and(|held| held["cause"] == "health");
         let fails_somewhere = self.balancers.iter().any(AtBalancer::is_failing);
-        let works_somewhere = self.balancers.iter().any(|at| !at.silent && !at.is_failing());
+        let works_somewhere = self
+            .balancers
+            .iter()
+            .any(|at| !at.silent && !at.is_failing());
         if fails_somewhere && works_somewhere {
             Readiness::PartlyDown
         } else if fails_somewhere || is_kept {
@@ -82,7 +88,11 @@ impl AtBalancer {
         if self.unused.is_empty() {
             return self.kept || self.unusable.is_some();
         }
-        self.kept || self.unused.iter().any(|it| it.cause == UnusedCause::Failing && !it.is_used_elsewhere)
+        self.kept
+            || self
+                .unused
+                .iter()
+                .any(|it| it.cause == UnusedCause::Failing && !it.is_used_elsewhere)
     }
 }
 
@@ -106,7 +116,11 @@ impl BackendCensus {
     pub(super) fn of(rows: &[BackendRow]) -> Self {
         let mut census = Self::default();
         for row in rows {
-            census.add(row.readiness(), row.pools.iter().map(String::as_str), row.entry.zone.as_deref());
+            census.add(
+                row.readiness(),
+                row.pools.iter().map(String::as_str),
+                row.entry.zone.as_deref(),
+            );
         }
         census
     }
@@ -141,7 +155,9 @@ impl BackendCensus {
 
     /// Whether some balancer has a working backend in the pool.
     pub(super) fn has_working_in(&self, pool: &str) -> bool {
-        self.pools.get(pool).is_some_and(ReadinessCounts::has_working)
+        self.pools
+            .get(pool)
+            .is_some_and(ReadinessCounts::has_working)
     }
 
     /// Says in one sentence where no backend works. `empty_at` has the pools that some nodes report as empty.
@@ -154,22 +170,32 @@ impl BackendCensus {
             return Some("no backend is ready".into());
         }
         // Orders may have emptied a pool that no balancer misses.
-        let missed =
-            self.pools.iter().filter(|(pool, counts)| counts.down > 0 || empty_at.contains_key(*pool));
-        let lost = missed.filter(|(_, counts)| !counts.has_working()).map(|(pool, _)| pool);
+        let missed = self
+            .pools
+            .iter()
+            .filter(|(pool, counts)| counts.down > 0 || empty_at.contains_key(*pool));
+        let lost = missed
+            .filter(|(_, counts)| !counts.has_working())
+            .map(|(pool, _)| pool);
         if let Some(pools) = named_or_counted("pool", lost) {
             return Some(format!("no backend is ready in {pools}"));
         }
         let pools = named_or_counted("pool", empty_at.keys().filter(|pool| !pool.is_empty()))?;
         let nodes: BTreeSet<_> = empty_at.values().flatten().map(NodeId::as_str).collect();
-        Some(format!("no backend is ready in {pools} at {}", named_or_counted("node", nodes)?))
+        Some(format!(
+            "no backend is ready in {pools} at {}",
+            named_or_counted("node", nodes)?
+        ))
     }
 
     /// Says in one sentence how many backends fail, if those are a whole zone or a large share.
     pub(super) fn widespread_failure(&self) -> Option<String> {
         let ReadinessCounts { total, down, .. } = self.all;
         let is_lost = |counts: &ReadinessCounts| counts.total > 1 && counts.down == counts.total;
-        if let Some((zone, _)) = self.zones.iter().find(|(_, counts)| is_lost(counts) && counts.down == down)
+        if let Some((zone, _)) = self
+            .zones
+            .iter()
+            .find(|(_, counts)| is_lost(counts) && counts.down == down)
         {
             return Some(format!(
                 "all {down} backends in zone {} are down",
@@ -182,7 +208,8 @@ impl BackendCensus {
             return Some(format!("{down} of {total} backends are down"));
         }
         let failing = self.failing();
-        is_widespread(failing).then(|| format!("{failing} of {total} backends are down at some balancers"))
+        is_widespread(failing)
+            .then(|| format!("{failing} of {total} backends are down at some balancers"))
     }
 }
 
@@ -222,20 +249,51 @@ mod tests {
         use BackendState::{Down, Drained, Ready};
 
         let works = AtBalancer::default;
-        let unused = |unused| AtBalancer { unused: vec![unused], ..works() };
+        let unused = |unused| AtBalancer {
+            unused: vec![unused],
+            ..works()
+        };
         let refused = || Unused::new("web", UnusedCause::Failing, "refused");
-        let kept = AtBalancer { kept: true, ..works() };
+        let kept = AtBalancer {
+            kept: true,
+            ..works()
+        };
         for (state, balancers, condition) in [
             (Ready, vec![works()], "ready"),
-            (Ready, vec![unused(Unused::new("web", UnusedCause::Backup, "a backup"))], "ready"),
-            (Ready, vec![unused(Unused { is_used_elsewhere: true, ..refused() })], "ready"),
+            (
+                Ready,
+                vec![unused(Unused::new("web", UnusedCause::Backup, "a backup"))],
+                "ready",
+            ),
+            (
+                Ready,
+                vec![unused(Unused {
+                    is_used_elsewhere: true,
+                    ..refused()
+                })],
+                "ready",
+            ),
             (Ready, vec![unused(refused()), works()], "partly down"),
             (Ready, vec![unused(refused()), kept], "failing"),
-            (Ready, vec![unused(refused()), AtBalancer { silent: true, ..works() }], "failing"),
+            (
+                Ready,
+                vec![
+                    unused(refused()),
+                    AtBalancer {
+                        silent: true,
+                        ..works()
+                    },
+                ],
+                "failing",
+            ),
             (Down, vec![unused(refused())], "down"),
             (Drained, vec![unused(refused())], "drained"),
         ] {
-            let row = BackendRow { state, balancers, ..BackendRow::default() };
+            let row = BackendRow {
+                state,
+                balancers,
+                ..BackendRow::default()
+            };
             assert_eq!(row.condition(), condition);
             assert_eq!(row.is_ready(), condition == "ready");
         }
@@ -258,25 +316,58 @@ mod tests {
 
         let at_one = BTreeMap::from([("web".into(), [NodeId::new("lb-7").unwrap()].into())]);
         for (census, outage) in [
-            (census(&[(4, Down, "web", "fra")]), "all 4 backends are down"),
-            (census(&[(3, Down, "web", "fra"), (1, Out, "web", "fra")]), "no backend is ready"),
-            (census(&[(3, Down, "api", "fra"), (1, Ready, "web", "fra")]), "no backend is ready in pool api"),
-            (census(&[(4, PartlyDown, "web", "fra")]), "no backend is ready in pool web at node lb-7"),
+            (
+                census(&[(4, Down, "web", "fra")]),
+                "all 4 backends are down",
+            ),
+            (
+                census(&[(3, Down, "web", "fra"), (1, Out, "web", "fra")]),
+                "no backend is ready",
+            ),
+            (
+                census(&[(3, Down, "api", "fra"), (1, Ready, "web", "fra")]),
+                "no backend is ready in pool api",
+            ),
+            (
+                census(&[(4, PartlyDown, "web", "fra")]),
+                "no backend is ready in pool web at node lb-7",
+            ),
         ] {
             assert_eq!(census.outage(&at_one).unwrap(), outage);
         }
-        assert_eq!(census(&[(4, PartlyDown, "web", "fra")]).outage(&BTreeMap::new()), None);
+        assert_eq!(
+            census(&[(4, PartlyDown, "web", "fra")]).outage(&BTreeMap::new()),
+            None
+        );
     }
 
     #[test]
     fn failures_are_widespread_in_a_whole_zone_or_a_tenth_of_the_backends() {
         for (size, readiness, zone, failure) in [
-            (2, Readiness::Down, "lon", Some("all 2 backends in zone lon are down")),
-            (10, Readiness::Down, "fra", Some("10 of 100 backends are down")),
-            (10, Readiness::PartlyDown, "lon", Some("10 of 100 backends are down at some balancers")),
+            (
+                2,
+                Readiness::Down,
+                "lon",
+                Some("all 2 backends in zone lon are down"),
+            ),
+            (
+                10,
+                Readiness::Down,
+                "fra",
+                Some("10 of 100 backends are down"),
+            ),
+            (
+                10,
+                Readiness::PartlyDown,
+                "lon",
+                Some("10 of 100 backends are down at some balancers"),
+            ),
             (9, Readiness::Down, "fra", None),
         ] {
-            let census = census(&[(90, Readiness::Ready, "web", "fra"), (size, readiness, "web", zone)]);
+            let census = census(&[
+                (90, Readiness::Ready, "web", "fra"),
+                (size, readiness, "web", zone),
+            ]);
             assert_eq!(census.widespread_failure().as_deref(), failure);
         }
     }

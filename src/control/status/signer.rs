@@ -17,10 +17,18 @@ impl OrderSigner {
     ) -> Option<Self> {
         let state_type = StateType::from(state_type);
         let (node_id, serial) = cluster.signer_of(&state_type, key)?;
-        let SyncableState { source_node, deleted, value: stored, .. } =
-            cluster.driver().last_write(&state_type, key)?;
+        let SyncableState {
+            source_node,
+            deleted,
+            value: stored,
+            ..
+        } = cluster.driver().last_write(&state_type, key)?;
         // Tables treat an unreadable record as removed.
-        let stored = if deleted { None } else { stored.decode_compact::<V>().ok() };
+        let stored = if deleted {
+            None
+        } else {
+            stored.decode_compact::<V>().ok()
+        };
         (source_node == node_id && stored.as_ref() == value).then_some(Self { node_id, serial })
     }
 }

@@ -96,25 +96,40 @@ pub(super) fn of_list(cluster: &Cluster, fleet: &Fleet, backends: &[BackendRow])
 fn summarise(cluster: &Cluster, fleet: Option<&Fleet>, census: Option<BackendCensus>) -> Summary {
     if cluster.status() != Status::Running {
         let mut line = SummaryLine::default();
-        line.add(Level::Bad, format!("this node is {}: its view is out of date", cluster.status()));
+        line.add(
+            Level::Bad,
+            format!("this node is {}: its view is out of date", cluster.status()),
+        );
         return line.finish(None);
     }
     let nodes = cluster.all_nodes();
-    let alive = nodes.iter().filter(|(_, node)| node.status == NodeStatus::Alive);
+    let alive = nodes
+        .iter()
+        .filter(|(_, node)| node.status == NodeStatus::Alive);
     let reached_through = alive
         .filter_map(|(id, node)| Some((id.to_string(), node.reached_through.as_ref()?.to_string())))
         .collect_map();
-    let nodes = nodes.into_iter().filter(|(_, node)| node.status != NodeStatus::Left);
+    let nodes = nodes
+        .into_iter()
+        .filter(|(_, node)| node.status != NodeStatus::Left);
     let zones = cluster.stats().membership.zones.into_iter();
     let mut seen = Seen {
         troubled_sources: sources::troubles(cluster),
-        rolls: roll::running(cluster).iter().map(RollClaim::progress).collect(),
+        rolls: roll::running(cluster)
+            .iter()
+            .map(RollClaim::progress)
+            .collect(),
         reached_through,
         certificates: certificates::findings(cluster),
         unguarded: roles::unguarded(cluster),
         is_isolated: matches!(cluster.view(), ClusterView::Isolated(_)),
-        nodes: nodes.map(|(id, node)| (id.to_string(), node.status, node.zone.unwrap_or_default())).collect(),
-        lost_zones: zones.filter(|(_, zone)| zone.unreachable).map(|(name, _)| name).collect(),
+        nodes: nodes
+            .map(|(id, node)| (id.to_string(), node.status, node.zone.unwrap_or_default()))
+            .collect(),
+        lost_zones: zones
+            .filter(|(_, zone)| zone.unreachable)
+            .map(|(name, _)| name)
+            .collect(),
         ..Seen::default()
     };
     if let Some(fleet) = fleet {
@@ -136,34 +151,58 @@ impl Seen {
             if has_no_verdict {
                 records.replace_verdict(&mut view);
             }
-            self.census.add(readiness(&view, failure), view.entry.pools(), view.entry.zone.as_deref());
-            self.unused_pools.extend(view.entry.pools().map(str::to_owned));
-            self.local.held.extend(view.held.map(|held| (name.clone(), held.cause)));
+            self.census.add(
+                readiness(&view, failure),
+                view.entry.pools(),
+                view.entry.zone.as_deref(),
+            );
+            self.unused_pools
+                .extend(view.entry.pools().map(str::to_owned));
+            self.local
+                .held
+                .extend(view.held.map(|held| (name.clone(), held.cause)));
             self.backends.push((name, view.state));
         }
         self.unused_pools.retain(|pool| records.lack(pool));
         self.balancers = balancers::rows(&records);
-        let has_program = records.current().any(|(_, it)| it.has_balancer && it.balancers.is_empty());
-        self.reported.is_every_balancer_stopped =
-            !has_program && self.balancers.iter().all(|row| row.condition == BalancerCondition::Stopped);
-        self.local.empty_pools.extend(records.empty_pools().cloned());
+        let has_program = records
+            .current()
+            .any(|(_, it)| it.has_balancer && it.balancers.is_empty());
+        self.reported.is_every_balancer_stopped = !has_program
+            && self
+                .balancers
+                .iter()
+                .all(|row| row.condition == BalancerCondition::Stopped);
+        self.local
+            .empty_pools
+            .extend(records.empty_pools().cloned());
         if !has_no_verdict {
             self.local.empty_pools.extend(fleet.empty_pools());
         }
         self.balancers.retain(|row| {
             row.node_id != cluster.node_id().as_str()
-                || !matches!(row.condition, BalancerCondition::Frozen | BalancerCondition::Observing)
+                || !matches!(
+                    row.condition,
+                    BalancerCondition::Frozen | BalancerCondition::Observing
+                )
         });
         self.local.is_frozen = fleet.is_frozen();
         self.local.is_observing = fleet.is_observing();
         for (backend, roll) in roll::left_drained(cluster, fleet) {
-            self.left_by_rolls.push(format!("{backend} ({})", shown::beginning(&roll, CAUSE_MAX)));
+            self.left_by_rolls.push(format!(
+                "{backend} ({})",
+                shown::beginning(&roll, CAUSE_MAX)
+            ));
         }
     }
 
     fn summary(&self) -> Summary {
         let all = self.nodes.len();
-        let alive = self.nodes.iter().filter(|(_, status, _)| *status == NodeStatus::Alive).count();
+        let alive = self
+            .nodes
+            .iter()
+            .filter(|(_, status, _)| *status == NodeStatus::Alive)
+            .count();
         let mut line = SummaryLine::default();
         for (level, text) in self.certificates.clone() {
             line.add(level, text);
@@ -174,36 +213,83 @@ impl Seen {
         }
         // Members of an unreachable zone are covered by the zone's entry.
         let nodes = |wanted| {
-            let in_state = self.nodes.iter().filter(move |(_, status, _)| *status == wanted);
-            in_state.filter(|(.., zone)| !self.lost_zones.contains(zone)).map(|(name, ..)| name)
+            let in_state = self
+                .nodes
+                .iter()
+                .filter(move |(_, status, _)| *status == wanted);
+            in_state
+                .filter(|(.., zone)| !self.lost_zones.contains(zone))
+                .map(|(name, ..)| name)
         };
         line.add_named(Level::Bad, "node", "dead", nodes(NodeStatus::Dead));
         line.add_named(Level::Warn, "node", "suspected", nodes(NodeStatus::Suspect));
         self.report_indirect(&mut line);
         let unguarded = self.unguarded.iter().map(NodeId::as_str);
-        line.add_named(Level::Bad, "node", "with roles off, which others enforce", unguarded);
-        let in_state = |state| self.backends.iter().filter(move |(_, is)| *is == state).map(|(name, _)| name);
+        line.add_named(
+            Level::Bad,
+            "node",
+            "with roles off, which others enforce",
+            unguarded,
+        );
+        let in_state = |state| {
+            self.backends
+                .iter()
+                .filter(move |(_, is)| *is == state)
+                .map(|(name, _)| name)
+        };
         line.add_named(Level::Bad, "backend", "down", in_state(BackendState::Down));
-        line.add_named(Level::Bad, "backend", "broken", in_state(BackendState::Broken));
+        line.add_named(
+            Level::Bad,
+            "backend",
+            "broken",
+            in_state(BackendState::Broken),
+        );
         let mut failing = self.reported.failing.clone();
         for name in in_state(BackendState::Down).chain(in_state(BackendState::Broken)) {
             failing.remove(name);
         }
-        let more = if self.reported.is_partial { "or more " } else { "" };
-        line.add_named(Level::Bad, "backend", &format!("{more}down at a balancer"), failing.values());
+        let more = if self.reported.is_partial {
+            "or more "
+        } else {
+            ""
+        };
+        line.add_named(
+            Level::Bad,
+            "backend",
+            &format!("{more}down at a balancer"),
+            failing.values(),
+        );
         // The records lag behind a list, and have no room for the names of a mass failure.
         if self.census.failing() > 0 && !self.names_a_failure() {
-            line.add(Level::Bad, format!("{} failing", plural(self.census.failing(), "backend")));
+            line.add(
+                Level::Bad,
+                format!("{} failing", plural(self.census.failing(), "backend")),
+            );
         }
         if !self.backends.is_empty() && in_state(BackendState::Ready).next().is_none() {
             line.add(Level::Bad, "no backend takes requests".into());
         } else if !self.local.empty_pools.is_empty() {
             line.add(Level::Bad, self.empty_pools());
         }
-        line.add_named(Level::Warn, "backend", "left drained by a stopped roll", self.left_by_rolls.iter());
+        line.add_named(
+            Level::Warn,
+            "backend",
+            "left drained by a stopped roll",
+            self.left_by_rolls.iter(),
+        );
         self.report_balancers(&mut line);
-        line.add_named(Level::Warn, "source", "not followed", self.troubled_sources.iter());
-        line.add_named(Level::Bad, "node", "unable to save orders", self.reported.unsaved.iter());
+        line.add_named(
+            Level::Warn,
+            "source",
+            "not followed",
+            self.troubled_sources.iter(),
+        );
+        line.add_named(
+            Level::Bad,
+            "node",
+            "unable to save orders",
+            self.reported.unsaved.iter(),
+        );
         self.local.report(&mut line, self.reported.kept.clone());
         let mut well = match (alive == all, all) {
             (true, 1) => "1 node alive, and no other is known".into(),
@@ -218,18 +304,34 @@ impl Seen {
             );
         }
         line.add(Level::Ok, well);
-        line.add_named(Level::Ok, "backend", "set aside", self.reported.set_aside.iter());
+        line.add_named(
+            Level::Ok,
+            "backend",
+            "set aside",
+            self.reported.set_aside.iter(),
+        );
         if !self.rolls.is_empty() {
             line.add(Level::Ok, listed(&self.rolls));
         }
         let outage = self.census.outage(&self.reported.empty_at);
         let partition = partitions.first().map(|text| without_detail(text));
-        line.finish(outage.or(partition).or_else(|| self.census.widespread_failure()))
+        line.finish(
+            outage
+                .or(partition)
+                .or_else(|| self.census.widespread_failure()),
+        )
     }
 
     fn names_a_failure(&self) -> bool {
-        let is_down = self.backends.iter().any(|(_, state)| Readiness::of_state(*state) == Readiness::Down);
-        let is_held = self.local.held.iter().any(|(_, cause)| *cause == HoldCause::Health);
+        let is_down = self
+            .backends
+            .iter()
+            .any(|(_, state)| Readiness::of_state(*state) == Readiness::Down);
+        let is_held = self
+            .local
+            .held
+            .iter()
+            .any(|(_, cause)| *cause == HoldCause::Health);
         is_down || is_held || !self.reported.failing.is_empty() || !self.reported.kept.is_empty()
     }
 
@@ -238,11 +340,18 @@ impl Seen {
         let mut places = Vec::new();
         for (pool, nodes) in &self.reported.empty_at {
             if self.census.has_working_in(pool) {
-                places.push(format!("{pool} at {}", listed(nodes.iter().map(NodeId::as_str))));
+                places.push(format!(
+                    "{pool} at {}",
+                    listed(nodes.iter().map(NodeId::as_str))
+                ));
             }
         }
         let text = no_backend_in(&self.local.empty_pools);
-        if places.is_empty() { text } else { format!("{text} ({})", listed(&places)) }
+        if places.is_empty() {
+            text
+        } else {
+            format!("{text} ({})", listed(&places))
+        }
     }
 
     /// Says whether this node is cut off, and which zones do not answer.
@@ -253,16 +362,26 @@ impl Seen {
         }
         for zone in &self.lost_zones {
             let count = self.nodes.iter().filter(|(_, _, of)| of == zone).count();
-            let zone =
-                if zone.is_empty() { "the zone without a name".into() } else { format!("zone {zone}") };
-            all.push(format!("{zone} does not answer ({})", plural(count, "node")));
+            let zone = if zone.is_empty() {
+                "the zone without a name".into()
+            } else {
+                format!("zone {zone}")
+            };
+            all.push(format!(
+                "{zone} does not answer ({})",
+                plural(count, "node")
+            ));
         }
         all
     }
 
     /// Names the zones whose alive members are all reached through others, and then the remaining such members.
     fn report_indirect(&self, line: &mut SummaryLine) {
-        let alive = || self.nodes.iter().filter(|(_, status, _)| *status == NodeStatus::Alive);
+        let alive = || {
+            self.nodes
+                .iter()
+                .filter(|(_, status, _)| *status == NodeStatus::Alive)
+        };
         let with_direct: BTreeSet<_> = alive()
             .filter(|(name, ..)| !self.reached_through.contains_key(name))
             .map(|(.., zone)| zone)
@@ -270,7 +389,9 @@ impl Seen {
         let mut zones = SmallMap::new();
         let mut nodes = SmallMap::new();
         for (name, _, zone) in alive() {
-            let Some(helper) = self.reached_through.get(name) else { continue };
+            let Some(helper) = self.reached_through.get(name) else {
+                continue;
+            };
             if zone.is_empty() || with_direct.contains(zone) {
                 nodes.entry(name.as_str()).or_insert(helper.as_str());
             } else {
@@ -279,28 +400,52 @@ impl Seen {
         }
         for (group, what) in [(zones, "zone"), (nodes, "node")] {
             let helpers = listed(group.values().collect::<BTreeSet<_>>());
-            line.add_named(Level::Warn, what, &format!("reached only through {helpers}"), group.keys());
+            line.add_named(
+                Level::Warn,
+                what,
+                &format!("reached only through {helpers}"),
+                group.keys(),
+            );
         }
     }
 
     /// Names the troubled balancers by condition, with the cause at the first of each.
     fn report_balancers(&self, line: &mut SummaryLine) {
         let conditions: BTreeSet<_> = self.balancers.iter().map(|row| row.condition).collect();
-        for condition in conditions.into_iter().rev().filter(|condition| *condition != BalancerCondition::Ok)
+        for condition in conditions
+            .into_iter()
+            .rev()
+            .filter(|condition| *condition != BalancerCondition::Ok)
         {
-            let rows: Vec<_> = self.balancers.iter().filter(|row| row.condition == condition).collect();
-            let names = listed(rows.iter().map(|row| format!("{}/{}", row.node_id, row.balancer)));
+            let rows: Vec<_> = self
+                .balancers
+                .iter()
+                .filter(|row| row.condition == condition)
+                .collect();
+            let names = listed(
+                rows.iter()
+                    .map(|row| format!("{}/{}", row.node_id, row.balancer)),
+            );
             // A cause may go on with its remedy, and a semicolon separates the parts of the summary.
-            let why = shown::beginning(rows[0].why.split("; ").next().unwrap_or_default(), CAUSE_MAX);
+            let why = shown::beginning(
+                rows[0].why.split("; ").next().unwrap_or_default(),
+                CAUSE_MAX,
+            );
             let is_outage =
                 condition == BalancerCondition::Stopped && self.reported.is_every_balancer_stopped;
             line.add(
                 if is_outage { Level::Bad } else { rows[0].level },
-                format!("{} {condition}: {names} ({why})", plural(rows.len(), "balancer")),
+                format!(
+                    "{} {condition}: {names} ({why})",
+                    plural(rows.len(), "balancer")
+                ),
             );
         }
         if !self.unused_pools.is_empty() {
-            line.add(Level::Warn, format!("no balancer has pool {}", listed(&self.unused_pools)));
+            line.add(
+                Level::Warn,
+                format!("no balancer has pool {}", listed(&self.unused_pools)),
+            );
         }
     }
 }
@@ -313,7 +458,10 @@ impl Reported {
             let worst = places[0].1;
             places.retain(|(_, unused)| unused.cause == worst.cause);
             let why = shown::beginning(&worst.why, CAUSE_MAX);
-            let text = format!("{name} ({}: {why})", listed(places.iter().map(|(node, _)| node)));
+            let text = format!(
+                "{name} ({}: {why})",
+                listed(places.iter().map(|(node, _)| node))
+            );
             if worst.cause == UnusedCause::Failing {
                 all.failing.insert(name.clone(), text);
             } else {
@@ -323,9 +471,17 @@ impl Reported {
         for (node, record) in records.current() {
             all.is_partial |= record.omits_failing;
             all.kept.extend(record.kept.iter().cloned());
-            all.unsaved.extend(record.save_fault.as_ref().map(|fault| format!("{node} ({fault})")));
+            all.unsaved.extend(
+                record
+                    .save_fault
+                    .as_ref()
+                    .map(|fault| format!("{node} ({fault})")),
+            );
             for pool in &record.empty {
-                all.empty_at.entry(pool.clone()).or_default().insert(node.clone());
+                all.empty_at
+                    .entry(pool.clone())
+                    .or_default()
+                    .insert(node.clone());
             }
         }
         all
@@ -334,20 +490,30 @@ impl Reported {
     /// How widely a backend fails, if some record says so. The records do not say which balancers lack a backend, so it
     /// is down only if it fails at every node with a balancer.
     fn failure(&self, view: &BackendView, records: &BalancerRecords) -> Option<Readiness> {
-        let may_be_kept =
-            view.held.is_some() || view.state == BackendState::Down || self.kept.contains(&view.name);
-        let is_kept =
-            may_be_kept && records.current().any(|(node, _)| records.is_kept_at(node.as_str(), view));
+        let may_be_kept = view.held.is_some()
+            || view.state == BackendState::Down
+            || self.kept.contains(&view.name);
+        let is_kept = may_be_kept
+            && records
+                .current()
+                .any(|(node, _)| records.is_kept_at(node.as_str(), view));
         if !is_kept && !self.failing.contains_key(&view.name) {
             return None;
         }
-        Some(if records.fails_everywhere(view) { Readiness::Down } else { Readiness::PartlyDown })
+        Some(if records.fails_everywhere(view) {
+            Readiness::Down
+        } else {
+            Readiness::PartlyDown
+        })
     }
 }
 
 /// Applies the rule of [`BackendRow::is_ready`] to a backend of the replica, with the `failure` that the records report.
 fn readiness(view: &BackendView, failure: Option<Readiness>) -> Readiness {
-    let is_held = view.held.as_ref().is_some_and(|held| held.cause == HoldCause::Health);
+    let is_held = view
+        .held
+        .as_ref()
+        .is_some_and(|held| held.cause == HoldCause::Health);
     match (Readiness::of_state(view.state), failure) {
         (Readiness::Ready, Some(failure)) => failure,
         (Readiness::Ready, None) if is_held => Readiness::Down,
@@ -358,17 +524,40 @@ fn readiness(view: &BackendView, failure: Option<Readiness>) -> Readiness {
 impl Local {
     fn report(&self, line: &mut SummaryLine, mut kept: BTreeSet<String>) {
         if self.is_frozen {
-            line.add(Level::Warn, "this node is frozen, and ignores the fleet".into());
+            line.add(
+                Level::Warn,
+                "this node is frozen, and ignores the fleet".into(),
+            );
         }
         if self.is_observing {
             line.add(Level::Warn, "this node only observes".into());
         }
-        let held = |cause| self.held.iter().filter(move |(_, is)| *is == cause).map(|(name, _)| name);
+        let held = |cause| {
+            self.held
+                .iter()
+                .filter(move |(_, is)| *is == cause)
+                .map(|(name, _)| name)
+        };
         let ordered = held(HoldCause::Order).chain(held(HoldCause::Removal));
         kept.extend(held(HoldCause::Health).cloned());
-        line.add_named(Level::Bad, "backend", "failing, but kept by the floor", kept.iter());
-        line.add_named(Level::Warn, "backend", "with an order held by the floor", ordered);
-        line.add_named(Level::Bad, "backend", "with a refused address", held(HoldCause::Address));
+        line.add_named(
+            Level::Bad,
+            "backend",
+            "failing, but kept by the floor",
+            kept.iter(),
+        );
+        line.add_named(
+            Level::Warn,
+            "backend",
+            "with an order held by the floor",
+            ordered,
+        );
+        line.add_named(
+            Level::Bad,
+            "backend",
+            "with a refused address",
+            held(HoldCause::Address),
+        );
     }
 }
 
@@ -384,19 +573,36 @@ impl SummaryLine {
     }
 
     /// Adds a part such as `2 nodes dead: lb-1, lb-2`, unless there are no names.
-    fn add_named(&mut self, level: Level, noun: &str, what: &str, names: impl Iterator<Item: AsRef<str>>) {
+    fn add_named(
+        &mut self,
+        level: Level,
+        noun: &str,
+        what: &str,
+        names: impl Iterator<Item: AsRef<str>>,
+    ) {
         let names: Vec<_> = names.collect();
         if !names.is_empty() {
-            self.add(level, format!("{} {what}: {}", plural(names.len(), noun), listed(&names)));
+            self.add(
+                level,
+                format!("{} {what}: {}", plural(names.len(), noun), listed(&names)),
+            );
         }
     }
 
     /// Joins the parts. The headline is `gravest` if something is bad, or else the first part of the worst level.
     fn finish(self, gravest: Option<String>) -> Summary {
-        let level = self.parts.iter().map(|(level, _)| *level).max().unwrap_or_default();
+        let level = self
+            .parts
+            .iter()
+            .map(|(level, _)| *level)
+            .max()
+            .unwrap_or_default();
         let all: Vec<_> = self.parts.iter().map(|(_, text)| text.as_str()).collect();
         let first = self.at(level).first().map(|text| without_detail(text));
-        let headline = gravest.filter(|_| level == Level::Bad).or(first).unwrap_or_default();
+        let headline = gravest
+            .filter(|_| level == Level::Bad)
+            .or(first)
+            .unwrap_or_default();
         Summary {
             level,
             text: capitalised(&all.join("; ")),
@@ -408,7 +614,11 @@ impl SummaryLine {
     }
 
     fn at(&self, wanted: Level) -> Vec<String> {
-        self.parts.iter().filter(|(level, _)| *level == wanted).map(|(_, text)| capitalised(text)).collect()
+        self.parts
+            .iter()
+            .filter(|(level, _)| *level == wanted)
+            .map(|(_, text)| capitalised(text))
+            .collect()
     }
 }
 
@@ -427,7 +637,9 @@ fn without_detail(part: &str) -> String {
 
 fn capitalised(text: &str) -> String {
     let mut letters = text.chars();
-    let Some(first) = letters.next() else { return String::new() };
+    let Some(first) = letters.next() else {
+        return String::new();
+    };
     first.to_uppercase().chain(letters).collect()
 }
 
@@ -441,7 +653,9 @@ mod tests {
 
     fn nodes(of: &[(NodeStatus, usize, &str)]) -> Vec<(String, NodeStatus, String)> {
         let all = of.iter().flat_map(|one| std::iter::repeat_n(one, one.1));
-        all.enumerate().map(|(at, (status, _, zone))| (format!("lb-{at}"), *status, (*zone).into())).collect()
+        all.enumerate()
+            .map(|(at, (status, _, zone))| (format!("lb-{at}"), *status, (*zone).into()))
+            .collect()
     }
 
     fn census(backends: &[(&str, BackendState)]) -> BackendCensus {
@@ -467,14 +681,42 @@ mod tests {
         let dead = census(&[("a", BackendState::Down), ("b", BackendState::Down)]);
         let left_by_rolls = vec!["web-1 (roll 0a1b2c3d of alice)".into()];
         for (seen, headline) in [
-            (Seen { certificates: Vec::new(), ..warned() }, "All 2 nodes alive"),
-            (warned(), "Its certificate ends"),
-            (Seen { nodes: nodes(&[(NodeStatus::Dead, 1, "")]), ..warned() }, "1 node dead: lb-0"),
-            (zone(), "Zone lon does not answer (2 nodes)"),
-            (Seen { is_isolated: true, ..zone() }, "This node is cut off from most of its cluster"),
-            (Seen { census: dead, ..zone() }, "All 2 backends are down"),
             (
-                Seen { left_by_rolls, certificates: Vec::new(), ..warned() },
+                Seen {
+                    certificates: Vec::new(),
+                    ..warned()
+                },
+                "All 2 nodes alive",
+            ),
+            (warned(), "Its certificate ends"),
+            (
+                Seen {
+                    nodes: nodes(&[(NodeStatus::Dead, 1, "")]),
+                    ..warned()
+                },
+                "1 node dead: lb-0",
+            ),
+            (zone(), "Zone lon does not answer (2 nodes)"),
+            (
+                Seen {
+                    is_isolated: true,
+                    ..zone()
+                },
+                "This node is cut off from most of its cluster",
+            ),
+            (
+                Seen {
+                    census: dead,
+                    ..zone()
+                },
+                "All 2 backends are down",
+            ),
+            (
+                Seen {
+                    left_by_rolls,
+                    certificates: Vec::new(),
+                    ..warned()
+                },
                 "1 backend left drained by a stopped roll: web-1",
             ),
         ] {
@@ -484,26 +726,48 @@ mod tests {
 
     #[test]
     fn a_pool_that_is_empty_at_one_node_names_that_node() {
-        let mut seen = Seen { census: census(&[("a", BackendState::Ready)]), ..Seen::default() };
+        let mut seen = Seen {
+            census: census(&[("a", BackendState::Ready)]),
+            ..Seen::default()
+        };
         seen.local.empty_pools.insert("web".into());
-        seen.reported.empty_at.insert("web".into(), [NodeId::new("lb-7").unwrap()].into());
-        assert_eq!(seen.summary().faults, ["No backend takes requests in pool web (web at lb-7)"]);
+        seen.reported
+            .empty_at
+            .insert("web".into(), [NodeId::new("lb-7").unwrap()].into());
+        assert_eq!(
+            seen.summary().faults,
+            ["No backend takes requests in pool web (web at lb-7)"]
+        );
     }
 
     #[test]
     fn failures_that_no_record_names_are_not_green() {
         let census = census(&[("a", BackendState::Down), ("b", BackendState::Ready)]);
-        let summary = Seen { census, ..Seen::default() }.summary();
-        assert_eq!((summary.level, summary.headline.as_str()), (Level::Bad, "1 backend failing"));
+        let summary = Seen {
+            census,
+            ..Seen::default()
+        }
+        .summary();
+        assert_eq!(
+            (summary.level, summary.headline.as_str()),
+            (Level::Bad, "1 backend failing")
+        );
     }
 
     #[test]
     fn the_summary_says_who_is_reached_through_whom() {
         let alive = |count, zone| (NodeStatus::Alive, count, zone);
-        let reached_through = ["lb-1", "lb-2", "lb-3"].map(|name| (name.into(), "lb-0".into())).into();
+        let reached_through = ["lb-1", "lb-2", "lb-3"]
+            .map(|name| (name.into(), "lb-0".into()))
+            .into();
         let nodes = nodes(&[alive(2, "fra"), alive(2, "lon")]);
         let text = "1 zone reached only through lb-0: lon; 1 node reached only through lb-0: lb-1; all 4 nodes alive";
-        let summary = Seen { nodes, reached_through, ..Seen::default() }.summary();
+        let summary = Seen {
+            nodes,
+            reached_through,
+            ..Seen::default()
+        }
+        .summary();
         assert_eq!((summary.level, summary.text.as_str()), (Level::Warn, text));
     }
 
@@ -511,7 +775,12 @@ mod tests {
     fn a_summary_that_begins_with_a_letter_of_several_bytes_stays_whole() {
         let certificates = vec![(Level::Warn, "émetteur".into())];
         let nodes = nodes(&[(NodeStatus::Alive, 2, "")]);
-        let Summary { text, .. } = Seen { nodes, certificates, ..Seen::default() }.summary();
+        let Summary { text, .. } = Seen {
+            nodes,
+            certificates,
+            ..Seen::default()
+        }
+        .summary();
         assert_eq!(text, "Émetteur; all 2 nodes alive");
     }
 
@@ -534,13 +803,28 @@ mod tests {
             census: census(backends),
             nodes,
             lost_zones: lost.iter().map(ToString::to_string).collect(),
-            backends: backends.iter().map(|(name, state)| ((*name).into(), *state)).collect(),
+            backends: backends
+                .iter()
+                .map(|(name, state)| ((*name).into(), *state))
+                .collect(),
         };
         for (seen, level, text) in [
-            (seen(nodes(&[(Alive, 30, "fra")]), &[], &[]), Level::Ok, "All 30 nodes alive"),
-            (seen(nodes(&[(Alive, 1, "")]), &[], &[]), Level::Ok, "1 node alive, and no other is known"),
             (
-                seen(nodes(&[(Alive, 18, "fra"), (Dead, 2, "fra"), (Suspect, 10, "lon")]), &["lon"], &[]),
+                seen(nodes(&[(Alive, 30, "fra")]), &[], &[]),
+                Level::Ok,
+                "All 30 nodes alive",
+            ),
+            (
+                seen(nodes(&[(Alive, 1, "")]), &[], &[]),
+                Level::Ok,
+                "1 node alive, and no other is known",
+            ),
+            (
+                seen(
+                    nodes(&[(Alive, 18, "fra"), (Dead, 2, "fra"), (Suspect, 10, "lon")]),
+                    &["lon"],
+                    &[],
+                ),
                 Level::Bad,
                 "Zone lon does not answer (10 nodes); 2 nodes dead: lb-18, lb-19; 18 of 30 nodes alive",
             ),
@@ -553,13 +837,21 @@ mod tests {
                 seen(
                     nodes(&[(Alive, 3, "")]),
                     &[],
-                    &[("a", BackendState::Ready), ("b", BackendState::Down), ("c", BackendState::Drained)],
+                    &[
+                        ("a", BackendState::Ready),
+                        ("b", BackendState::Down),
+                        ("c", BackendState::Drained),
+                    ],
                 ),
                 Level::Bad,
                 "1 backend down: b; all 3 nodes alive, 1 of 3 backends ready",
             ),
             (
-                seen(nodes(&[(Alive, 2, "")]), &[], &[("a", BackendState::Drained)]),
+                seen(
+                    nodes(&[(Alive, 2, "")]),
+                    &[],
+                    &[("a", BackendState::Drained)],
+                ),
                 Level::Bad,
                 "No backend takes requests; all 2 nodes alive, 0 of 1 backend ready",
             ),
@@ -576,10 +868,25 @@ mod tests {
             ..BalancerRow::default()
         };
         for (seen, words) in [
-            (Seen { balancers: vec![refusing], ..well() }, "lb-1/haproxy"),
-            (Seen { unused_pools: ["wbe".into()].into(), ..well() }, "wbe"),
             (
-                Seen { certificates: vec![(Level::Warn, "its certificate ends".into())], ..well() },
+                Seen {
+                    balancers: vec![refusing],
+                    ..well()
+                },
+                "lb-1/haproxy",
+            ),
+            (
+                Seen {
+                    unused_pools: ["wbe".into()].into(),
+                    ..well()
+                },
+                "wbe",
+            ),
+            (
+                Seen {
+                    certificates: vec![(Level::Warn, "its certificate ends".into())],
+                    ..well()
+                },
                 "certificate",
             ),
         ] {

@@ -45,10 +45,19 @@ impl Hub {
             connect(&mut core, &mut other);
             connect(&mut peer, &mut other);
         }
-        let mut hub = Self { core, peer, of: StateType::from("records"), ms: AGE_MS, written: 0 };
+        let mut hub = Self {
+            core,
+            peer,
+            of: StateType::from("records"),
+            ms: AGE_MS,
+            written: 0,
+        };
         for core in [&mut hub.core, &mut hub.peer] {
             // Exclude the start-up traffic from the measurement.
-            while core.poll_timeout().is_some_and(|due| due <= at(AGE_MS).time) {
+            while core
+                .poll_timeout()
+                .is_some_and(|due| due <= at(AGE_MS).time)
+            {
                 core.handle_timeout(at(AGE_MS));
                 drain(core);
             }
@@ -75,16 +84,21 @@ impl Hub {
         let value = Value::encode(&format!("{:031x}", self.written)).expect("a short string");
         self.pass_time();
         broadcast(&mut self.peer, &self.of, self.written, value, self.ms);
-        let sent = drain(&mut self.peer).into_iter().filter_map(|output| match output {
-            Output::Send { bytes, .. } | Output::SendOnStream { bytes, .. } => Some(bytes),
-            _ => None,
-        });
+        let sent = drain(&mut self.peer)
+            .into_iter()
+            .filter_map(|output| match output {
+                Output::Send { bytes, .. } | Output::SendOnStream { bytes, .. } => Some(bytes),
+                _ => None,
+            });
         let sent: Vec<_> = sent.collect();
-        let took = Took { handoffs: sent.iter().filter_map(number_of).collect() };
+        let took = Took {
+            handoffs: sent.iter().filter_map(number_of).collect(),
+        };
         let me = self.core.local_node().node_id;
         let mut packet = Packet::new();
         packet.push(kind::TOOK, &took);
-        self.peer.handle_datagram(&me, &packet.into_bytes(), at(self.ms));
+        self.peer
+            .handle_datagram(&me, &packet.into_bytes(), at(self.ms));
         sent.into_iter().next().expect("a write is sent")
     }
 
@@ -100,11 +114,22 @@ impl Hub {
     /// Answers a ping. Returns the number of outputs.
     pub fn ping(&mut self) -> usize {
         self.pass_time();
-        let digests = Digests { state: 0, members: 0, settled: false };
+        let digests = Digests {
+            state: 0,
+            members: 0,
+            settled: false,
+        };
         let mut packet = Packet::new();
-        packet.push(kind::PING, &Ping { seq: self.ms, digests });
+        packet.push(
+            kind::PING,
+            &Ping {
+                seq: self.ms,
+                digests,
+            },
+        );
         let from = self.peer.local_node().node_id;
-        self.core.handle_datagram(&from, &packet.into_bytes(), at(self.ms));
+        self.core
+            .handle_datagram(&from, &packet.into_bytes(), at(self.ms));
         drain(&mut self.core).len()
     }
 
@@ -125,7 +150,8 @@ impl Hub {
 fn broadcast(core: &mut Protocol, of: &StateType, number: u64, value: Value, ms: u64) {
     // Reuse a thousand keys, so that the store does not grow.
     let key = format!("{:016x}", number % 1_000);
-    core.broadcast(of, &key, value, Options::default(), at(ms)).expect("a running core takes records");
+    core.broadcast(of, &key, value, Options::default(), at(ms))
+        .expect("a running core takes records");
 }
 
 fn connect(a: &mut Protocol, b: &mut Protocol) {
@@ -139,7 +165,10 @@ fn connect(a: &mut Protocol, b: &mut Protocol) {
 
 /// The number of the hand-off in `message`, if there is one.
 fn number_of(message: &Bytes) -> Option<u64> {
-    let (_, body) = codec::parts(message).ok()?.into_iter().find(|(part, _)| *part == kind::SPREAD)?;
+    let (_, body) = codec::parts(message)
+        .ok()?
+        .into_iter()
+        .find(|(part, _)| *part == kind::SPREAD)?;
     let head: SpreadHead = codec::decode(&codec::head_and_rest(&body).ok()?.0).ok()?;
     Some(head.handoff)
 }
@@ -147,12 +176,19 @@ fn number_of(message: &Bytes) -> Option<u64> {
 /// The acknowledgement of each message that a core has just sent.
 fn answers(core: &mut Protocol) -> Vec<(NodeId, Bytes)> {
     let sent = drain(core).into_iter().filter_map(|output| match output {
-        Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => Some((to, number_of(&bytes)?)),
+        Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
+            Some((to, number_of(&bytes)?))
+        }
         _ => None,
     });
     let answer = |(from, number)| {
         let mut packet = Packet::new();
-        packet.push(kind::TOOK, &Took { handoffs: vec![number] });
+        packet.push(
+            kind::TOOK,
+            &Took {
+                handoffs: vec![number],
+            },
+        );
         (from, packet.into_bytes())
     };
     sent.map(answer).collect()

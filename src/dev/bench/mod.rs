@@ -56,7 +56,11 @@ impl Records {
             index_key: (3, 4),
             signed: Signed::None,
         });
-        Self { store, of: StateType::from("records"), written: 0 }
+        Self {
+            store,
+            of: StateType::from("records"),
+            written: 0,
+        }
     }
 
     /// A store with `count` records of its own, none of them waiting to be sent.
@@ -78,8 +82,18 @@ impl Records {
 
     /// Writes the key with this number, which may exist.
     pub fn write(&mut self, number: usize) {
-        let (key, value) = (format!("{number:016x}"), codec::encode(&format!("{number:031x}")).into());
-        self.store.put(&self.of, &key, value, Options::default(), now(), &mut Vec::new());
+        let (key, value) = (
+            format!("{number:016x}"),
+            codec::encode(&format!("{number:031x}")).into(),
+        );
+        self.store.put(
+            &self.of,
+            &key,
+            value,
+            Options::default(),
+            now(),
+            &mut Vec::new(),
+        );
     }
 
     /// The store's version vector.
@@ -96,7 +110,11 @@ impl Records {
 
     /// Merges a batch, and returns how many of its records were accepted.
     pub fn apply(&mut self, batch: &Batch) -> u64 {
-        batch.0.iter().map(|batch| self.store.merge(batch, now(), &mut Vec::new()).accepted).sum()
+        batch
+            .0
+            .iter()
+            .map(|batch| self.store.merge(batch, now(), &mut Vec::new()).accepted)
+            .sum()
     }
 }
 
@@ -108,7 +126,13 @@ impl Batch {
     #[must_use]
     pub fn one_by_one(self) -> Vec<Self> {
         let records = self.0.into_iter().flat_map(|batch| {
-            let RecordBatch { state_type, source, epoch, records, .. } = batch;
+            let RecordBatch {
+                state_type,
+                source,
+                epoch,
+                records,
+                ..
+            } = batch;
             records.into_iter().map(move |record| RecordBatch {
                 state_type: state_type.clone(),
                 source: source.clone(),
@@ -138,11 +162,16 @@ impl Batch {
     #[must_use]
     pub fn decode(frame: &Bytes) -> Self {
         let parts = codec::parts(frame).expect("a frame that this build has encoded");
-        let batches = parts.iter().map(|(_, body)| codec::decode(body).expect("a batch of records"));
+        let batches = parts
+            .iter()
+            .map(|(_, body)| codec::decode(body).expect("a batch of records"));
         Self(batches.collect())
     }
 }
 
 fn now() -> Now {
-    Now { time: Time::from_micros(0), wall_ms: WALL_MS }
+    Now {
+        time: Time::from_micros(0),
+        wall_ms: WALL_MS,
+    }
 }

@@ -26,9 +26,23 @@ impl Default for Pair {
     fn default() -> Self {
         let mut writer = core_with("writer", |_| ());
         let mut reader = core_with("reader", |_| ());
-        writer.set_listeners(RecordListeners::new(|_| Heard { changes: false, records: false, map: false }));
-        reader.set_listeners(RecordListeners::new(|_| Heard { changes: false, records: true, map: false }));
-        Self { writer, reader, of: StateType::from("records"), ms: 0, written: 0 }
+        writer.set_listeners(RecordListeners::new(|_| Heard {
+            changes: false,
+            records: false,
+            map: false,
+        }));
+        reader.set_listeners(RecordListeners::new(|_| Heard {
+            changes: false,
+            records: true,
+            map: false,
+        }));
+        Self {
+            writer,
+            reader,
+            of: StateType::from("records"),
+            ms: 0,
+            written: 0,
+        }
     }
 }
 
@@ -61,7 +75,9 @@ impl Pair {
     ///
     /// If the writer refuses them.
     pub fn write(&mut self, records: Vec<SyncableState>) -> u64 {
-        self.writer.broadcast_many(records, at(self.ms)).expect("the outbox is empty");
+        self.writer
+            .broadcast_many(records, at(self.ms))
+            .expect("the outbox is empty");
         self.settle()
     }
 
@@ -71,8 +87,10 @@ impl Pair {
         let rtt = Duration::from_micros(500);
         let from_writer = self.writer.introduction(None);
         let from_reader = self.reader.introduction(None);
-        self.writer.handle_connected(&id("reader"), &from_reader, from_reader.listen, rtt, now);
-        self.reader.handle_connected(&id("writer"), &from_writer, None, rtt, now);
+        self.writer
+            .handle_connected(&id("reader"), &from_reader, from_reader.listen, rtt, now);
+        self.reader
+            .handle_connected(&id("writer"), &from_writer, None, rtt, now);
         self.settle()
     }
 

@@ -33,7 +33,9 @@ use crate::{
 
 /// Delivers a message twice, to cover duplicates.
 pub(super) fn message(bytes: &[u8]) {
-    let Some((first, bytes)) = bytes.split_first() else { return };
+    let Some((first, bytes)) = bytes.split_first() else {
+        return;
+    };
     let mut node = settled();
     let peer = id(["b", "c", "d", "stranger", "a"][usize::from(first & 0x7f) % 5]);
     let bytes = Bytes::copy_from_slice(bytes);
@@ -46,13 +48,20 @@ pub(super) fn message(bytes: &[u8]) {
 
 /// Delivers the frames of an exchange in chunks of arbitrary length.
 pub(super) fn frames(bytes: &[u8]) {
-    let Some((cuts, bytes)) = bytes.split_first_chunk::<8>() else { return };
+    let Some((cuts, bytes)) = bytes.split_first_chunk::<8>() else {
+        return;
+    };
     let mut node = settled();
     let (peer, stream) = (id("b"), StreamId(2));
     let mut now = at(100);
     node.stream(&peer, stream, StreamEvent::Opened, now);
     node.settle();
-    let mut pieces = Pieces { bytes, cuts: *cuts, next: 0, waits: false };
+    let mut pieces = Pieces {
+        bytes,
+        cuts: *cuts,
+        next: 0,
+        waits: false,
+    };
     let mut whole = 0;
     let end = wait_for(async {
         loop {
@@ -75,7 +84,10 @@ pub(super) fn frames(bytes: &[u8]) {
                 Ok(None) => break StreamEvent::Finished,
                 Err(FrameFault::Lost) => {
                     let rest = &bytes[whole..];
-                    assert!(rest.len() < 4 || claimed(rest) > rest.len() - 4, "a whole frame was lost");
+                    assert!(
+                        rest.len() < 4 || claimed(rest) > rest.len() - 4,
+                        "a whole frame was lost"
+                    );
                     break StreamEvent::Lost;
                 }
                 Err(FrameFault::TooLarge(size)) => {
@@ -93,13 +105,26 @@ pub(super) fn frames(bytes: &[u8]) {
 
 /// Delivers an introduction: raw bytes, or a well-formed one with arbitrary fields.
 pub(super) fn hello(bytes: &[u8]) {
-    let Some((first, rest)) = bytes.split_first() else { return };
+    let Some((first, rest)) = bytes.split_first() else {
+        return;
+    };
     let mut input = FuzzInput::new(rest);
     let introduction = if first & 1 == 0 {
-        let Ok(introduction) = decode_hello(rest) else { return };
+        let Ok(introduction) = decode_hello(rest) else {
+            return;
+        };
         let again = codec::encode(&introduction);
-        assert!(again.len() <= rest.len() + 16, "{} bytes out of {}", again.len(), rest.len());
-        assert_eq!(decode_hello(&again).ok().as_ref(), Some(&introduction), "no round trip");
+        assert!(
+            again.len() <= rest.len() + 16,
+            "{} bytes out of {}",
+            again.len(),
+            rest.len()
+        );
+        assert_eq!(
+            decode_hello(&again).ok().as_ref(),
+            Some(&introduction),
+            "no round trip"
+        );
         introduction
     } else {
         let of = input.node();
@@ -142,14 +167,18 @@ pub(super) fn settled() -> CheckedCore {
 }
 
 fn settle_one() -> CheckedCore {
-    let mut node = CheckedCore::new("a", |config| config.push_pull_interval = Duration::from_secs(1));
+    let mut node = CheckedCore::new("a", |config| {
+        config.push_pull_interval = Duration::from_secs(1)
+    });
     for name in ["b", "c", "d"] {
         node.connect(&id(name), &introduction(name, 0), at(0));
     }
     node.disconnect(&id("d"), at(1));
     let write = |node: &mut CheckedCore, state_type: &StateType, key: &str, ms| {
         let value = Value::from_checked(Bytes::from_static(b"\x01"));
-        let written = node.core.broadcast(state_type, key, value, Options::default(), at(ms));
+        let written = node
+            .core
+            .broadcast(state_type, key, value, Options::default(), at(ms));
         assert!(written.is_ok(), "{written:?}");
     };
     write(&mut node, &StateType::HEALTH, "k0", 2);
@@ -157,7 +186,12 @@ fn settle_one() -> CheckedCore {
     for ms in 3..90 {
         node.wake(at(ms));
         let mut packet = Packet::new();
-        packet.push(kind::TOOK, &Took { handoffs: node.core.awaited().collect() });
+        packet.push(
+            kind::TOOK,
+            &Took {
+                handoffs: node.core.awaited().collect(),
+            },
+        );
         let took = packet.into_bytes();
         for name in ["b", "c", "d"] {
             node.core.handle_message(&id(name), &took, at(ms));
@@ -180,7 +214,12 @@ pub(super) fn introduction(name: &str, incarnation: u64) -> Introduction {
         zone: None,
         tags: std::collections::BTreeMap::new(),
     };
-    let hello = CoreHello { claim: signed(&body), clock: 0, disabled: Vec::new(), signed: Signed::None };
+    let hello = CoreHello {
+        claim: signed(&body),
+        clock: 0,
+        disabled: Vec::new(),
+        signed: Signed::None,
+    };
     Introduction {
         versions: (1, 1),
         cluster: "edge".into(),
@@ -196,7 +235,10 @@ pub(super) fn introduction(name: &str, incarnation: u64) -> Introduction {
 
 /// Advances time, first timer by timer and then in one jump, and checks that the node still works.
 fn run_on(node: &mut CheckedCore, now: Now) {
-    let later = |ms| Now { time: now.time + Duration::from_millis(ms), wall_ms: now.wall_ms + ms };
+    let later = |ms| Now {
+        time: now.time + Duration::from_millis(ms),
+        wall_ms: now.wall_ms + ms,
+    };
     node.walk(now, later(250), drop);
     node.wake(later(2_000));
     check_writable(node, later(2_000));
@@ -204,15 +246,22 @@ fn run_on(node: &mut CheckedCore, now: Now) {
 
 /// Checks that the node can still write and read a record.
 pub(super) fn check_writable(node: &mut CheckedCore, now: Now) {
-    let (state_type, value) = (StateType::shared("still"), Value::from_checked(Bytes::from_static(b"\x01")));
-    let written = node.core.broadcast(&state_type, "here", value, Options::default(), now);
+    let (state_type, value) = (
+        StateType::shared("still"),
+        Value::from_checked(Bytes::from_static(b"\x01")),
+    );
+    let written = node
+        .core
+        .broadcast(&state_type, "here", value, Options::default(), now);
     let stored = node.core.get(&state_type, "here");
     assert_eq!(written.ok(), stored, "what was written is not there");
     node.settle();
 }
 
 fn claimed(frame: &[u8]) -> usize {
-    frame.first_chunk().map_or(0, |size| u32::from_be_bytes(*size) as usize)
+    frame
+        .first_chunk()
+        .map_or(0, |size| u32::from_be_bytes(*size) as usize)
 }
 
 /// Bytes that arrive in pieces.
@@ -238,7 +287,9 @@ impl AsyncRead for Pieces<'_> {
         }
         self.waits = false;
         self.next += 1;
-        let len = (usize::from(cut) + 1).min(self.bytes.len()).min(into.remaining());
+        let len = (usize::from(cut) + 1)
+            .min(self.bytes.len())
+            .min(into.remaining());
         let (piece, rest) = self.bytes.split_at(len);
         into.put_slice(piece);
         self.bytes = rest;
@@ -252,7 +303,10 @@ fn wait_for<T>(future: impl Future<Output = T>) -> T {
     }
     RUNTIME.with(|runtime| {
         let runtime = runtime.get_or_init(|| {
-            Builder::new_current_thread().enable_time().build().expect("a runtime without sockets")
+            Builder::new_current_thread()
+                .enable_time()
+                .build()
+                .expect("a runtime without sockets")
         });
         runtime.block_on(future)
     })

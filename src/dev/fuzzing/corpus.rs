@@ -9,11 +9,20 @@ use crate::dev::cases;
 const CORPUS_MAX: usize = 800 * 1024;
 
 fn kept(folder: &str, target: &str) -> Vec<(PathBuf, Vec<u8>)> {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fuzz").join(folder).join(target);
-    let mut paths: Vec<_> =
-        fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()).collect();
+    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+        .join("fuzz")
+        .join(folder)
+        .join(target);
+    let mut paths: Vec<_> = fs::read_dir(folder)
+        .into_iter()
+        .flatten()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     paths.sort();
-    paths.into_iter().map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+    paths
+        .into_iter()
+        .map(|path| (path.clone(), fs::read(path).unwrap()))
+        .collect()
 }
 
 /// Prints the input's path when a target panics.
@@ -54,7 +63,10 @@ fn every_target_has_inputs_and_they_stay_small() {
         assert!(inputs.len() >= 3, "{name} has {} inputs", inputs.len());
         bytes += inputs.iter().map(|(_, input)| input.len()).sum::<usize>();
     }
-    assert!(bytes < CORPUS_MAX, "{bytes} bytes are kept: minimise them as fuzz/README.md says");
+    assert!(
+        bytes < CORPUS_MAX,
+        "{bytes} bytes are kept: minimise them as fuzz/README.md says"
+    );
 }
 
 mod slow {

@@ -8,7 +8,9 @@ use crate::wire::{
 /// Checks that a decoded header encodes to the same bytes and names a valid channel.
 pub(super) fn direct(input: &[u8]) {
     if let Some(head) = Head::decode(input) {
-        let rest = input.strip_prefix(&head.encode()[..]).expect("one head has one spelling");
+        let rest = input
+            .strip_prefix(&head.encode()[..])
+            .expect("one head has one spelling");
         assert!(matches!(rest, [] | [0, ..]), "only unknown fields follow");
         assert!((1..=CHANNEL_LEN_MAX).contains(&head.channel.len()));
         assert!(!head.channel.contains(char::is_control));

@@ -14,7 +14,9 @@ const ERROR_LEN_MAX: usize = 64 * 1024;
 
 /// Parses a TOML file, or environment variables with one per line.
 pub(super) fn config(bytes: &[u8]) {
-    let Some((first, bytes)) = bytes.split_first() else { return };
+    let Some((first, bytes)) = bytes.split_first() else {
+        return;
+    };
     let text = String::from_utf8_lossy(bytes);
     let read = if first & 1 == 0 {
         Config::from_toml(&text)
@@ -34,7 +36,9 @@ pub(super) fn config(bytes: &[u8]) {
     config.enabled = false;
     match config.check() {
         Ok(checked) => {
-            assert!(config.ping_timeout < config.ping_interval && !config.gossip_interval.is_zero());
+            assert!(
+                config.ping_timeout < config.ping_interval && !config.gossip_interval.is_zero()
+            );
             assert!(config.tombstone_ttl <= Duration::from_secs(31_536_000));
             assert!(checked.seeds.len() <= config.seeds.len());
         }
@@ -44,7 +48,9 @@ pub(super) fn config(bytes: &[u8]) {
 
 /// Parses CA certificates, a chain and a key, or verifies a peer's chain.
 pub(super) fn pem(bytes: &[u8]) {
-    let Some((first, bytes)) = bytes.split_first() else { return };
+    let Some((first, bytes)) = bytes.split_first() else {
+        return;
+    };
     match first % 4 {
         0 => {
             let text = String::from_utf8_lossy(bytes);
@@ -53,8 +59,16 @@ pub(super) fn pem(bytes: &[u8]) {
             let mut part = || parts.next().unwrap_or_default();
             assembled(part(), part(), part());
         }
-        1 => assembled(&armoured("CERTIFICATE", bytes), &text_of("@CERT@"), &text_of("@KEY@")),
-        2 => assembled(&text_of("@CA@"), &armoured("CERTIFICATE", bytes), &text_of("@KEY@")),
+        1 => assembled(
+            &armoured("CERTIFICATE", bytes),
+            &text_of("@CERT@"),
+            &text_of("@KEY@"),
+        ),
+        2 => assembled(
+            &text_of("@CA@"),
+            &armoured("CERTIFICATE", bytes),
+            &text_of("@KEY@"),
+        ),
         _ => verify_chain(bytes),
     }
 }
@@ -62,7 +76,8 @@ pub(super) fn pem(bytes: &[u8]) {
 fn assembled(ca: &[u8], cert: &[u8], key: &[u8]) {
     match Identity::from_pem(ca, cert, key) {
         Ok(identity) => {
-            let name = SpiffeName::from_certificate(&identity.chain()[0]).expect("it was read before");
+            let name =
+                SpiffeName::from_certificate(&identity.chain()[0]).expect("it was read before");
             assert_eq!(identity.cluster_name(), name.cluster);
             if let Err(error) = identity.check_usable(Policy::default(), OWN.now()) {
                 check_error(&error);
@@ -77,13 +92,17 @@ fn verify_chain(bytes: &[u8]) {
     let mut chain = Vec::new();
     let mut rest = bytes;
     while let Some((len, after)) = rest.split_first_chunk::<2>() {
-        let (certificate, after) = after.split_at(usize::from(u16::from_be_bytes(*len)).min(after.len()));
+        let (certificate, after) =
+            after.split_at(usize::from(u16::from_be_bytes(*len)).min(after.len()));
         chain.push(CertificateDer::from(certificate));
         rest = after;
     }
     for role in [Role::Dialler, Role::Dialled] {
         match OWN.trust.judge(&chain, role, unix_time(OWN.now())) {
-            Ok(_) => assert!(chain.contains(&OWN.identity.chain()[0]), "a stranger got in"),
+            Ok(_) => assert!(
+                chain.contains(&OWN.identity.chain()[0]),
+                "a stranger got in"
+            ),
             Err(rejection) => assert!(rejection.reason.len() <= ERROR_LEN_MAX),
         }
     }
@@ -94,7 +113,9 @@ fn verify_chain(bytes: &[u8]) {
 
 /// Parses a revocation list, given as PEM or DER.
 pub(super) fn crl(bytes: &[u8]) {
-    let Some((first, bytes)) = bytes.split_first() else { return };
+    let Some((first, bytes)) = bytes.split_first() else {
+        return;
+    };
     let pem = match first % 2 {
         0 => filled(&String::from_utf8_lossy(bytes)).into_bytes(),
         _ => armoured("X509 CRL", bytes),
@@ -103,7 +124,10 @@ pub(super) fn crl(bytes: &[u8]) {
         Ok(identity) => {
             // Lists of other issuers are ignored.
             assert!(identity.lists().len() <= 1, "one list of one authority");
-            assert!(Trust::new(&identity, Policy::default()).is_ok(), "a list that was taken cannot be used");
+            assert!(
+                Trust::new(&identity, Policy::default()).is_ok(),
+                "a list that was taken cannot be used"
+            );
             // Loading a list again changes nothing.
             let again = identity.clone().with_crl_pem(&pem);
             assert!(again.is_ok_and(|again| again.crls() == identity.crls()));
@@ -114,14 +138,18 @@ pub(super) fn crl(bytes: &[u8]) {
 
 /// Parses a SPIFFE name, from text or from a certificate.
 pub(super) fn spiffe(bytes: &[u8]) {
-    let Some((first, bytes)) = bytes.split_first() else { return };
+    let Some((first, bytes)) = bytes.split_first() else {
+        return;
+    };
     if first & 1 == 1 {
         return match SpiffeName::from_certificate(&CertificateDer::from(bytes)) {
             Ok(name) => assert_eq!(SpiffeName::parse(&name.to_string()), Ok(name)),
             Err(fault) => is_one_line(&fault),
         };
     }
-    let Ok(text) = std::str::from_utf8(bytes) else { return };
+    let Ok(text) = std::str::from_utf8(bytes) else {
+        return;
+    };
     match SpiffeName::parse(text) {
         Ok(name) => assert_eq!(name.to_string(), text, "one name has one spelling"),
         Err(fault) => is_one_line(&fault),
@@ -130,13 +158,20 @@ pub(super) fn spiffe(bytes: &[u8]) {
 
 /// Checks an error that quotes untrusted text: at most 80 characters, each escaped to at most ten.
 fn is_one_line(fault: &str) {
-    assert!(fault.len() < 1_000 && !fault.contains(char::is_control), "{fault:?}");
+    assert!(
+        fault.len() < 1_000 && !fault.contains(char::is_control),
+        "{fault:?}"
+    );
 }
 
 /// Checks that an error's text is neither empty nor too long.
 fn check_error(error: &Error) {
     let text = error.to_string();
-    assert!(!text.is_empty() && text.len() <= ERROR_LEN_MAX, "an error of {} bytes", text.len());
+    assert!(
+        !text.is_empty() && text.len() <= ERROR_LEN_MAX,
+        "an error of {} bytes",
+        text.len()
+    );
 }
 
 /// Replaces placeholders such as `@KEY@` with the fixture's files, so that the corpus needs no private key.
@@ -186,12 +221,20 @@ fn own() -> Result<Own, Error> {
     let authority = Authority::generate("edge")?;
     let identity = authority.issue(&NodeId::new("a")?)?;
     authority.revoke(&authority.issue(&NodeId::new("lost")?)?)?;
-    let cert = identity.chain().iter().flat_map(|der| armoured("CERTIFICATE", der)).collect();
+    let cert = identity
+        .chain()
+        .iter()
+        .flat_map(|der| armoured("CERTIFICATE", der))
+        .collect();
     Ok(Own {
         trust: Trust::new(&identity, Policy::default())?,
         ca: authority.ca_pem(),
         cert,
-        key: identity.secret().map(armour_key).unwrap_or_default().into_bytes(),
+        key: identity
+            .secret()
+            .map(armour_key)
+            .unwrap_or_default()
+            .into_bytes(),
         crl: authority.crl_pem(),
         identity,
     })

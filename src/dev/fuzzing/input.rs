@@ -14,10 +14,10 @@ use crate::{
         hello::Introduction,
         limits,
         message::{
-            Accusation, Ack, AskHeld, AskHeldOf, Bygone, ClaimBody, CoreHello, Covers, Digests, DotList,
-            DotSums, Dots, ExchangeOpen, Forget, Held, HeldBy, MemberRow, Nack, NeedClaim, Ping, PingReq,
-            Reached, RecordBatch, RowStatus, Signed, SignedClaim, Solicit, Span, SpreadHead, Took, TypeName,
-            Wants, WireRanges, WireRecord, kind,
+            Accusation, Ack, AskHeld, AskHeldOf, Bygone, ClaimBody, CoreHello, Covers, Digests,
+            DotList, DotSums, Dots, ExchangeOpen, Forget, Held, HeldBy, MemberRow, Nack, NeedClaim,
+            Ping, PingReq, Reached, RecordBatch, RowStatus, Signed, SignedClaim, Solicit, Span,
+            SpreadHead, Took, TypeName, Wants, WireRanges, WireRecord, kind,
         },
     },
 };
@@ -40,7 +40,10 @@ pub(super) struct FuzzInput<'a> {
 
 impl<'a> FuzzInput<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes: Unstructured::new(bytes), awaited: [1; AWAITED_MAX] }
+        Self {
+            bytes: Unstructured::new(bytes),
+            awaited: [1; AWAITED_MAX],
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -75,18 +78,32 @@ impl<'a> FuzzInput<'a> {
 
     /// Up to `most` bytes.
     pub(super) fn raw(&mut self, most: u16) -> &'a [u8] {
-        let len = usize::from(self.bytes.arbitrary::<u16>().unwrap_or(0) % (most + 1)).min(self.bytes.len());
+        let len = usize::from(self.bytes.arbitrary::<u16>().unwrap_or(0) % (most + 1))
+            .min(self.bytes.len());
         self.bytes.bytes(len).unwrap_or_default()
     }
 
     /// Lets later messages answer these sequence numbers.
     pub(super) fn answer(&mut self, awaited: impl Iterator<Item = u64>) {
-        self.awaited.iter_mut().zip(awaited).for_each(|(known, number)| *known = number);
+        self.awaited
+            .iter_mut()
+            .zip(awaited)
+            .for_each(|(known, number)| *known = number);
     }
 
     pub(super) fn number(&mut self) -> u64 {
-        const BORDERS: [u64; 10] =
-            [127, 128, 255, 65_535, 65_536, 1 << 32, (1 << 62) - 1, 1 << 62, (1 << 62) + 1, u64::MAX];
+        const BORDERS: [u64; 10] = [
+            127,
+            128,
+            255,
+            65_535,
+            65_536,
+            1 << 32,
+            (1 << 62) - 1,
+            1 << 62,
+            (1 << 62) + 1,
+            u64::MAX,
+        ];
         match self.byte() {
             small @ 0..=159 => u64::from(small % 12),
             160..=207 => {
@@ -137,18 +154,36 @@ impl<'a> FuzzInput<'a> {
     fn type_name(&mut self) -> TypeName {
         let name = match self.byte() {
             known @ 0..=231 => {
-                let names = ["routes", "health", "drain", "mine", "conntrack", "lb-counter"];
+                let names = [
+                    "routes",
+                    "health",
+                    "drain",
+                    "mine",
+                    "conntrack",
+                    "lb-counter",
+                ];
                 names[usize::from(known) % names.len()].into()
             }
             232..=239 => String::new(),
             240..=247 => "t".repeat(limits::TYPE_LEN_MAX + usize::from(self.below(2))),
             _ => self.text(64),
         };
-        TypeName { per_node: name == "mine" || self.rarely(), name }
+        TypeName {
+            per_node: name == "mine" || self.rarely(),
+            name,
+        }
     }
 
     pub(super) fn state_type(&mut self) -> StateType {
-        let names = ["routes", "health", "drain", "mine", "conntrack", "circuit-breaker", "lb-counter"];
+        let names = [
+            "routes",
+            "health",
+            "drain",
+            "mine",
+            "conntrack",
+            "circuit-breaker",
+            "lb-counter",
+        ];
         match self.pick(&names) {
             "mine" => StateType::per_node("mine"),
             name => StateType::from(name),
@@ -181,7 +216,11 @@ impl<'a> FuzzInput<'a> {
     }
 
     fn value(&mut self) -> Bytes {
-        if self.rarely() { Bytes::copy_from_slice(self.raw(64)) } else { self.own_value() }
+        if self.rarely() {
+            Bytes::copy_from_slice(self.raw(64))
+        } else {
+            self.own_value()
+        }
     }
 
     fn many<T>(&mut self, most: u8, mut of: impl FnMut(&mut Self) -> T) -> Vec<T> {
@@ -194,7 +233,11 @@ impl<'a> FuzzInput<'a> {
 
     fn address(&mut self) -> SocketAddr {
         let port = 7_000 + u16::from(self.below(4));
-        if self.rarely() { ([0; 16], port).into() } else { ([10, 0, 0, 1], port).into() }
+        if self.rarely() {
+            ([0; 16], port).into()
+        } else {
+            ([10, 0, 0, 1], port).into()
+        }
     }
 
     fn zone(&mut self) -> Option<String> {
@@ -206,7 +249,12 @@ impl<'a> FuzzInput<'a> {
     }
 
     pub(super) fn tags(&mut self) -> BTreeMap<String, String> {
-        let tags = self.many(2, |input| (format!("t{}", input.below(3)), format!("v{}", input.below(3))));
+        let tags = self.many(2, |input| {
+            (
+                format!("t{}", input.below(3)),
+                format!("v{}", input.below(3)),
+            )
+        });
         tags.into_iter().collect()
     }
 
@@ -272,7 +320,11 @@ impl<'a> FuzzInput<'a> {
             version: self.version(),
             timestamp_ms: self.moment(),
             deleted: self.below(5) == 4,
-            ttl_ms: if self.below(5) == 4 { Some(self.number()) } else { None },
+            ttl_ms: if self.below(5) == 4 {
+                Some(self.number())
+            } else {
+                None
+            },
             value: self.value(),
             proof: Bytes::new(),
         }
@@ -284,12 +336,20 @@ impl<'a> FuzzInput<'a> {
             source: self.node(),
             epoch: self.moment(),
             records: self.many(3, Self::record),
-            carried: if self.flag() { self.ranges() } else { Vec::new() },
+            carried: if self.flag() {
+                self.ranges()
+            } else {
+                Vec::new()
+            },
         }
     }
 
     fn digests(&mut self) -> Digests {
-        Digests { state: self.number(), members: self.number(), settled: self.flag() }
+        Digests {
+            state: self.number(),
+            members: self.number(),
+            settled: self.flag(),
+        }
     }
 
     fn life(&mut self) -> (NodeId, u64, u64) {
@@ -298,12 +358,22 @@ impl<'a> FuzzInput<'a> {
 
     fn accusation(&mut self) -> Accusation {
         let ((node_id, epoch, incarnation), dead) = (self.life(), self.flag());
-        Accusation { node_id, epoch, incarnation, dead, accuser: self.node() }
+        Accusation {
+            node_id,
+            epoch,
+            incarnation,
+            dead,
+            accuser: self.node(),
+        }
     }
 
     fn forget(&mut self) -> Forget {
         let (node_id, epoch, incarnation) = self.life();
-        Forget { node_id, epoch, incarnation }
+        Forget {
+            node_id,
+            epoch,
+            incarnation,
+        }
     }
 
     fn span(&mut self) -> Span {
@@ -311,15 +381,31 @@ impl<'a> FuzzInput<'a> {
             0..=127 => (0, u64::MAX),
             _ => (self.any(), self.any()),
         };
-        Span { zone: self.zone(), lo, hi }
+        Span {
+            zone: self.zone(),
+            lo,
+            hi,
+        }
     }
 
     fn row(&mut self) -> MemberRow {
         let (node_id, epoch, incarnation) = self.life();
-        let standings =
-            [RowStatus::Alive, RowStatus::Suspect, RowStatus::Dead, RowStatus::Left, RowStatus::Closed];
+        let standings = [
+            RowStatus::Alive,
+            RowStatus::Suspect,
+            RowStatus::Dead,
+            RowStatus::Left,
+            RowStatus::Closed,
+        ];
         let (standing, since_ms, claim) = (self.pick(&standings), self.number(), self.any());
-        MemberRow { node_id, epoch, incarnation, claim, standing, since_ms }
+        MemberRow {
+            node_id,
+            epoch,
+            incarnation,
+            claim,
+            standing,
+            since_ms,
+        }
     }
 
     fn wants(&mut self) -> Wants {
@@ -333,8 +419,18 @@ impl<'a> FuzzInput<'a> {
             vectors,
             held: self.many(2, Self::dots),
             sums: self.many(2, |input| {
-                let Dots { state_type, source, epoch, ranges } = input.dots();
-                DotSums { state_type, source, epoch, blocks: ranges }
+                let Dots {
+                    state_type,
+                    source,
+                    epoch,
+                    ranges,
+                } = input.dots();
+                DotSums {
+                    state_type,
+                    source,
+                    epoch,
+                    blocks: ranges,
+                }
             }),
             members: self.some(|input| input.many(4, Self::row)),
             last: self.flag(),
@@ -355,13 +451,23 @@ impl<'a> FuzzInput<'a> {
             clock: self.version(),
             members: self.number(),
             types: self.many(3, |input| (input.type_name(), input.number())),
-            disabled: if self.rarely() { self.many(2, Self::type_name) } else { Vec::new() },
+            disabled: if self.rarely() {
+                self.many(2, Self::type_name)
+            } else {
+                Vec::new()
+            },
         }
     }
 
     fn spread(&mut self, packet: &mut Packet) {
         let (handoff, origin, epoch) = (self.number(), self.node(), self.moment());
-        let head = SpreadHead { handoff, origin, epoch, number: self.number(), span: self.span() };
+        let head = SpreadHead {
+            handoff,
+            origin,
+            epoch,
+            number: self.number(),
+            span: self.span(),
+        };
         let mut payload = Packet::new();
         for _ in 0..=self.below(3) {
             match self.below(8) {
@@ -373,7 +479,10 @@ impl<'a> FuzzInput<'a> {
             }
         }
         let head = codec::encode(&head);
-        packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, &payload.into_parts()]);
+        packet.push_raw(
+            kind::SPREAD,
+            &[&codec::prefix(head.len()), &head, &payload.into_parts()],
+        );
     }
 
     /// A message of a few parts.
@@ -387,34 +496,98 @@ impl<'a> FuzzInput<'a> {
 
     fn part(&mut self, packet: &mut Packet) {
         match self.below(23) {
-            0 => packet.push(kind::PING, &Ping { seq: self.number(), digests: self.digests() }),
-            1 => packet.push(kind::ACK, &Ack { seq: self.number(), digests: self.digests() }),
+            0 => packet.push(
+                kind::PING,
+                &Ping {
+                    seq: self.number(),
+                    digests: self.digests(),
+                },
+            ),
+            1 => packet.push(
+                kind::ACK,
+                &Ack {
+                    seq: self.number(),
+                    digests: self.digests(),
+                },
+            ),
             2 => {
                 let (seq, target) = (self.number(), self.node());
-                packet.push(kind::PING_REQ, &PingReq { seq, target, nack_ms: u32::from(self.byte()) });
+                packet.push(
+                    kind::PING_REQ,
+                    &PingReq {
+                        seq,
+                        target,
+                        nack_ms: u32::from(self.byte()),
+                    },
+                );
             }
             3 => packet.push(kind::NACK, &Nack { seq: self.number() }),
             4 => packet.push(kind::REACHED, &Reached { seq: self.number() }),
             5 => packet.push(kind::CLAIM, &self.claim()),
-            6 => packet.push(kind::NEED_CLAIM, &NeedClaim { node_id: self.node() }),
+            6 => packet.push(
+                kind::NEED_CLAIM,
+                &NeedClaim {
+                    node_id: self.node(),
+                },
+            ),
             7 | 8 => packet.push(kind::ACCUSATION, &self.accusation()),
             9 => {
                 let (node_id, epoch, incarnation) = self.life();
-                packet.push(kind::SOLICIT, &Solicit { node_id, epoch, incarnation });
+                packet.push(
+                    kind::SOLICIT,
+                    &Solicit {
+                        node_id,
+                        epoch,
+                        incarnation,
+                    },
+                );
             }
             10 | 11 => self.spread(packet),
-            12 => packet.push(kind::TOOK, &Took { handoffs: self.many(4, Self::number) }),
-            13 => packet.push(kind::NEWS, &DotList { dots: self.many(4, Self::dots) }),
-            14 => packet.push(kind::PULL, &DotList { dots: self.many(4, Self::dots) }),
+            12 => packet.push(
+                kind::TOOK,
+                &Took {
+                    handoffs: self.many(4, Self::number),
+                },
+            ),
+            13 => packet.push(
+                kind::NEWS,
+                &DotList {
+                    dots: self.many(4, Self::dots),
+                },
+            ),
+            14 => packet.push(
+                kind::PULL,
+                &DotList {
+                    dots: self.many(4, Self::dots),
+                },
+            ),
             15 => packet.push(kind::RECORDS, &self.batch()),
             16 => packet.push(kind::FORGET, &self.forget()),
             17 => packet.push(kind::ASK_HELD, &self.ask_held()),
-            18 => packet.push(kind::HELD, &Held { ticket: self.number() }),
+            18 => packet.push(
+                kind::HELD,
+                &Held {
+                    ticket: self.number(),
+                },
+            ),
             19 => packet.push_raw(kind::GONE, &[]),
-            20 => packet.push(kind::ASK_HELD_OF, &AskHeldOf { target: self.node(), ask: self.ask_held() }),
+            20 => packet.push(
+                kind::ASK_HELD_OF,
+                &AskHeldOf {
+                    target: self.node(),
+                    ask: self.ask_held(),
+                },
+            ),
             21 => {
                 let (ticket, node_id, holds) = (self.number(), self.node(), self.below(2) == 0);
-                packet.push(kind::HELD_BY, &HeldBy { ticket, node_id, holds });
+                packet.push(
+                    kind::HELD_BY,
+                    &HeldBy {
+                        ticket,
+                        node_id,
+                        holds,
+                    },
+                );
             }
             _ => packet.push_raw(kind::NEEDS_HELP, &[]),
         }
@@ -423,7 +596,13 @@ impl<'a> FuzzInput<'a> {
     fn ask_held(&mut self) -> AskHeld {
         let (ticket, state_type) = (self.number(), self.type_name());
         let (source, epoch, seq) = self.life();
-        AskHeld { ticket, state_type, source, epoch, seq }
+        AskHeld {
+            ticket,
+            state_type,
+            source,
+            epoch,
+            seq,
+        }
     }
 
     /// A frame of an exchange.
@@ -437,7 +616,12 @@ impl<'a> FuzzInput<'a> {
                 4 => packet.push(kind::FORGET, &self.forget()),
                 5 => packet.push(kind::RECORDS, &self.batch()),
                 6 => packet.push(kind::COVERS, &self.covers()),
-                7 => packet.push(kind::BYGONE, &Bygone { dots: self.many(4, Self::dots) }),
+                7 => packet.push(
+                    kind::BYGONE,
+                    &Bygone {
+                        dots: self.many(4, Self::dots),
+                    },
+                ),
                 8 => packet.push(kind::ANEW, &self.batch()),
                 _ => packet.push_raw(kind::DONE, &[]),
             }
@@ -452,7 +636,11 @@ impl<'a> FuzzInput<'a> {
             signed: Signed::None,
             claim,
             clock: self.version(),
-            disabled: if self.rarely() { self.many(2, Self::type_name) } else { Vec::new() },
+            disabled: if self.rarely() {
+                self.many(2, Self::type_name)
+            } else {
+                Vec::new()
+            },
         };
         Introduction {
             versions: (1, 1),

@@ -42,8 +42,14 @@ pub struct Mutator {
 impl Mutator {
     /// Creates a mutator from a random seed and a function that returns each target's corpus.
     pub fn new(seed: u64, kept: impl Fn(&str) -> Vec<Vec<u8>>) -> Self {
-        let corpora = TARGETS.iter().map(|(name, target)| (*name, *target, kept(name))).collect();
-        Self { rng: fastrand::Rng::with_seed(seed), corpora }
+        let corpora = TARGETS
+            .iter()
+            .map(|(name, target)| (*name, *target, kept(name)))
+            .collect();
+        Self {
+            rng: fastrand::Rng::with_seed(seed),
+            corpora,
+        }
     }
 
     /// Runs the target with that number on `times` inputs.
@@ -51,13 +57,19 @@ impl Mutator {
     /// # Errors
     /// The first input on which it panics.
     pub fn run(&mut self, target: usize, times: usize) -> Result<(), Fault> {
-        let Some((name, run, corpus)) = self.corpora.get(target) else { return Ok(()) };
+        let Some((name, run, corpus)) = self.corpora.get(target) else {
+            return Ok(());
+        };
         for _ in 0..times {
             let input = mutated(&mut self.rng, corpus);
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&input))) {
                 let text = panic.downcast_ref::<String>().cloned();
                 let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
-                return Err(Fault { target: name, input, message: text.unwrap_or_default() });
+                return Err(Fault {
+                    target: name,
+                    input,
+                    message: text.unwrap_or_default(),
+                });
             }
         }
         Ok(())
@@ -71,7 +83,9 @@ fn mutated(rng: &mut fastrand::Rng, corpus: &[Vec<u8>]) -> Vec<u8> {
         match rng.u8(..9) {
             0 if at < input.len() => input[at] = rng.u8(..),
             1 if at < input.len() => input[at] ^= 1 << rng.u8(..8),
-            2 if at < input.len() => input[at] = input[at].wrapping_add(rng.u8(..3)).wrapping_sub(1),
+            2 if at < input.len() => {
+                input[at] = input[at].wrapping_add(rng.u8(..3)).wrapping_sub(1)
+            }
             3 => input.truncate(at.max(input.len() / 2)),
             4 => {
                 let end = (at + rng.usize(..16)).min(input.len());

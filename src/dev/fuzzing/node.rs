@@ -75,11 +75,13 @@ impl CheckedCore {
 
     pub(super) fn connect(&mut self, peer: &NodeId, introduction: &Introduction, now: Now) {
         let (remote, rtt) = (([10, 0, 0, 9], 7_000).into(), Duration::from_micros(500));
-        self.core.handle_connected(peer, introduction, Some(remote), rtt, now);
+        self.core
+            .handle_connected(peer, introduction, Some(remote), rtt, now);
     }
 
     pub(super) fn disconnect(&mut self, peer: &NodeId, now: Now) {
-        self.core.handle_disconnected(peer, CloseCode::UNSPECIFIED, false, now);
+        self.core
+            .handle_disconnected(peer, CloseCode::UNSPECIFIED, false, now);
     }
 
     /// Drops a stream whose connection has closed.
@@ -98,7 +100,9 @@ impl CheckedCore {
         // A node without peers does nothing in between.
         let steps = if self.lives.len() > 1 { TIMERS_MAX } else { 0 };
         for _ in 0..steps {
-            let Some(due) = self.core.poll_timeout().filter(|due| *due <= until.time) else { break };
+            let Some(due) = self.core.poll_timeout().filter(|due| *due <= until.time) else {
+                break;
+            };
             at.time = at.time.max(due);
             self.wake(at);
             each(self.outputs());
@@ -112,7 +116,10 @@ impl CheckedCore {
         self.wall_ms = now.wall_ms;
         self.core.handle_timeout(now);
         let due = self.core.poll_timeout();
-        assert!(due.is_none_or(|due| due > now.time), "a timer of {due:?} is still due at {now:?}");
+        assert!(
+            due.is_none_or(|due| due > now.time),
+            "a timer of {due:?} is still due at {now:?}"
+        );
     }
 
     /// Drains the core's outputs, and checks both them and its internal state.
@@ -125,7 +132,11 @@ impl CheckedCore {
     /// Drains and checks the core's outputs. Cheaper than `settle`.
     pub(super) fn outputs(&mut self) -> Vec<Output> {
         let outputs = drain(&mut self.core);
-        assert!(outputs.len() <= OUTPUTS_MAX, "{} outputs of one input: a loop", outputs.len());
+        assert!(
+            outputs.len() <= OUTPUTS_MAX,
+            "{} outputs of one input: a loop",
+            outputs.len()
+        );
         for output in &outputs {
             self.see(output);
         }
@@ -138,13 +149,19 @@ impl CheckedCore {
     fn see_incarnations(&mut self) {
         let mut at = 0;
         for (id, life) in self.core.lives() {
-            let gone = self.lives[at..].iter().take_while(|(known, _)| known < id).count();
+            let gone = self.lives[at..]
+                .iter()
+                .take_while(|(known, _)| known < id)
+                .count();
             self.lives.drain(at..at + gone);
             match self.lives.get_mut(at) {
                 Some((known, before)) if known == id => {
                     // An epoch that is over a day ahead of the clock is abandoned.
                     let is_corrected = self.wall_ms.saturating_add(AHEAD_MAX_MS) < before.0;
-                    assert!(life >= *before || is_corrected, "{id} went back from {before:?} to {life:?}");
+                    assert!(
+                        life >= *before || is_corrected,
+                        "{id} went back from {before:?} to {life:?}"
+                    );
                     *before = life;
                 }
                 _ => self.lives.insert(at, (id.clone(), life)),
@@ -158,7 +175,11 @@ impl CheckedCore {
         match output {
             Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
                 assert_ne!(*to, self.me, "a message to itself");
-                assert!(bytes.len() <= limits::FRAME_LEN_MAX, "a message of {} bytes", bytes.len());
+                assert!(
+                    bytes.len() <= limits::FRAME_LEN_MAX,
+                    "a message of {} bytes",
+                    bytes.len()
+                );
                 assert!(
                     codec::parts(bytes).is_ok_and(|parts| !parts.is_empty()),
                     "malformed message: {bytes:?}"
@@ -172,28 +193,51 @@ impl CheckedCore {
                 assert_ne!(*to, self.me, "it dials itself");
             }
             Output::OpenStream { stream, .. } => {
-                assert!(stream.0 % 2 == 1 && stream.0 > self.last_opened, "{stream:?} was used before");
+                assert!(
+                    stream.0 % 2 == 1 && stream.0 > self.last_opened,
+                    "{stream:?} was used before"
+                );
                 self.last_opened = stream.0;
                 self.streams.insert(*stream, Stream::default());
             }
             Output::Frame { stream, bytes } => {
-                assert!(bytes.len() <= limits::FRAME_LEN_MAX, "a frame of {} bytes", bytes.len());
+                assert!(
+                    bytes.len() <= limits::FRAME_LEN_MAX,
+                    "a frame of {} bytes",
+                    bytes.len()
+                );
                 assert!(codec::parts(bytes).is_ok(), "malformed frame: {bytes:?}");
-                let stream = self.streams.get_mut(stream).expect("a frame of a stream that is there");
+                let stream = self
+                    .streams
+                    .get_mut(stream)
+                    .expect("a frame of a stream that is there");
                 assert!(!stream.finished, "a frame after the last");
                 stream.waiting += 1;
-                assert!(stream.waiting <= FRAMES_WAITING_MAX, "the transport would end the stream");
+                assert!(
+                    stream.waiting <= FRAMES_WAITING_MAX,
+                    "the transport would end the stream"
+                );
             }
             Output::Finish { stream } => {
-                let stream = self.streams.get_mut(stream).expect("an end of a stream that is there");
-                assert!(!std::mem::replace(&mut stream.finished, true), "it ends twice");
+                let stream = self
+                    .streams
+                    .get_mut(stream)
+                    .expect("an end of a stream that is there");
+                assert!(
+                    !std::mem::replace(&mut stream.finished, true),
+                    "it ends twice"
+                );
             }
             Output::Reset { stream } => _ = self.streams.remove(stream),
             Output::Event(event) => self.see_event(event),
             Output::Apply(delivery) => {
                 for record in delivery.records() {
                     let fits = (1..=limits::KEY_LEN_MAX).contains(&record.key.len());
-                    assert!(fits, "a provider is handed a key of {} bytes", record.key.len());
+                    assert!(
+                        fits,
+                        "a provider is handed a key of {} bytes",
+                        record.key.len()
+                    );
                     assert!(
                         limits::check_value(record.value.as_bytes()).is_ok(),
                         "invalid value: {record:?}"
@@ -201,9 +245,14 @@ impl CheckedCore {
                 }
             }
             Output::Confirmed { ticket, .. } => {
-                assert!(self.tickets.remove(ticket), "confirmation {ticket} is unrequested or repeated");
+                assert!(
+                    self.tickets.remove(ticket),
+                    "confirmation {ticket} is unrequested or repeated"
+                );
             }
-            Output::Synced { .. } => assert!(!std::mem::replace(&mut self.synced, true), "synced twice"),
+            Output::Synced { .. } => {
+                assert!(!std::mem::replace(&mut self.synced, true), "synced twice")
+            }
             Output::LeaveSpread => assert!(!std::mem::replace(&mut self.left, true), "left twice"),
             Output::Close { .. }
             | Output::Change(_)
@@ -226,12 +275,15 @@ impl CheckedCore {
 
     /// Checks that a member's events are in a legal order: it joins first, is suspected before it dies, and so on.
     fn see_event(&mut self, event: &ClusterEvent) {
-        let Some(node) = event.node_id.as_ref().filter(|node| **node != self.me) else { return };
+        let Some(node) = event.node_id.as_ref().filter(|node| **node != self.me) else {
+            return;
+        };
         let was = self.paths.get(node).copied();
         let (is, legal) = match event.kind {
-            EventKind::NodeJoin => {
-                (NodeStatus::Alive, matches!(was, None | Some(NodeStatus::Dead | NodeStatus::Left)))
-            }
+            EventKind::NodeJoin => (
+                NodeStatus::Alive,
+                matches!(was, None | Some(NodeStatus::Dead | NodeStatus::Left)),
+            ),
             EventKind::NodeSuspect => (NodeStatus::Suspect, was == Some(NodeStatus::Alive)),
             EventKind::NodeAlive => (NodeStatus::Alive, was == Some(NodeStatus::Suspect)),
             EventKind::NodeUpdate => (NodeStatus::Alive, was == Some(NodeStatus::Alive)),

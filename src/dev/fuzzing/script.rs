@@ -27,7 +27,9 @@ const CHECKED: usize = if cfg!(test) { 1 } else { 4 };
 /// Outputs that may be in flight from one core to the other.
 const IN_FLIGHT_MAX: usize = 512;
 /// Steps of time, in milliseconds: within a round trip, around each interval of the defaults, and beyond all.
-const STEPS_MS: [u64; 12] = [0, 1, 5, 30, 100, 250, 600, 1_100, 4_000, 15_000, 130_000, 90_000_000];
+const STEPS_MS: [u64; 12] = [
+    0, 1, 5, 30, 100, 250, 600, 1_100, 4_000, 15_000, 130_000, 90_000_000,
+];
 
 /// Runs a script to its end, then has the first core leave.
 pub(super) fn script(bytes: &[u8]) {
@@ -83,7 +85,11 @@ impl End {
                 *config = config.clone().detecting_fast();
             }
         });
-        let off = if settings & 4 == 4 { BTreeSet::from([StateType::CONNTRACK]) } else { BTreeSet::new() };
+        let off = if settings & 4 == 4 {
+            BTreeSet::from([StateType::CONNTRACK])
+        } else {
+            BTreeSet::new()
+        };
         Self {
             node,
             out: VecDeque::new(),
@@ -106,7 +112,10 @@ impl World {
         let settings = input.byte();
         Self {
             ends: [End::new("a", settings & 15), End::new("b", settings >> 4)],
-            now: Now { time: Time::ZERO, wall_ms: WALL_MS },
+            now: Now {
+                time: Time::ZERO,
+                wall_ms: WALL_MS,
+            },
             calls: 0,
         }
     }
@@ -129,7 +138,10 @@ impl World {
             22 => self.judge(at, input),
             23 => {
                 let peer = input.peer_of(&named(at));
-                self.ends[at].node.core.handle_dial_failed(&peer, None, self.now);
+                self.ends[at]
+                    .node
+                    .core
+                    .handle_dial_failed(&peer, None, self.now);
             }
             _ => self.command(at, op % 8, input),
         }
@@ -158,7 +170,10 @@ impl World {
 
     fn later(&self, micros: u64) -> Now {
         let time = self.now.time + Duration::from_micros(micros);
-        Now { time, wall_ms: self.now.wall_ms.saturating_add(micros / 1_000) }
+        Now {
+            time,
+            wall_ms: self.now.wall_ms.saturating_add(micros / 1_000),
+        }
     }
 
     /// Queues the outputs that are addressed to the other core.
@@ -167,7 +182,9 @@ impl World {
         let end = &mut self.ends[at];
         for output in outputs {
             match &output {
-                Output::Send { to, .. } | Output::SendOnStream { to, .. } if *to != other => continue,
+                Output::Send { to, .. } | Output::SendOnStream { to, .. } if *to != other => {
+                    continue;
+                }
                 Output::OpenStream { to, stream } if *to != other => {
                     end.others.push((to.clone(), *stream));
                     continue;
@@ -203,7 +220,9 @@ impl World {
         }
         for at in [0, 1] {
             let mut outputs = Vec::new();
-            self.ends[at].node.walk(self.now, until, |of_it| outputs.extend(of_it));
+            self.ends[at]
+                .node
+                .walk(self.now, until, |of_it| outputs.extend(of_it));
             self.keep(at, outputs);
         }
         self.now = until;
@@ -213,7 +232,10 @@ impl World {
     fn link(&mut self) {
         let now = self.now;
         let [a, b] = &mut self.ends;
-        let hellos = [a.node.core.introduction(Some(&named(1))), b.node.core.introduction(Some(&named(0)))];
+        let hellos = [
+            a.node.core.introduction(Some(&named(1))),
+            b.node.core.introduction(Some(&named(0))),
+        ];
         a.node.connect(&named(1), &hellos[1], now);
         b.node.connect(&named(0), &hellos[0], now);
     }
@@ -227,7 +249,9 @@ impl World {
             for (stream, _) in std::mem::take(&mut end.streams) {
                 end.node.lose(stream);
             }
-            end.node.core.handle_disconnected(&other, code, by_peer, self.now);
+            end.node
+                .core
+                .handle_disconnected(&other, code, by_peer, self.now);
         }
     }
 
@@ -268,7 +292,9 @@ impl World {
                 (stream, StreamEvent::Opened)
             }
             Output::Frame { stream, bytes } => {
-                self.ends[1 - at].node.stream(&me, stream, StreamEvent::Sent, now);
+                self.ends[1 - at]
+                    .node
+                    .stream(&me, stream, StreamEvent::Sent, now);
                 (stream, StreamEvent::Frame(bytes))
             }
             Output::Finish { stream } => (stream, StreamEvent::Finished),
@@ -291,27 +317,49 @@ impl World {
         let (peer, (code, by_peer)) = (input.peer_of(&named(at)), close_code(input));
         let end = &mut self.ends[at];
         end.others.retain(|(of, _)| *of != peer);
-        end.node.core.handle_disconnected(&peer, code, by_peer, self.now);
+        end.node
+            .core
+            .handle_disconnected(&peer, code, by_peer, self.now);
     }
 
     fn message(&mut self, at: usize, input: &mut FuzzInput<'_>) {
         let from = input.node();
         input.answer(self.ends[at].node.core.awaited());
-        let bytes = if input.rarely() { Bytes::copy_from_slice(input.raw(256)) } else { input.message() };
-        self.ends[at].node.core.handle_message(&from, &bytes, self.now);
+        let bytes = if input.rarely() {
+            Bytes::copy_from_slice(input.raw(256))
+        } else {
+            input.message()
+        };
+        self.ends[at]
+            .node
+            .core
+            .handle_message(&from, &bytes, self.now);
     }
 
     /// Delivers a frame, usually on an open stream.
     fn frame(&mut self, at: usize, input: &mut FuzzInput<'_>) {
         let (peer, stream) = self.some_stream(at, input);
-        let bytes = if input.rarely() { Bytes::copy_from_slice(input.raw(256)) } else { input.frame() };
-        self.ends[at].node.stream(&peer, stream, StreamEvent::Frame(bytes), self.now);
+        let bytes = if input.rarely() {
+            Bytes::copy_from_slice(input.raw(256))
+        } else {
+            input.frame()
+        };
+        self.ends[at]
+            .node
+            .stream(&peer, stream, StreamEvent::Frame(bytes), self.now);
     }
 
     fn stream(&mut self, at: usize, input: &mut FuzzInput<'_>) {
         let (peer, stream) = self.some_stream(at, input);
-        let inputs = [StreamEvent::Opened, StreamEvent::Sent, StreamEvent::Finished, StreamEvent::Lost];
-        self.ends[at].node.stream(&peer, stream, input.pick(&inputs), self.now);
+        let inputs = [
+            StreamEvent::Opened,
+            StreamEvent::Sent,
+            StreamEvent::Finished,
+            StreamEvent::Lost,
+        ];
+        self.ends[at]
+            .node
+            .stream(&peer, stream, input.pick(&inputs), self.now);
     }
 
     fn some_stream(&mut self, at: usize, input: &mut FuzzInput<'_>) -> (NodeId, StreamId) {
@@ -319,7 +367,8 @@ impl World {
         let which = input.byte();
         if which < 64 || end.others.is_empty() {
             let (peer, stream) = (input.peer_of(&named(at)), end.next_inbound());
-            end.node.stream(&peer, stream, StreamEvent::Opened, self.now);
+            end.node
+                .stream(&peer, stream, StreamEvent::Opened, self.now);
             end.others.push((peer.clone(), stream));
             let outputs = end.node.outputs();
             self.keep(at, outputs);
@@ -337,7 +386,10 @@ impl World {
         loop {
             let (records, next) = core.states_from(&state_type, page);
             for record in &records {
-                assert!(core.place_of(record).is_some(), "{record:?} is listed but has no place");
+                assert!(
+                    core.place_of(record).is_some(),
+                    "{record:?} is listed but has no place"
+                );
                 assert!(!record.deleted, "{record:?} is listed but deleted");
             }
             match next {
@@ -355,7 +407,10 @@ impl World {
 
     fn judge(&mut self, at: usize, input: &mut FuzzInput<'_>) {
         let peer = input.node();
-        let _ = self.ends[at].node.core.judge(&input.introduction(&peer), self.now);
+        let _ = self.ends[at]
+            .node
+            .core
+            .judge(&input.introduction(&peer), self.now);
     }
 
     /// Runs a user's command, with arguments that `Cluster` would accept.
@@ -391,7 +446,10 @@ impl World {
 impl End {
     fn write(&mut self, input: &mut FuzzInput<'_>, now: Now) {
         let (state_type, key, value) = (input.state_type(), input.own_key(), input.own_value());
-        let mut options = Options { urgent: input.flag(), ..Options::default() };
+        let mut options = Options {
+            urgent: input.flag(),
+            ..Options::default()
+        };
         if input.below(4) == 3 {
             options.ttl = Some(Duration::from_millis(input.number()));
         }
@@ -409,8 +467,13 @@ impl End {
     fn write_many(&mut self, input: &mut FuzzInput<'_>, now: Now) {
         let records: Vec<_> = (0..input.below(4))
             .map(|_| {
-                let source = if input.rarely() { input.node() } else { self.node.core.local_node().node_id };
-                let (state_type, value) = (input.state_type(), Value::from_checked(input.own_value()));
+                let source = if input.rarely() {
+                    input.node()
+                } else {
+                    self.node.core.local_node().node_id
+                };
+                let (state_type, value) =
+                    (input.state_type(), Value::from_checked(input.own_value()));
                 SyncableState {
                     state_type,
                     key: input.own_key(),
@@ -431,7 +494,11 @@ impl End {
     fn remove(&mut self, input: &mut FuzzInput<'_>, now: Now) {
         let (state_type, key) = (input.state_type(), input.own_key());
         self.node.core.remove(&state_type, &key, now);
-        assert_eq!(self.node.core.get(&state_type, &key), None, "what was removed is there");
+        assert_eq!(
+            self.node.core.get(&state_type, &key),
+            None,
+            "what was removed is there"
+        );
     }
 
     fn confirm(&mut self, input: &mut FuzzInput<'_>, now: Now) {
@@ -439,7 +506,9 @@ impl End {
         self.node.awaits(self.ticket);
         let limit = Duration::from_millis(input.number().min(86_400_000));
         let (state_type, key) = (input.state_type(), input.own_key());
-        self.node.core.confirm(&state_type, &key, limit, self.ticket, now);
+        self.node
+            .core
+            .confirm(&state_type, &key, limit, self.ticket, now);
     }
 
     /// Enables a type, or disables it and drops its records as the driver does.
@@ -459,6 +528,11 @@ impl End {
 }
 
 fn close_code(input: &mut FuzzInput<'_>) -> (CloseCode, bool) {
-    let codes = [CloseCode::UNSPECIFIED, CloseCode::LEFT, CloseCode::RESTARTING, CloseCode::RATE_LIMITED];
+    let codes = [
+        CloseCode::UNSPECIFIED,
+        CloseCode::LEFT,
+        CloseCode::RESTARTING,
+        CloseCode::RATE_LIMITED,
+    ];
     (input.pick(&codes), input.flag())
 }

@@ -29,9 +29,14 @@ pub fn seeds(target: &str) -> Vec<Vec<u8>> {
         "message" => messages(),
         "frames" => frames(),
         "hello" => hellos(),
-        "direct" => [&b"\0purge"[..], b"\x01config/reload", "\x01é".as_bytes(), b"\x02later"]
-            .map(<[u8]>::to_vec)
-            .into(),
+        "direct" => [
+            &b"\0purge"[..],
+            b"\x01config/reload",
+            "\x01é".as_bytes(),
+            b"\x02later",
+        ]
+        .map(<[u8]>::to_vec)
+        .into(),
         "keeper" => super::keeper::messages(),
         "enrol" => super::enrol::inputs(),
         "value" => values(),
@@ -50,13 +55,21 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
 /// Records the first seconds of traffic between two cores: messages, and frames by stream.
 fn talk() -> (Vec<Bytes>, Vec<Vec<Bytes>>) {
     let mut ends = [settled(), CheckedCore::new("b", |_| ())];
-    let hello = [ends[0].core.introduction(None), ends[1].core.introduction(None)];
+    let hello = [
+        ends[0].core.introduction(None),
+        ends[1].core.introduction(None),
+    ];
     ends[0].connect(&id("b"), &hello[1], at(100));
     ends[1].connect(&id("a"), &hello[0], at(100));
     for key in ["k1", "k2", "k3"] {
         let value = Value::from_checked(Bytes::from_static(b"\xa2up"));
-        let written =
-            ends[1].core.broadcast(&StateType::shared("routes"), key, value, Options::default(), at(101));
+        let written = ends[1].core.broadcast(
+            &StateType::shared("routes"),
+            key,
+            value,
+            Options::default(),
+            at(101),
+        );
         assert!(written.is_ok());
     }
     let (mut messages, mut frames) = (Vec::new(), BTreeMap::<_, Vec<Bytes>>::new());
@@ -67,20 +80,38 @@ fn talk() -> (Vec<Bytes>, Vec<Vec<Bytes>>) {
             for output in ends[from].settle() {
                 let to = 1 - from;
                 // A stream has an odd number at its opener, and the next even one at the other core.
-                let twin =
-                    |stream: StreamId| StreamId(if stream.0 % 2 == 1 { stream.0 + 1 } else { stream.0 - 1 });
+                let twin = |stream: StreamId| {
+                    StreamId(if stream.0 % 2 == 1 {
+                        stream.0 + 1
+                    } else {
+                        stream.0 - 1
+                    })
+                };
                 match output {
-                    Output::Send { to: receiver, bytes } | Output::SendOnStream { to: receiver, bytes } => {
+                    Output::Send {
+                        to: receiver,
+                        bytes,
+                    }
+                    | Output::SendOnStream {
+                        to: receiver,
+                        bytes,
+                    } => {
                         if receiver == peer {
                             ends[to].core.handle_message(&me, &bytes, at(ms));
                         }
                         messages.push(bytes);
                     }
-                    Output::OpenStream { to: receiver, stream } if receiver == peer => {
+                    Output::OpenStream {
+                        to: receiver,
+                        stream,
+                    } if receiver == peer => {
                         ends[to].stream(&me, twin(stream), StreamEvent::Opened, at(ms));
                     }
                     Output::Frame { stream, bytes } => {
-                        frames.entry((from, stream)).or_default().push(bytes.clone());
+                        frames
+                            .entry((from, stream))
+                            .or_default()
+                            .push(bytes.clone());
                         ends[from].stream(&peer, stream, StreamEvent::Sent, at(ms));
                         ends[to].stream(&me, twin(stream), StreamEvent::Frame(bytes), at(ms));
                     }
@@ -97,7 +128,11 @@ fn talk() -> (Vec<Bytes>, Vec<Vec<Bytes>>) {
 
 /// The kinds of parts in a packet.
 fn kinds(packet: &Bytes) -> Vec<u8> {
-    codec::parts(packet).unwrap_or_default().into_iter().map(|(kind, _)| kind).collect()
+    codec::parts(packet)
+        .unwrap_or_default()
+        .into_iter()
+        .map(|(kind, _)| kind)
+        .collect()
 }
 
 /// Generates random packets that together cover the `wanted` kinds.
@@ -123,10 +158,17 @@ fn one_of_each(wanted: &[u8], make: impl Fn(&mut FuzzInput<'_>) -> Bytes) -> Vec
 )]
 fn messages() -> Vec<Vec<u8>> {
     let mut seen = BTreeSet::new();
-    let real = talk().0.into_iter().filter(|packet| seen.insert(kinds(packet)));
-    let wanted: Vec<u8> = (kind::PING..=kind::GONE).chain(kind::NEEDS_HELP..=kind::HELD_BY).collect();
+    let real = talk()
+        .0
+        .into_iter()
+        .filter(|packet| seen.insert(kinds(packet)));
+    let wanted: Vec<u8> = (kind::PING..=kind::GONE)
+        .chain(kind::NEEDS_HELP..=kind::HELD_BY)
+        .collect();
     let made = one_of_each(&wanted, |input| input.message());
-    real.chain(made).map(|packet| [&[0], &packet[..]].concat()).collect()
+    real.chain(made)
+        .map(|packet| [&[0], &packet[..]].concat())
+        .collect()
 }
 
 #[expect(
@@ -175,15 +217,28 @@ fn packed_frame() -> Bytes {
     let mut packet = codec::Packet::new();
     packed::push(
         &mut packet,
-        &RecordBatch { state_type, source: id("b"), epoch: 1, records, carried: Vec::new() },
+        &RecordBatch {
+            state_type,
+            source: id("b"),
+            epoch: 1,
+            records,
+            carried: Vec::new(),
+        },
     );
     packet.into_bytes()
 }
 
 fn hellos() -> Vec<Vec<u8>> {
-    let real = [introduction("b", 0), introduction("e", 7), settled().core.introduction(Some(&id("b")))];
-    let real = real.iter().map(|hello| [vec![0], codec::encode(hello)].concat());
-    real.chain((0..4).map(|seed| [vec![1], noise(seed, 128)].concat())).collect()
+    let real = [
+        introduction("b", 0),
+        introduction("e", 7),
+        settled().core.introduction(Some(&id("b"))),
+    ];
+    let real = real
+        .iter()
+        .map(|hello| [vec![0], codec::encode(hello)].concat());
+    real.chain((0..4).map(|seed| [vec![1], noise(seed, 128)].concat()))
+        .collect()
 }
 
 /// A value for every marker, and some nested ones.
@@ -191,7 +246,10 @@ fn values() -> Vec<Vec<u8>> {
     let all = (0x7f..=0xe0).map(|marker: u8| [&[marker][..], &[0, 0, 0, 1], &[0x01; 20]].concat());
     let nested = [
         codec::encode(&("up", 1.5_f64, -3_i64, [1_u8; 3], None::<u8>, true)),
-        codec::encode(&BTreeMap::from([("a", vec![Some(1_u64), None]), ("b", vec![Some(u64::MAX)])])),
+        codec::encode(&BTreeMap::from([
+            ("a", vec![Some(1_u64), None]),
+            ("b", vec![Some(u64::MAX)]),
+        ])),
         codec::encode(&serde_bytes::Bytes::new(&[7; 40])),
         [vec![0x91; 32], vec![0xc0]].concat(),
         b"\x81\x00".repeat(33),
@@ -205,12 +263,41 @@ fn scripts() -> Vec<Vec<u8>> {
     let step = |size: u8| vec![0, 2, size];
     let pass = [6, 5, 0];
     let fixed = [
-        vec![vec![0], vec![4], write.to_vec(), pass.to_vec(), step(4), pass.to_vec(), step(7), pass.to_vec()],
-        vec![vec![1], vec![4], write.to_vec(), pass.to_vec(), step(8), pass.to_vec(), step(9), vec![5, 0, 0]],
-        vec![vec![0x37], write.to_vec(), vec![4], pass.to_vec(), step(8), step(9), step(10), pass.to_vec()],
+        vec![
+            vec![0],
+            vec![4],
+            write.to_vec(),
+            pass.to_vec(),
+            step(4),
+            pass.to_vec(),
+            step(7),
+            pass.to_vec(),
+        ],
+        vec![
+            vec![1],
+            vec![4],
+            write.to_vec(),
+            pass.to_vec(),
+            step(8),
+            pass.to_vec(),
+            step(9),
+            vec![5, 0, 0],
+        ],
+        vec![
+            vec![0x37],
+            write.to_vec(),
+            vec![4],
+            pass.to_vec(),
+            step(8),
+            step(9),
+            step(10),
+            pass.to_vec(),
+        ],
     ];
     let fixed = fixed.into_iter().map(|calls| calls.concat());
-    fixed.chain((0..12).map(|seed| noise(seed, 64 << (seed % 4)))).collect()
+    fixed
+        .chain((0..12).map(|seed| noise(seed, 64 << (seed % 4))))
+        .collect()
 }
 
 fn configs() -> Vec<Vec<u8>> {
@@ -222,17 +309,22 @@ fn configs() -> Vec<Vec<u8>> {
         sync-conntrack = false\ndead-node-reclaim-ms = 86400000\ntombstone-ttl-ms = 86400000\n\
         max-connections = 512\n[cluster.tags]\nrole = 'edge'\n[cluster.tls]\nca = 'ca.pem'\ncert = 'cert.pem'\n\
         key = 'key.pem'\ncrl = 'crl.pem'\nshared-certificate = false\n[other]\nkey = 1\n";
-    let faulty =
-        "[cluster]\nbind-prot = 'x'\nbind-port = 70000\nseeds = 7\ntags = [1]\nzone = \"\"\ntls.ca = 3\n";
+    let faulty = "[cluster]\nbind-prot = 'x'\nbind-port = 70000\nseeds = 7\ntags = [1]\nzone = \"\"\ntls.ca = 3\n";
     let variables = "PHALANX_NODE_ID=a\nPHALANX_BIND_PORT=0\nPHALANX_SEEDS=a:1,b:2\nPHALANX_TAGS=a=b,c=d\n\
         PHALANX_TLS_CA=ca.pem\nPHALANX_PING_INTERVALL_MS=5\nOTHER=1";
-    [(0, file), (0, faulty), (1, variables)].map(|(kind, text)| [&[kind], text.as_bytes()].concat()).to_vec()
+    [(0, file), (0, faulty), (1, variables)]
+        .map(|(kind, text)| [&[kind], text.as_bytes()].concat())
+        .to_vec()
 }
 
 fn certificates(target: &str) -> Vec<Vec<u8>> {
     let own = &*super::files::OWN;
     let (leaf, root) = (&own.identity.chain()[0][..], &own.identity.roots()[0][..]);
-    let listed = own.identity.clone().with_crl_pem(&own.crl).expect("the authority's own list");
+    let listed = own
+        .identity
+        .clone()
+        .with_crl_pem(&own.crl)
+        .expect("the authority's own list");
     let list = &listed.crls()[0].der()[..];
     let with = |kind: u8, bytes: &[u8]| [&[kind], bytes].concat();
     let block = |label: &str| format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n");
@@ -242,8 +334,19 @@ fn certificates(target: &str) -> Vec<Vec<u8>> {
             with(0, b"@CA@\x1c@CERT@\x1c@KEY@"),
             with(0, b"@CERT@@CA@\x1c@CERT@@CA@\x1cnoise\n@KEY@"),
             with(0, b"@KEY@\x1c@CRL@\x1c@CERT@"),
-            with(0, format!("{0}\x1c{0}\x1c{1}", block("CERTIFICATE"), block("PRIVATE KEY")).as_bytes()),
-            with(0, format!("@CA@\x1c@CERT@\x1c{}", block("EC PRIVATE KEY")).as_bytes()),
+            with(
+                0,
+                format!(
+                    "{0}\x1c{0}\x1c{1}",
+                    block("CERTIFICATE"),
+                    block("PRIVATE KEY")
+                )
+                .as_bytes(),
+            ),
+            with(
+                0,
+                format!("@CA@\x1c@CERT@\x1c{}", block("EC PRIVATE KEY")).as_bytes(),
+            ),
             with(1, root),
             with(1, leaf),
             with(2, leaf),

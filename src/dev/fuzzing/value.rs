@@ -18,7 +18,11 @@ pub(super) fn value(bytes: &[u8]) {
     let checked = limits::check_value(bytes);
     let read = read(bytes, limits::VALUE_DEPTH_MAX);
     let whole = read.as_ref().is_some_and(|(_, rest)| rest.is_empty());
-    assert_eq!(checked.is_ok(), whole && bytes.len() <= limits::VALUE_LEN_MAX, "{checked:?}, {read:?}");
+    assert_eq!(
+        checked.is_ok(),
+        whole && bytes.len() <= limits::VALUE_LEN_MAX,
+        "{checked:?}, {read:?}"
+    );
     for depth in [0, 1, 12] {
         let scanned = limits::scan(bytes, depth).ok();
         assert_eq!(
@@ -29,11 +33,17 @@ pub(super) fn value(bytes: &[u8]) {
     }
     let decoded = codec::decode::<IgnoredAny>(bytes).is_ok();
     let (Ok(value), Some((tree, _))) = (Value::from_bytes(bytes.to_vec()), read) else {
-        assert!(!decoded, "the check of messages lets more through than that of values");
+        assert!(
+            !decoded,
+            "the check of messages lets more through than that of values"
+        );
         return;
     };
     assert_eq!(value.as_bytes(), bytes);
-    assert!(rmp_serde::from_slice::<IgnoredAny>(bytes).is_ok(), "rmp-serde cannot skip what was checked");
+    assert!(
+        rmp_serde::from_slice::<IgnoredAny>(bytes).is_ok(),
+        "rmp-serde cannot skip what was checked"
+    );
     if let Ok(theirs) = value.decode::<Tree>() {
         if tree.is_plain() {
             assert_eq!(theirs, tree, "the readers disagree");
@@ -79,7 +89,9 @@ impl Tree {
         match self {
             Self::Odd => false,
             Self::List(items) => items.iter().all(Self::is_plain),
-            Self::Map(pairs) => pairs.iter().all(|(key, value)| key.is_plain() && value.is_plain()),
+            Self::Map(pairs) => pairs
+                .iter()
+                .all(|(key, value)| key.is_plain() && value.is_plain()),
             _ => true,
         }
     }
@@ -108,7 +120,10 @@ fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
         }
         0xca => {
             let (bits, rest) = number(rest, 4)?;
-            (Tree::Float(f64::from(f32::from_bits(u32::try_from(bits).ok()?)).to_bits()), rest)
+            (
+                Tree::Float(f64::from(f32::from_bits(u32::try_from(bits).ok()?)).to_bits()),
+                rest,
+            )
         }
         0xcb => {
             let (bits, rest) = number(rest, 8)?;
@@ -122,7 +137,10 @@ fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
             let width = 1 << (marker - 0xd0);
             let (number, rest) = number(rest, width)?;
             let unused = 64 - 8 * width;
-            (Tree::Whole(((number << unused).cast_signed() >> unused).into()), rest)
+            (
+                Tree::Whole(((number << unused).cast_signed() >> unused).into()),
+                rest,
+            )
         }
         0xd4..=0xd8 => (Tree::Odd, take(rest, 1 + (1 << (marker - 0xd4)))?.1),
         0xd9..=0xdb => {
@@ -164,12 +182,20 @@ fn read_map(mut rest: &[u8], count: u64, depth: usize) -> Option<(Tree, &[u8])> 
 
 fn text(rest: &[u8], len: u64) -> Option<(Tree, &[u8])> {
     let (body, rest) = take(rest, len)?;
-    Some((std::str::from_utf8(body).map_or(Tree::Odd, |text| Tree::Text(text.into())), rest))
+    Some((
+        std::str::from_utf8(body).map_or(Tree::Odd, |text| Tree::Text(text.into())),
+        rest,
+    ))
 }
 
 fn number(rest: &[u8], width: u64) -> Option<(u64, &[u8])> {
     let (bytes, rest) = take(rest, width)?;
-    Some((bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)), rest))
+    Some((
+        bytes
+            .iter()
+            .fold(0, |number, byte| number << 8 | u64::from(*byte)),
+        rest,
+    ))
 }
 
 fn take(rest: &[u8], len: u64) -> Option<(&[u8], &[u8])> {
@@ -258,12 +284,16 @@ impl Serialize for Tree {
             Self::Bytes(bytes) => serializer.serialize_bytes(bytes),
             Self::List(items) => {
                 let mut seq = serializer.serialize_seq(Some(items.len()))?;
-                items.iter().try_for_each(|item| seq.serialize_element(item))?;
+                items
+                    .iter()
+                    .try_for_each(|item| seq.serialize_element(item))?;
                 seq.end()
             }
             Self::Map(pairs) => {
                 let mut map = serializer.serialize_map(Some(pairs.len()))?;
-                pairs.iter().try_for_each(|(key, value)| map.serialize_entry(key, value))?;
+                pairs
+                    .iter()
+                    .try_for_each(|(key, value)| map.serialize_entry(key, value))?;
                 map.end()
             }
         }

@@ -30,8 +30,10 @@ impl World {
 
     /// Whether a first packet gets from one address to the other, and its answer back.
     pub(super) fn can_dial(&self, from: SocketAddr, to: SocketAddr) -> bool {
-        let is_inside =
-            self.is_nat_shared && self.zones.is_some_and(|zones| zones.number(from) == zones.number(to));
+        let is_inside = self.is_nat_shared
+            && self
+                .zones
+                .is_some_and(|zones| zones.number(from) == zones.number(to));
         (is_inside || !self.behind_nat.contains(&to))
             && !self.cuts.contains(&(from, to))
             && !self.cuts.contains(&(to, from))
@@ -44,7 +46,9 @@ impl World {
             &self.procs[conn.pids[1 - conn.end_of(pid)]]
         };
         let mut others = self.procs[pid].conns.values().map(other);
-        others.find(|other| other.address == address).map(|other| other.id.clone())
+        others
+            .find(|other| other.address == address)
+            .map(|other| other.id.clone())
     }
 
     /// Dials although a connection exists. If that one works, it stays.
@@ -58,12 +62,24 @@ impl World {
     pub(super) fn begin_dial(&mut self, pid: Pid, why: DialReason, address: SocketAddr) {
         let number = self.dials.len();
         if let DialReason::Wanted(to) = &why {
-            self.procs[pid].dialling.insert(to.clone(), (number, Vec::new()));
+            self.procs[pid]
+                .dialling
+                .insert(to.clone(), (number, Vec::new()));
         }
         let started = self.now;
-        self.dials.push(Dial { from: pid, why, address, started, asked_incumbent: false, accepted: None });
+        self.dials.push(Dial {
+            from: pid,
+            why,
+            address,
+            started,
+            asked_incumbent: false,
+            accepted: None,
+        });
         let mut at = self.now;
-        let (loss, limit) = (self.loss_between(self.procs[pid].address, address), at + micros(DIAL_LIMIT));
+        let (loss, limit) = (
+            self.loss_between(self.procs[pid].address, address),
+            at + micros(DIAL_LIMIT),
+        );
         let link = self.link_between(self.procs[pid].address, address);
         for _ in 0..3 {
             at += self.one_way(&link);
@@ -77,7 +93,12 @@ impl World {
 
     /// A dialler's hello reaches the other side.
     pub(super) fn dial_arrives(&mut self, number: usize) {
-        let Dial { from, address, started, .. } = self.dials[number];
+        let Dial {
+            from,
+            address,
+            started,
+            ..
+        } = self.dials[number];
         if !self.procs[from].running {
             return;
         }
@@ -85,13 +106,19 @@ impl World {
         let cut = !self.can_dial(here, address);
         let target = self.at_address.get(&address).copied();
         let late = self.now >= started + micros(self.dials[number].why.limit());
-        if late || cut || self.procs[from].paused || target.is_some_and(|target| self.procs[target].paused) {
+        if late
+            || cut
+            || self.procs[from].paused
+            || target.is_some_and(|target| self.procs[target].paused)
+        {
             if late {
                 return self.fail_dial(number);
             }
             return self.at(RETRY, Step::Dial(number));
         }
-        let Some(target) = target.filter(|target| *target != from) else { return self.fail_dial(number) };
+        let Some(target) = target.filter(|target| *target != from) else {
+            return self.fail_dial(number);
+        };
         let wanted = self.dials[number].why.peer();
         if wanted.is_some_and(|wanted| *wanted != self.procs[target].id) {
             return self.refuse_dial(number, CloseCode::IDENTITY_MISMATCH);
@@ -106,7 +133,10 @@ impl World {
             // The newcomer dials from the incumbent's address.
             Judgement::Incumbent { address, .. } if address == here => {}
             Judgement::Refuse(code, reason) => {
-                self.note(&acceptor, &format!("refuses {dialler}: {}, {reason}", code.name()));
+                self.note(
+                    &acceptor,
+                    &format!("refuses {dialler}: {}, {reason}", code.name()),
+                );
                 return self.refuse_dial(number, code);
             }
             Judgement::Incumbent { epoch, address } => {
@@ -114,10 +144,16 @@ impl World {
                 let lives = old.is_some_and(|old| {
                     let at = self.procs[target].address;
                     let reached = self.can_dial(at, address);
-                    old.id == dialler && old.core.local_node().epoch == epoch && !old.paused && reached
+                    old.id == dialler
+                        && old.core.local_node().epoch == epoch
+                        && !old.paused
+                        && reached
                 });
                 if lives {
-                    self.note(&acceptor, &format!("refuses {dialler}: an older process with that id lives"));
+                    self.note(
+                        &acceptor,
+                        &format!("refuses {dialler}: an older process with that id lives"),
+                    );
                     return self.refuse_dial(number, CloseCode::DUPLICATE_ID);
                 }
                 if !std::mem::replace(&mut self.dials[number].asked_incumbent, true) {
@@ -139,7 +175,9 @@ impl World {
     /// The welcome reaches the dialler.
     pub(super) fn welcome_arrives(&mut self, number: usize) {
         let Dial { from, started, .. } = self.dials[number];
-        let Some((conn, _)) = self.dials[number].accepted else { return };
+        let Some((conn, _)) = self.dials[number].accepted else {
+            return;
+        };
         let [_, target] = self.conns[conn].pids;
         if !self.procs[from].running || self.conns[conn].ends[0] == EndState::Closed {
             return;
@@ -151,10 +189,17 @@ impl World {
             self.conns[conn].ends[0] = EndState::Closed;
             return self.fail_dial(number);
         }
-        let Some((_, welcome)) = self.dials[number].accepted.take() else { return };
-        if let Judgement::Refuse(code, reason) = self.procs[from].core.judge(&welcome, self.now_of(from)) {
+        let Some((_, welcome)) = self.dials[number].accepted.take() else {
+            return;
+        };
+        if let Judgement::Refuse(code, reason) =
+            self.procs[from].core.judge(&welcome, self.now_of(from))
+        {
             let name = self.procs[from].id.clone();
-            self.note(&name, &format!("refuses the welcome of {}: {reason}", welcome.node_id));
+            self.note(
+                &name,
+                &format!("refuses the welcome of {}: {reason}", welcome.node_id),
+            );
             self.conns[conn].ends[0] = EndState::Closed;
             self.conns[conn].code = Some(code);
             let link = self.link_between(self.procs[from].address, self.procs[target].address);
@@ -182,12 +227,22 @@ impl World {
         let there = self.link_between(self.procs[pid].address, remote);
         let back = self.link_between(remote, self.procs[pid].address);
         let rtt = there.delay + back.delay;
-        let input =
-            CoreInput::Connected { peer: peer.clone(), introduction: Box::new(introduction), remote, rtt };
+        let input = CoreInput::Connected {
+            peer: peer.clone(),
+            introduction: Box::new(introduction),
+            remote,
+            rtt,
+        };
         self.feed(pid, input);
         if end == 0 {
             for bytes in std::mem::take(&mut self.conns[conn].early) {
-                self.feed(pid, CoreInput::Datagram { from: peer.clone(), bytes });
+                self.feed(
+                    pid,
+                    CoreInput::Datagram {
+                        from: peer.clone(),
+                        bytes,
+                    },
+                );
             }
         }
         // A pending dial of the acceptor will find this connection.
@@ -216,7 +271,10 @@ impl World {
     fn spare_dial(&mut self, number: usize, target: Pid) {
         let from = self.dials[number].from;
         if let DialReason::Wanted(to) = self.dials[number].why.clone() {
-            let waiting = self.procs[from].dialling.remove(&to).map(|(_, waiting)| waiting);
+            let waiting = self.procs[from]
+                .dialling
+                .remove(&to)
+                .map(|(_, waiting)| waiting);
             for bytes in waiting.into_iter().flatten() {
                 self.send(from, &to, bytes);
             }
@@ -226,7 +284,8 @@ impl World {
 
     fn refuse_dial(&mut self, number: usize, code: CloseCode) {
         let Dial { from, address, .. } = self.dials[number];
-        self.refused.push((self.procs[from].id.clone(), from, address, code));
+        self.refused
+            .push((self.procs[from].id.clone(), from, address, code));
         self.end_dial(number, Some(code));
     }
 
@@ -246,19 +305,34 @@ impl World {
             }
             DialReason::Missing(peer) => refused.is_some().then_some(peer),
             DialReason::Seed(_) => {
-                let answer = if refused.is_some() { Answer::Refused } else { Answer::Silence };
+                let answer = if refused.is_some() {
+                    Answer::Refused
+                } else {
+                    Answer::Silence
+                };
                 return self.answer_seed(number, answer);
             }
         };
         if let Some(peer) = peer {
-            self.at(Duration::ZERO, Step::Input(from, CoreInput::DialFailed { peer, refused }));
+            self.at(
+                Duration::ZERO,
+                Step::Input(from, CoreInput::DialFailed { peer, refused }),
+            );
         }
     }
 
     /// Reports the result to the dialler, if it dialled a seed.
     fn answer_seed(&mut self, number: usize, answer: Answer) {
-        if let Dial { from, why: DialReason::Seed(number), .. } = self.dials[number] {
-            self.at(Duration::ZERO, Step::Input(from, CoreInput::Seed { number, answer }));
+        if let Dial {
+            from,
+            why: DialReason::Seed(number),
+            ..
+        } = self.dials[number]
+        {
+            self.at(
+                Duration::ZERO,
+                Step::Input(from, CoreInput::Seed { number, answer }),
+            );
         }
     }
 }

@@ -31,11 +31,22 @@ impl Arrivals {
     pub(crate) fn writes(&mut self, at: u64, record: &SyncableState) {
         let place = (record.state_type.clone(), record.key.clone());
         let (source, version) = (record.source_node.clone(), record.version);
-        self.awaited.push_back(AwaitedWrite { at, place, source, version });
+        self.awaited.push_back(AwaitedWrite {
+            at,
+            place,
+            source,
+            version,
+        });
     }
 
     /// Records a delivery. `is_genuine` is whether the record's source really wrote it.
-    pub(crate) fn delivers(&mut self, at: u64, observer: Pid, record: &SyncableState, is_genuine: bool) {
+    pub(crate) fn delivers(
+        &mut self,
+        at: u64,
+        observer: Pid,
+        record: &SyncableState,
+        is_genuine: bool,
+    ) {
         let place = (record.state_type.clone(), record.key.clone());
         let (version, source) = (record.version, &record.source_node);
         if !record.state_type.is_per_node() {
@@ -46,7 +57,10 @@ impl Arrivals {
             }
         }
         if is_genuine {
-            let latest = self.delivered.entry((observer, place, source.clone())).or_default();
+            let latest = self
+                .delivered
+                .entry((observer, place, source.clone()))
+                .or_default();
             if version > latest.0 {
                 *latest = (version, at);
             }
@@ -61,9 +75,18 @@ impl Arrivals {
 
     /// When `observer` received `write`, or a record that supersedes it.
     pub(crate) fn delivered_at(&self, observer: Pid, write: &AwaitedWrite) -> Option<u64> {
-        let AwaitedWrite { place, source, version, .. } = write;
-        let latest = self.delivered.get(&(observer, place.clone(), source.clone()));
-        let latest = latest.filter(|latest| latest.0 >= *version).map(|latest| latest.1);
+        let AwaitedWrite {
+            place,
+            source,
+            version,
+            ..
+        } = write;
+        let latest = self
+            .delivered
+            .get(&(observer, place.clone(), source.clone()));
+        let latest = latest
+            .filter(|latest| latest.0 >= *version)
+            .map(|latest| latest.1);
         latest.or_else(|| {
             let highest = self.highest.get(&(observer, place.clone()))?;
             ((highest.0, &highest.1) >= (*version, source)).then_some(highest.2)

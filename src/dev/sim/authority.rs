@@ -27,7 +27,10 @@ impl SimAuthority {
 
     pub(super) fn is_revoked_at(&self, judge: &NodeId, signer: &NodeId) -> bool {
         let known = self.lists.get(judge).copied().unwrap_or(0);
-        self.revoked.iter().zip(0..known).any(|(revoked, _)| revoked == signer)
+        self.revoked
+            .iter()
+            .zip(0..known)
+            .any(|(revoked, _)| revoked == signer)
     }
 
     pub(super) fn rights(&self, judge: &NodeId, signer: &NodeId) -> SignerRights {

@@ -98,10 +98,15 @@ impl World {
         for &(conn, end, _) in self.lines.backlogs.keys() {
             let conn = &self.conns[conn];
             let [from, to] = conn.seen_from(end);
-            let is_open = conn.ends == [EndState::Open; 2] && !conn.forgotten && !self.procs[to].paused;
+            let is_open =
+                conn.ends == [EndState::Open; 2] && !conn.forgotten && !self.procs[to].paused;
             if from == pid && is_open && self.passes(from, to) && self.passes(to, from) {
                 let answer_within = self.link_of(from, to).delay * 2 + QUEUE_MAX;
-                let path = PathReport { answer_within, is_queued: true, ..PathReport::default() };
+                let path = PathReport {
+                    answer_within,
+                    is_queued: true,
+                    ..PathReport::default()
+                };
                 paths.insert(self.procs[to].id.clone(), path);
             }
         }
@@ -110,15 +115,25 @@ impl World {
 
     /// The narrowest line between two processes, if there is a limit.
     fn line_between(&self, from: Pid, to: Pid) -> Option<LineKey> {
-        let keys = [(self.procs[from].address, false), (self.procs[to].address, true)];
-        let rates = keys.into_iter().filter_map(|key| Some((self.lines.lines.get(&key)?.rate, key)));
-        rates.filter(|(rate, _)| *rate < UNLIMITED).min().map(|(_, key)| key)
+        let keys = [
+            (self.procs[from].address, false),
+            (self.procs[to].address, true),
+        ];
+        let rates = keys
+            .into_iter()
+            .filter_map(|key| Some((self.lines.lines.get(&key)?.rate, key)));
+        rates
+            .filter(|(rate, _)| *rate < UNLIMITED)
+            .min()
+            .map(|(_, key)| key)
     }
 
     /// When a datagram will have passed the line, or `None` if it is dropped.
     pub(super) fn pass_datagram(&mut self, from: Pid, to: Pid, len: usize) -> Option<u64> {
         let now = self.now;
-        let line = self.line_between(from, to).and_then(|key| self.lines.lines.get_mut(&key));
+        let line = self
+            .line_between(from, to)
+            .and_then(|key| self.lines.lines.get_mut(&key));
         let Some(line) = line else { return Some(now) };
         (line.free_at <= now + micros(QUEUE_MAX)).then(|| line.carry(len, now))
     }
@@ -127,14 +142,19 @@ impl World {
     pub(super) fn queue_parcel(&mut self, lane_key: LaneKey, parcel: Parcel) -> Option<Parcel> {
         if !self.lines.backlogs.contains_key(&lane_key) {
             let [from, to] = self.conns[lane_key.0].seen_from(lane_key.1);
-            let Some(key) = self.line_between(from, to) else { return Some(parcel) };
+            let Some(key) = self.line_between(from, to) else {
+                return Some(parcel);
+            };
             let line = self.lines.lines.entry(key).or_default();
             line.turns.push_back(lane_key);
             if let Some(free_at) = (line.turns.len() == 1).then_some(line.free_at) {
                 self.at_micros(free_at, Step::Packet(key));
             }
         }
-        let fresh = || Backlog { reported: [self.now; 2], ..Backlog::default() };
+        let fresh = || Backlog {
+            reported: [self.now; 2],
+            ..Backlog::default()
+        };
         let backlog = self.lines.backlogs.entry(lane_key).or_insert_with(fresh);
         if matches!(parcel, Parcel::Message(_))
             && backlog.len + parcel.len() > MESSAGES_MAX
@@ -154,7 +174,9 @@ impl World {
     pub(super) fn discard_backlog(&mut self, lane_key: LaneKey) {
         if let Some(backlog) = self.lines.backlogs.get_mut(&lane_key) {
             // The opening stays, since the peer learns of a stream even from its reset.
-            backlog.parcels.retain(|parcel| matches!(parcel, Parcel::Open));
+            backlog
+                .parcels
+                .retain(|parcel| matches!(parcel, Parcel::Open));
             backlog.parcels.push_back(Parcel::Reset);
             backlog.len = backlog.parcels.len();
             backlog.passed = 0;
@@ -164,7 +186,12 @@ impl World {
 
     /// Sends one packet of the stream whose turn it is.
     pub(super) fn pass_packet(&mut self, key: LineKey) {
-        let Some(lane_key) = self.lines.lines.get_mut(&key).and_then(|line| line.turns.pop_front()) else {
+        let Some(lane_key) = self
+            .lines
+            .lines
+            .get_mut(&key)
+            .and_then(|line| line.turns.pop_front())
+        else {
             return;
         };
         let [from, to] = self.conns[lane_key.0].seen_from(lane_key.1);
@@ -179,7 +206,9 @@ impl World {
             line.turns.push_back(lane_key);
         }
         // A stream on a cut link only sends probes, which must not keep the simulator busy.
-        let next = line.carry(len, self.now).max(self.now + if len == 0 { 5_000 } else { 0 });
+        let next = line
+            .carry(len, self.now)
+            .max(self.now + if len == 0 { 5_000 } else { 0 });
         if !line.turns.is_empty() {
             self.at_micros(next, Step::Packet(key));
         }
@@ -187,13 +216,24 @@ impl World {
 
     /// Takes a packet's worth of bytes from a backlog, and returns their number.
     fn fill_packet(&mut self, lane_key: LaneKey) -> usize {
-        let Some(backlog) = self.lines.backlogs.get_mut(&lane_key) else { return 0 };
+        let Some(backlog) = self.lines.backlogs.get_mut(&lane_key) else {
+            return 0;
+        };
         let len = backlog.len.min(DATAGRAM_MAX);
         backlog.len -= len;
         backlog.passed += len;
         let mut whole = Vec::new();
-        while backlog.parcels.front().is_some_and(|first| first.len() <= backlog.passed) {
-            whole.extend(backlog.parcels.pop_front().inspect(|first| backlog.passed -= first.len()));
+        while backlog
+            .parcels
+            .front()
+            .is_some_and(|first| first.len() <= backlog.passed)
+        {
+            whole.extend(
+                backlog
+                    .parcels
+                    .pop_front()
+                    .inspect(|first| backlog.passed -= first.len()),
+            );
             backlog.reported[0] = self.now;
         }
         let [is_receiving, is_sending] = backlog.reported.each_mut().map(|reported| {
@@ -218,7 +258,11 @@ impl World {
 
     /// Reports the frames that the stream's window has taken.
     fn report_sent(&mut self, lane_key: LaneKey) {
-        let backlog = self.lines.backlogs.get_mut(&lane_key).filter(|backlog| backlog.len <= STREAM_WINDOW);
+        let backlog = self
+            .lines
+            .backlogs
+            .get_mut(&lane_key)
+            .filter(|backlog| backlog.len <= STREAM_WINDOW);
         for _ in 0..backlog.map_or(0, |backlog| std::mem::take(&mut backlog.unreported)) {
             self.report_to_sender(lane_key, StreamEvent::Sent);
         }
@@ -226,10 +270,23 @@ impl World {
 
     fn report_to_sender(&mut self, (conn, end, place): LaneKey, input: StreamEvent) {
         let [from, to] = self.conns[conn].seen_from(end);
-        let stream = self.procs[from].streams.iter().find(|(_, at)| **at == (conn, place));
+        let stream = self.procs[from]
+            .streams
+            .iter()
+            .find(|(_, at)| **at == (conn, place));
         if let Some((&stream, _)) = stream {
             let peer = self.procs[to].id.clone();
-            self.at(Duration::ZERO, Step::Input(from, CoreInput::Stream { peer, stream, input }));
+            self.at(
+                Duration::ZERO,
+                Step::Input(
+                    from,
+                    CoreInput::Stream {
+                        peer,
+                        stream,
+                        input,
+                    },
+                ),
+            );
         }
     }
 }

@@ -49,17 +49,30 @@ impl World {
         let mut drawn = BTreeSet::new();
         while drawn.is_empty() {
             let chance = self.rng.u32(5..60);
-            drawn = from.iter().copied().filter(|_| self.rng.u32(..100) < chance).collect();
+            drawn = from
+                .iter()
+                .copied()
+                .filter(|_| self.rng.u32(..100) < chance)
+                .collect();
         }
         drawn
     }
 
     /// Makes `node` the liar.
     pub(crate) fn make_liar(&mut self, node: &NodeId, lies: &BTreeSet<Lie>) {
-        let invented: Vec<_> = lies.iter().copied().filter(|lie| !lie.is_spoiling()).collect();
+        let invented: Vec<_> = lies
+            .iter()
+            .copied()
+            .filter(|lie| !lie.is_spoiling())
+            .collect();
         let pace_ms = PACES_MS[self.rng.usize(..PACES_MS.len())];
         self.note(node, &format!("starts lying: {lies:?}, every {pace_ms} ms"));
-        self.checks.set_liar(node, &self.settings.signed, lies, self.settings.tombstone_ttl);
+        self.checks.set_liar(
+            node,
+            &self.settings.signed,
+            lies,
+            self.settings.tombstone_ttl,
+        );
         self.liar = Some(Liar {
             pid: self.pid_of(node),
             lies: lies.clone(),
@@ -77,7 +90,9 @@ impl World {
     /// Revokes the node's certificate everywhere at once, closes its connections and stops it.
     pub(crate) fn revoke(&mut self, node: &NodeId) {
         self.note(node, "is revoked");
-        self.revoked.set(node.clone()).expect("one node is revoked in a world");
+        self.revoked
+            .set(node.clone())
+            .expect("one node is revoked in a world");
         self.liar = None;
         let pid = self.pid_of(node);
         for other in (0..self.procs.len()).filter(|other| *other != pid) {
@@ -92,10 +107,17 @@ impl World {
 
     /// Captures the input of the liar's core.
     pub(super) fn capture(&mut self, pid: Pid, input: &CoreInput) {
-        let Some(liar) = self.liar.as_mut().filter(|liar| liar.pid == pid) else { return };
+        let Some(liar) = self.liar.as_mut().filter(|liar| liar.pid == pid) else {
+            return;
+        };
         match input {
-            CoreInput::Datagram { bytes, .. } | CoreInput::Message { bytes, .. } => liar.memory.learn(bytes),
-            CoreInput::Stream { input: StreamEvent::Frame(bytes), .. } => liar.memory.learn_parts(bytes),
+            CoreInput::Datagram { bytes, .. } | CoreInput::Message { bytes, .. } => {
+                liar.memory.learn(bytes)
+            }
+            CoreInput::Stream {
+                input: StreamEvent::Frame(bytes),
+                ..
+            } => liar.memory.learn_parts(bytes),
             _ => {}
         }
     }
@@ -114,7 +136,9 @@ impl World {
 impl World {
     /// Sends a message of the liar's core, possibly corrupted.
     pub(super) fn send_corrupted(&mut self, to: &NodeId, bytes: Bytes) {
-        let Some(mut liar) = self.liar.take() else { return };
+        let Some(mut liar) = self.liar.take() else {
+            return;
+        };
         let pid = liar.pid;
         liar.memory.learn(&bytes);
         let fate = self.spoil(&liar, bytes);
@@ -142,7 +166,9 @@ impl World {
 
     /// Returns the frames that the liar sends in place of one from its core.
     pub(super) fn corrupt_frame(&mut self, bytes: Bytes) -> Vec<Bytes> {
-        let Some(mut liar) = self.liar.take() else { return vec![bytes] };
+        let Some(mut liar) = self.liar.take() else {
+            return vec![bytes];
+        };
         liar.memory.learn_parts(&bytes);
         let fate = self.spoil(&liar, bytes);
         let mut frames = match fate {
@@ -169,7 +195,12 @@ impl World {
             self.count_lie(Lie::Silence);
             return Fate::Dropped;
         }
-        let spoiling: Vec<_> = liar.lies.iter().copied().filter(|lie| lie.is_spoiling()).collect();
+        let spoiling: Vec<_> = liar
+            .lies
+            .iter()
+            .copied()
+            .filter(|lie| lie.is_spoiling())
+            .collect();
         if spoiling.is_empty() || self.rng.u32(..100) >= liar.spoilt_percent {
             return Fate::Sent(bytes);
         }
@@ -197,7 +228,9 @@ impl World {
 
     /// Replaces the record values in a message.
     fn alter(&mut self, bytes: &Bytes) -> Bytes {
-        let Ok(parts) = codec::parts(bytes) else { return bytes.clone() };
+        let Ok(parts) = codec::parts(bytes) else {
+            return bytes.clone();
+        };
         let mut out = Packet::new();
         for (part, body) in parts {
             match codec::head_and_rest(&body).map(|(head, rest)| (head, codec::bare_parts(&rest))) {
@@ -206,7 +239,10 @@ impl World {
                     for (part, body) in inner {
                         self.alter_part(part, &body, &mut payload);
                     }
-                    out.push_raw(part, &[&codec::prefix(head.len()), &head, &payload.into_parts()]);
+                    out.push_raw(
+                        part,
+                        &[&codec::prefix(head.len()), &head, &payload.into_parts()],
+                    );
                 }
                 _ => self.alter_part(part, &body, &mut out),
             }
@@ -230,7 +266,9 @@ impl World {
 /// Injection of forged messages.
 impl World {
     pub(super) fn lie(&mut self) {
-        let Some(mut liar) = self.liar.take() else { return };
+        let Some(mut liar) = self.liar.take() else {
+            return;
+        };
         if !liar.invented.is_empty() {
             // An occasional burst.
             let many = if self.rng.u32(..32) == 0 { 30 } else { 1 };
@@ -256,7 +294,11 @@ impl World {
             self.count_lie(lie);
             let packets = shared.take().unwrap_or_else(|| {
                 let mut forger = self.forger(liar);
-                if streams { forger.exchange(lie) } else { vec![forger.message(lie)] }
+                if streams {
+                    forger.exchange(lie)
+                } else {
+                    vec![forger.message(lie)]
+                }
             });
             if streams {
                 self.inject_stream(liar, peer, &packets);
@@ -299,7 +341,15 @@ impl World {
         let core = &mut self.procs[liar.pid].core;
         let members = core.nodes().into_values().collect();
         let (memory, forgeries) = (&liar.memory, &mut liar.forgeries);
-        Forger { rng: &mut self.rng, core, memory, forgeries, types, members, now }
+        Forger {
+            rng: &mut self.rng,
+            core,
+            memory,
+            forgeries,
+            types,
+            members,
+            now,
+        }
     }
 
     /// Redials at once every member that has closed its connection.

@@ -139,14 +139,18 @@ impl Checker {
     ) -> Result<(), String> {
         let seen = self.lives.entry((observer, member.clone())).or_default();
         if life < *seen && !self.forgotten.contains(member) {
-            return Err(format!("{member} went back from epoch and incarnation {seen:?} to {life:?}"));
+            return Err(format!(
+                "{member} went back from epoch and incarnation {seen:?} to {life:?}"
+            ));
         }
         *seen = life;
         match self.claimed.get(member) {
-            Some(claimed) if life > *claimed => {
-                Err(format!("{member} is seen at {life:?}, but has claimed at most {claimed:?}"))
+            Some(claimed) if life > *claimed => Err(format!(
+                "{member} is seen at {life:?}, but has claimed at most {claimed:?}"
+            )),
+            None if self.bad.is_some() => {
+                Err(format!("{member} is a member, and there is no such node"))
             }
-            None if self.bad.is_some() => Err(format!("{member} is a member, and there is no such node")),
             _ => Ok(()),
         }
     }
@@ -176,7 +180,9 @@ impl Checker {
 
     /// Whether nodes may disagree on `record` until it expires: digests omit expiring records.
     pub(crate) fn may_differ_for_a_while(&self, record: &SyncableState) -> bool {
-        self.bad.as_ref().is_some_and(|bad| bad.may_bring_back(record))
+        self.bad
+            .as_ref()
+            .is_some_and(|bad| bad.may_bring_back(record))
     }
 
     /// Whether the liar reports dots falsely as deleted or known.
@@ -191,10 +197,18 @@ impl Checker {
     }
 
     /// Checks that no lie makes an honest node close the connection of another that has not left.
-    pub(crate) fn closes(&self, peer: &NodeId, code: CloseCode, reason: &str) -> Result<(), String> {
+    pub(crate) fn closes(
+        &self,
+        peer: &NodeId,
+        code: CloseCode,
+        reason: &str,
+    ) -> Result<(), String> {
         match &self.bad {
             Some(bad) if bad.id != *peer && self.ends.get(peer) != Some(&Exit::Left) => {
-                Err(format!("closes the connection of {peer}, who is honest: {}, {reason}", code.name()))
+                Err(format!(
+                    "closes the connection of {peer}, who is honest: {}, {reason}",
+                    code.name()
+                ))
             }
             _ => Ok(()),
         }
@@ -213,17 +227,31 @@ impl Checker {
     /// Records a user's write.
     pub(crate) fn writes(&mut self, pid: Pid, epoch: u64, record: &SyncableState, expires: bool) {
         self.writes += 1;
-        let write = Write { writer: pid, epoch, number: self.writes, expires };
+        let write = Write {
+            writer: pid,
+            epoch,
+            number: self.writes,
+            expires,
+        };
         let written = self.written.entry(write_key(record)).or_default();
-        written.insert(Some((record.value.as_bytes().to_vec(), record.version)), write);
+        written.insert(
+            Some((record.value.as_bytes().to_vec(), record.version)),
+            write,
+        );
         if expires {
             written.insert(None, write);
             // Once it expires, the records that it superseded may be applied again.
-            self.registers.remove(&(pid, record.state_type.clone(), record.key.clone(), None));
-        } else if self.bad.as_ref().is_some_and(|bad| bad.id != record.source_node) {
+            self.registers
+                .remove(&(pid, record.state_type.clone(), record.key.clone(), None));
+        } else if self
+            .bad
+            .as_ref()
+            .is_some_and(|bad| bad.id != record.source_node)
+        {
             self.arrivals.writes(self.instant.0, record);
         }
-        self.own.insert((pid, write_key(record), record.version, record.timestamp));
+        self.own
+            .insert((pid, write_key(record), record.version, record.timestamp));
     }
 
     /// Records a user's removal of a key.
@@ -235,10 +263,16 @@ impl Checker {
     ) {
         self.writes += 1;
         let place = (state_type.clone(), key.into(), node.clone());
-        let write = Write { writer: pid, epoch, number: self.writes, expires: false };
+        let write = Write {
+            writer: pid,
+            epoch,
+            number: self.writes,
+            expires: false,
+        };
         self.written.entry(place).or_default().insert(None, write);
         self.removed.insert((state_type.clone(), key.into()));
-        self.gone.insert((state_type.clone(), key.into()), self.instant.0);
+        self.gone
+            .insert((state_type.clone(), key.into()), self.instant.0);
     }
 
     /// Records that a process drops a type and will receive it again.
@@ -254,13 +288,21 @@ impl Checker {
     /// Checks a delivery to a provider: the record was written, arrives once per process and in its register's order,
     /// and is not the process's own, except as its expiry.
     pub(crate) fn apply(&mut self, observer: Pid, record: &SyncableState) -> Result<(), String> {
-        let SyncableState { state_type, key, version, source_node, .. } = record;
+        let SyncableState {
+            state_type,
+            key,
+            version,
+            source_node,
+            ..
+        } = record;
         let removed = if record.deleted { " (removed)" } else { "" };
         let what = format!("{state_type}/{key} of {source_node}, version {version}{removed},");
-        let write = self.write_of(record, source_node, *version).or_else(|| self.repeated_write(record));
+        let write = self
+            .write_of(record, source_node, *version)
+            .or_else(|| self.repeated_write(record));
         let write = write.or_else(|| self.rewritten(record));
-        let dropped =
-            state_type.is_per_node() && self.years_ahead.contains(source_node) || self.may_be_retired(record);
+        let dropped = state_type.is_per_node() && self.years_ahead.contains(source_node)
+            || self.may_be_retired(record);
         let bygone = record.deleted
             && write.is_none()
             && (dropped || self.removed.contains(&(state_type.clone(), key.clone())));
@@ -282,7 +324,8 @@ impl Checker {
             return Err(format!("{what} was written by nobody"));
         }
         if bad.is_some() {
-            self.arrivals.delivers(self.instant.0, observer, record, write.is_some());
+            self.arrivals
+                .delivers(self.instant.0, observer, record, write.is_some());
         }
         // With a liar, tombstones may repeat: a divergence repair resends collected ones, and a writer that raises its
         // epoch republishes its own.
@@ -293,16 +336,28 @@ impl Checker {
             && !back
             && !resent
             && !ends
-            && self.own.contains(&(observer, write_key(record), *version, record.timestamp))
+            && self
+                .own
+                .contains(&(observer, write_key(record), *version, record.timestamp))
         {
             return Err(format!("{what} came back to its writer"));
         }
         let per_node = state_type.is_per_node();
-        let register = (observer, state_type.clone(), key.clone(), per_node.then(|| source_node.clone()));
+        let register = (
+            observer,
+            state_type.clone(),
+            key.clone(),
+            per_node.then(|| source_node.clone()),
+        );
         // A writer whose clock went back republishes its records once it has raised its epoch.
-        let both = self.registers.get(&register).and_then(|before| before.write.zip(write));
+        let both = self
+            .registers
+            .get(&register)
+            .and_then(|before| before.write.zip(write));
         let again = both.is_some_and(|(before, write)| {
-            per_node && self.last_epoch(before) > write.epoch && self.last_epoch(write) >= before.epoch
+            per_node
+                && self.last_epoch(before) > write.epoch
+                && self.last_epoch(write) >= before.epoch
         });
         let relearns = self.relearning.contains(&(observer, state_type.clone()));
         let may_be_again = again || dropped || relearns || back || resent || ends;
@@ -310,19 +365,30 @@ impl Checker {
             return Err(format!("{what} was applied twice"));
         }
         let last_epoch = write.map(|write| self.last_epoch(write));
-        let now = Applied { version: *version, source: source_node.clone(), deleted: record.deleted, write };
+        let now = Applied {
+            version: *version,
+            source: source_node.clone(),
+            deleted: record.deleted,
+            write,
+        };
         match self.registers.insert(register, now) {
             // A restarted writer's versions may be lower although its writes are later. Records of a greater epoch
             // still win, until the writer learns of that epoch and moves beyond it.
-            Some(Applied { version, write: Some(late), deleted: false, .. })
-                if per_node
-                    && !back
-                    && !relearns
-                    && !record.deleted
-                    && write.is_some_and(|write| write.number < late.number)
-                    && last_epoch <= Some(late.epoch) =>
+            Some(Applied {
+                version,
+                write: Some(late),
+                deleted: false,
+                ..
+            }) if per_node
+                && !back
+                && !relearns
+                && !record.deleted
+                && write.is_some_and(|write| write.number < late.number)
+                && last_epoch <= Some(late.epoch) =>
             {
-                Err(format!("{what} was applied after a later write, version {version}"))
+                Err(format!(
+                    "{what} was applied after a later write, version {version}"
+                ))
             }
             Some(before)
                 if !per_node
@@ -330,15 +396,24 @@ impl Checker {
                     && !before.write.is_some_and(|write| write.expires)
                     && (before.version, &before.source) > (*version, source_node) =>
             {
-                Err(format!("{what} was applied after version {} of {}", before.version, before.source))
+                Err(format!(
+                    "{what} was applied after version {} of {}",
+                    before.version, before.source
+                ))
             }
             _ => Ok(()),
         }
     }
 
     fn write_of(&self, record: &SyncableState, writer: &NodeId, version: u64) -> Option<Write> {
-        let written = self.written.get(&(record.state_type.clone(), record.key.clone(), writer.clone()))?;
-        written.get(&(!record.deleted).then(|| (record.value.as_bytes().to_vec(), version))).copied()
+        let written = self.written.get(&(
+            record.state_type.clone(),
+            record.key.clone(),
+            writer.clone(),
+        ))?;
+        written
+            .get(&(!record.deleted).then(|| (record.value.as_bytes().to_vec(), version)))
+            .copied()
     }
 
     /// Whether this is an observation of a run that has ended. A liar can advance a node's calendar, so that the node retires
@@ -347,24 +422,40 @@ impl Checker {
         if self.bad.is_none() || !record.state_type.stops_counting_at_death() {
             return false;
         }
-        let Some((latest, _)) = self.claimed.get(&record.source_node) else { return false };
+        let Some((latest, _)) = self.claimed.get(&record.source_node) else {
+            return false;
+        };
         let mut writes = self.written.get(&write_key(record)).into_iter().flatten();
         writes.any(|(value, write)| {
-            value.as_ref().is_some_and(|(_, version)| *version == record.version)
+            value
+                .as_ref()
+                .is_some_and(|(_, version)| *version == record.version)
                 && self.last_epoch(*write) < *latest
         })
     }
 
     /// The write in a wrong epoch that the record's source has taken over.
     fn repeated_write(&self, record: &SyncableState) -> Option<Write> {
-        let version = record.version.checked_sub(1).filter(|_| !record.state_type.is_per_node())?;
-        self.years_ahead.iter().find_map(|writer| self.write_of(record, writer, version))
+        let version = record
+            .version
+            .checked_sub(1)
+            .filter(|_| !record.state_type.is_per_node())?;
+        self.years_ahead
+            .iter()
+            .find_map(|writer| self.write_of(record, writer, version))
     }
 
     /// The write that the record's source has repeated with a higher version, to supersede one of its earlier run.
     fn rewritten(&self, record: &SyncableState) -> Option<Write> {
-        let written = self.written.get(&write_key(record)).filter(|_| !record.deleted)?;
-        let values = || written.iter().filter_map(|(value, write)| Some((value.as_ref()?, *write)));
+        let written = self
+            .written
+            .get(&write_key(record))
+            .filter(|_| !record.deleted)?;
+        let values = || {
+            written
+                .iter()
+                .filter_map(|(value, write)| Some((value.as_ref()?, *write)))
+        };
         let is_beaten = |version: u64, write: Write| {
             values().any(|((_, other), earlier)| {
                 earlier.writer != write.writer
@@ -380,7 +471,9 @@ impl Checker {
 
     /// The latest epoch under which a write can have been published.
     fn last_epoch(&self, write: Write) -> u64 {
-        self.epochs.get(&write.writer).map_or(write.epoch, |last| write.epoch.max(*last))
+        self.epochs
+            .get(&write.writer)
+            .map_or(write.epoch, |last| write.epoch.max(*last))
     }
 
     pub(crate) fn was_applied(&self, observer: Pid, record: &SyncableState) -> bool {
@@ -389,8 +482,15 @@ impl Checker {
 
     /// Checks that a node that left is not declared dead, and that each member's events are in a legal order: it joins
     /// first, is suspected before it dies, and so on.
-    pub(crate) fn event(&mut self, observer: Pid, me: &NodeId, event: &ClusterEvent) -> Result<(), String> {
-        let Some(node) = event.node_id.as_ref().filter(|node| *node != me) else { return Ok(()) };
+    pub(crate) fn event(
+        &mut self,
+        observer: Pid,
+        me: &NodeId,
+        event: &ClusterEvent,
+    ) -> Result<(), String> {
+        let Some(node) = event.node_id.as_ref().filter(|node| *node != me) else {
+            return Ok(());
+        };
         // The liar can replay a forgotten member's claim to a joining node, which then finds that member silent.
         let taken_back = self.bad.is_some() && self.forgotten.contains(node);
         let left = !self.goodbyes_lost && !taken_back && self.ends.get(node) == Some(&Exit::Left);
@@ -399,8 +499,13 @@ impl Checker {
         }
         // Runs with a liar have no network faults, so only a lie can be the cause.
         let is_gone = matches!(event.kind, EventKind::NodeDead | EventKind::NodeLeave);
-        if is_gone && !self.ends.contains_key(node) && self.bad.as_ref().is_some_and(|bad| bad.id != *node) {
-            return Err(format!("{node} is running and honest, but got the event: {event}"));
+        if is_gone
+            && !self.ends.contains_key(node)
+            && self.bad.as_ref().is_some_and(|bad| bad.id != *node)
+        {
+            return Err(format!(
+                "{node} is running and honest, but got the event: {event}"
+            ));
         }
         let was = self.paths.get(&(observer, node.clone())).copied();
         let (is, legal) = match event.kind {
@@ -427,7 +532,9 @@ impl Checker {
     /// Checks that one input causes a bounded number of outputs.
     pub(crate) fn outputs(count: u64) -> Result<(), String> {
         if count > OUTPUTS_AT_ONCE_MAX {
-            return Err(format!("more than {OUTPUTS_AT_ONCE_MAX} outputs of one input: a loop"));
+            return Err(format!(
+                "more than {OUTPUTS_AT_ONCE_MAX} outputs of one input: a loop"
+            ));
         }
         Ok(())
     }
@@ -449,7 +556,9 @@ impl Checker {
     /// Checks that a core respects a stream's back-pressure.
     pub(crate) fn frames(waiting: usize) -> Result<(), String> {
         if waiting > FRAMES_WAITING_MAX {
-            return Err(format!("{waiting} frames of one stream wait; the transport would end it"));
+            return Err(format!(
+                "{waiting} frames of one stream wait; the transport would end it"
+            ));
         }
         Ok(())
     }
@@ -469,7 +578,9 @@ impl Checker {
         }
         self.instant.1 += 1;
         if self.instant.1 > STEPS_AT_ONCE_MAX {
-            return Err(format!("more than {STEPS_AT_ONCE_MAX} steps at {now} µs: a loop"));
+            return Err(format!(
+                "more than {STEPS_AT_ONCE_MAX} steps at {now} µs: a loop"
+            ));
         }
         Ok(())
     }
@@ -513,12 +624,32 @@ impl Checker {
 }
 
 fn write_key(record: &SyncableState) -> WriteKey {
-    (record.state_type.clone(), record.key.clone(), record.source_node.clone())
+    (
+        record.state_type.clone(),
+        record.key.clone(),
+        record.source_node.clone(),
+    )
 }
 
 fn applied_key(observer: Pid, record: &SyncableState) -> AppliedKey {
-    let SyncableState { state_type, key, version, source_node, timestamp, deleted, .. } = record.clone();
-    (observer, state_type, key, source_node, version, timestamp, deleted)
+    let SyncableState {
+        state_type,
+        key,
+        version,
+        source_node,
+        timestamp,
+        deleted,
+        ..
+    } = record.clone();
+    (
+        observer,
+        state_type,
+        key,
+        source_node,
+        version,
+        timestamp,
+        deleted,
+    )
 }
 
 /// Time allowed for a write to propagate, in microseconds.
@@ -532,9 +663,15 @@ pub(crate) fn synced(
     now: u64,
 ) -> Result<(), String> {
     let is_old = |at: u64| at + PROPAGATION < now;
-    let lacks = theirs.iter().filter(|(key, at)| is_old(**at) && !stored.contains_key(*key)).count();
+    let lacks = theirs
+        .iter()
+        .filter(|(key, at)| is_old(**at) && !stored.contains_key(*key))
+        .count();
     if lacks > 0 {
-        return Err(format!("reports synced, but lacks {lacks} of {} records of {peer}", theirs.len()));
+        return Err(format!(
+            "reports synced, but lacks {lacks} of {} records of {peer}",
+            theirs.len()
+        ));
     }
     Ok(())
 }
@@ -545,7 +682,9 @@ pub(crate) fn acknowledged(
     stored: &BTreeMap<String, u64>,
     now: u64,
 ) -> Result<(), String> {
-    let lost = acknowledged.iter().find(|(key, at)| **at + PROPAGATION < now && !stored.contains_key(*key));
+    let lost = acknowledged
+        .iter()
+        .find(|(key, at)| **at + PROPAGATION < now && !stored.contains_key(*key));
     match lost {
         Some((key, at)) => Err(format!("has lost {key}, which was acknowledged at {at} µs")),
         None => Ok(()),
@@ -583,25 +722,42 @@ pub(crate) fn disagreement(
                 (false, _) => ends.fits(member, *belief),
             };
             if let Err(expected) = fits {
-                return Some(format!("{observer} sees {member} as {status} instead of {expected}"));
+                return Some(format!(
+                    "{observer} sees {member} as {status} instead of {expected}"
+                ));
             }
         }
     }
     let first = views.first()?;
-    views.iter().skip(1).find_map(|view| difference(first, view))
+    views
+        .iter()
+        .skip(1)
+        .find_map(|view| difference(first, view))
 }
 
 fn difference(a: &NodeSnapshot, b: &NodeSnapshot) -> Option<String> {
     let who = format!("{} and {}", a.observer, b.observer);
     if a.members != b.members {
         let ids: BTreeSet<_> = a.members.keys().chain(b.members.keys()).collect();
-        let id = ids.into_iter().find(|id| a.members.get(*id) != b.members.get(*id))?;
-        return Some(format!("{who} differ in {id}: {:?}, {:?}", a.members.get(id), b.members.get(id)));
+        let id = ids
+            .into_iter()
+            .find(|id| a.members.get(*id) != b.members.get(*id))?;
+        return Some(format!(
+            "{who} differ in {id}: {:?}, {:?}",
+            a.members.get(id),
+            b.members.get(id)
+        ));
     }
     if a.states != b.states {
         let keys: BTreeSet<_> = a.states.keys().chain(b.states.keys()).collect();
-        let key = keys.into_iter().find(|key| a.states.get(*key) != b.states.get(*key))?;
-        return Some(format!("{who} differ in {key:?}: {:?}, {:?}", a.states.get(key), b.states.get(key)));
+        let key = keys
+            .into_iter()
+            .find(|key| a.states.get(*key) != b.states.get(*key))?;
+        return Some(format!(
+            "{who} differ in {key:?}: {:?}, {:?}",
+            a.states.get(key),
+            b.states.get(key)
+        ));
     }
     None
 }

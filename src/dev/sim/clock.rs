@@ -15,7 +15,11 @@ pub(crate) struct DriftClock {
 
 impl DriftClock {
     pub(crate) fn started(at: u64) -> Self {
-        Self { world: at, shown: 0, fast_ppm: 0 }
+        Self {
+            world: at,
+            shown: 0,
+            fast_ppm: 0,
+        }
     }
 
     /// The reading at a world time.
@@ -24,7 +28,8 @@ impl DriftClock {
             return self.shown + world.saturating_sub(self.world); // 128-bit division is slow
         }
         let passed = i128::from(world.saturating_sub(self.world));
-        self.shown + u64::try_from(passed * (MILLION + i128::from(self.fast_ppm)) / MILLION).unwrap_or(0)
+        self.shown
+            + u64::try_from(passed * (MILLION + i128::from(self.fast_ppm)) / MILLION).unwrap_or(0)
     }
 
     /// The first world time at which the reading is at least `shown`.
@@ -34,16 +39,24 @@ impl DriftClock {
         }
         let rate = MILLION + i128::from(self.fast_ppm);
         let wait = (i128::from(shown.saturating_sub(self.shown)) * MILLION + rate - 1) / rate;
-        self.world.saturating_add(u64::try_from(wait).unwrap_or(u64::MAX))
+        self.world
+            .saturating_add(u64::try_from(wait).unwrap_or(u64::MAX))
     }
 
     /// Changes the drift from time `world` on.
     pub(crate) fn drift(&mut self, world: u64, fast_ppm: i64) {
-        *self = Self { world, shown: self.at(world), fast_ppm };
+        *self = Self {
+            world,
+            shown: self.at(world),
+            fast_ppm,
+        };
     }
 
     pub(crate) fn now(&self, world: u64, wall_ms: u64) -> Now {
-        Now { time: Time::from_micros(self.at(world)), wall_ms }
+        Now {
+            time: Time::from_micros(self.at(world)),
+            wall_ms,
+        }
     }
 }
 
@@ -63,7 +76,10 @@ mod tests {
             clock.drift(501_000, ppm);
             for shown in [500_001, 777_777, 900_000_000] {
                 let when = clock.when(shown);
-                assert!(clock.at(when) >= shown && clock.at(when - 1) < shown, "{ppm} {shown}");
+                assert!(
+                    clock.at(when) >= shown && clock.at(when - 1) < shown,
+                    "{ppm} {shown}"
+                );
             }
         }
     }

@@ -204,6 +204,9 @@ impl Lie {
 
     /// Whether this lie corrupts the core's output rather than forging a message.
     pub(super) fn is_spoiling(self) -> bool {
-        matches!(self, Self::Silence | Self::Echoes | Self::Noise | Self::Alterations)
+        matches!(
+            self,
+            Self::Silence | Self::Echoes | Self::Noise | Self::Alterations
+        )
     }
 }

@@ -54,8 +54,15 @@ pub(crate) fn storm(
     if world.checked {
         assert_eq!(world.all_applied(), Ok(()));
     }
-    assert!(world.injected() > 0, "{troubles:?} were drawn, but no fault was injected");
-    StormOutcome { troubles, agreed_after, writes }
+    assert!(
+        world.injected() > 0,
+        "{troubles:?} were drawn, but no fault was injected"
+    );
+    StormOutcome {
+        troubles,
+        agreed_after,
+        writes,
+    }
 }
 
 /// Draws the mean interval between writes, in milliseconds.
@@ -70,7 +77,12 @@ pub(super) fn write_something(world: &mut World) {
         return;
     }
     let writer: NodeId = live[world.rng.usize(..live.len())].clone();
-    let types = [StateType::DRAIN, StateType::CONNTRACK, StateType::HEALTH, StateType::shared("routes")];
+    let types = [
+        StateType::DRAIN,
+        StateType::CONNTRACK,
+        StateType::HEALTH,
+        StateType::shared("routes"),
+    ];
     let state_type = &types[world.rng.usize(..types.len())];
     let key = format!("k{}", world.rng.u32(..40));
     match world.rng.u32(..20) {
@@ -78,7 +90,16 @@ pub(super) fn write_something(world: &mut World) {
         3 => {
             let ttl = Some(Duration::from_millis(world.rng.u64(100..20_000)));
             let value = Value::encode(&world.now).expect("a number can be encoded");
-            world.broadcast_with(&writer, state_type, &key, value, Options { ttl, ..Options::default() });
+            world.broadcast_with(
+                &writer,
+                state_type,
+                &key,
+                value,
+                Options {
+                    ttl,
+                    ..Options::default()
+                },
+            );
         }
         _ => {
             let text = format!("{} at {}", writer, world.now);

@@ -33,7 +33,9 @@ impl World {
         let mut drawn = BTreeSet::new();
         while drawn.len() < 2 {
             let chance = self.rng.u32(15..60);
-            drawn = Trouble::all().filter(|_| self.rng.u32(..100) < chance).collect();
+            drawn = Trouble::all()
+                .filter(|_| self.rng.u32(..100) < chance)
+                .collect();
         }
         self.plan(&drawn, span);
         drawn
@@ -44,11 +46,17 @@ impl World {
             self.checks.allow_lost_leaves();
         }
         let end = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-        for (trouble, seconds) in TROUBLES.into_iter().filter(|(trouble, _)| drawn.contains(trouble)) {
+        for (trouble, seconds) in TROUBLES
+            .into_iter()
+            .filter(|(trouble, _)| drawn.contains(trouble))
+        {
             // Each kind occurs at least once, in the first quarter.
             let mut at = self.rng.u64(..end / 4);
             while at < end {
-                self.at(Duration::from_millis(at), Step::Fault(Planned::Strike(trouble)));
+                self.at(
+                    Duration::from_millis(at),
+                    Step::Fault(Planned::Strike(trouble)),
+                );
                 at += self.rng.u64(1..seconds * 2_000);
             }
         }
@@ -104,9 +112,13 @@ impl World {
     fn strike(&mut self, trouble: Trouble) {
         let live = self.live();
         let many = live.len() * 2 > self.names.len() && live.len() > 2;
-        let Some((a, b)) = self.any_two(&live) else { return };
+        let Some((a, b)) = self.any_two(&live) else {
+            return;
+        };
         match trouble {
-            Trouble::Crashes | Trouble::LostEpochs | Trouble::Leaves if many => self.strike_down(trouble, a),
+            Trouble::Crashes | Trouble::LostEpochs | Trouble::Leaves if many => {
+                self.strike_down(trouble, a)
+            }
             Trouble::Pauses | Trouble::Lags | Trouble::ClockDrift | Trouble::ClockJumps => {
                 self.strike_slow(trouble, a);
             }
@@ -175,10 +187,9 @@ impl World {
                 self.soon(1_000..30_000, Planned::StopTwin(twin));
             }
             Trouble::Forgets => {
-                let dead = self
-                    .names
-                    .iter()
-                    .find(|name| !self.is_up(name) && self.status(&a, name) == Some(NodeStatus::Dead));
+                let dead = self.names.iter().find(|name| {
+                    !self.is_up(name) && self.status(&a, name) == Some(NodeStatus::Dead)
+                });
                 if let Some(dead) = dead.cloned() {
                     self.forget(&a, &dead);
                     self.fault(super::FaultKind::Forget);
@@ -229,7 +240,11 @@ impl World {
             _ => (false, TEN_YEARS_MS),
         };
         // Steps of hours must not add up to more than the day by which clocks may differ.
-        if self.wall_offsets.get(&a).is_some_and(|offset| *offset > hour_ms) {
+        if self
+            .wall_offsets
+            .get(&a)
+            .is_some_and(|offset| *offset > hour_ms)
+        {
             return;
         }
         self.checks.forgotten(&a); // an epoch that it begins meanwhile may go back
@@ -244,7 +259,11 @@ impl World {
     fn strike_slow(&mut self, trouble: Trouble, a: NodeId) {
         match trouble {
             Trouble::Pauses => {
-                let span = if self.rng.u32(..4) == 0 { 20_000 } else { 3_000 };
+                let span = if self.rng.u32(..4) == 0 {
+                    20_000
+                } else {
+                    3_000
+                };
                 let span = Duration::from_millis(self.rng.u64(50..span));
                 self.pause(&a, span);
             }
@@ -289,7 +308,10 @@ impl World {
         match self.rng.u32(..4) {
             0 => link.loss = percent,
             1 => link.delay = Duration::from_millis(self.rng.u64(1..400)),
-            2 => (link.delay, link.jitter_percent) = (Duration::from_millis(self.rng.u64(1..100)), 100),
+            2 => {
+                (link.delay, link.jitter_percent) =
+                    (Duration::from_millis(self.rng.u64(1..100)), 100)
+            }
             _ => (link.duplicate, link.reorder) = (percent, percent),
         }
         link
@@ -303,7 +325,11 @@ impl World {
             self.cut(from, to);
         }
         if left > 0 {
-            let next = Planned::Flap { from: from.clone(), to: to.clone(), left: left - 1 };
+            let next = Planned::Flap {
+                from: from.clone(),
+                to: to.clone(),
+                left: left - 1,
+            };
             self.soon(20..4_000, next);
         }
     }

@@ -25,7 +25,8 @@ impl World {
 
     /// Overrides the settings of the link from `from` to `to`.
     pub(crate) fn bad_link(&mut self, from: &NodeId, to: &NodeId, link: LinkSettings) {
-        self.links.insert((self.address_of(from), self.address_of(to)), link);
+        self.links
+            .insert((self.address_of(from), self.address_of(to)), link);
         self.note(from, &format!("its link to {to} turns bad: {link:?}"));
         self.fault(FaultKind::BadLink);
     }
@@ -107,7 +108,8 @@ impl World {
         let pid = self.pid_of(node);
         self.note(node, "crashes");
         self.stop_process(pid);
-        self.checks.crashed(node, self.procs[pid].core.local_node().epoch);
+        self.checks
+            .crashed(node, self.procs[pid].core.local_node().epoch);
         self.fault(FaultKind::Crash);
     }
 
@@ -142,7 +144,10 @@ impl World {
             self.crash(node);
         }
         let (address, seeds) = (self.procs[pid].address, self.seed_addresses());
-        self.restart_with(node, seeds.into_iter().filter(|seed| *seed != address).collect());
+        self.restart_with(
+            node,
+            seeds.into_iter().filter(|seed| *seed != address).collect(),
+        );
     }
 
     /// Restarts a stopped node with the given seeds.

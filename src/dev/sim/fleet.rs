@@ -28,7 +28,9 @@ use crate::{
     lb::{MinReady, conntrack::FlowKey},
 };
 
-const BACKENDS: [&str; 8] = ["web-0", "web-1", "web-2", "web-3", "web-4", "web-5", "web-6", "web-7"];
+const BACKENDS: [&str; 8] = [
+    "web-0", "web-1", "web-2", "web-3", "web-4", "web-5", "web-6", "web-7",
+];
 /// The pool of each backend.
 const POOLS: [&str; BACKENDS.len()] = ["web", "web", "web", "api", "api", "web", "web", "api"];
 const FLOOR: MinReady = MinReady::percent(50);
@@ -45,9 +47,17 @@ struct Pace {
 }
 
 /// The pace for `SETTLED_AFTER` after each event.
-const BUSY: Pace = Pace { hear: 200_000, act: 600_000, look: 1_000_000 };
+const BUSY: Pace = Pace {
+    hear: 200_000,
+    act: 600_000,
+    look: 1_000_000,
+};
 /// The pace between events, while the ground truth is constant.
-const QUIET: Pace = Pace { hear: 1_000_000, act: 1_000_000, look: 5_000_000 };
+const QUIET: Pace = Pace {
+    hear: 1_000_000,
+    act: 1_000_000,
+    look: 5_000_000,
+};
 const SETTLED_AFTER: u64 = 10_000_000;
 
 /// A backend's condition, as seen from a zone.
@@ -143,12 +153,24 @@ impl SimFleet {
     fn start_of(world: &mut World, nodes: usize, zones: usize, floor: MinReady) -> Self {
         world.has_tables = true;
         if zones > 1 {
-            let far = crate::dev::sim::LinkSettings { delay: Duration::from_millis(5), ..world.link };
-            world.zones = Some(Zones { count: zones, far, are_named: true, bytes: 0, copies: 0 });
+            let far = crate::dev::sim::LinkSettings {
+                delay: Duration::from_millis(5),
+                ..world.link
+            };
+            world.zones = Some(Zones {
+                count: zones,
+                far,
+                are_named: true,
+                bytes: 0,
+                copies: 0,
+            });
         }
         let names = world.start(nodes);
         let mut host = |id: NodeId| Host {
-            zone: world.zones.as_ref().map_or(0, |zones| zones.number(world.address_of(&id))),
+            zone: world
+                .zones
+                .as_ref()
+                .map_or(0, |zones| zones.number(world.address_of(&id))),
             id,
             list: (0..BACKENDS.len())
                 .filter(|backend| *backend < COMMON || world.rng.u32(..3) == 0)
@@ -163,8 +185,19 @@ impl SimFleet {
             hosts: names.into_iter().map(&mut host).collect(),
             backends: vec![[Condition::Well; BACKENDS.len()]; zones],
             changed: vec![[0; BACKENDS.len()]; zones],
-            clients: (0..CLIENTS).map(|number| (usize::from(number) % nodes, 0)).collect(),
-            paths: vec![vec![Path { is_open: true, since: 0 }; nodes]; nodes],
+            clients: (0..CLIENTS)
+                .map(|number| (usize::from(number) % nodes, 0))
+                .collect(),
+            paths: vec![
+                vec![
+                    Path {
+                        is_open: true,
+                        since: 0
+                    };
+                    nodes
+                ];
+                nodes
+            ],
             troubled: world.now,
             stirred: world.now,
             ordered: [0; BACKENDS.len()],
@@ -186,13 +219,21 @@ impl SimFleet {
         let begin = world.now;
         let end = world.now + micros(span);
         while world.now < end {
-            while let Some(first) = self.plans.first_entry().filter(|first| *first.key() <= world.now) {
+            while let Some(first) = self
+                .plans
+                .first_entry()
+                .filter(|first| *first.key() <= world.now)
+            {
                 let plan = first.remove();
                 self.stirred = world.now;
                 self.carry_out(world, plan);
                 self.note_hosts(world);
             }
-            let pace = if world.now - self.stirred < SETTLED_AFTER { BUSY } else { QUIET };
+            let pace = if world.now - self.stirred < SETTLED_AFTER {
+                BUSY
+            } else {
+                QUIET
+            };
             let plan = self.plans.first_key_value().map_or(u64::MAX, |(at, _)| *at);
             let next = (world.now / pace.hear + 1) * pace.hear;
             let step = next.min(plan.max(world.now + 1)) - world.now;
@@ -222,7 +263,11 @@ impl SimFleet {
                 continue;
             }
             let pid = world.pid_of(&host.id);
-            if let Some(balancer) = host.balancer.as_mut().filter(|balancer| balancer.restarts_in_place) {
+            if let Some(balancer) = host
+                .balancer
+                .as_mut()
+                .filter(|balancer| balancer.restarts_in_place)
+            {
                 balancer.restarts_in_place = false;
                 balancer.found.clear();
                 balancer.tables.start(pid, now);
@@ -231,10 +276,16 @@ impl SimFleet {
                 Some(balancer) if balancer.tables.pid == pid => balancer,
                 last => {
                     // In one fleet of four, connections expire while their balancer is away.
-                    let ttl = Duration::from_secs(if (world.seed / 4).is_multiple_of(4) { 60 } else { 600 });
+                    let ttl = Duration::from_secs(if (world.seed / 4).is_multiple_of(4) {
+                        60
+                    } else {
+                        600
+                    });
                     let is_terse = world.rng.u32(..6) > 0;
                     let tables = Tables::new(&host.id, pid, ttl, now);
-                    let memory = last.as_ref().and_then(|last| last.tables.fleet.steering.memory());
+                    let memory = last
+                        .as_ref()
+                        .and_then(|last| last.tables.fleet.steering.memory());
                     let tables = tables.with_floor(self.floor, memory, now);
                     last.insert(SimBalancer::new(
                         tables,
@@ -264,8 +315,11 @@ impl SimFleet {
     fn act(&mut self, world: &mut World) {
         for host in &mut self.hosts {
             if let Some(balancer) = host.balancer.as_mut().filter(|_| acts(world, &host.id)) {
-                let seen =
-                    if host.is_blind { [Condition::Hangs; BACKENDS.len()] } else { self.backends[host.zone] };
+                let seen = if host.is_blind {
+                    [Condition::Hangs; BACKENDS.len()]
+                } else {
+                    self.backends[host.zone]
+                };
                 balancer.act(world.now, seen, &mut world.rng);
             }
         }
@@ -278,5 +332,8 @@ fn acts(world: &World, balancer: &NodeId) -> bool {
 }
 
 fn flow_key(number: u16) -> FlowKey {
-    FlowKey::tcp(([192, 0, 2, 1], 1_000 + number).into(), ([203, 0, 113, 1], 443).into())
+    FlowKey::tcp(
+        ([192, 0, 2, 1], 1_000 + number).into(),
+        ([203, 0, 113, 1], 443).into(),
+    )
 }

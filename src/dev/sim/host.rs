@@ -39,7 +39,12 @@ use crate::{
 const INBOX_MAX: usize = 4_096;
 
 impl World {
-    pub(super) fn start_process(&mut self, id: NodeId, address: SocketAddr, seeds: Vec<SocketAddr>) -> Pid {
+    pub(super) fn start_process(
+        &mut self,
+        id: NodeId,
+        address: SocketAddr,
+        seeds: Vec<SocketAddr>,
+    ) -> Pid {
         self.start_process_of(id, address, seeds, Duration::ZERO)
     }
 
@@ -55,7 +60,12 @@ impl World {
         let count = seeds.len() as u64;
         let wall_ms = self.wall_ms(&id);
         let epoch = wall_ms - crate::proto::time::wall_ms(std::time::UNIX_EPOCH + age);
-        let mut config = ProtocolConfig { node_id: id.clone(), address, epoch, ..self.settings.clone() };
+        let mut config = ProtocolConfig {
+            node_id: id.clone(),
+            address,
+            epoch,
+            ..self.settings.clone()
+        };
         if let Some(zones) = self.zones.filter(|zones| zones.are_named) {
             config.zone = Some(format!("zone-{}", zones.number(address)));
         }
@@ -69,7 +79,15 @@ impl World {
             authority: Arc::clone(&self.authority),
         });
         let seed = self.rng.u64(..);
-        let core = Protocol::new(config, crypto, seed, Now { time: Time::ZERO, wall_ms });
+        let core = Protocol::new(
+            config,
+            crypto,
+            seed,
+            Now {
+                time: Time::ZERO,
+                wall_ms,
+            },
+        );
         self.note(&id, &format!("starts with epoch {epoch}"));
         self.procs.push(Process {
             id: id.clone(),
@@ -116,7 +134,11 @@ impl World {
     }
 
     /// Runs a user's command on a core.
-    pub(crate) fn command<T>(&mut self, pid: Pid, order: impl FnOnce(&mut Protocol, Now) -> T) -> T {
+    pub(crate) fn command<T>(
+        &mut self,
+        pid: Pid,
+        order: impl FnOnce(&mut Protocol, Now) -> T,
+    ) -> T {
         let now = self.now_of(pid);
         let answer = order(&mut self.procs[pid].core, now);
         self.wake(pid);
@@ -171,25 +193,51 @@ impl World {
         let line = match input {
             CoreInput::Datagram { from, bytes } => {
                 core.handle_datagram(&from, &bytes, now);
-                TraceLine::Message { to: name, from, bytes }
+                TraceLine::Message {
+                    to: name,
+                    from,
+                    bytes,
+                }
             }
             CoreInput::Message { from, bytes } => {
                 core.handle_message(&from, &bytes, now);
-                TraceLine::Message { to: name, from, bytes }
+                TraceLine::Message {
+                    to: name,
+                    from,
+                    bytes,
+                }
             }
             CoreInput::PartOfMessage { from } => {
                 core.handle_part_of_message(&from, now);
                 TraceLine::Text(format!("{name}: part of a message from {from}"))
             }
-            CoreInput::Stream { peer, stream, input } => {
+            CoreInput::Stream {
+                peer,
+                stream,
+                input,
+            } => {
                 core.handle_stream(&peer, stream, input.clone(), now);
-                TraceLine::Stream { at: name, peer, stream: stream.0, input }
+                TraceLine::Stream {
+                    at: name,
+                    peer,
+                    stream: stream.0,
+                    input,
+                }
             }
-            CoreInput::Connected { peer, introduction, remote, rtt } => {
+            CoreInput::Connected {
+                peer,
+                introduction,
+                remote,
+                rtt,
+            } => {
                 core.handle_connected(&peer, &introduction, Some(remote), rtt, now);
                 TraceLine::Text(format!("{name}: connected to {peer}"))
             }
-            CoreInput::Disconnected { peer, code, by_peer } => {
+            CoreInput::Disconnected {
+                peer,
+                code,
+                by_peer,
+            } => {
                 core.handle_disconnected(&peer, code, by_peer, now);
                 TraceLine::Text(format!(
                     "{name}: disconnected from {peer}: {}, by peer {by_peer}",
@@ -222,9 +270,14 @@ impl World {
         let now = self.now_of(pid);
         let paths = self.paths_of(pid);
         let process = &mut self.procs[pid];
-        process.core.handle_timeout_on(&|peer| paths.get(peer).copied(), now);
+        process
+            .core
+            .handle_timeout_on(&|peer| paths.get(peer).copied(), now);
         let due = process.core.poll_timeout();
-        self.require_of(pid, Checker::timers(due.map(Time::as_micros), now.time.as_micros()));
+        self.require_of(
+            pid,
+            Checker::timers(due.map(Time::as_micros), now.time.as_micros()),
+        );
         if self.checked {
             self.check_members(pid); // before its outputs are sent or stop it
         }
@@ -262,7 +315,9 @@ impl World {
             return; // the liar's view need not be correct
         }
         let core = &self.procs[pid].core;
-        let checked = core.lives().try_for_each(|(id, life)| self.checks.see_incarnation(pid, id, life));
+        let checked = core
+            .lives()
+            .try_for_each(|(id, life)| self.checks.see_incarnation(pid, id, life));
         self.require(name.as_str(), checked);
         let checked = Checker::queues(&self.procs[pid].core.queues());
         self.require(name.as_str(), checked);
@@ -271,20 +326,30 @@ impl World {
     fn perform(&mut self, pid: Pid, output: Output) {
         let now = self.now;
         let name = self.procs[pid].id.clone();
-        let (checked, record) = (self.checked && !self.is_liar(pid), &mut self.procs[pid].record);
+        let (checked, record) = (
+            self.checked && !self.is_liar(pid),
+            &mut self.procs[pid].record,
+        );
         match output {
             Output::Send { to, bytes } => self.send(pid, &to, bytes),
             Output::SendOnStream { to, bytes } => self.send_on_stream(pid, &to, bytes),
             Output::Dial { to, address } => self.dial(pid, to, address),
-            Output::DialMissing { to, address } => self.begin_dial(pid, DialReason::Missing(to), address),
+            Output::DialMissing { to, address } => {
+                self.begin_dial(pid, DialReason::Missing(to), address)
+            }
             Output::ProbePort { of, address, probe } => self.probe_port(pid, of, address, probe),
             Output::AskSeed { number } => self.at(Duration::ZERO, Step::AskSeed(pid, number)),
             Output::Redial { to, address } => self.redial(pid, to, address),
-            Output::SeenAt { by, address } => self.note(&name, &format!("is seen at {address} by {by}")),
+            Output::SeenAt { by, address } => {
+                self.note(&name, &format!("is seen at {address} by {by}"))
+            }
             Output::ClockDiffers { node, .. } => record.wrong_clocks.push(node),
             Output::OldState(_) => record.has_old_state = true,
             Output::Release { peer } => self.release(pid, &peer),
-            Output::Probed { .. } | Output::Decided(_) | Output::Forgotten(_) | Output::Arrived { .. } => {}
+            Output::Probed { .. }
+            | Output::Decided(_)
+            | Output::Forgotten(_)
+            | Output::Arrived { .. } => {}
             Output::Orders(news) => self.note(&name, &format!("{news:?}")),
             Output::OpenStream { to, stream } => self.open_stream(pid, &to, stream),
             Output::Frame { stream, bytes } => self.send_frame(pid, stream, bytes),
@@ -293,7 +358,11 @@ impl World {
             Output::Close { peer, code, reason } => {
                 record.closes.push((peer.clone(), code, reason));
                 self.note(&name, &format!("closes {peer}: {}, {reason}", code.name()));
-                let result = if checked { self.checks.closes(&peer, code, reason) } else { Ok(()) };
+                let result = if checked {
+                    self.checks.closes(&peer, code, reason)
+                } else {
+                    Ok(())
+                };
                 self.require(name.as_str(), result);
                 self.close(pid, &peer, code);
             }
@@ -302,7 +371,11 @@ impl World {
                     self.note(&name, &format!("event {event}"));
                 }
                 let member = !matches!(event.data, EventData::State { .. });
-                let result = if checked { self.checks.event(pid, &name, &event) } else { Ok(()) };
+                let result = if checked {
+                    self.checks.event(pid, &name, &event)
+                } else {
+                    Ok(())
+                };
                 if checked || member {
                     self.procs[pid].record.events.push((now, event));
                 }
@@ -337,7 +410,10 @@ impl World {
             Output::Confirmed { ticket, holders } => {
                 record.holders.insert(ticket, holders.clone());
                 let before = record.confirmed.insert(ticket, (now, holders.into()));
-                assert!(before.is_none(), "{name}: ticket {ticket} was confirmed twice");
+                assert!(
+                    before.is_none(),
+                    "{name}: ticket {ticket} was confirmed twice"
+                );
             }
             Output::Synced { peers } => {
                 assert!(record.synced.is_none(), "{name}: synced twice");
@@ -362,7 +438,10 @@ impl World {
     /// Verifies and installs a revocation list from a peer, as the driver does.
     fn judge_list(&mut self, pid: Pid, from: &NodeId, received: &List) {
         let now = self.now_of(pid);
-        let number = received.bytes.first_chunk::<8>().map_or(0, |number| u64::from_be_bytes(*number));
+        let number = received
+            .bytes
+            .first_chunk::<8>()
+            .map_or(0, |number| u64::from_be_bytes(*number));
         let good = sealed_list(self.secret, received.issuer, number);
         let core = &mut self.procs[pid].core;
         if good.bytes != received.bytes || good.age < received.age {
@@ -395,7 +474,9 @@ impl World {
 
     /// Contacts one of a process's seeds, as the driver does.
     pub(super) fn ask_seed(&mut self, pid: Pid, number: u64) {
-        let Process { seeds, address: me, .. } = &self.procs[pid];
+        let Process {
+            seeds, address: me, ..
+        } = &self.procs[pid];
         let me = *me;
         // Models DNS: once all seeds are gone, their names resolve to other nodes.
         if !self.is_rollout
@@ -409,13 +490,32 @@ impl World {
         let seeds = &self.procs[pid].seeds;
         let at = usize::try_from(number).unwrap_or(0) % seeds.len().max(1);
         let Some(address) = seeds.get(at).copied().filter(|seed| *seed != me) else {
-            return self.feed(pid, CoreInput::Seed { number, answer: Answer::NobodyElse });
+            return self.feed(
+                pid,
+                CoreInput::Seed {
+                    number,
+                    answer: Answer::NobodyElse,
+                },
+            );
         };
         let core = &self.procs[pid].core;
-        let there = self.at_address.get(&address).map(|there| &self.procs[*there].id);
-        let member = || there.filter(|id| core.has_overlay() && core.alive().contains(*id)).cloned();
+        let there = self
+            .at_address
+            .get(&address)
+            .map(|there| &self.procs[*there].id);
+        let member = || {
+            there
+                .filter(|id| core.has_overlay() && core.alive().contains(*id))
+                .cloned()
+        };
         match self.peer_at(pid, address).or_else(member) {
-            Some(peer) => self.feed(pid, CoreInput::Seed { number, answer: Answer::Member(peer) }),
+            Some(peer) => self.feed(
+                pid,
+                CoreInput::Seed {
+                    number,
+                    answer: Answer::Member(peer),
+                },
+            ),
             None => self.begin_dial(pid, DialReason::Seed(number), address),
         }
     }
@@ -425,7 +525,12 @@ impl World {
 pub(super) fn sealed_list(secret: u64, issuer: u64, number: u64) -> List {
     let age = Bytes::copy_from_slice(&number.to_be_bytes());
     let seal = keyed_hash(secret, &format!("list of {issuer}"), &age);
-    List { issuer, bytes: [&age[..], &seal[..]].concat().into(), age, is_alias: false }
+    List {
+        issuer,
+        bytes: [&age[..], &seal[..]].concat().into(),
+        age,
+        is_alias: false,
+    }
 }
 
 /// Cheap stand-ins for certificates and signatures: hashes keyed with the world's secret.
@@ -461,7 +566,11 @@ impl CoreCrypto for KeyedHashes {
     }
 
     fn sign(&self, message: &[u8]) -> Option<Bytes> {
-        Some(Bytes::copy_from_slice(&keyed_hash(self.secret, &self.certificate(), message)))
+        Some(Bytes::copy_from_slice(&keyed_hash(
+            self.secret,
+            &self.certificate(),
+            message,
+        )))
     }
 
     fn verify(
@@ -472,7 +581,8 @@ impl CoreCrypto for KeyedHashes {
         signature: &[u8],
     ) -> bool {
         let good = self.has_issued(node, chain) && self.revoked.get() != Some(node);
-        good && !lock(&self.authority).is_revoked_at(&self.id, node) && self.is_by(chain, message, signature)
+        good && !lock(&self.authority).is_revoked_at(&self.id, node)
+            && self.is_by(chain, message, signature)
     }
 
     fn digest(&self, bytes: &[u8]) -> Bytes {
@@ -484,7 +594,8 @@ impl CoreCrypto for KeyedHashes {
     }
 
     fn judge_signer(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
-        self.has_issued(node, chain).then(|| lock(&self.authority).rights(&self.id, node))
+        self.has_issued(node, chain)
+            .then(|| lock(&self.authority).rights(&self.id, node))
     }
 
     fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {

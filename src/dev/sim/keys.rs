@@ -56,11 +56,13 @@ impl KeyLedger {
             return Err(format!("the key {key} is lost"));
         }
         let is_gone = |key: &String| !held.contains(key) && !is_excused(key);
-        let (gone, pending): (BTreeSet<_>, _) =
-            std::mem::take(&mut self.removed).into_iter().partition(is_gone);
+        let (gone, pending): (BTreeSet<_>, _) = std::mem::take(&mut self.removed)
+            .into_iter()
+            .partition(is_gone);
         self.removed = pending;
         self.deleted.extend(gone);
-        self.kept.extend(held.into_iter().filter(|key| !self.removed.contains(key)));
+        self.kept
+            .extend(held.into_iter().filter(|key| !self.removed.contains(key)));
         Ok(())
     }
 }
@@ -84,7 +86,9 @@ pub(crate) fn keep_keys(world: &mut World, nodes: usize, span: Duration) -> KeyL
     let witness = world.start(nodes).swap_remove(0);
     world.has_disk.insert(witness.clone());
     world.run_to_agreement(Duration::from_secs(60));
-    let mut troubles: BTreeSet<_> = Trouble::all().filter(|_| world.rng.u32(..100) < 35).collect();
+    let mut troubles: BTreeSet<_> = Trouble::all()
+        .filter(|_| world.rng.u32(..100) < 35)
+        .collect();
     troubles.extend([
         Trouble::OldFiles,
         Trouble::ClockSteps,
@@ -122,14 +126,21 @@ pub(crate) fn keep_keys(world: &mut World, nodes: usize, span: Duration) -> KeyL
 
 /// Leases are excused during faults: after a boot with a wrong clock they are absent until a peer answers.
 fn look(world: &mut World, witness: &NodeId, ledger: &mut KeyLedger, is_excused: fn(&str) -> bool) {
-    let held = world.process(witness).core.states(&routes()).into_iter().map(|record| record.key);
+    let held = world
+        .process(witness)
+        .core
+        .states(&routes())
+        .into_iter()
+        .map(|record| record.key);
     let seen = ledger.see(held.collect(), is_excused);
     world.require(witness.as_str(), seen);
 }
 
 fn write(world: &mut World, witness: &NodeId, ledger: &mut KeyLedger) {
     let live = world.live();
-    let Some(writer) = world.rng.choice(live) else { return };
+    let Some(writer) = world.rng.choice(live) else {
+        return;
+    };
     if ledger.kept.len() > KEYS {
         if let Some(key) = world.rng.choice(&ledger.kept).cloned()
             && world.remove(&writer, &routes(), &key).is_some()
@@ -137,14 +148,32 @@ fn write(world: &mut World, witness: &NodeId, ledger: &mut KeyLedger) {
             ledger.kept.remove(&key);
             let (epoch, _) = world.process(&writer).core.epoch_and_clock();
             let is_refused = writer == *witness && epoch > WALL_BASE_MS + REFUSED_FROM_MS;
-            if is_refused { &mut ledger.undecided } else { &mut ledger.removed }.insert(key);
+            if is_refused {
+                &mut ledger.undecided
+            } else {
+                &mut ledger.removed
+            }
+            .insert(key);
         }
         return;
     }
     ledger.written += 1;
     let ttl = (world.rng.u32(..4) == 0).then_some(LEASE);
-    let key = format!("{}-{}", if ttl.is_some() { "lease" } else { "key" }, ledger.written);
+    let key = format!(
+        "{}-{}",
+        if ttl.is_some() { "lease" } else { "key" },
+        ledger.written
+    );
     let len = if world.rng.u32(..16) == 0 { LARGE } else { 1 };
     let value = Value::encode(&"x".repeat(len)).expect("a text can be encoded");
-    world.broadcast_with(&writer, &routes(), &key, value, Options { ttl, ..Options::default() });
+    world.broadcast_with(
+        &writer,
+        &routes(),
+        &key,
+        value,
+        Options {
+            ttl,
+            ..Options::default()
+        },
+    );
 }

@@ -68,7 +68,9 @@ impl CapturedTraffic {
                 }
             }
             kind::SPREAD => {
-                let Ok((head, payload)) = codec::head_and_rest(body) else { return };
+                let Ok((head, payload)) = codec::head_and_rest(body) else {
+                    return;
+                };
                 keep_read(&mut self.heads, &head);
                 for (part, body) in codec::bare_parts(&payload).unwrap_or_default() {
                     if part != kind::SPREAD {

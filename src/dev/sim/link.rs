@@ -57,14 +57,25 @@ pub(crate) struct Zones {
 impl Zones {
     /// Gives every fourth sim seed two to four zones, with a round trip of 40 ms between them.
     pub(super) fn drawn(seed: u64, near: LinkSettings) -> Option<Self> {
-        let far = LinkSettings { delay: Duration::from_millis(20), ..near };
+        let far = LinkSettings {
+            delay: Duration::from_millis(20),
+            ..near
+        };
         let count = 2 + usize::try_from(seed / 4 % 3).unwrap_or_default();
-        (seed % 4 == 3).then_some(Self { count, far, are_named: true, bytes: 0, copies: 0 })
+        (seed % 4 == 3).then_some(Self {
+            count,
+            far,
+            are_named: true,
+            bytes: 0,
+            copies: 0,
+        })
     }
 
     /// The zone of the node at `address`.
     pub(super) fn number(&self, address: SocketAddr) -> usize {
-        let IpAddr::V4(ip) = address.ip() else { return 0 };
+        let IpAddr::V4(ip) = address.ip() else {
+            return 0;
+        };
         let [.., high, low] = ip.octets();
         (usize::from(high) * 256 + usize::from(low)) % self.count
     }
@@ -89,7 +100,11 @@ impl DialReason {
     }
 
     pub(super) fn limit(&self) -> Duration {
-        if matches!(self, Self::Missing(_)) { limits::ANSWER } else { DIAL_LIMIT }
+        if matches!(self, Self::Missing(_)) {
+            limits::ANSWER
+        } else {
+            DIAL_LIMIT
+        }
     }
 }
 

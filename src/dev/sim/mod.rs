@@ -156,7 +156,13 @@ impl World {
             steps: 0,
             inputs: 0,
             settings: ProtocolConfig::of_defaults("n00", WALL_BASE_MS),
-            link: LinkSettings { delay, jitter_percent: 20, loss: 0.0, duplicate: 0.0, reorder: 0.0 },
+            link: LinkSettings {
+                delay,
+                jitter_percent: 20,
+                loss: 0.0,
+                duplicate: 0.0,
+                reorder: 0.0,
+            },
             wall_offsets: BTreeMap::new(),
             names: Vec::new(),
             current: BTreeMap::new(),
@@ -202,7 +208,11 @@ impl World {
     }
 
     /// Runs until `done`, and returns the time taken. Panics after `limit`.
-    pub(crate) fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> Duration {
+    pub(crate) fn run_until(
+        &mut self,
+        limit: Duration,
+        mut done: impl FnMut(&Self) -> bool,
+    ) -> Duration {
         let (begin, end) = (self.now, self.now + micros(limit));
         // `done` may inspect every node, which is too expensive for each step.
         let mut next_look = self.now;
@@ -211,21 +221,30 @@ impl World {
                 if done(self) {
                     return Duration::from_micros(self.now - begin);
                 }
-                next_look = self.now + if self.now - begin < 1_000_000 { 500 } else { 20_000 };
+                next_look = self.now
+                    + if self.now - begin < 1_000_000 {
+                        500
+                    } else {
+                        20_000
+                    };
             }
             if !self.step_before(end) {
                 self.now = end;
                 if done(self) {
                     return limit;
                 }
-                let differ = self.disagreement().unwrap_or_else(|| "all agree, though".into());
+                let differ = self
+                    .disagreement()
+                    .unwrap_or_else(|| "all agree, though".into());
                 panic!("not within {limit:?}; {differ}");
             }
         }
     }
 
     fn step_before(&mut self, end: u64) -> bool {
-        let Some((at, step)) = self.queue.pop_by(end) else { return false };
+        let Some((at, step)) = self.queue.pop_by(end) else {
+            return false;
+        };
         self.now = at;
         self.steps += 1;
         // A wake-up that has been moved does nothing. Thousands of nodes that start together leave many at one instant.
@@ -275,14 +294,26 @@ impl World {
     }
 
     fn note(&mut self, who: &dyn Display, what: &str) {
-        self.trace.add(self.now, TraceLine::Text(format!("{who}: {what}")));
+        self.trace
+            .add(self.now, TraceLine::Text(format!("{who}: {what}")));
     }
 
     /// Traces a record, but only if the trace is printed: formatting every record is slow.
     fn note_record(&mut self, who: &NodeId, what: &str, record: &SyncableState) {
         if self.trace.is_whole() {
-            let SyncableState { state_type, key, version, source_node, value, .. } = record;
-            let value = if record.deleted { "removed".into() } else { format!("{value:?}") };
+            let SyncableState {
+                state_type,
+                key,
+                version,
+                source_node,
+                value,
+                ..
+            } = record;
+            let value = if record.deleted {
+                "removed".into()
+            } else {
+                format!("{value:?}")
+            };
             self.note(
                 who,
                 &format!("{what} {state_type}/{key} of {source_node}, version {version}: {value}"),
@@ -334,7 +365,11 @@ impl World {
 /// Runs `test` for the first sim seed of `band`, or for each with `PHALANX_ALL_CASES=1`. `PHALANX_SIM_SEED=7` and
 /// `PHALANX_SIM_SEEDS=0..200` override the band.
 pub(crate) fn seeds(band: Range<u64>, test: impl Fn(&mut World)) {
-    let band = if cases::all() { band } else { band.start..band.end.min(band.start + 1) };
+    let band = if cases::all() {
+        band
+    } else {
+        band.start..band.end.min(band.start + 1)
+    };
     for seed in band_asked_for().unwrap_or(band) {
         let mut world = World::new(seed);
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| test(&mut world))) {
@@ -356,7 +391,11 @@ fn report(world: &World) {
         world.trace.tail(),
         world.faults,
         world.seed,
-        if cases::all() { " PHALANX_ALL_CASES=1" } else { "" },
+        if cases::all() {
+            " PHALANX_ALL_CASES=1"
+        } else {
+            ""
+        },
     );
 }
 
@@ -366,7 +405,12 @@ pub(crate) fn band_asked_for() -> Option<Range<u64>> {
         return Some(seed..seed + 1);
     }
     let band = std::env::var("PHALANX_SIM_SEEDS").ok()?;
-    let (from, to) = band.split_once("..").expect("PHALANX_SIM_SEEDS is a range such as 0..200");
-    let number = |text: &str| text.parse().expect("PHALANX_SIM_SEEDS is a range of numbers");
+    let (from, to) = band
+        .split_once("..")
+        .expect("PHALANX_SIM_SEEDS is a range such as 0..200");
+    let number = |text: &str| {
+        text.parse()
+            .expect("PHALANX_SIM_SEEDS is a range of numbers")
+    };
     Some(number(from)..number(to))
 }

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use super::link::{EndState, LaneKey, Parcel, SimStream};
 use crate::{
     NodeId,
-    dev::sim::{FaultKind, LinkSettings, Pid, Step, World, check::Checker, micros, process::CoreInput},
+    dev::sim::{
+        FaultKind, LinkSettings, Pid, Step, World, check::Checker, micros, process::CoreInput,
+    },
     wire::{CloseCode, StreamEvent, StreamId, codec, message::kind},
 };
 
@@ -34,13 +36,21 @@ impl World {
             Some(zones) if zones.number(from) != zones.number(to) => zones.far,
             _ => self.link,
         };
-        if self.links.is_empty() { usual } else { self.links.get(&(from, to)).copied().unwrap_or(usual) }
+        if self.links.is_empty() {
+            usual
+        } else {
+            self.links.get(&(from, to)).copied().unwrap_or(usual)
+        }
     }
 
     /// Counts traffic between zones.
     fn count_cross_zone(&mut self, from: Pid, to: Pid, bytes: &Bytes) {
         let [from, to] = [from, to].map(|pid| self.procs[pid].address);
-        if let Some(zones) = self.zones.as_mut().filter(|zones| zones.number(from) != zones.number(to)) {
+        if let Some(zones) = self
+            .zones
+            .as_mut()
+            .filter(|zones| zones.number(from) != zones.number(to))
+        {
             let parts = codec::parts(bytes).unwrap_or_default();
             zones.bytes += bytes.len() as u64;
             zones.copies += u64::from(parts.iter().any(|(kind, _)| *kind == kind::SPREAD));
@@ -69,7 +79,10 @@ impl World {
     }
 
     pub(super) fn passes(&self, from: Pid, to: Pid) -> bool {
-        self.cuts.is_empty() || !self.cuts.contains(&(self.procs[from].address, self.procs[to].address))
+        self.cuts.is_empty()
+            || !self
+                .cuts
+                .contains(&(self.procs[from].address, self.procs[to].address))
     }
 
     /// The chance that a packet between two hosts is lost: by the network, or by either of them.
@@ -94,7 +107,11 @@ impl World {
     /// Sends a message from a core.
     pub(super) fn send(&mut self, pid: Pid, to: &NodeId, bytes: Bytes) {
         let bytes = self.altered(pid, bytes);
-        if self.is_liar(pid) { self.send_corrupted(to, bytes) } else { self.transmit(pid, to, bytes) }
+        if self.is_liar(pid) {
+            self.send_corrupted(to, bytes)
+        } else {
+            self.transmit(pid, to, bytes)
+        }
     }
 
     pub(super) fn send_on_stream(&mut self, pid: Pid, to: &NodeId, bytes: Bytes) {
@@ -137,10 +154,24 @@ impl World {
         }
         if self.draw(link.duplicate) {
             let again = at + self.rng.u64(0..=5_000);
-            self.at_micros(again, Step::Datagram { conn, to: 1 - end, bytes: bytes.clone() });
+            self.at_micros(
+                again,
+                Step::Datagram {
+                    conn,
+                    to: 1 - end,
+                    bytes: bytes.clone(),
+                },
+            );
             self.fault(FaultKind::Duplicate);
         }
-        self.at_micros(at, Step::Datagram { conn, to: 1 - end, bytes });
+        self.at_micros(
+            at,
+            Step::Datagram {
+                conn,
+                to: 1 - end,
+                bytes,
+            },
+        );
     }
 
     pub(super) fn datagram_arrives(&mut self, conn: usize, to: usize, bytes: Bytes) {
@@ -168,14 +199,19 @@ impl World {
     fn answer_stray(&mut self, conn: usize, end: usize) {
         let [pid, stray] = self.conns[conn].seen_from(end);
         let serves = self.at_address.get(&self.procs[pid].address).copied();
-        let Some(serves) = serves.filter(|serves| !self.procs[*serves].paused && self.passes(pid, stray))
+        let Some(serves) =
+            serves.filter(|serves| !self.procs[*serves].paused && self.passes(pid, stray))
         else {
             return;
         };
         let link = self.link_of(pid, stray);
         let at = self.now + self.one_way(&link);
         let step = match self.conns[conn].code {
-            Some(code) if serves == pid => Step::Closed { conn, end: 1 - end, code },
+            Some(code) if serves == pid => Step::Closed {
+                conn,
+                end: 1 - end,
+                code,
+            },
             _ => Step::StatelessReset { conn, end: 1 - end },
         };
         self.at_micros(at, step);
@@ -197,7 +233,10 @@ impl World {
     pub(super) fn launch_parcel(&mut self, key: LaneKey, parcel: Parcel) -> u64 {
         let size = parcel.len();
         let [from, to] = self.conns[key.0].seen_from(key.1);
-        let (now, loss) = (self.now, self.loss_between(self.procs[from].address, self.procs[to].address));
+        let (now, loss) = (
+            self.now,
+            self.loss_between(self.procs[from].address, self.procs[to].address),
+        );
         if let Parcel::Message(bytes) | Parcel::Frame(bytes) = &parcel {
             self.count_cross_zone(from, to, bytes);
         }
@@ -244,7 +283,13 @@ impl World {
         if !self.passes(from_pid, to_pid) || is_held_up {
             return self.at(RETRY, Step::Parcel(*key));
         }
-        let Some(parcel) = self.lanes.get_mut(key).and_then(|lane| lane.parcels.pop_front()) else { return };
+        let Some(parcel) = self
+            .lanes
+            .get_mut(key)
+            .and_then(|lane| lane.parcels.pop_front())
+        else {
+            return;
+        };
         if matches!(parcel, Parcel::Finish | Parcel::Reset) && self.lanes[key].parcels.is_empty() {
             self.lanes.remove(key);
         }
@@ -268,7 +313,9 @@ impl World {
             stream.ids[to] = Some(id);
             receiver.streams.insert(id, (conn, place));
         }
-        let Some(id) = stream.ids[to].filter(|id| receiver.streams.contains_key(id)) else { return };
+        let Some(id) = stream.ids[to].filter(|id| receiver.streams.contains_key(id)) else {
+            return;
+        };
         let input = match parcel {
             Parcel::Message(_) => return,
             Parcel::Open => StreamEvent::Opened,
@@ -286,27 +333,48 @@ impl World {
                 StreamEvent::Lost
             }
         };
-        self.feed(to_pid, CoreInput::Stream { peer, stream: id, input });
+        self.feed(
+            to_pid,
+            CoreInput::Stream {
+                peer,
+                stream: id,
+                input,
+            },
+        );
     }
 
     pub(super) fn open_stream(&mut self, pid: Pid, to: &NodeId, stream: StreamId) {
         let Some(&conn) = self.procs[pid].conns.get(to) else {
-            let input = CoreInput::Stream { peer: to.clone(), stream, input: StreamEvent::Lost };
+            let input = CoreInput::Stream {
+                peer: to.clone(),
+                stream,
+                input: StreamEvent::Lost,
+            };
             return self.at(Duration::ZERO, Step::Input(pid, input));
         };
         let end = self.conns[conn].end_of(pid);
         let mut ids = [None; 2];
         ids[end] = Some(stream);
-        self.conns[conn].streams.push(SimStream { ids, finished: [false; 2], peer_finished: [false; 2] });
+        self.conns[conn].streams.push(SimStream {
+            ids,
+            finished: [false; 2],
+            peer_finished: [false; 2],
+        });
         let place = self.conns[conn].streams.len() as u64;
         let before = self.procs[pid].streams.insert(stream, (conn, place));
-        assert!(before.is_none(), "stream number {} was used twice", stream.0);
+        assert!(
+            before.is_none(),
+            "stream number {} was used twice",
+            stream.0
+        );
         self.put_parcel((conn, end, place), Parcel::Open);
     }
 
     /// Sends a frame from a core, which gets `Sent` when there is room for another.
     pub(super) fn send_frame(&mut self, pid: Pid, stream: StreamId, bytes: Bytes) {
-        let Some(&(conn, _)) = self.procs[pid].streams.get(&stream) else { return };
+        let Some(&(conn, _)) = self.procs[pid].streams.get(&stream) else {
+            return;
+        };
         let end = self.conns[conn].end_of(pid);
         let peer = self.procs[self.conns[conn].pids[1 - end]].id.clone();
         let bytes = self.altered(pid, bytes);
@@ -319,20 +387,33 @@ impl World {
             sent = self.transmit_frame(pid, stream, bytes);
         }
         if let Some(sent) = sent {
-            let input = CoreInput::Stream { peer, stream, input: StreamEvent::Sent };
+            let input = CoreInput::Stream {
+                peer,
+                stream,
+                input: StreamEvent::Sent,
+            };
             self.at_micros(sent, Step::Input(pid, input));
         }
     }
 
     /// Returns the time at which the frame will have been transmitted, unless it waits for a bandwidth limit.
-    pub(super) fn transmit_frame(&mut self, pid: Pid, stream: StreamId, bytes: Bytes) -> Option<u64> {
-        let Some(&(conn, place)) = self.procs[pid].streams.get(&stream) else { return Some(self.now) };
+    pub(super) fn transmit_frame(
+        &mut self,
+        pid: Pid,
+        stream: StreamId,
+        bytes: Bytes,
+    ) -> Option<u64> {
+        let Some(&(conn, place)) = self.procs[pid].streams.get(&stream) else {
+            return Some(self.now);
+        };
         let end = self.conns[conn].end_of(pid);
         self.put_parcel((conn, end, place), Parcel::Frame(bytes))
     }
 
     pub(super) fn finish_stream(&mut self, pid: Pid, stream: StreamId) {
-        let Some(&(conn, place)) = self.procs[pid].streams.get(&stream) else { return };
+        let Some(&(conn, place)) = self.procs[pid].streams.get(&stream) else {
+            return;
+        };
         let end = self.conns[conn].end_of(pid);
         self.put_parcel((conn, end, place), Parcel::Finish);
         let state = &mut self.conns[conn].streams[index(place)];
@@ -343,7 +424,9 @@ impl World {
     }
 
     pub(super) fn reset_stream(&mut self, pid: Pid, stream: StreamId) {
-        let Some((conn, place)) = self.procs[pid].streams.remove(&stream) else { return };
+        let Some((conn, place)) = self.procs[pid].streams.remove(&stream) else {
+            return;
+        };
         let end = self.conns[conn].end_of(pid);
         self.discard_backlog((conn, end, place));
         self.put_parcel((conn, end, place), Parcel::Reset);
@@ -354,14 +437,23 @@ impl World {
 impl World {
     /// A side closes: it knows at once, the other when the close frame arrives.
     pub(super) fn close(&mut self, pid: Pid, peer: &NodeId, code: CloseCode) {
-        let Some(&conn) = self.procs[pid].conns.get(peer) else { return };
+        let Some(&conn) = self.procs[pid].conns.get(peer) else {
+            return;
+        };
         let end = self.conns[conn].end_of(pid);
         self.conns[conn].code = Some(code);
         self.end_connection(conn, end, code, false);
         let [_, other] = self.conns[conn].seen_from(end);
         let link = self.link_of(pid, other);
         let at = self.now + self.one_way(&link);
-        self.at_micros(at, Step::Closed { conn, end: 1 - end, code });
+        self.at_micros(
+            at,
+            Step::Closed {
+                conn,
+                end: 1 - end,
+                code,
+            },
+        );
     }
 
     /// Closes a connection that the process dialled, unless an exchange runs on it.
@@ -396,17 +488,34 @@ impl World {
         }
         self.procs[pid].conns.remove(&peer);
         self.lose_streams(conn, pid);
-        self.at(Duration::ZERO, Step::Input(pid, CoreInput::Disconnected { peer, code, by_peer }));
+        self.at(
+            Duration::ZERO,
+            Step::Input(
+                pid,
+                CoreInput::Disconnected {
+                    peer,
+                    code,
+                    by_peer,
+                },
+            ),
+        );
     }
 
     pub(super) fn lose_streams(&mut self, conn: usize, pid: Pid) {
         let end = self.conns[conn].end_of(pid);
         let peer = self.procs[self.conns[conn].pids[1 - end]].id.clone();
-        let of_conn = self.procs[pid].streams.iter().filter(|(_, (of, _))| *of == conn);
+        let of_conn = self.procs[pid]
+            .streams
+            .iter()
+            .filter(|(_, (of, _))| *of == conn);
         let lost: Vec<StreamId> = of_conn.map(|(stream, _)| *stream).collect();
         for stream in lost {
             self.procs[pid].streams.remove(&stream);
-            let input = CoreInput::Stream { peer: peer.clone(), stream, input: StreamEvent::Lost };
+            let input = CoreInput::Stream {
+                peer: peer.clone(),
+                stream,
+                input: StreamEvent::Lost,
+            };
             self.at(Duration::ZERO, Step::Input(pid, input));
         }
     }

@@ -19,19 +19,26 @@ impl World {
 
     /// Ends a process by `kill` or by `crash`, at random.
     pub(crate) fn kill_or_crash(&mut self, node: &NodeId) {
-        if self.rng.bool() { self.kill(node) } else { self.crash(node) }
+        if self.rng.bool() {
+            self.kill(node)
+        } else {
+            self.crash(node)
+        }
     }
 
     /// Falsifies the answers to some nodes' probes of another's port.
     pub(crate) fn falsify_port(&mut self, probers: &[NodeId], target: &NodeId, fault: PortFault) {
         for prober in probers {
-            self.port_faults.insert((self.address_of(prober), self.address_of(target)), fault);
+            self.port_faults
+                .insert((self.address_of(prober), self.address_of(target)), fault);
         }
     }
 
     pub(super) fn probe_port(&mut self, pid: Pid, of: NodeId, address: SocketAddr, probe: u64) {
         let from = self.procs[pid].address;
-        let Some(is_open) = self.port_answer(from, address) else { return };
+        let Some(is_open) = self.port_answer(from, address) else {
+            return;
+        };
         let mut at = self.now;
         for (from, to) in [(from, address), (address, from)] {
             if self.draw(self.loss_between(from, to)) {
@@ -53,10 +60,11 @@ impl World {
             Some(PortFault::Refusing) => Some(false),
             Some(PortFault::Answering) => Some(true),
             Some(PortFault::Filtered) => truth.filter(|is_open| *is_open),
-            Some(PortFault::RateLimited { next }) if truth == Some(false) => (*next <= self.now).then(|| {
-                *next = self.now + REFUSAL_EVERY;
-                false
-            }),
+            Some(PortFault::RateLimited { next }) if truth == Some(false) => (*next <= self.now)
+                .then(|| {
+                    *next = self.now + REFUSAL_EVERY;
+                    false
+                }),
             _ => truth,
         }
     }

@@ -97,7 +97,11 @@ impl StepQueue {
     pub(crate) fn pop_by(&mut self, end: u64) -> Option<(u64, Step)> {
         let first = self.heap.peek().map(|Reverse(entry)| *entry);
         let regular = self.regular.front().copied();
-        let (at, number, place) = first.into_iter().chain(regular).min().filter(|(at, ..)| *at <= end)?;
+        let (at, number, place) = first
+            .into_iter()
+            .chain(regular)
+            .min()
+            .filter(|(at, ..)| *at <= end)?;
         if regular.is_some_and(|regular| regular.1 == number) {
             self.regular.pop_front();
         } else {

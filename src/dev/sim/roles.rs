@@ -52,13 +52,17 @@ impl OrderLedger {
         for (key, value) in view {
             match self.given.get(&(key.clone(), value.clone())) {
                 None => return Err(format!("no operator has given {key} = {value}")),
-                Some(end) if *end < now => return Err(format!("{key} = {value} has outlasted its lease")),
+                Some(end) if *end < now => {
+                    return Err(format!("{key} = {value} has outlasted its lease"));
+                }
                 Some(_) => {}
             }
         }
         let lasting = lasting(view);
-        let mut untouched =
-            lasting.keys().chain(self.settled.keys()).filter(|key| !self.written.contains_key(*key));
+        let mut untouched = lasting
+            .keys()
+            .chain(self.settled.keys())
+            .filter(|key| !self.written.contains_key(*key));
         match untouched.find(|key| is_whole && lasting.get(*key) != self.settled.get(*key)) {
             Some(key) => Err(format!(
                 "{key} went from {:?} to {:?} without an order",
@@ -71,14 +75,17 @@ impl OrderLedger {
 }
 
 fn lasting(view: &OrderView) -> OrderView {
-    view.clone().into_iter().filter(|(_, value)| !value.starts_with("lease")).collect()
+    view.clone()
+        .into_iter()
+        .filter(|(_, value)| !value.starts_with("lease"))
+        .collect()
 }
 
 impl World {
     /// Starts a node that has the current revocation list.
     pub(super) fn start_granted(&mut self, grants: Grants) -> NodeId {
-        let id =
-            NodeId::new(format!("n{:02}", self.names.len())).expect("a short name of letters and digits");
+        let id = NodeId::new(format!("n{:02}", self.names.len()))
+            .expect("a short name of letters and digits");
         lock(&self.authority).grants.insert(id.clone(), grants);
         self.start(1);
         self.give_revocations(&id);
@@ -99,21 +106,34 @@ impl World {
 
     pub(super) fn orders_at(&self, node: &NodeId) -> OrderView {
         let records = self.process(node).core.states(&backend()).into_iter();
-        records.map(|record| (record.key, record.value.decode().unwrap_or_default())).collect()
+        records
+            .map(|record| (record.key, record.value.decode().unwrap_or_default()))
+            .collect()
     }
 
     /// Whether these nodes are synced, know all revocations, and hold the same orders, all of which count.
     pub(super) fn agree_on_orders(&self, nodes: &[NodeId]) -> bool {
-        let digests: BTreeSet<_> =
-            nodes.iter().map(|node| self.process(node).core.settled_digest(&backend())).collect();
+        let digests: BTreeSet<_> = nodes
+            .iter()
+            .map(|node| self.process(node).core.settled_digest(&backend()))
+            .collect();
         let authority = lock(&self.authority);
-        let knows_all =
-            |node| authority.revoked.last().is_none_or(|last| authority.is_revoked_at(node, last));
+        let knows_all = |node| {
+            authority
+                .revoked
+                .last()
+                .is_none_or(|last| authority.is_revoked_at(node, last))
+        };
         digests.len() == 1 && !digests.contains(&None) && nodes.iter().all(knows_all)
     }
 
     /// An order or a deletion with a version an hour ahead, signed with the key of `signer`, which need not run.
-    pub(super) fn forged_order(&mut self, signer: &NodeId, key: &str, value: Option<&str>) -> RecordBatch {
+    pub(super) fn forged_order(
+        &mut self,
+        signer: &NodeId,
+        key: &str,
+        value: Option<&str>,
+    ) -> RecordBatch {
         let (pid, seq) = (self.pid_of(signer), self.rng.u64(1..1 << 20));
         let now = self.now_of(pid);
         let record = WireRecord {
@@ -123,7 +143,10 @@ impl World {
             timestamp_ms: now.wall_ms,
             deleted: value.is_none(),
             ttl_ms: None,
-            value: value.and_then(|text| Value::encode(text).ok()).map(Value::into_bytes).unwrap_or_default(),
+            value: value
+                .and_then(|text| Value::encode(text).ok())
+                .map(Value::into_bytes)
+                .unwrap_or_default(),
             proof: Bytes::new(),
         };
         let core = &mut self.procs[pid].core;
@@ -142,7 +165,9 @@ impl World {
     }
 
     pub(super) fn copy_orders(&self, node: &NodeId) -> Vec<RecordBatch> {
-        self.process(node).core.stored_batches(&backend(), self.now_of(self.pid_of(node)))
+        self.process(node)
+            .core
+            .stored_batches(&backend(), self.now_of(self.pid_of(node)))
     }
 }
 
@@ -171,14 +196,26 @@ pub(crate) fn give_orders(world: &mut World, span: Duration) -> RolesOutcome {
         world.settings.tombstone_ttl = Duration::from_secs(30);
     }
     let (plain, liar) = (world.start(PLAIN), world.start_granted(Grants::default()));
-    let operators = [(); 2].map(|()| world.start_granted(Grants::operator())).into();
+    let operators = [(); 2]
+        .map(|()| world.start_granted(Grants::operator()))
+        .into();
     world.run_to_agreement(Duration::from_secs(60));
     world.run(Duration::from_secs(10));
     let lies = world.draw_lies(&Lie::all().collect());
     world.make_liar(&liar, &lies);
     let (end, stolen) = (world.now + micros(span), vec![liar.clone()]);
     let (hoard, exempt, ledger, outcome) = Default::default();
-    let mut run = RolesRun { world, operators, plain, liar, stolen, hoard, exempt, ledger, outcome };
+    let mut run = RolesRun {
+        world,
+        operators,
+        plain,
+        liar,
+        stolen,
+        hoard,
+        exempt,
+        ledger,
+        outcome,
+    };
     while run.world.now < end {
         run.round();
     }
@@ -189,10 +226,14 @@ impl RolesRun<'_> {
     fn round(&mut self) {
         self.world.rng.shuffle(&mut self.operators);
         let [stays, goes] = [0, 1].map(|at| self.operators[at].clone());
-        let [is_cut, is_away, restarts, revokes] = [2, 4, 2, 3].map(|odds| self.world.rng.u32(..odds) == 0);
+        let [is_cut, is_away, restarts, revokes] =
+            [2, 4, 2, 3].map(|odds| self.world.rng.u32(..odds) == 0);
         if is_cut {
-            let (one, other): (Vec<_>, Vec<_>) =
-                self.world.live().into_iter().partition(|_| self.world.rng.bool());
+            let (one, other): (Vec<_>, Vec<_>) = self
+                .world
+                .live()
+                .into_iter()
+                .partition(|_| self.world.rng.bool());
             self.world.partition(&[&one, &other]);
         }
         if is_away {
@@ -221,9 +262,12 @@ impl RolesRun<'_> {
         }
         self.settle();
         if revokes {
-            let _ = self.world.command(self.world.pid_of(&stays), |core, now| core.order_forget(&goes, now));
+            let _ = self.world.command(self.world.pid_of(&stays), |core, now| {
+                core.order_forget(&goes, now)
+            });
             self.stolen.push(goes);
-            self.operators.push(self.world.start_granted(Grants::operator()));
+            self.operators
+                .push(self.world.start_granted(Grants::operator()));
             self.exempt.extend(self.operators.last().cloned());
             self.settle();
         }
@@ -242,7 +286,10 @@ impl RolesRun<'_> {
 
     fn order_for_a_while(&mut self) {
         for _ in 0..self.world.rng.u32(..8) {
-            let (writer, key) = (self.operators[self.world.rng.usize(..2)].clone(), self.draw_key());
+            let (writer, key) = (
+                self.operators[self.world.rng.usize(..2)].clone(),
+                self.draw_key(),
+            );
             if self.world.is_up(&writer) && !self.ledger.written.contains_key(&key) {
                 self.order(writer, key);
             }
@@ -257,22 +304,42 @@ impl RolesRun<'_> {
 
     fn order(&mut self, writer: NodeId, key: String) {
         let pid = self.world.pid_of(&writer);
-        if self.world.command(pid, |core, now| core.check_grant(&backend(), now)).is_err() {
+        if self
+            .world
+            .command(pid, |core, now| core.check_grant(&backend(), now))
+            .is_err()
+        {
             return;
         }
         self.outcome.orders += 1;
         let kind = self.world.rng.u32(..4);
-        let text = format!("{} {}", if kind == 1 { "lease" } else { "order" }, self.outcome.orders);
+        let text = format!(
+            "{} {}",
+            if kind == 1 { "lease" } else { "order" },
+            self.outcome.orders
+        );
         if kind == 0 {
             self.world.remove(&writer, &backend(), &key);
         } else {
-            let (value, ttl) =
-                (Value::encode(&text).expect("a text can be encoded"), (kind == 1).then_some(LEASE));
-            self.world.broadcast_with(&writer, &backend(), &key, value, Options { ttl, urgent: true });
-            let end = ttl.map_or(u64::MAX, |ttl| self.world.now + micros(ttl + Duration::from_secs(1)));
+            let (value, ttl) = (
+                Value::encode(&text).expect("a text can be encoded"),
+                (kind == 1).then_some(LEASE),
+            );
+            self.world.broadcast_with(
+                &writer,
+                &backend(),
+                &key,
+                value,
+                Options { ttl, urgent: true },
+            );
+            let end = ttl.map_or(u64::MAX, |ttl| {
+                self.world.now + micros(ttl + Duration::from_secs(1))
+            });
             self.ledger.given.insert((key.clone(), text.clone()), end);
         }
-        self.ledger.written.insert(key, (writer, (kind > 1).then_some(text)));
+        self.ledger
+            .written
+            .insert(key, (writer, (kind > 1).then_some(text)));
     }
 
     /// Lets the liar act and time pass, and checks every honest node.
@@ -280,8 +347,10 @@ impl RolesRun<'_> {
         let batch = match self.world.rng.u32(..8) {
             0 | 1 => self.world.rng.choice(&self.hoard).cloned(),
             2 => {
-                let (signer, key) =
-                    (self.stolen[self.world.rng.usize(..self.stolen.len())].clone(), self.draw_key());
+                let (signer, key) = (
+                    self.stolen[self.world.rng.usize(..self.stolen.len())].clone(),
+                    self.draw_key(),
+                );
                 let value = self.world.rng.bool().then_some("forged");
                 Some(self.world.forged_order(&signer, &key, value))
             }
@@ -296,14 +365,22 @@ impl RolesRun<'_> {
         }
         self.world.run(span);
         for node in self.honest() {
-            let checked =
-                self.ledger.check(&self.world.orders_at(&node), !self.exempt.contains(&node), self.world.now);
+            let checked = self.ledger.check(
+                &self.world.orders_at(&node),
+                !self.exempt.contains(&node),
+                self.world.now,
+            );
             self.world.require(node.as_str(), checked);
         }
     }
 
     fn honest(&self) -> Vec<NodeId> {
-        self.plain.iter().chain(&self.operators).filter(|node| self.world.is_up(node)).cloned().collect()
+        self.plain
+            .iter()
+            .chain(&self.operators)
+            .filter(|node| self.world.is_up(node))
+            .cloned()
+            .collect()
     }
 
     /// Waits for agreement, and checks that it has the orders of every operator that was not revoked meanwhile.
@@ -316,12 +393,23 @@ impl RolesRun<'_> {
             if self.world.agree_on_orders(&honest) {
                 break;
             }
-            let digest = |node| (node, self.world.process(node).core.settled_digest(&backend()));
-            assert!(took < AGREE_WITHIN, "no agreement: {:?}", honest.iter().map(digest).collect::<Vec<_>>());
+            let digest = |node| {
+                (
+                    node,
+                    self.world.process(node).core.settled_digest(&backend()),
+                )
+            };
+            assert!(
+                took < AGREE_WITHIN,
+                "no agreement: {:?}",
+                honest.iter().map(digest).collect::<Vec<_>>()
+            );
         }
         let view = lasting(&self.world.orders_at(&honest[0]));
         assert!(
-            honest.iter().all(|node| lasting(&self.world.orders_at(node)) == view),
+            honest
+                .iter()
+                .all(|node| lasting(&self.world.orders_at(node)) == view),
             "equal digests hide a difference"
         );
         assert_eq!(self.ledger.check(&view, true, self.world.now), Ok(()));

@@ -23,8 +23,14 @@ pub(crate) enum Choice {
     Nobody,
 }
 
-const CHOICES: [Choice; 6] =
-    [Choice::First, Choice::All, Choice::Two, Choice::Itself, Choice::Next, Choice::Nobody];
+const CHOICES: [Choice; 6] = [
+    Choice::First,
+    Choice::All,
+    Choice::Two,
+    Choice::Itself,
+    Choice::Next,
+    Choice::Nobody,
+];
 /// Time-out of a write's confirmation.
 const LIMIT: Duration = Duration::from_secs(5);
 /// Time for a restarted node to sync.
@@ -78,12 +84,19 @@ pub(crate) fn roll_out(world: &mut World, nodes: usize, span: Duration) -> Rollo
     let choice = CHOICES[world.rng.usize(..CHOICES.len())];
     world.start(nodes); // all join through the first, whatever their later seeds
     world.run_to_agreement(Duration::from_secs(60));
-    world.run_until(Duration::from_secs(60), |world| world.names.iter().all(|id| world.is_in_sync(id)));
+    world.run_until(Duration::from_secs(60), |world| {
+        world.names.iter().all(|id| world.is_in_sync(id))
+    });
     world.is_rollout = true;
     // Some clusters are restarted all the time, others now and then, as in a rollout.
     let rest = [3_000, 60_000, 600_000][world.rng.usize(..3)];
     let pace = world.rng.u64(10..1_000) * rest / 3_000;
-    let outcome = RolloutOutcome { choice, acknowledged: 0, met_after: Vec::new(), synced_after: Vec::new() };
+    let outcome = RolloutOutcome {
+        choice,
+        acknowledged: 0,
+        met_after: Vec::new(),
+        synced_after: Vec::new(),
+    };
     let (next_write, end) = (world.now, world.now + micros(span));
     let mut rollout = Rollout {
         world,
@@ -111,12 +124,17 @@ impl Rollout<'_> {
         let mut names = self.world.names.clone();
         self.world.rng.shuffle(&mut names);
         // At least one node stays up. Usually only one restarts.
-        let most = if self.world.rng.u32(..4) == 0 { names.len() - 1 } else { 1 };
+        let most = if self.world.rng.u32(..4) == 0 {
+            names.len() - 1
+        } else {
+            1
+        };
         names.truncate(self.world.rng.usize(1..=most));
         for name in &names {
             if self.world.rng.bool() {
                 self.world.leave(name);
-                self.world.run_until(Duration::from_secs(5), |world| !world.is_up(name));
+                self.world
+                    .run_until(Duration::from_secs(5), |world| !world.is_up(name));
             } else {
                 self.world.kill_or_crash(name);
             }
@@ -128,7 +146,11 @@ impl Rollout<'_> {
             self.write_for(down);
             let seeds = self.seeds_of(&id);
             self.world.restart_with(&id, seeds);
-            self.watched.push(Watched { id, begun: self.world.now, is_met: false });
+            self.watched.push(Watched {
+                id,
+                begun: self.world.now,
+                is_met: false,
+            });
         }
         let last = self.world.now;
         while let Some(Watched { id, is_met, .. }) = self.watched.first() {
@@ -178,16 +200,24 @@ impl Rollout<'_> {
             Choice::Next => vec![&names[(at + 1) % names.len()]],
             Choice::Nobody => Vec::new(),
         };
-        seeds.into_iter().map(|seed| self.world.address_of(seed)).collect()
+        seeds
+            .into_iter()
+            .map(|seed| self.world.address_of(seed))
+            .collect()
     }
 
     /// Lets time pass while users write, each key once.
     fn write_for(&mut self, span: Duration) {
         let end = self.world.now + micros(span);
         while self.world.now < end {
-            let look = if self.watched.is_empty() { end } else { end.min(self.world.now + LOOK) };
+            let look = if self.watched.is_empty() {
+                end
+            } else {
+                end.min(self.world.now + LOOK)
+            };
             let next = look.min(self.next_write);
-            self.world.run(Duration::from_micros(next.saturating_sub(self.world.now)));
+            self.world
+                .run(Duration::from_micros(next.saturating_sub(self.world.now)));
             self.look_after_restarts();
             if self.world.now >= self.next_write {
                 self.write();
@@ -204,7 +234,8 @@ impl Rollout<'_> {
         let key = format!("w{}", self.written);
         self.world.broadcast(&writer, &OF, &key, "on");
         let (pid, ticket) = (self.world.pid_of(&writer), self.written);
-        self.world.command(pid, |core, now| core.confirm(&OF, &key, LIMIT, ticket, now));
+        self.world
+            .command(pid, |core, now| core.confirm(&OF, &key, LIMIT, ticket, now));
         self.pending.push(Pending { pid, ticket, key });
     }
 
@@ -248,16 +279,26 @@ impl World {
             self.info(observer, member)
                 .is_some_and(|info| info.status == NodeStatus::Alive && info.epoch == epoch)
         };
-        self.live().iter().all(|other| knows(id, other) && knows(other, id))
+        self.live()
+            .iter()
+            .all(|other| knows(id, other) && knows(other, id))
     }
 
     /// The keys that a process stores, with the world time at which each was written.
     pub(super) fn stored_at(&self, pid: Pid) -> BTreeMap<String, u64> {
         let written = |record: &crate::SyncableState| {
             let ms = crate::proto::time::wall_ms(record.timestamp);
-            (record.key.clone(), ms.saturating_sub(super::WALL_BASE_MS) * 1_000)
+            (
+                record.key.clone(),
+                ms.saturating_sub(super::WALL_BASE_MS) * 1_000,
+            )
         };
-        self.procs[pid].core.states(&OF).iter().map(written).collect()
+        self.procs[pid]
+            .core
+            .states(&OF)
+            .iter()
+            .map(written)
+            .collect()
     }
 
     /// Checks a process that reports `synced` against the records of all other synced nodes.
@@ -266,7 +307,10 @@ impl World {
             return Ok(());
         }
         let stored = self.stored_at(pid);
-        let others = self.live().into_iter().filter(|id| self.pid_of(id) != pid && self.is_in_sync(id));
+        let others = self
+            .live()
+            .into_iter()
+            .filter(|id| self.pid_of(id) != pid && self.is_in_sync(id));
         others.into_iter().try_for_each(|id| {
             let theirs = self.stored_at(self.pid_of(&id));
             check::synced(&stored, &id, &theirs, self.now)

@@ -13,8 +13,17 @@ const LINES_KEPT: usize = 60;
 #[derive(Debug)]
 pub(crate) enum TraceLine {
     Text(String),
-    Message { to: NodeId, from: NodeId, bytes: Bytes },
-    Stream { at: NodeId, peer: NodeId, stream: u64, input: StreamEvent },
+    Message {
+        to: NodeId,
+        from: NodeId,
+        bytes: Bytes,
+    },
+    Stream {
+        at: NodeId,
+        peer: NodeId,
+        stream: u64,
+        input: StreamEvent,
+    },
 }
 
 #[derive(Debug)]
@@ -30,7 +39,12 @@ pub(crate) struct Trace {
 impl Trace {
     pub(crate) fn new() -> Self {
         let whole = std::env::var_os("PHALANX_SIM_TRACE").is_some();
-        Self { lines: VecDeque::new(), hasher: SipHasher13::new(), whole, on: true }
+        Self {
+            lines: VecDeque::new(),
+            hasher: SipHasher13::new(),
+            whole,
+            on: true,
+        }
     }
 
     /// Stops tracing, unless the trace is printed.
@@ -58,7 +72,9 @@ impl Trace {
                 self.hasher.write(to.as_str().as_bytes());
                 self.hasher.write(bytes);
             }
-            TraceLine::Stream { at, stream, input, .. } => {
+            TraceLine::Stream {
+                at, stream, input, ..
+            } => {
                 self.hasher.write(at.as_str().as_bytes());
                 self.hasher.write_u64(*stream);
                 if let StreamEvent::Frame(bytes) = input {
@@ -81,8 +97,11 @@ impl Trace {
 
     /// The last lines, oldest first.
     pub(crate) fn tail(&self) -> String {
-        let shown: Vec<_> =
-            self.lines.iter().map(|(micros, line)| Shown(*micros, line).to_string()).collect();
+        let shown: Vec<_> = self
+            .lines
+            .iter()
+            .map(|(micros, line)| Shown(*micros, line).to_string())
+            .collect();
         shown.join("\n")
     }
 }
@@ -96,12 +115,31 @@ impl fmt::Display for Shown<'_> {
         match self.1 {
             TraceLine::Text(text) => f.write_str(text),
             TraceLine::Message { to, from, bytes } => {
-                write!(f, "{to}: {} bytes {:04x} from {from}", bytes.len(), digest(bytes))
+                write!(
+                    f,
+                    "{to}: {} bytes {:04x} from {from}",
+                    bytes.len(),
+                    digest(bytes)
+                )
             }
-            TraceLine::Stream { at, peer, stream, input: StreamEvent::Frame(bytes) } => {
-                write!(f, "{at}: stream {stream} with {peer}: frame of {}", bytes.len())
+            TraceLine::Stream {
+                at,
+                peer,
+                stream,
+                input: StreamEvent::Frame(bytes),
+            } => {
+                write!(
+                    f,
+                    "{at}: stream {stream} with {peer}: frame of {}",
+                    bytes.len()
+                )
             }
-            TraceLine::Stream { at, peer, stream, input } => {
+            TraceLine::Stream {
+                at,
+                peer,
+                stream,
+                input,
+            } => {
                 write!(f, "{at}: stream {stream} with {peer}: {input:?}")
             }
         }

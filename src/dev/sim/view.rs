@@ -28,7 +28,8 @@ impl World {
         (0..count)
             .map(|_| {
                 let number = self.names.len();
-                let id = NodeId::new(format!("n{number:02}")).expect("a short name of letters and digits");
+                let id = NodeId::new(format!("n{number:02}"))
+                    .expect("a short name of letters and digits");
                 let address = address_number(number);
                 let seeds = match number {
                     0 => Vec::new(),
@@ -56,7 +57,11 @@ impl World {
     pub(crate) fn seed_addresses(&self) -> Vec<SocketAddr> {
         let live = self.live();
         let seeds = if live.is_empty() { &self.names } else { &live };
-        seeds.iter().take(SEEDS).map(|id| self.address_of(id)).collect()
+        seeds
+            .iter()
+            .take(SEEDS)
+            .map(|id| self.address_of(id))
+            .collect()
     }
 
     pub(crate) fn pid_of(&self, id: &NodeId) -> Pid {
@@ -92,7 +97,10 @@ impl World {
 
     /// Whether every other live node sees `member` with this status.
     pub(crate) fn all_see(&self, member: &NodeId, status: NodeStatus) -> bool {
-        self.live().iter().filter(|id| *id != member).all(|id| self.status(id, member) == Some(status))
+        self.live()
+            .iter()
+            .filter(|id| *id != member)
+            .all(|id| self.status(id, member) == Some(status))
     }
 
     pub(crate) fn broadcast(
@@ -116,11 +124,14 @@ impl World {
     ) -> SyncableState {
         self.types.insert(state_type.clone());
         let pid = self.pid_of(node);
-        let written = self.command(pid, |core, now| core.broadcast(state_type, key, value, options, now));
+        let written = self.command(pid, |core, now| {
+            core.broadcast(state_type, key, value, options, now)
+        });
         let written = written.expect("a short record is accepted");
         let epoch = self.process(node).core.local_node().epoch;
         self.note_record(node, "writes", &written);
-        self.checks.writes(pid, epoch, &written, options.ttl.is_some());
+        self.checks
+            .writes(pid, epoch, &written, options.ttl.is_some());
         written
     }
 
@@ -147,7 +158,8 @@ impl World {
     pub(crate) fn forget(&mut self, node: &NodeId, member: &NodeId) {
         self.checks.forgotten(member);
         let pid = self.pid_of(node);
-        self.command(pid, |core, now| core.forget(member, now)).expect("the member is not alive");
+        self.command(pid, |core, now| core.forget(member, now))
+            .expect("the member is not alive");
     }
 
     pub(crate) fn remove(
@@ -168,24 +180,40 @@ impl World {
 
     /// The value that a reader at `node` gets, as text.
     pub(crate) fn text(&self, node: &NodeId, state_type: &StateType, key: &str) -> Option<String> {
-        self.process(node).core.get(state_type, key)?.value.decode().ok()
+        self.process(node)
+            .core
+            .get(state_type, key)?
+            .value
+            .decode()
+            .ok()
     }
 
     pub(crate) fn all_read(&self, state_type: &StateType, key: &str, text: Option<&str>) -> bool {
-        self.live().iter().all(|node| self.text(node, state_type, key).as_deref() == text)
+        self.live()
+            .iter()
+            .all(|node| self.text(node, state_type, key).as_deref() == text)
     }
 
     /// Sends arbitrary bytes over `from`'s connection.
     pub(crate) fn inject(&mut self, from: &NodeId, to: &NodeId, bytes: Bytes) {
         let pid = self.pid_of(from);
-        assert!(self.procs[pid].conns.contains_key(to), "{from} has no connection to {to}");
+        assert!(
+            self.procs[pid].conns.contains_key(to),
+            "{from} has no connection to {to}"
+        );
         self.send(pid, to, bytes);
     }
 
     /// The world times at which `observer`'s current process emitted this event for `member`.
-    pub(crate) fn event_times(&self, observer: &NodeId, kind: EventKind, member: &NodeId) -> Vec<u64> {
+    pub(crate) fn event_times(
+        &self,
+        observer: &NodeId,
+        kind: EventKind,
+        member: &NodeId,
+    ) -> Vec<u64> {
         let events = self.process(observer).record.events.iter();
-        let of_it = events.filter(|(_, event)| event.kind == kind && event.node_id.as_ref() == Some(member));
+        let of_it = events
+            .filter(|(_, event)| event.kind == kind && event.node_id.as_ref() == Some(member));
         of_it.map(|(at, _)| *at).collect()
     }
 
@@ -197,7 +225,8 @@ impl World {
         member: &NodeId,
     ) -> Vec<u64> {
         let events = self.process(observer).record.events.iter();
-        let of = events.filter(|(_, event)| event.kind == kind && event.node_id.as_ref() != Some(member));
+        let of = events
+            .filter(|(_, event)| event.kind == kind && event.node_id.as_ref() != Some(member));
         of.map(|(at, _)| *at).collect()
     }
 
@@ -214,9 +243,12 @@ impl World {
     /// A cheap test for convergence, by hashes and statuses.
     fn seem_to_agree(&self) -> bool {
         let live = self.live();
-        let Some(first) = live.first() else { return true };
+        let Some(first) = live.first() else {
+            return true;
+        };
         let first = self.process(first).core.fingerprint();
-        live.iter().all(|id| self.process(id).core.fingerprint() == first)
+        live.iter()
+            .all(|id| self.process(id).core.fingerprint() == first)
             && live.iter().all(|id| self.is_right(id))
     }
 
@@ -235,11 +267,13 @@ impl World {
 
     /// Whether `observer` sees exactly the running nodes as alive.
     fn is_right(&self, observer: &NodeId) -> bool {
-        self.names.iter().all(|name| match self.status(observer, name) {
-            Some(NodeStatus::Alive) => self.is_up(name),
-            Some(_) => !self.is_up(name),
-            None => !self.is_up(name) || self.process(name).leaving,
-        })
+        self.names
+            .iter()
+            .all(|name| match self.status(observer, name) {
+                Some(NodeStatus::Alive) => self.is_up(name),
+                Some(_) => !self.is_up(name),
+                None => !self.is_up(name) || self.process(name).leaving,
+            })
     }
 
     /// Describes the first difference among live nodes, or between one of them and the truth.
@@ -249,7 +283,8 @@ impl World {
         check::disagreement(&views, &self.checks, &live).or_else(|| {
             let mut cores = live.iter().map(|id| (id, &self.process(id).core));
             let (first, core) = cores.next()?;
-            let differs = |(id, other)| Some(format!("{first} and {id}: {}", core.differs_from(other)?));
+            let differs =
+                |(id, other)| Some(format!("{first} and {id}: {}", core.differs_from(other)?));
             cores.find_map(differs)
         })
     }
@@ -257,7 +292,11 @@ impl World {
     fn view(&self, id: &NodeId) -> NodeSnapshot {
         let core = &self.process(id).core;
         let belief = |info: NodeInfo| (info.status, info.epoch, info.incarnation);
-        let members = core.nodes().into_iter().map(|(id, info)| (id, belief(info))).collect();
+        let members = core
+            .nodes()
+            .into_iter()
+            .map(|(id, info)| (id, belief(info)))
+            .collect();
         let mut states = BTreeMap::new();
         for state_type in &self.types {
             for record in core.states(state_type) {
@@ -271,22 +310,37 @@ impl World {
                 if self.checks.may_differ_for_a_while(&record) && core.holds_for_a_while(&record) {
                     continue;
                 }
-                let owner = if state_type.is_per_node() { record.source_node.clone() } else { nobody() };
+                let owner = if state_type.is_per_node() {
+                    record.source_node.clone()
+                } else {
+                    nobody()
+                };
                 let value = record.value.as_bytes().to_vec();
-                states.insert((record.state_type, record.key, owner), (record.version, value));
+                states.insert(
+                    (record.state_type, record.key, owner),
+                    (record.version, value),
+                );
             }
         }
-        NodeSnapshot { observer: id.to_string(), members, states }
+        NodeSnapshot {
+            observer: id.to_string(),
+            members,
+            states,
+        }
     }
 
     /// Checks that every remote record at a live node was delivered to its provider.
     pub(crate) fn all_applied(&self) -> Result<(), String> {
         for id in self.live() {
-            for record in
-                self.types.iter().flat_map(|state_type| self.process(&id).core.remote_states(state_type))
+            for record in self
+                .types
+                .iter()
+                .flat_map(|state_type| self.process(&id).core.remote_states(state_type))
             {
                 if !self.checks.was_applied(self.pid_of(&id), &record) {
-                    return Err(format!("{id} stores {record:?}, which no provider received"));
+                    return Err(format!(
+                        "{id} stores {record:?}, which no provider received"
+                    ));
                 }
             }
         }

@@ -25,7 +25,13 @@ const WRITERS: usize = 4;
 const SEEDS: usize = 3;
 
 /// The names of a day's sizes.
-pub(crate) const DAY_SIZES: [&str; 5] = ["members", "vector entries", "records", "state file, B", "join, B"];
+pub(crate) const DAY_SIZES: [&str; 5] = [
+    "members",
+    "vector entries",
+    "records",
+    "state file, B",
+    "join, B",
+];
 pub(crate) type DaySizes = [usize; DAY_SIZES.len()];
 
 struct Pods<'a> {
@@ -44,7 +50,11 @@ pub(crate) fn live(world: &mut World, nodes: usize, days: usize) -> Vec<DaySizes
     world.checked = false;
     world.settings.tombstone_ttl = DAY;
     world.settings.dead_node_reclaim = DAY;
-    let mut pods = Pods { world, hosts: Vec::new(), keys: BTreeSet::new() };
+    let mut pods = Pods {
+        world,
+        hosts: Vec::new(),
+        keys: BTreeSet::new(),
+    };
     pods.hosts = (0..nodes).map(|host| pods.start(host, None)).collect();
     pods.world.run(DAY / 4);
     let (mut shelved, mut sizes) = (None, Vec::new());
@@ -72,8 +82,12 @@ pub(crate) fn most(days: &[DaySizes]) -> DaySizes {
 pub(crate) fn stays_flat(days: &[DaySizes]) -> Result<(), String> {
     let (early, all) = (most(&days[..SEASON.min(days.len())]), most(days));
     let grown = (0..DAY_SIZES.len()).find(|size| all[*size] > early[*size] * 5 / 4);
-    grown
-        .map_or(Ok(()), |size| Err(format!("{} grew from {} to {}", DAY_SIZES[size], early[size], all[size])))
+    grown.map_or(Ok(()), |size| {
+        Err(format!(
+            "{} grew from {} to {}",
+            DAY_SIZES[size], early[size], all[size]
+        ))
+    })
 }
 
 fn routes() -> StateType {
@@ -87,7 +101,10 @@ impl Pods<'_> {
 
     fn start(&mut self, host: usize, saved: Option<&SavedSlices>) -> Pid {
         let id = fixtures::id(&format!("pod-{:05}", self.world.procs.len()));
-        let seeds = (0..SEEDS).filter(|seed| *seed != host).map(address_number).collect();
+        let seeds = (0..SEEDS)
+            .filter(|seed| *seed != host)
+            .map(address_number)
+            .collect();
         let pid = self.world.start_process(id, address_number(host), seeds);
         if let Some(saved) = saved {
             self.world.command(pid, |core, now| core.load(saved, now));
@@ -96,7 +113,8 @@ impl Pods<'_> {
     }
 
     fn save(&mut self, host: usize) -> SavedSlices {
-        self.world.command(self.hosts[host], |core, now| core.save(now))
+        self.world
+            .command(self.hosts[host], |core, now| core.save(now))
     }
 
     /// Kills a host's process if it still runs, and starts one with a new name.
@@ -127,12 +145,18 @@ impl Pods<'_> {
 
     fn write(&mut self, host: usize) {
         let (pid, key) = (self.hosts[host], format!("k{:012}", self.world.now));
-        let mut writes = vec![(StateType::HEALTH, None), (StateType::CONNTRACK, Some(DAY / 20))];
+        let mut writes = vec![
+            (StateType::HEALTH, None),
+            (StateType::CONNTRACK, Some(DAY / 20)),
+        ];
         if self.world.rng.usize(..self.hosts.len()) < WRITERS {
             // A key from the other side of a cut cannot be removed. Later writers make up for that.
             while self.keys.len() > KEYS
                 && let Some(old) = self.world.rng.choice(&self.keys).cloned()
-                && self.world.command(pid, |core, now| core.remove(&routes(), &old, now)).is_some()
+                && self
+                    .world
+                    .command(pid, |core, now| core.remove(&routes(), &old, now))
+                    .is_some()
             {
                 self.keys.remove(&old);
             }
@@ -141,15 +165,20 @@ impl Pods<'_> {
         }
         self.world.command(pid, |core, now| {
             for (of, ttl) in writes {
-                let options = Options { ttl, ..Options::default() };
-                core.broadcast(&of, &key, Value::NIL, options, now).expect("there is room");
+                let options = Options {
+                    ttl,
+                    ..Options::default()
+                };
+                core.broadcast(&of, &key, Value::NIL, options, now)
+                    .expect("there is room");
             }
         });
     }
 
     /// Cuts a third of the hosts off for some days, in which both sides go on working.
     fn cut(&mut self, days: usize) {
-        let side = |small| (0..self.hosts.len()).filter(move |host| (host % SEEDS == SEEDS - 1) == small);
+        let side =
+            |small| (0..self.hosts.len()).filter(move |host| (host % SEEDS == SEEDS - 1) == small);
         let [small, large] =
             [true, false].map(|small| side(small).map(|host| self.id(host)).collect::<Vec<_>>());
         self.world.partition(&[&small, &large]);
@@ -177,12 +206,21 @@ impl Pods<'_> {
         for waited in 0.. {
             let wrong = self.hosts.iter().find_map(|pid| {
                 let process = &self.world.procs[*pid];
-                let keys: BTreeSet<_> =
-                    process.core.states(&routes()).into_iter().map(|record| record.key).collect();
+                let keys: BTreeSet<_> = process
+                    .core
+                    .states(&routes())
+                    .into_iter()
+                    .map(|record| record.key)
+                    .collect();
                 (keys != self.keys).then(|| (&process.id, &self.keys - &keys, &keys - &self.keys))
             });
-            let Some((id, lost, back)) = wrong else { return };
-            assert!(waited < DAY.as_secs(), "day {day}: {id} lacks {lost:?} and has the deleted {back:?}");
+            let Some((id, lost, back)) = wrong else {
+                return;
+            };
+            assert!(
+                waited < DAY.as_secs(),
+                "day {day}: {id} lacks {lost:?} and has the deleted {back:?}"
+            );
             self.world.run(Duration::from_secs(1));
         }
     }
@@ -190,7 +228,18 @@ impl Pods<'_> {
     fn measure(&mut self) -> DaySizes {
         let pid = self.hosts[0];
         let (core, now) = (&self.world.procs[pid].core, self.world.now_of(pid));
-        let Footprint { members, entries, stored, file_bytes } = core.footprint(now);
-        [members, entries, stored, file_bytes, file_bytes + core.membership_bytes()]
+        let Footprint {
+            members,
+            entries,
+            stored,
+            file_bytes,
+        } = core.footprint(now);
+        [
+            members,
+            entries,
+            stored,
+            file_bytes,
+            file_bytes + core.membership_bytes(),
+        ]
     }
 }

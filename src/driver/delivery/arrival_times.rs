@@ -30,7 +30,9 @@ impl ArrivalTimes {
         if self.readers.load(Relaxed) == 0 {
             return;
         }
-        let now = clock::wall_now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = clock::wall_now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
         let took = now.saturating_sub(Duration::from_millis(written_ms)); // zero if the writer's clock is ahead
         let mut batches = lock(&self.batches);
         if batches.len() == SAMPLES_MAX {

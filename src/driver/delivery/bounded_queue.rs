@@ -50,8 +50,19 @@ struct State<T> {
 
 impl<T> BoundedQueue<T> {
     pub(super) fn with_capacity(capacity: usize) -> Self {
-        let state = State { items: VecDeque::new(), waiting: 0, bulk: 0, closed: false, waker: None };
-        Self { capacity, state: Mutex::new(state), arrived: Condvar::new(), longest: Peak::default() }
+        let state = State {
+            items: VecDeque::new(),
+            waiting: 0,
+            bulk: 0,
+            closed: false,
+            waker: None,
+        };
+        Self {
+            capacity,
+            state: Mutex::new(state),
+            arrived: Condvar::new(),
+            longest: Peak::default(),
+        }
     }
 
     #[cfg(test)]
@@ -126,7 +137,10 @@ impl<T> BoundedQueue<T> {
     /// Waits for the next item; `None` once the queue is closed and drained.
     pub(super) fn next_blocking(&self) -> Option<Item<T>> {
         let empty = |state: &mut State<T>| state.items.is_empty() && !state.closed;
-        self.arrived.wait_while(lock(&self.state), empty).unwrap_or_else(PoisonError::into_inner).pop()
+        self.arrived
+            .wait_while(lock(&self.state), empty)
+            .unwrap_or_else(PoisonError::into_inner)
+            .pop()
     }
 
     pub(super) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<Item<T>>> {
@@ -175,21 +189,40 @@ mod tests {
         queue.push(5_001);
         let rest = queue.drain();
         assert_eq!(rest.len(), 1_023 + 1 + 1 + 1);
-        assert_eq!(rest[1_023..], [Item::Lagged(6), Item::Next(5_000), Item::Lagged(1)]);
+        assert_eq!(
+            rest[1_023..],
+            [Item::Lagged(6), Item::Next(5_000), Item::Lagged(1)]
+        );
         assert_eq!(queue.drain(), []);
     }
 
     #[test]
     fn bulk_items_leave_the_others_their_places_and_a_vital_one_is_never_dropped() {
         let queue = BoundedQueue::with_capacity(2);
-        let ranks = [Rank::Bulk, Rank::Bulk, Rank::Bulk, Rank::Usual, Rank::Usual, Rank::Usual, Rank::Vital];
+        let ranks = [
+            Rank::Bulk,
+            Rank::Bulk,
+            Rank::Bulk,
+            Rank::Usual,
+            Rank::Usual,
+            Rank::Usual,
+            Rank::Vital,
+        ];
         for (number, rank) in ranks.into_iter().enumerate() {
             queue.push_as(rank, number);
         }
         let next = Item::Next;
         assert_eq!(
             queue.drain(),
-            [next(0), next(1), Item::Lagged(1), next(3), next(4), Item::Lagged(1), next(6)]
+            [
+                next(0),
+                next(1),
+                Item::Lagged(1),
+                next(3),
+                next(4),
+                Item::Lagged(1),
+                next(6)
+            ]
         );
     }
 

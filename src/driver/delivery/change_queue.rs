@@ -84,7 +84,9 @@ impl ChangeQueue {
 
     /// Queues a change. With `has_old_records`, the reader may have records of an earlier run, which the store lacks.
     pub(super) fn push_change(&mut self, change: &StateChange, epoch: u64, has_old_records: bool) {
-        let Some(record) = change.record() else { return };
+        let Some(record) = change.record() else {
+            return;
+        };
         if self.waiting.by_number.len() < self.capacity {
             if !self.waiting.mergeable.is_empty() {
                 self.waiting.mergeable.remove(&name_of(record));
@@ -101,7 +103,13 @@ impl ChangeQueue {
             let may_leave_out = self.reader == ChangeReader::Program && !has_old_records;
             let is_new = may_leave_out && matches!(change, StateChange::Put { old: None, .. });
             self.push(TableInput::Record(change.clone(), epoch));
-            self.waiting.mergeable.insert(name, Mergeable { number: self.last_number, is_new });
+            self.waiting.mergeable.insert(
+                name,
+                Mergeable {
+                    number: self.last_number,
+                    is_new,
+                },
+            );
             return;
         };
         if is_new && !matches!(change, StateChange::Put { .. }) {
@@ -119,7 +127,9 @@ impl ChangeQueue {
     /// Queues an input whatever the queue's length.
     pub(in crate::driver) fn push(&mut self, input: TableInput) {
         self.last_number += 1;
-        self.waiting.by_number.insert(self.last_number, Box::new(input));
+        self.waiting
+            .by_number
+            .insert(self.last_number, Box::new(input));
         self.longest = self.longest.max(self.waiting.by_number.len());
         self.wake();
     }
@@ -154,7 +164,10 @@ impl ChangeQueue {
     /// The current length, and the peak since the last call.
     #[cfg(feature = "metrics")]
     pub(super) fn take_lengths(&mut self) -> (usize, usize) {
-        (self.waiting.by_number.len(), std::mem::take(&mut self.longest))
+        (
+            self.waiting.by_number.len(),
+            std::mem::take(&mut self.longest),
+        )
     }
 
     fn wake(&mut self) {
@@ -172,7 +185,10 @@ impl Iterator for WaitingChanges {
         if !self.mergeable.is_empty()
             && let TableInput::Record(change, _) = &*input
             && let Some(name) = change.record().map(name_of)
-            && self.mergeable.get(&name).is_some_and(|last| last.number == number)
+            && self
+                .mergeable
+                .get(&name)
+                .is_some_and(|last| last.number == number)
         {
             self.mergeable.remove(&name);
         }
@@ -181,7 +197,13 @@ impl Iterator for WaitingChanges {
 }
 
 fn name_of(record: &SyncableState) -> RegisterName {
-    (record.key.clone(), record.state_type.is_per_node().then(|| record.source_node.clone()))
+    (
+        record.key.clone(),
+        record
+            .state_type
+            .is_per_node()
+            .then(|| record.source_node.clone()),
+    )
 }
 
 /// The change that has the effect of both: `later`, from the record that `earlier` has replaced.
@@ -192,7 +214,9 @@ fn merged(earlier: &StateChange, mut later: StateChange) -> StateChange {
     };
     match (&mut later, replaced) {
         (StateChange::Put { old, .. }, replaced) => *old = replaced,
-        (StateChange::Removed { old } | StateChange::Expired { old }, Some(replaced)) => *old = replaced,
+        (StateChange::Removed { old } | StateChange::Expired { old }, Some(replaced)) => {
+            *old = replaced
+        }
         _ => {}
     }
     later
@@ -208,7 +232,13 @@ mod tests {
     type Records = BTreeMap<String, SyncableState>;
 
     fn record(key: u32, version: u64) -> SyncableState {
-        SyncableState::new("t", key.to_string(), Value::NIL, version, NodeId::new("a").unwrap())
+        SyncableState::new(
+            "t",
+            key.to_string(),
+            Value::NIL,
+            version,
+            NodeId::new("a").unwrap(),
+        )
     }
 
     /// Applies the next change, which must replace what the copy has. Returns how many changes it stands for.
@@ -266,8 +296,21 @@ mod tests {
         ] {
             let mut queue = ChangeQueue::new(reader, 0);
             for key in 0..100 {
-                queue.push_change(&StateChange::Put { new: record(key, 1), old: None }, 0, has_old_records);
-                queue.push_change(&StateChange::Removed { old: record(key, 1) }, 0, has_old_records);
+                queue.push_change(
+                    &StateChange::Put {
+                        new: record(key, 1),
+                        old: None,
+                    },
+                    0,
+                    has_old_records,
+                );
+                queue.push_change(
+                    &StateChange::Removed {
+                        old: record(key, 1),
+                    },
+                    0,
+                    has_old_records,
+                );
             }
             assert_eq!(queue.take_all().count(), len, "{reader:?}");
         }

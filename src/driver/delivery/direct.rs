@@ -61,9 +61,17 @@ impl Driver {
         self.channels.read(name)
     }
 
-    pub(crate) fn handle_channel(&self, name: &str, handler: Box<Handler>) -> Result<Subscription, Error> {
+    pub(crate) fn handle_channel(
+        &self,
+        name: &str,
+        handler: Box<Handler>,
+    ) -> Result<Subscription, Error> {
         // Paused time would not wait for a thread.
-        let run = if core_clock::paused().is_some() { Threads::run_task } else { run_on_own_runtime };
+        let run = if core_clock::paused().is_some() {
+            Threads::run_task
+        } else {
+            run_on_own_runtime
+        };
         self.channels.handle(name, handler, run)
     }
 
@@ -84,7 +92,16 @@ impl Driver {
         message: Bytes,
         limit: Duration,
     ) -> Result<Bytes, Error> {
-        self.deliver(to, Head { channel: channel.into(), wants_answer: true }, message, limit).await
+        self.deliver(
+            to,
+            Head {
+                channel: channel.into(),
+                wants_answer: true,
+            },
+            message,
+            limit,
+        )
+        .await
     }
 
     /// Sends a message and waits for its receipt or answer, `limit` at most.
@@ -99,25 +116,36 @@ impl Driver {
         let replied = match self.ask(to, &head, message, &sent)? {
             Ok(asking) => match self.within(limit, asking).await {
                 // The node stopped meanwhile. A caller that retries must know that the message may have arrived.
-                Err(_) if sent.load(SeqCst) => Some(Err(DirectFault::Lost { may_have_arrived: true })),
+                Err(_) if sent.load(SeqCst) => Some(Err(DirectFault::Lost {
+                    may_have_arrived: true,
+                })),
                 replied => replied?,
             },
             Err(fault) => Some(Err(fault)),
         };
         let may_have_arrived = sent.load(SeqCst);
         let fault = match replied {
-            None => DirectFault::TimedOut { limit, may_have_arrived },
+            None => DirectFault::TimedOut {
+                limit,
+                may_have_arrived,
+            },
             Some(Err(DirectFault::Lost { .. })) => DirectFault::Lost { may_have_arrived },
             Some(Err(fault)) => fault,
             Some(Ok((outcome, bytes))) => match Outcome::decode(outcome) {
                 Outcome::Taken | Outcome::Answer => return Ok(bytes),
-                Outcome::Failed => DirectFault::Failed { reason: one_line(&String::from_utf8_lossy(&bytes)) },
+                Outcome::Failed => DirectFault::Failed {
+                    reason: one_line(&String::from_utf8_lossy(&bytes)),
+                },
                 Outcome::NoHandler => DirectFault::NoHandler,
                 Outcome::Busy => DirectFault::Busy,
                 Outcome::Unknown => DirectFault::Unsupported,
             },
         };
-        Err(Error::Direct { node_id: to.clone(), channel: head.channel, fault })
+        Err(Error::Direct {
+            node_id: to.clone(),
+            channel: head.channel,
+            fault,
+        })
     }
 
     /// Returns the future of the reply, or the fault if sending is known to be pointless.
@@ -130,21 +158,37 @@ impl Driver {
     ) -> Result<Result<PendingReply, DirectFault>, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
         if *to == self.node_id {
-            let asking =
-                Arc::clone(&self.channels).ask_own(to.clone(), head.clone(), message, Arc::clone(sent));
+            let asking = Arc::clone(&self.channels).ask_own(
+                to.clone(),
+                head.clone(),
+                message,
+                Arc::clone(sent),
+            );
             return Ok(Ok(Box::pin(asking)));
         }
-        let peer = run.read_core(|protocol| protocol.node(to)).ok_or(Error::NotRunning)?;
+        let peer = run
+            .read_core(|protocol| protocol.node(to))
+            .ok_or(Error::NotRunning)?;
         let peer = match peer {
             None => return Ok(Err(DirectFault::UnknownNode)),
-            Some(NodeInfo { status: status @ (NodeStatus::Dead | NodeStatus::Left), .. }) => {
+            Some(NodeInfo {
+                status: status @ (NodeStatus::Dead | NodeStatus::Left),
+                ..
+            }) => {
                 return Ok(Err(DirectFault::NotAlive(status)));
             }
             Some(peer) => peer,
         };
         let transport = run.transport().ok_or(Error::NotRunning)?;
-        let asking = transport.direct(to.clone(), peer.address, (head.encode(), message), Arc::clone(sent));
-        Ok(Ok(Box::pin(asking.instrument(log::message(&self.node_id, &peer)))))
+        let asking = transport.direct(
+            to.clone(),
+            peer.address,
+            (head.encode(), message),
+            Arc::clone(sent),
+        );
+        Ok(Ok(Box::pin(
+            asking.instrument(log::message(&self.node_id, &peer)),
+        )))
     }
 }
 
@@ -186,8 +230,12 @@ impl Channels {
     ) -> Result<Reply, DirectFault> {
         let encoded = head.encode();
         let _lane = self.own_lanes.enter(&encoded).await;
-        let quota = read(&self.readers).get(&head.channel).map(|channel| Arc::clone(&channel.quota));
-        let Some(quota) = quota else { return Ok(no_handler()) };
+        let quota = read(&self.readers)
+            .get(&head.channel)
+            .map(|channel| Arc::clone(&channel.quota));
+        let Some(quota) = quota else {
+            return Ok(no_handler());
+        };
         let take = loop {
             let freed = quota.freed.notified();
             let refused = match self.offer(&me, &encoded, message.len()) {
@@ -199,11 +247,18 @@ impl Channels {
             }
         };
         sent.store(true, SeqCst);
-        take(message).await.map_err(|_| DirectFault::Lost { may_have_arrived: true })
+        take(message).await.map_err(|_| DirectFault::Lost {
+            may_have_arrived: true,
+        })
     }
 
     /// Reserves space for an announced message, or returns the refusal.
-    pub(in crate::driver) fn offer(&self, from: &NodeId, head: &[u8], size: usize) -> Result<Taker, Reply> {
+    pub(in crate::driver) fn offer(
+        &self,
+        from: &NodeId,
+        head: &[u8],
+        size: usize,
+    ) -> Result<Taker, Reply> {
         let head = Head::decode(head).ok_or_else(|| refusal(Outcome::Unknown))?;
         let channel = read(&self.readers).get(&head.channel).cloned();
         let channel = channel.ok_or_else(|| refusal(Outcome::NoHandler))?;
@@ -212,14 +267,26 @@ impl Channels {
         let from = from.clone();
         Ok(Box::new(move |bytes| {
             let (reply, replied) = oneshot::channel();
-            let (reply, receipt) = if head.wants_answer { (Some(reply), None) } else { (None, Some(reply)) };
-            let message = DirectMessage { from, bytes, reply: Responder(reply), _reservation: reservation };
+            let (reply, receipt) = if head.wants_answer {
+                (Some(reply), None)
+            } else {
+                (None, Some(reply))
+            };
+            let message = DirectMessage {
+                from,
+                bytes,
+                reply: Responder(reply),
+                _reservation: reservation,
+            };
             // The queue cannot be full: each queued message holds a reservation.
             let outcome = match channel.queue.try_send(message) {
                 Ok(()) => Outcome::Taken,
                 Err(error) => {
                     // The reader was dropped while the message was arriving.
-                    error.into_inner().reply.send(Outcome::NoHandler, Bytes::new());
+                    error
+                        .into_inner()
+                        .reply
+                        .send(Outcome::NoHandler, Bytes::new());
                     Outcome::NoHandler
                 }
             };
@@ -233,12 +300,26 @@ impl Channels {
     fn read(self: &Arc<Self>, name: &str) -> Result<DirectMessages, Error> {
         let mut readers = write(&self.readers);
         if readers.contains_key(name) {
-            return Err(Error::HandlerExists { channel: name.into() });
+            return Err(Error::HandlerExists {
+                channel: name.into(),
+            });
         }
         let (queue, messages) = mpsc::channel(DIRECT_WAITING_MAX);
         let id = self.last_id.fetch_add(1, SeqCst) + 1;
-        readers.insert(name.into(), Arc::new(Channel { id, queue, quota: Arc::default() }));
-        Ok(DirectMessages { messages, channels: Arc::downgrade(self), name: name.into(), id })
+        readers.insert(
+            name.into(),
+            Arc::new(Channel {
+                id,
+                queue,
+                quota: Arc::default(),
+            }),
+        );
+        Ok(DirectMessages {
+            messages,
+            channels: Arc::downgrade(self),
+            name: name.into(),
+            id,
+        })
     }
 
     /// Calls `handler` with each message of a channel, in a task that it passes to `run`.
@@ -252,8 +333,10 @@ impl Channels {
         let id = messages.id;
         let (end, ended) = watch::channel(false);
         let serve = serve(messages, handler.into(), ended, Arc::clone(&self.panics));
-        let job = run(&self.threads, boxed(serve))
-            .map_err(|source| Error::System { action: "start a thread for a handler of messages", source })?;
+        let job = run(&self.threads, boxed(serve)).map_err(|source| Error::System {
+            action: "start a thread for a handler of messages",
+            source,
+        })?;
         let channels = Arc::downgrade(self);
         let channel = name.to_owned();
         Ok(Subscription::new(id, move || {
@@ -281,7 +364,10 @@ impl Channels {
     #[cfg(feature = "metrics")]
     pub(in crate::driver) fn waiting(&self) -> Vec<(usize, usize)> {
         let waiting = |quota: &Quota| (lock(&quota.used).all.messages, quota.longest.take());
-        read(&self.readers).values().map(|channel| waiting(&channel.quota)).collect()
+        read(&self.readers)
+            .values()
+            .map(|channel| waiting(&channel.quota))
+            .collect()
     }
 
     /// Ends each reader's stream once it is drained.
@@ -358,7 +444,9 @@ async fn serve(
 /// Logs and counts a handler's panic, if its task has ended in one.
 fn note_panic(ended: Result<(), JoinError>, faults: &mut Repeats, panics: &AtomicU64) {
     let Err(error) = ended else { return };
-    let Ok(payload) = error.try_into_panic() else { return };
+    let Ok(payload) = error.try_into_panic() else {
+        return;
+    };
     if let Some(times) = faults.note(clock::monotonic()) {
         tracing::warn!(
             target: "phalanx::driver::direct",
@@ -375,7 +463,12 @@ async fn handle(handler: Arc<Handler>, message: DirectMessage) {
     if message.is_abandoned() {
         return;
     }
-    let DirectMessage { from, bytes, reply, _reservation } = message;
+    let DirectMessage {
+        from,
+        bytes,
+        reply,
+        _reservation,
+    } = message;
     match handler(from, bytes).await {
         Ok(answer) => reply.send(Outcome::Answer, answer),
         Err(error) => reply.send(Outcome::Failed, error.to_string().into()),
@@ -405,13 +498,20 @@ struct Used {
 impl Used {
     /// Adds a message, if it fits into one of that many shares of the channel's limits.
     fn with(self, bytes: usize, shares: usize) -> Option<Self> {
-        let used = Self { messages: self.messages + 1, bytes: self.bytes + bytes };
-        (used.messages <= DIRECT_WAITING_MAX / shares && used.bytes <= DIRECT_WAITING_BYTES_MAX / shares)
+        let used = Self {
+            messages: self.messages + 1,
+            bytes: self.bytes + bytes,
+        };
+        (used.messages <= DIRECT_WAITING_MAX / shares
+            && used.bytes <= DIRECT_WAITING_BYTES_MAX / shares)
             .then_some(used)
     }
 
     fn without(self, bytes: usize) -> Self {
-        Self { messages: self.messages - 1, bytes: self.bytes - bytes }
+        Self {
+            messages: self.messages - 1,
+            bytes: self.bytes - bytes,
+        }
     }
 }
 
@@ -432,7 +532,11 @@ impl Reservation {
         *all = more;
         quota.longest.note(more.messages);
         of_peer.insert(peer.clone(), mine);
-        Some(Self { quota: Arc::clone(quota), peer: peer.clone(), bytes })
+        Some(Self {
+            quota: Arc::clone(quota),
+            peer: peer.clone(),
+            bytes,
+        })
     }
 }
 
@@ -477,11 +581,17 @@ impl DirectMessage {
     /// Returns whether the sender asked for an answer and is still waiting.
     #[must_use]
     pub fn wants_answer(&self) -> bool {
-        self.reply.0.as_ref().is_some_and(|reply| !reply.is_closed())
+        self.reply
+            .0
+            .as_ref()
+            .is_some_and(|reply| !reply.is_closed())
     }
 
     fn is_abandoned(&self) -> bool {
-        self.reply.0.as_ref().is_some_and(oneshot::Sender::is_closed)
+        self.reply
+            .0
+            .as_ref()
+            .is_some_and(oneshot::Sender::is_closed)
     }
 
     /// Answers with at most 1 MiB. Does nothing if the sender is not waiting.
@@ -530,7 +640,10 @@ impl Responder {
 
 impl Drop for Responder {
     fn drop(&mut self) {
-        self.reply(Outcome::Failed, Bytes::from_static(b"it ended without an answer"));
+        self.reply(
+            Outcome::Failed,
+            Bytes::from_static(b"it ended without an answer"),
+        );
     }
 }
 
@@ -554,7 +667,9 @@ impl Stream for DirectMessages {
 
 impl fmt::Debug for DirectMessages {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DirectMessages").field("channel", &self.name).finish_non_exhaustive()
+        f.debug_struct("DirectMessages")
+            .field("channel", &self.name)
+            .finish_non_exhaustive()
     }
 }
 

@@ -67,12 +67,22 @@ impl<T> Subscribers<T> {
 
 enum Reader<T> {
     Callback(Arc<Subscriber<T>>),
-    Stream { queue: Arc<BoundedQueue<Arc<T>>>, wants: fn(&T) -> bool, skips_records: bool },
+    Stream {
+        queue: Arc<BoundedQueue<Arc<T>>>,
+        wants: fn(&T) -> bool,
+        skips_records: bool,
+    },
 }
 
 impl<T> Reader<T> {
     fn skips_records(&self) -> bool {
-        matches!(self, Self::Stream { skips_records: true, .. })
+        matches!(
+            self,
+            Self::Stream {
+                skips_records: true,
+                ..
+            }
+        )
     }
 
     fn queue(&self) -> &BoundedQueue<Arc<T>> {
@@ -162,8 +172,16 @@ impl<T: Publishable> Subscribers<T> {
 
     fn add_stream(self: &Arc<Self>, wants: fn(&T) -> bool, skips_records: bool) -> Listening<T> {
         let queue = Arc::new(BoundedQueue::with_capacity(self.capacity));
-        let id = self.add(Reader::Stream { queue: Arc::clone(&queue), wants, skips_records });
-        Listening { subscribers: Arc::clone(self), queue, id }
+        let id = self.add(Reader::Stream {
+            queue: Arc::clone(&queue),
+            wants,
+            skips_records,
+        });
+        Listening {
+            subscribers: Arc::clone(self),
+            queue,
+            id,
+        }
     }
 
     /// Ends each reader once it has drained its queue.
@@ -178,7 +196,10 @@ impl<T: Publishable> Subscribers<T> {
     /// Each reader's queue length, and its peak since the last call.
     #[cfg(feature = "metrics")]
     pub(crate) fn waiting(&self) -> Vec<(usize, usize)> {
-        read(&self.readers).values().map(|reader| reader.queue().waiting()).collect()
+        read(&self.readers)
+            .values()
+            .map(|reader| reader.queue().waiting())
+            .collect()
     }
 
     pub(crate) fn panics(&self) -> u64 {
@@ -201,11 +222,12 @@ impl<T: Publishable> Subscribers<T> {
 
     /// Starts the callback's thread if it has none. Logs nothing, because events are published under locks.
     fn start_thread(&self, subscriber: &Arc<Subscriber<T>>) -> io::Result<()> {
-        self.threads.ensure("phalanx-events", &subscriber.has_thread, || {
-            let subscriber = Arc::clone(subscriber);
-            let panics = Arc::clone(&self.panics);
-            Box::new(move || subscriber.serve(&panics))
-        })
+        self.threads
+            .ensure("phalanx-events", &subscriber.has_thread, || {
+                let subscriber = Arc::clone(subscriber);
+                let panics = Arc::clone(&self.panics);
+                Box::new(move || subscriber.serve(&panics))
+            })
     }
 }
 
@@ -234,7 +256,12 @@ impl<T: Publishable> Subscriber<T> {
 
 impl Publishable for ClusterEvent {
     fn lagged(missed: u64) -> Self {
-        Self::new(EventKind::Lagged, None, clock::wall_now(), EventData::Lagged { missed })
+        Self::new(
+            EventKind::Lagged,
+            None,
+            clock::wall_now(),
+            EventData::Lagged { missed },
+        )
     }
 
     fn rank(&self) -> Rank {
@@ -260,7 +287,10 @@ pub struct Subscription {
 
 impl Subscription {
     pub(in crate::driver) fn new(id: u64, end: impl FnOnce() + Send + Sync + 'static) -> Self {
-        Self { id, end: Box::new(end) }
+        Self {
+            id,
+            end: Box::new(end),
+        }
     }
 
     /// Ends the subscription: the callback is not called again, though a call under way on another thread may
@@ -272,7 +302,9 @@ impl Subscription {
 
 impl fmt::Debug for Subscription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Subscription").field("id", &self.id).finish_non_exhaustive()
+        f.debug_struct("Subscription")
+            .field("id", &self.id)
+            .finish_non_exhaustive()
     }
 }
 
@@ -342,7 +374,9 @@ impl Stream for EventStream {
 
 impl fmt::Debug for EventStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("EventStream").field("id", &self.0.id).finish_non_exhaustive()
+        f.debug_struct("EventStream")
+            .field("id", &self.0.id)
+            .finish_non_exhaustive()
     }
 }
 

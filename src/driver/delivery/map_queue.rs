@@ -91,9 +91,17 @@ impl WaitingInputs {
 
 impl MapQueue {
     /// Takes the next input with its number, if `is_wanted`.
-    pub(crate) fn pop_if(&self, is_wanted: impl FnOnce(&MapInput) -> bool) -> Option<(u64, MapInput)> {
+    pub(crate) fn pop_if(
+        &self,
+        is_wanted: impl FnOnce(&MapInput) -> bool,
+    ) -> Option<(u64, MapInput)> {
         let mut waiting = lock(&self.waiting);
-        let size = waiting.inputs.front().filter(|(_, input)| is_wanted(input))?.1.size();
+        let size = waiting
+            .inputs
+            .front()
+            .filter(|(_, input)| is_wanted(input))?
+            .1
+            .size();
         waiting.size -= size;
         waiting.inputs.pop_front()
     }
@@ -133,7 +141,9 @@ impl MapQueue {
 
     /// Queues a page of the store, which thus has its place among the changes. Returns whether there is a store.
     pub(crate) fn read_page(&self, driver: &Driver, first: u32) -> bool {
-        let Some(run) = driver.lifecycle.readable() else { return false };
+        let Some(run) = driver.lifecycle.readable() else {
+            return false;
+        };
         run.give_way();
         run.read_core(|core| self.push_page(core, first)).is_some()
     }
@@ -166,26 +176,40 @@ impl MapQueues {
     pub(crate) fn add(&self, of: StateType, reader: Weak<dyn MapReader>) -> Arc<MapQueue> {
         let mut waiting = WaitingInputs::default();
         waiting.push(MapInput::Lagged);
-        let queue = Arc::new(MapQueue { of, reader, waiting: Mutex::new(waiting) });
+        let queue = Arc::new(MapQueue {
+            of,
+            reader,
+            waiting: Mutex::new(waiting),
+        });
         write(&self.0).push(Arc::clone(&queue));
         queue
     }
 
     #[cfg(feature = "metrics")]
     pub(in crate::driver) fn unreadable(&self) -> Vec<(StateType, usize)> {
-        let count = |queue: &Arc<MapQueue>| Some((queue.of.clone(), queue.reader.upgrade()?.unreadable()));
+        let count =
+            |queue: &Arc<MapQueue>| Some((queue.of.clone(), queue.reader.upgrade()?.unreadable()));
         read(&self.0).iter().filter_map(count).collect()
     }
 
     pub(super) fn follow(&self, of: &StateType) -> bool {
-        read(&self.0).iter().any(|queue| queue.of == *of && !lock(&queue.waiting).is_muted)
+        read(&self.0)
+            .iter()
+            .any(|queue| queue.of == *of && !lock(&queue.waiting).is_muted)
     }
 
     /// Queues a batch, and returns the maps that must be told once the core is unlocked.
-    pub(in crate::driver) fn publish(&self, core: &Core, batch: MapBatch) -> Vec<Arc<dyn MapReader>> {
+    pub(in crate::driver) fn publish(
+        &self,
+        core: &Core,
+        batch: MapBatch,
+    ) -> Vec<Arc<dyn MapReader>> {
         let batch = Arc::new(batch);
         let mut readers = Vec::new();
-        for queue in read(&self.0).iter().filter(|queue| queue.of == *batch.records.state_type()) {
+        for queue in read(&self.0)
+            .iter()
+            .filter(|queue| queue.of == *batch.records.state_type())
+        {
             queue.push_changes(&batch, core.as_store().size_of(&queue.of));
             readers.extend(queue.reader.upgrade());
         }
@@ -212,7 +236,9 @@ impl MapQueues {
 
     fn push_to_each(&self, input_for: impl Fn(&StateType) -> Option<MapInput>) {
         for queue in read(&self.0).iter() {
-            let Some(input) = input_for(&queue.of) else { continue };
+            let Some(input) = input_for(&queue.of) else {
+                continue;
+            };
             lock(&queue.waiting).push(input);
             if let Some(reader) = queue.reader.upgrade() {
                 reader.wake();

@@ -53,7 +53,10 @@ impl ProviderQueue {
             return;
         }
         self.update_index();
-        let place = self.newest.get(&register(&record)).and_then(|number| number.checked_sub(self.taken));
+        let place = self
+            .newest
+            .get(&register(&record))
+            .and_then(|number| number.checked_sub(self.taken));
         match place {
             Some(place) => self.records[place] = record,
             None => self.records.push_back(record),
@@ -71,9 +74,15 @@ impl ProviderQueue {
             self.unpack(); // the limit was lowered meanwhile
         }
         let mut len = most.min(self.records.len());
-        let mut batch = ProviderBatch { unpacked: self.records.drain(..len).collect(), packed: Vec::new() };
+        let mut batch = ProviderBatch {
+            unpacked: self.records.drain(..len).collect(),
+            packed: Vec::new(),
+        };
         self.taken += len;
-        while self.packed.front().is_some_and(|next| len + next.len() <= most)
+        while self
+            .packed
+            .front()
+            .is_some_and(|next| len + next.len() <= most)
             && let Some(delivery) = self.packed.pop_front()
         {
             len += delivery.len();
@@ -97,7 +106,8 @@ impl ProviderQueue {
     fn update_index(&mut self) {
         let end = self.taken + self.records.len();
         for number in self.indexed.max(self.taken)..end {
-            self.newest.insert(register(&self.records[number - self.taken]), number);
+            self.newest
+                .insert(register(&self.records[number - self.taken]), number);
         }
         self.indexed = end;
     }
@@ -109,7 +119,10 @@ impl ProviderQueue {
 }
 
 fn register(record: &SyncableState) -> (String, Option<NodeId>) {
-    let owner = record.state_type.is_per_node().then(|| record.source_node.clone());
+    let owner = record
+        .state_type
+        .is_per_node()
+        .then(|| record.source_node.clone());
     (record.key.clone(), owner)
 }
 
@@ -120,7 +133,13 @@ mod tests {
 
     fn record(key: usize, version: u64) -> SyncableState {
         let value = Value::encode(&version).unwrap();
-        SyncableState::new("t", format!("k{key}"), value, version, NodeId::new("a").unwrap())
+        SyncableState::new(
+            "t",
+            format!("k{key}"),
+            value,
+            version,
+            NodeId::new("a").unwrap(),
+        )
     }
 
     #[test]
@@ -129,7 +148,12 @@ mod tests {
         for version in 1..=100 {
             pending.add(record(0, version).into());
         }
-        let versions: Vec<_> = pending.take(200).to_vec().iter().map(|record| record.version).collect();
+        let versions: Vec<_> = pending
+            .take(200)
+            .to_vec()
+            .iter()
+            .map(|record| record.version)
+            .collect();
         assert_eq!(versions, (1..=100).collect::<Vec<_>>());
     }
 

@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 
 use super::{provider_queue::ProviderQueue, threads::Threads};
 use crate::{
-    ClusterEvent, Error, EventData, EventKind, NodeId, ProviderStats, StateKey, StateProvider, StateType,
-    SyncableState,
+    ClusterEvent, Error, EventData, EventKind, NodeId, ProviderStats, StateKey, StateProvider,
+    StateType, SyncableState,
     driver::Driver,
     proto::{
         Protocol,
@@ -49,7 +49,9 @@ impl Providers {
         let state_type = worker.state_type.clone();
         let mut workers = write(&self.workers);
         if workers.contains_key(&state_type) {
-            return Err(Error::ProviderExists { state_type: state_type.to_string() });
+            return Err(Error::ProviderExists {
+                state_type: state_type.to_string(),
+            });
         }
         worker.enqueue(|queue| queue.ask = Some(Ask::Offer));
         let worker = Arc::new(worker);
@@ -120,7 +122,10 @@ impl Providers {
 
     /// Asks the providers of the matching types for all their records, because the store has none of them.
     pub(in crate::driver) fn offer_if(&self, meant: impl Fn(&StateType) -> bool) {
-        for (_, worker) in read(&self.workers).iter().filter(|(state_type, _)| meant(state_type)) {
+        for (_, worker) in read(&self.workers)
+            .iter()
+            .filter(|(state_type, _)| meant(state_type))
+        {
             worker.enqueue(|queue| queue.ask = Some(Ask::Offer));
             worker.start_thread();
         }
@@ -156,7 +161,10 @@ impl Providers {
 
     pub(in crate::driver) fn stats(&self) -> BTreeMap<String, ProviderStats> {
         let workers = read(&self.workers);
-        workers.iter().map(|(state_type, worker)| (state_type.to_string(), worker.stats())).collect()
+        workers
+            .iter()
+            .map(|(state_type, worker)| (state_type.to_string(), worker.stats()))
+            .collect()
     }
 }
 
@@ -193,7 +201,11 @@ impl Quarantine {
 
     fn set_aside(&mut self, record: &SyncableState) {
         let register = (record.key.clone(), record.source_node.clone());
-        if self.versions.insert(register.clone(), (record.version, record.deleted)).is_none() {
+        if self
+            .versions
+            .insert(register.clone(), (record.version, record.deleted))
+            .is_none()
+        {
             self.order.push_back(register);
         }
         if self.order.len() > QUARANTINE_MAX
@@ -292,10 +304,11 @@ impl Worker {
     }
 
     fn ensure_thread(self: &Arc<Self>) -> std::io::Result<()> {
-        self.threads.ensure("phalanx-provider", &self.has_thread, || {
-            let worker = Arc::clone(self);
-            Box::new(move || worker.serve())
-        })
+        self.threads
+            .ensure("phalanx-provider", &self.has_thread, || {
+                let worker = Arc::clone(self);
+                Box::new(move || worker.serve())
+            })
     }
 
     pub(in crate::driver) fn start_thread(self: &Arc<Self>) {
@@ -318,7 +331,14 @@ impl Worker {
     fn discard_records(&self) -> Vec<SyncableState> {
         let mut queue = lock(&self.queue);
         let mut removals = std::mem::take(&mut queue.vanished);
-        removals.extend(queue.records.take(usize::MAX).to_vec().into_iter().filter(|record| record.deleted));
+        removals.extend(
+            queue
+                .records
+                .take(usize::MAX)
+                .to_vec()
+                .into_iter()
+                .filter(|record| record.deleted),
+        );
         removals
     }
 
@@ -327,7 +347,9 @@ impl Worker {
         queue.failed.clear();
         queue.ask = None;
         queue.is_awaited = true;
-        let waited = self.changed.wait_timeout_while(queue, limit, |queue| queue.busy);
+        let waited = self
+            .changed
+            .wait_timeout_while(queue, limit, |queue| queue.busy);
         let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
         queue.is_awaited = false;
         !queue.busy
@@ -367,7 +389,10 @@ impl Worker {
     fn remove_vanished(&self, removals: &[SyncableState]) {
         for page in removals.chunks(OFFER_LEN) {
             let unknown = |core: &Protocol| {
-                page.iter().filter(|removal| core.place_of(removal).is_none()).cloned().collect::<Vec<_>>()
+                page.iter()
+                    .filter(|removal| core.place_of(removal).is_none())
+                    .cloned()
+                    .collect::<Vec<_>>()
             };
             self.apply_all(&self.read(unknown).unwrap_or_default());
         }
@@ -383,16 +408,23 @@ impl Worker {
             let read = self.read(|protocol| {
                 let mut queue = lock(&self.queue);
                 queue.records.retain(|record| {
-                    let is_to_come = protocol.place_of(record).is_some_and(|place| place >= first);
+                    let is_to_come = protocol
+                        .place_of(record)
+                        .is_some_and(|place| place >= first);
                     // No page reports a deletion, so keep it unless the key was written again.
                     !is_to_come || record.deleted && !protocol.is_shown(record)
                 });
                 let (page, next) = protocol.states_from(&self.state_type, first);
-                if queue.closed { (page, None) } else { (page, next) }
+                if queue.closed {
+                    (page, None)
+                } else {
+                    (page, next)
+                }
             });
             let Some((page, rest)) = read else { return }; // stopped: the next start delivers all
-            let (own, theirs): (Vec<_>, _) =
-                page.into_iter().partition(|record| record.source_node == self.node_id);
+            let (own, theirs): (Vec<_>, _) = page
+                .into_iter()
+                .partition(|record| record.source_node == self.node_id);
             self.apply_all(&theirs);
             self.deliver_own(own, &mut digest);
             next = rest;
@@ -400,14 +432,24 @@ impl Worker {
     }
 
     /// Delivers this node's own earlier records, unless the provider has that version or a newer one.
-    fn deliver_own(&self, mut own: Vec<SyncableState>, digest: &mut Option<HashMap<StateKey, u64>>) {
+    fn deliver_own(
+        &self,
+        mut own: Vec<SyncableState>,
+        digest: &mut Option<HashMap<StateKey, u64>>,
+    ) {
         if own.is_empty() {
             return;
         }
-        let digest = digest.get_or_insert_with(|| self.call(StateProvider::state_digest).unwrap_or_default());
+        let digest = digest
+            .get_or_insert_with(|| self.call(StateProvider::state_digest).unwrap_or_default());
         own.retain(|record| {
-            let key = StateKey { state_type: self.state_type.clone(), key: record.key.clone() };
-            digest.get(&key).is_none_or(|version| *version < record.version)
+            let key = StateKey {
+                state_type: self.state_type.clone(),
+                key: record.key.clone(),
+            };
+            digest
+                .get(&key)
+                .is_none_or(|version| *version < record.version)
         });
         self.apply_all(&own);
     }
@@ -438,7 +480,10 @@ impl Worker {
 
     fn apply_all(&self, records: &[SyncableState]) {
         for batch in records.chunks(self.batch_len.load(SeqCst)) {
-            self.apply(&ProviderBatch { unpacked: batch.to_vec(), packed: Vec::new() });
+            self.apply(&ProviderBatch {
+                unpacked: batch.to_vec(),
+                packed: Vec::new(),
+            });
         }
     }
 
@@ -451,7 +496,10 @@ impl Worker {
         }
         while queue.is_idle() && !queue.closed {
             queue.marks.clear();
-            queue = self.changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            queue = self
+                .changed
+                .wait(queue)
+                .unwrap_or_else(PoisonError::into_inner);
         }
         if queue.closed {
             return None;
@@ -459,9 +507,17 @@ impl Worker {
         queue.busy = true;
         let batch = queue.records.take(self.batch_len.load(SeqCst));
         // A node's records are delivered before its failure.
-        let failed =
-            if queue.records.is_empty() { std::mem::take(&mut queue.failed) } else { BTreeSet::new() };
-        Some(Work { batch, vanished: std::mem::take(&mut queue.vanished), failed, ask: queue.ask.take() })
+        let failed = if queue.records.is_empty() {
+            std::mem::take(&mut queue.failed)
+        } else {
+            BTreeSet::new()
+        };
+        Some(Work {
+            batch,
+            vanished: std::mem::take(&mut queue.vanished),
+            failed,
+            ask: queue.ask.take(),
+        })
     }
 
     fn call<R>(&self, call: impl FnOnce(&dyn StateProvider) -> R) -> Option<R> {
@@ -508,9 +564,15 @@ impl Worker {
         #[cfg(feature = "metrics")]
         crate::metrics::applied(&self.node_id, &self.state_type, begun.elapsed());
         let Some(applied) = applied else { return false };
-        self.counters.applied.fetch_add(applied.applied as u64, SeqCst);
-        self.counters.conflicts.fetch_add(applied.conflicts as u64, SeqCst);
-        self.counters.rejected.fetch_add(applied.rejected as u64, SeqCst);
+        self.counters
+            .applied
+            .fetch_add(applied.applied as u64, SeqCst);
+        self.counters
+            .conflicts
+            .fetch_add(applied.conflicts as u64, SeqCst);
+        self.counters
+            .rejected
+            .fetch_add(applied.rejected as u64, SeqCst);
         true
     }
 
@@ -518,7 +580,13 @@ impl Worker {
     fn set_aside(&self, record: &SyncableState) {
         self.counters.quarantined.fetch_add(1, SeqCst);
         lock(&self.quarantine).set_aside(record);
-        let SyncableState { state_type, key, source_node, version, .. } = record;
+        let SyncableState {
+            state_type,
+            key,
+            source_node,
+            version,
+            ..
+        } = record;
         tracing::warn!(
             target: "phalanx::driver::providers",
             %state_type,
@@ -533,14 +601,20 @@ impl Worker {
                 EventKind::RecordQuarantined,
                 Some(source_node.clone()),
                 clock::wall_now(),
-                EventData::State { record: Box::new(record.clone()), removed: record.deleted },
+                EventData::State {
+                    record: Box::new(record.clone()),
+                    removed: record.deleted,
+                },
             ));
         }
     }
 
     /// An order-independent hash, so that the digest need not be kept between rounds.
     fn hash(&self, digest: &HashMap<StateKey, u64>) -> u64 {
-        digest.iter().map(|version| self.hasher.hash_one(version)).fold(0, u64::wrapping_add)
+        digest
+            .iter()
+            .map(|version| self.hasher.hash_one(version))
+            .fold(0, u64::wrapping_add)
     }
 
     /// Offers the provider's records unless its digest is unchanged. An empty digest counts as changed, since providers
@@ -549,14 +623,21 @@ impl Worker {
         // Read before the records, so that a change in between is noticed next time.
         let digest = self.call(StateProvider::state_digest);
         let has_panicked = digest.is_none();
-        let digest = digest.filter(|digest| !digest.is_empty()).map(|digest| self.hash(&digest));
+        let digest = digest
+            .filter(|digest| !digest.is_empty())
+            .map(|digest| self.hash(&digest));
         let is_as_before = digest.is_some() && digest == *last;
         if ask == Ask::IfChanged && (has_panicked || is_as_before) {
             return;
         }
-        let Some(records) = self.call(StateProvider::sync_state) else { return };
+        let Some(records) = self.call(StateProvider::sync_state) else {
+            return;
+        };
         let offered = records.len();
-        let records: Vec<_> = records.into_iter().filter(|record| self.may_offer(record)).collect();
+        let records: Vec<_> = records
+            .into_iter()
+            .filter(|record| self.may_offer(record))
+            .collect();
         let refused = offered - records.len();
         if refused > 0 {
             self.counters.rejected.fetch_add(refused as u64, SeqCst);
@@ -591,7 +672,9 @@ impl Worker {
             }
             // One invalid record fails the whole batch, so retry them singly.
             for record in slice {
-                let Some(offered) = self.offer(std::slice::from_ref(record)) else { return false };
+                let Some(offered) = self.offer(std::slice::from_ref(record)) else {
+                    return false;
+                };
                 let Err(error) = offered else { continue };
                 rejected += 1;
                 if rejected > 1 {
@@ -622,7 +705,9 @@ impl Worker {
             if !matches!(result, Err(Error::Overloaded { .. })) {
                 return Some(result);
             }
-            let waited = self.changed.wait_timeout_while(lock(&self.queue), RETRY, |queue| !queue.closed);
+            let waited = self
+                .changed
+                .wait_timeout_while(lock(&self.queue), RETRY, |queue| !queue.closed);
             if waited.unwrap_or_else(PoisonError::into_inner).0.closed {
                 return None;
             }
@@ -632,6 +717,9 @@ impl Worker {
 
 impl Queue {
     fn is_idle(&self) -> bool {
-        self.records.is_empty() && self.vanished.is_empty() && self.failed.is_empty() && self.ask.is_none()
+        self.records.is_empty()
+            && self.vanished.is_empty()
+            && self.failed.is_empty()
+            && self.ask.is_none()
     }
 }

@@ -18,7 +18,10 @@ use crate::{
 };
 
 impl Driver {
-    pub(crate) fn subscribe(&self, callback: Box<dyn Fn(&ClusterEvent) + Send + Sync>) -> Subscription {
+    pub(crate) fn subscribe(
+        &self,
+        callback: Box<dyn Fn(&ClusterEvent) + Send + Sync>,
+    ) -> Subscription {
         self.subscribers.subscribe(callback)
     }
 
@@ -31,7 +34,11 @@ impl Driver {
     }
 
     /// Watches a type for a table, which also receives the records of dead nodes.
-    pub(crate) fn watch_for_table(self: &Arc<Self>, state_type: &StateType, room: usize) -> StateStream {
+    pub(crate) fn watch_for_table(
+        self: &Arc<Self>,
+        state_type: &StateType,
+        room: usize,
+    ) -> StateStream {
         StateStream::new(self, state_type, room, ChangeReader::Feed)
     }
 
@@ -42,7 +49,9 @@ impl Driver {
     ) -> Result<(), Error> {
         let state_type = provider.provider_type(); // user code: before any lock
         check(&state_type)?;
-        self.providers.register(Worker::new(state_type, provider, self))?.start_thread();
+        self.providers
+            .register(Worker::new(state_type, provider, self))?
+            .start_thread();
         Ok(())
     }
 
@@ -61,7 +70,12 @@ impl Driver {
 
     /// Publishes an event about this node.
     pub(in crate::driver) fn publish_own(&self, kind: EventKind, data: EventData) {
-        self.publish(ClusterEvent::new(kind, Some(self.node_id()), clock::wall_now(), data));
+        self.publish(ClusterEvent::new(
+            kind,
+            Some(self.node_id()),
+            clock::wall_now(),
+            data,
+        ));
     }
 
     pub(in crate::driver) fn publish(&self, event: ClusterEvent) {
@@ -69,9 +83,12 @@ impl Driver {
         match &event.data {
             EventData::Started { .. } => self.watchers.notify_tables(&TableInput::Reset),
             EventData::Switched { state_type, .. } => {
-                self.watchers.notify_tables_of(&TableInput::Reset, |of| of.as_str() == state_type);
+                self.watchers
+                    .notify_tables_of(&TableInput::Reset, |of| of.as_str() == state_type);
             }
-            _ if event.kind == EventKind::ClusterStopped => self.watchers.notify_tables(&TableInput::Reset),
+            _ if event.kind == EventKind::ClusterStopped => {
+                self.watchers.notify_tables(&TableInput::Reset)
+            }
             _ => {}
         }
         self.subscribers.publish(event);
@@ -86,7 +103,11 @@ impl Driver {
             let records = providers.has(of);
             let has_readers = subscribers.has_readers() || watchers.watch(of);
             let changes = has_readers || (records && operator_writes::is_operator());
-            Heard { changes, records, map: watchers.maps.follow(of) }
+            Heard {
+                changes,
+                records,
+                map: watchers.maps.follow(of),
+            }
         })
     }
 
@@ -100,7 +121,12 @@ impl Driver {
             let source = record.source_node.clone();
             let record = Box::new(record.clone());
             let data = EventData::State { record, removed };
-            let event = ClusterEvent::new(EventKind::StateChanged, Some(source), clock::wall_now(), data);
+            let event = ClusterEvent::new(
+                EventKind::StateChanged,
+                Some(source),
+                clock::wall_now(),
+                data,
+            );
             self.subscribers.publish(event);
         }
     }

@@ -43,7 +43,12 @@ pub(crate) struct Threads {
 
 impl Default for Threads {
     fn default() -> Self {
-        Self::new(|name, job| thread::Builder::new().name(name.into()).spawn(job).map(drop))
+        Self::new(|name, job| {
+            thread::Builder::new()
+                .name(name.into())
+                .spawn(job)
+                .map(drop)
+        })
     }
 }
 
@@ -133,7 +138,9 @@ impl Threads {
     }
 
     /// Moves a task's slow work to a passing thread. Returns `None` if it panics.
-    pub(crate) async fn unblock<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> Option<R> {
+    pub(crate) async fn unblock<R: Send + 'static>(
+        work: impl FnOnce() -> R + Send + 'static,
+    ) -> Option<R> {
         if core_clock::paused().is_some() {
             return Some(work());
         }
@@ -217,11 +224,13 @@ fn serve_tasks(mut tasks: mpsc::Receiver<BoxedTask>) {
         .max_blocking_threads(2)
         .thread_name("phalanx-slow")
         .build();
-    runtime.expect("a runtime without sockets needs nothing of the system").block_on(async {
-        while let Some(task) = tasks.recv().await {
-            tokio::spawn(task);
-        }
-    });
+    runtime
+        .expect("a runtime without sockets needs nothing of the system")
+        .block_on(async {
+            while let Some(task) = tasks.recv().await {
+                tokio::spawn(task);
+            }
+        });
 }
 
 impl Driver {
@@ -230,7 +239,9 @@ impl Driver {
     }
 
     pub(in crate::driver) fn begin_threads(&self) -> Result<(), Error> {
-        self.threads.begin().map_err(|source| Error::NoThread { source })?;
+        self.threads
+            .begin()
+            .map_err(|source| Error::NoThread { source })?;
         self.subscribers.begin();
         Ok(())
     }

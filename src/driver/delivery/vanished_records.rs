@@ -7,7 +7,8 @@
 use std::{collections::BTreeMap, sync::atomic::Ordering::SeqCst};
 
 use crate::{
-    NodeId, StateChange, StateType, SyncableState, driver::Driver, proto::Protocol, util::sync::lock,
+    NodeId, StateChange, StateType, SyncableState, driver::Driver, proto::Protocol,
+    util::sync::lock,
 };
 
 /// Records compared under one lock of the core.
@@ -25,7 +26,10 @@ pub(in crate::driver) struct LastSeen {
 impl LastSeen {
     pub(in crate::driver) fn extend(&mut self, records: impl IntoIterator<Item = SyncableState>) {
         for record in records {
-            let owner = record.state_type.is_per_node().then(|| record.source_node.clone());
+            let owner = record
+                .state_type
+                .is_per_node()
+                .then(|| record.source_node.clone());
             let key = (record.state_type.clone(), record.key.clone(), owner);
             // A removal that a provider has missed must not hide a later record from the streams.
             if !record.deleted || !self.records.contains_key(&key) {
@@ -39,7 +43,10 @@ impl LastSeen {
     }
 
     fn take_page(&mut self) -> Vec<SyncableState> {
-        std::iter::from_fn(|| self.records.pop_first()).map(|(_, record)| record).take(PAGE).collect()
+        std::iter::from_fn(|| self.records.pop_first())
+            .map(|(_, record)| record)
+            .take(PAGE)
+            .collect()
     }
 }
 
@@ -59,7 +66,9 @@ impl Driver {
                 next = rest;
             }
         }
-        self.watchers.have_old_records.store(self.has_records_to_compare(), SeqCst);
+        self.watchers
+            .have_old_records
+            .store(self.has_records_to_compare(), SeqCst);
     }
 
     pub(in crate::driver) fn has_records_to_compare(&self) -> bool {
@@ -76,7 +85,8 @@ impl Driver {
                 self.providers.vanished(old.gone());
             }
             if !old.deleted {
-                self.watchers.publish_to_streams(&StateChange::Removed { old });
+                self.watchers
+                    .publish_to_streams(&StateChange::Removed { old });
             }
         }
         self.watchers.have_old_records.store(is_full, SeqCst);

@@ -42,7 +42,8 @@ pub(crate) struct Watchers {
 impl Watchers {
     /// Publishes a change of the visible records.
     pub(crate) fn publish(&self, change: &StateChange) {
-        let hears = |of: &StateType, watcher: &Watcher| !watcher.by_table || !of.stops_counting_at_death();
+        let hears =
+            |of: &StateType, watcher: &Watcher| !watcher.by_table || !of.stops_counting_at_death();
         self.publish_to(change, 0, hears);
     }
 
@@ -59,17 +60,31 @@ impl Watchers {
     /// The types that the program's streams follow.
     pub(super) fn streamed_types(&self) -> BTreeSet<StateType> {
         let queues = read(&self.queues);
-        queues.iter().filter(|(_, watcher)| !watcher.by_table).map(|((of, _), _)| of.clone()).collect()
+        queues
+            .iter()
+            .filter(|(_, watcher)| !watcher.by_table)
+            .map(|((of, _), _)| of.clone())
+            .collect()
     }
 
-    fn publish_to(&self, change: &StateChange, epoch: u64, hears: impl Fn(&StateType, &Watcher) -> bool) {
+    fn publish_to(
+        &self,
+        change: &StateChange,
+        epoch: u64,
+        hears: impl Fn(&StateType, &Watcher) -> bool,
+    ) {
         let queues = read(&self.queues);
         if queues.is_empty() {
             return;
         }
-        let Some(state_type) = change.record().map(|record| &record.state_type) else { return };
+        let Some(state_type) = change.record().map(|record| &record.state_type) else {
+            return;
+        };
         let all = (state_type.clone(), 0)..=(state_type.clone(), u64::MAX);
-        for (_, watcher) in queues.range(all).filter(|(_, watcher)| hears(state_type, watcher)) {
+        for (_, watcher) in queues
+            .range(all)
+            .filter(|(_, watcher)| hears(state_type, watcher))
+        {
             lock(&watcher.queue).push_change(change, epoch, self.have_old_records.load(SeqCst));
         }
     }
@@ -80,9 +95,16 @@ impl Watchers {
         self.notify_tables_of(news, |_| true);
     }
 
-    pub(crate) fn notify_tables_of(&self, news: &TableInput, is_meant: impl Fn(&StateType) -> bool) {
+    pub(crate) fn notify_tables_of(
+        &self,
+        news: &TableInput,
+        is_meant: impl Fn(&StateType) -> bool,
+    ) {
         let queues = read(&self.queues);
-        for (_, watcher) in queues.iter().filter(|((of, _), watcher)| watcher.by_table && is_meant(of)) {
+        for (_, watcher) in queues
+            .iter()
+            .filter(|((of, _), watcher)| watcher.by_table && is_meant(of))
+        {
             lock(&watcher.queue).push(news.clone());
         }
     }
@@ -95,7 +117,10 @@ impl Watchers {
     /// Each watcher's queue length, and its peak since the last call.
     #[cfg(feature = "metrics")]
     pub(crate) fn waiting(&self) -> Vec<(usize, usize)> {
-        read(&self.queues).values().map(|watcher| lock(&watcher.queue).take_lengths()).collect()
+        read(&self.queues)
+            .values()
+            .map(|watcher| lock(&watcher.queue).take_lengths())
+            .collect()
     }
 
     fn add(
@@ -106,7 +131,10 @@ impl Watchers {
     ) -> (u64, Arc<Mutex<ChangeQueue>>) {
         let id = self.last_id.fetch_add(1, SeqCst) + 1;
         let queue = Arc::new(Mutex::new(ChangeQueue::new(reader, capacity)));
-        let watcher = Watcher { queue: Arc::clone(&queue), by_table: reader == ChangeReader::Feed };
+        let watcher = Watcher {
+            queue: Arc::clone(&queue),
+            by_table: reader == ChangeReader::Feed,
+        };
         write(&self.queues).insert((state_type.clone(), id), watcher);
         if self.closed.load(SeqCst) {
             self.close();
@@ -183,8 +211,12 @@ impl StateStream {
     /// A put that a later page covers is skipped: that page has the current value. Removals are always kept, since the
     /// record may have been yielded earlier from another position.
     fn read_page(&mut self) {
-        let Some(first) = self.next_page.take() else { return };
-        let Some(driver) = self.driver.upgrade() else { return };
+        let Some(first) = self.next_page.take() else {
+            return;
+        };
+        let Some(driver) = self.driver.upgrade() else {
+            return;
+        };
         if let Some(run) = driver.run() {
             run.give_way();
         }
@@ -193,7 +225,9 @@ impl StateStream {
             let earlier = lock(&self.queue).take_all();
             (earlier, self.page_at(core, first))
         });
-        let Some((earlier, (page, next))) = read else { return };
+        let Some((earlier, (page, next))) = read else {
+            return;
+        };
         let mut earlier = earlier.peekable();
         while earlier.peek().is_some() {
             let mut slice: Vec<_> = earlier.by_ref().take(PAGE as usize).collect();
@@ -227,7 +261,9 @@ impl StateStream {
 
 /// Whether an input is the put of a record that lies in a page from `first` on.
 fn is_covered(core: &Protocol, news: &TableInput, first: u32) -> bool {
-    let TableInput::Record(StateChange::Put { new, .. }, _) = news else { return false };
+    let TableInput::Record(StateChange::Put { new, .. }, _) = news else {
+        return false;
+    };
     core.place_of(new).is_some_and(|place| place >= first)
 }
 
@@ -256,7 +292,9 @@ impl Drop for StateStream {
 
 impl fmt::Debug for StateStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateStream").field("state_type", &self.key.0).finish_non_exhaustive()
+        f.debug_struct("StateStream")
+            .field("state_type", &self.key.0)
+            .finish_non_exhaustive()
     }
 }
 
@@ -278,14 +316,22 @@ mod tests {
         let driver = Driver::new(crate::Config::default()).unwrap();
         let put = |state_type: &str| {
             let value = crate::Value::encode(&1).unwrap();
-            let new = crate::SyncableState::new(state_type, "k", value, 1, crate::NodeId::new("a").unwrap());
+            let new = crate::SyncableState::new(
+                state_type,
+                "k",
+                value,
+                1,
+                crate::NodeId::new("a").unwrap(),
+            );
             StateChange::Put { new, old: None }
         };
         let mut stream = driver.watch(&StateType::from("b"));
         for state_type in ["a", "b", "c"] {
             driver.watchers.publish(&put(state_type));
         }
-        let Some(StateChange::Put { new, .. }) = stream.next().now_or_never().unwrap() else { panic!() };
+        let Some(StateChange::Put { new, .. }) = stream.next().now_or_never().unwrap() else {
+            panic!()
+        };
         assert_eq!(new.state_type.as_str(), "b");
         assert!(stream.next().now_or_never().is_none());
     }

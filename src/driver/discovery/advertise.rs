@@ -14,7 +14,9 @@ use std::{
 
 use tokio::time::{sleep, timeout};
 
-use super::routes::{ROUTES_MAX, choose, is_link_local, is_local, is_other_host, is_routable, source};
+use super::routes::{
+    ROUTES_MAX, choose, is_link_local, is_local, is_other_host, is_routable, source,
+};
 use crate::{
     LastProbe, NodeId, NodeInfo, ProbeOutcome,
     config::{Advertise, Host, is_loopback},
@@ -32,19 +34,28 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RESOLVE_MAX: Duration = Duration::from_secs(5);
 
 /// Resolves the advertised host.
-async fn resolve(advertise: &Advertise, bound: IpAddr, current: Option<IpAddr>) -> Result<IpAddr, String> {
+async fn resolve(
+    advertise: &Advertise,
+    bound: IpAddr,
+    current: Option<IpAddr>,
+) -> Result<IpAddr, String> {
     let name = match &advertise.host {
         Host::Ip(ip) => return Ok(*ip),
         Host::Name(name) => name,
     };
     let lookup = timeout(RESOLVE_MAX, tokio::net::lookup_host((name.as_str(), 0))).await;
-    let found = lookup.map_err(|_| "it was not resolved within 5 s")?.map_err(|error| error.to_string())?;
+    let found = lookup
+        .map_err(|_| "it was not resolved within 5 s")?
+        .map_err(|error| error.to_string())?;
     Advertise::best_of(found.map(|address| address.ip()), bound, current)
         .ok_or_else(|| "it has no address".into())
 }
 
 /// Resolves at start-up, where a failure is only logged.
-pub(in crate::driver) async fn resolve_first(advertise: &Advertise, bound: IpAddr) -> Option<IpAddr> {
+pub(in crate::driver) async fn resolve_first(
+    advertise: &Advertise,
+    bound: IpAddr,
+) -> Option<IpAddr> {
     match resolve(advertise, bound, None).await {
         Ok(ip) => Some(ip),
         Err(fault) => {
@@ -135,7 +146,9 @@ impl Running {
 
     fn detects_address(&self) -> bool {
         self.address_hints.is_given_replaced.load(SeqCst)
-            || self.driver().is_some_and(|driver| driver.setup().checked.advertise.is_none())
+            || self
+                .driver()
+                .is_some_and(|driver| driver.setup().checked.advertise.is_none())
     }
 
     fn advertise_given(&self, address: SocketAddr) {
@@ -168,7 +181,11 @@ impl Running {
         let bound = self.bound;
         let current = self.advertised().ip();
         let is_detected = self.detects_address();
-        let is_settled = if is_detected { current == bound.ip() } else { !is_loopback(current) };
+        let is_settled = if is_detected {
+            current == bound.ip()
+        } else {
+            !is_loopback(current)
+        };
         if is_settled || is_loopback(bound.ip()) {
             return;
         }
@@ -185,19 +202,31 @@ impl Running {
             return;
         }
         let local = Some(current).filter(|current| is_local(*current));
-        let ip = choose(bound.ip(), local, &others, |target| source(bound.ip(), target));
+        let ip = choose(bound.ip(), local, &others, |target| {
+            source(bound.ip(), target)
+        });
         if ip != current {
             self.advertise_at(SocketAddr::new(ip, bound.port()));
         }
     }
 
     fn seeds_and_peers(&self, newcomer: Option<SocketAddr>) -> Vec<SocketAddr> {
-        let mut peers = self.transport().map(|transport| transport.remotes(ROUTES_MAX)).unwrap_or_default();
+        let mut peers = self
+            .transport()
+            .map(|transport| transport.remotes(ROUTES_MAX))
+            .unwrap_or_default();
         peers.extend(newcomer);
         if is_loopback(self.advertised().ip()) {
             // A peer on this host passes the loopback on to members that have no connection to this node.
-            let members = self.read_core(Protocol::peer_addresses).unwrap_or_default().into_iter();
-            peers.extend(members.filter(|member| is_routable(member.ip())).take(ROUTES_MAX));
+            let members = self
+                .read_core(Protocol::peer_addresses)
+                .unwrap_or_default()
+                .into_iter();
+            peers.extend(
+                members
+                    .filter(|member| is_routable(member.ip()))
+                    .take(ROUTES_MAX),
+            );
         }
         let mut all = lock(&self.address_hints.seeds).clone();
         for peer in peers {
@@ -209,7 +238,10 @@ impl Running {
     }
 
     fn note_hosts(&self, addresses: &[SocketAddr]) {
-        if addresses.iter().any(|address| is_other_host(self.bound.ip(), *address)) {
+        if addresses
+            .iter()
+            .any(|address| is_other_host(self.bound.ip(), *address))
+        {
             self.address_hints.has_other_hosts.store(true, SeqCst);
         }
     }
@@ -226,7 +258,11 @@ impl Running {
     pub(super) fn note_seeds_at<'a>(&self, found: impl Iterator<Item = &'a SocketAddr>) {
         let mut seeds = lock(&self.address_hints.seeds);
         let known = seeds.clone();
-        seeds.extend(found.filter(|address| !known.contains(address)).take(ROUTES_MAX));
+        seeds.extend(
+            found
+                .filter(|address| !known.contains(address))
+                .take(ROUTES_MAX),
+        );
         let surplus = seeds.len().saturating_sub(ROUTES_MAX);
         seeds.drain(..surplus);
         drop(seeds);
@@ -259,16 +295,32 @@ impl Running {
     /// Warns that a member answers indirect pings but cannot be dialled. If no two nodes can dial each other, the
     /// cluster depends on the seed that they joined through. If its whole zone is affected, the address is not the cause.
     pub(in crate::driver) fn note_unreachable(&self, peer: &NodeId) {
-        let Some((error, at)) = self.unanswered_dial(peer) else { return };
+        let Some((error, at)) = self.unanswered_dial(peer) else {
+            return;
+        };
         let began = at.checked_sub(HANDSHAKE).unwrap_or(at);
         let lived = |member: &NodeInfo| {
-            let was_reached = |probe: LastProbe| probe.outcome == ProbeOutcome::Reached && probe.at >= began;
+            let was_reached =
+                |probe: LastProbe| probe.outcome == ProbeOutcome::Reached && probe.at >= began;
             // A member that started after the dial was simply down.
             member.epoch < wall_ms(began) && member.last_probe.is_some_and(was_reached)
         };
-        let member = self.read_core(|protocol| protocol.node(peer)).flatten().filter(lived);
-        let Some(NodeInfo { address, zone, reached_through: Some(through), .. }) = member else { return };
-        let Some(times) = lock(&self.address_hints.unreachable).note(clock::monotonic()) else { return };
+        let member = self
+            .read_core(|protocol| protocol.node(peer))
+            .flatten()
+            .filter(lived);
+        let Some(NodeInfo {
+            address,
+            zone,
+            reached_through: Some(through),
+            ..
+        }) = member
+        else {
+            return;
+        };
+        let Some(times) = lock(&self.address_hints.unreachable).note(clock::monotonic()) else {
+            return;
+        };
         if self.read_core(|protocol| protocol.zone_helper(peer).is_some()) == Some(true) {
             let zone = zone.unwrap_or_default();
             tracing::warn!(
@@ -281,7 +333,10 @@ impl Running {
             );
         } else {
             let current = self.advertised();
-            let seen = self.read_core(Protocol::seen_elsewhere).flatten().unwrap_or(current);
+            let seen = self
+                .read_core(Protocol::seen_elsewhere)
+                .flatten()
+                .unwrap_or(current);
             tracing::warn!(
                 target: "phalanx::driver::advertise",
                 %peer,

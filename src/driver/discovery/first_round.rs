@@ -29,19 +29,31 @@ impl Driver {
         // Checked under the lock: a concurrent start has either read the list already or will see this source.
         if let Some(run) = self.run().filter(|run| run.run_id == sources.asked_in) {
             let (first, _) = tokio::sync::mpsc::channel(1); // nobody waits for it
-            run.spawn(seeds::contact(Arc::downgrade(&run), SeedOrigin::Source(source), first));
+            run.spawn(seeds::contact(
+                Arc::downgrade(&run),
+                SeedOrigin::Source(source),
+                first,
+            ));
         }
     }
 
     /// Waits until a seed admits this node, a peer connects, all seeds have failed, or `FIRST_ROUND` is over.
     ///
     /// A duplicate node id is an error only if no seed admits us: one bad member must not keep others from starting.
-    pub(in crate::driver) async fn first_round(self: &Arc<Self>, run: &Arc<Running>) -> Result<(), Error> {
+    pub(in crate::driver) async fn first_round(
+        self: &Arc<Self>,
+        run: &Arc<Running>,
+    ) -> Result<(), Error> {
         run.first_claim().await?;
         let mut others: Vec<_> = {
             let mut sources = lock(&self.sources);
             sources.asked_in = run.run_id;
-            sources.all.iter().cloned().map(SeedOrigin::Source).collect()
+            sources
+                .all
+                .iter()
+                .cloned()
+                .map(SeedOrigin::Source)
+                .collect()
         };
         let known: Vec<_> = run.peers.all().into_iter().map(|(peer, _)| peer).collect();
         if !known.is_empty() {
@@ -63,7 +75,10 @@ impl Driver {
             () = run.met() => {}
         }
         match run.incumbent() {
-            Some(incumbent) => Err(Error::DuplicateNodeId { node_id: self.node_id(), incumbent }),
+            Some(incumbent) => Err(Error::DuplicateNodeId {
+                node_id: self.node_id(),
+                incumbent,
+            }),
             None => Ok(()),
         }
     }

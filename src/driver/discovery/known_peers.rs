@@ -35,9 +35,18 @@ impl KnownPeers {
     }
 
     /// Notes the live peers of a run, and forgets overdue ones. A lone node forgets none: it may be cut off itself.
-    pub(in crate::driver) fn see(&self, live: &BTreeSet<SocketAddr>, run_id: u64, uptime: Duration) {
+    pub(in crate::driver) fn see(
+        &self,
+        live: &BTreeSet<SocketAddr>,
+        run_id: u64,
+        uptime: Duration,
+    ) {
         let Absences { by_peer, counted } = &mut *lock(&self.0);
-        let passed = if counted.0 == run_id { uptime.saturating_sub(counted.1) } else { uptime };
+        let passed = if counted.0 == run_id {
+            uptime.saturating_sub(counted.1)
+        } else {
+            uptime
+        };
         *counted = (run_id, uptime);
         for absence in by_peer.values_mut() {
             *absence = absence.saturating_add(passed);
@@ -57,11 +66,18 @@ impl KnownPeers {
 
     /// Each peer with its absence.
     pub(in crate::driver) fn all(&self) -> Vec<(SocketAddr, Duration)> {
-        lock(&self.0).by_peer.iter().map(|(peer, absence)| (*peer, *absence)).collect()
+        lock(&self.0)
+            .by_peer
+            .iter()
+            .map(|(peer, absence)| (*peer, *absence))
+            .collect()
     }
 
     pub(super) fn are_all_overdue(&self) -> bool {
-        lock(&self.0).by_peer.values().all(|absence| *absence >= ABSENT_MAX)
+        lock(&self.0)
+            .by_peer
+            .values()
+            .all(|absence| *absence >= ABSENT_MAX)
     }
 
     #[cfg(any(test, feature = "testing"))]
@@ -99,7 +115,10 @@ mod tests {
         peers.see(&(4_000..8_000).map(at).collect(), 1, 2 * HOUR);
         let all = peers.all();
         assert_eq!(
-            (all.len(), all.iter().filter(|(_, absence)| absence.is_zero()).count()),
+            (
+                all.len(),
+                all.iter().filter(|(_, absence)| absence.is_zero()).count()
+            ),
             (PEERS_MAX, 4_000)
         );
     }

@@ -45,7 +45,9 @@ pub(super) fn is_local(ip: IpAddr) -> bool {
         return false;
     }
     let itself = SocketAddr::new(ip, 9);
-    let is_sender = UdpSocket::bind(SocketAddr::new(ip, 0)).and_then(|socket| socket.connect(itself)).is_ok();
+    let is_sender = UdpSocket::bind(SocketAddr::new(ip, 0))
+        .and_then(|socket| socket.connect(itself))
+        .is_ok();
     is_sender && (ip.is_ipv4() || source(Ipv6Addr::UNSPECIFIED.into(), itself) == Some(ip))
 }
 
@@ -62,12 +64,20 @@ pub(in crate::driver) fn at_start(bound: SocketAddr, seeds: &[Seed]) -> SocketAd
     if !bound.ip().is_unspecified() {
         return bound;
     }
-    let ip = choose(bound.ip(), None, &addresses(seeds), |target| source(bound.ip(), target));
+    let ip = choose(bound.ip(), None, &addresses(seeds), |target| {
+        source(bound.ip(), target)
+    });
     SocketAddr::new(ip, bound.port())
 }
 
 fn addresses(seeds: &[Seed]) -> Vec<SocketAddr> {
-    let address = |seed: &Seed| if let Seed::Address(address) = seed { Some(*address) } else { None };
+    let address = |seed: &Seed| {
+        if let Seed::Address(address) = seed {
+            Some(*address)
+        } else {
+            None
+        }
+    };
     seeds.iter().filter_map(address).take(ROUTES_MAX).collect()
 }
 
@@ -83,10 +93,17 @@ pub(super) fn choose(
     route: impl Fn(SocketAddr) -> Option<IpAddr>,
 ) -> IpAddr {
     let current = current.filter(|ip| is_routable(*ip));
-    let routes = others.iter().filter_map(|other| Some((route(*other)?, other.ip().to_canonical())));
+    let routes = others
+        .iter()
+        .filter_map(|other| Some((route(*other)?, other.ip().to_canonical())));
     let (routable, others): (Vec<_>, Vec<_>) = routes.partition(|(from, _)| is_routable(*from));
-    let (own, elsewhere): (Vec<_>, Vec<_>) = routable.into_iter().partition(|(from, to)| from == to);
-    let here = if bound.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
+    let (own, elsewhere): (Vec<_>, Vec<_>) =
+        routable.into_iter().partition(|(from, to)| from == to);
+    let here = if bound.is_ipv4() {
+        Ipv4Addr::LOCALHOST.into()
+    } else {
+        Ipv6Addr::LOCALHOST.into()
+    };
     // Documentation addresses (RFC 5737, RFC 3849): nobody has them, so the default route leads there.
     let far_v4 = SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), 9));
     let far_v6 = SocketAddr::from((Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), 9));
@@ -94,7 +111,12 @@ pub(super) fn choose(
         // Second, because a seed may be a floating address (VRRP) that is only here for now.
         .or_else(|| most_frequent(&own, current))
         .or(current)
-        .or_else(|| others.iter().map(|(from, _)| *from).find(|from| from.to_canonical().is_loopback()))
+        .or_else(|| {
+            others
+                .iter()
+                .map(|(from, _)| *from)
+                .find(|from| from.to_canonical().is_loopback())
+        })
         .or_else(|| route(far_v6).filter(|from| is_routable(*from)))
         .or_else(|| route(far_v4))
         .unwrap_or(here)
@@ -106,7 +128,12 @@ fn most_frequent(routes: &[(IpAddr, IpAddr)], current: Option<IpAddr>) -> Option
     let most = routes.iter().map(|(from, _)| count(*from)).max()?;
     current
         .filter(|current| count(*current) == most)
-        .or_else(|| routes.iter().map(|(from, _)| *from).find(|from| count(*from) == most))
+        .or_else(|| {
+            routes
+                .iter()
+                .map(|(from, _)| *from)
+                .find(|from| count(*from) == most)
+        })
 }
 
 /// Whether other hosts can use the address. A link-local one needs a scope id, which differs between hosts.
@@ -131,7 +158,11 @@ pub(in crate::driver) fn source(bound: IpAddr, target: SocketAddr) -> Option<IpA
     };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
     socket.connect(target).ok()?;
-    socket.local_addr().ok().map(|address| address.ip()).filter(|ip| !ip.is_unspecified())
+    socket
+        .local_addr()
+        .ok()
+        .map(|address| address.ip())
+        .filter(|ip| !ip.is_unspecified())
 }
 
 #[cfg(test)]
@@ -139,18 +170,27 @@ mod tests {
     use super::*;
 
     fn advertised(bound: &str, seeds: &[&str]) -> SocketAddr {
-        let seeds: Vec<_> = seeds.iter().map(|seed| Seed::parse(seed).unwrap()).collect();
+        let seeds: Vec<_> = seeds
+            .iter()
+            .map(|seed| Seed::parse(seed).unwrap())
+            .collect();
         at_start(bound.parse().unwrap(), &seeds)
     }
 
     #[test]
     fn a_bound_address_is_advertised_as_it_is() {
-        assert_eq!(advertised("127.0.0.2:7946", &["192.0.2.7:1"]), "127.0.0.2:7946".parse().unwrap());
+        assert_eq!(
+            advertised("127.0.0.2:7946", &["192.0.2.7:1"]),
+            "127.0.0.2:7946".parse().unwrap()
+        );
     }
 
     #[test]
     fn the_way_to_the_seeds_decides_and_the_port_is_the_bound_one() {
-        assert_eq!(advertised("0.0.0.0:4711", &["127.0.0.1:7946"]), "127.0.0.1:4711".parse().unwrap());
+        assert_eq!(
+            advertised("0.0.0.0:4711", &["127.0.0.1:7946"]),
+            "127.0.0.1:4711".parse().unwrap()
+        );
         // A list that all nodes share may begin with this very host.
         let default = advertised("0.0.0.0:4711", &[]);
         if !default.ip().is_loopback() {
@@ -163,10 +203,17 @@ mod tests {
     fn a_host_has_its_own_addresses_and_no_others() {
         let is_ours = |ip: &str| is_local(ip.parse().unwrap());
         assert!(is_ours("127.0.0.1"));
-        assert_eq!(is_ours("127.0.0.2"), UdpSocket::bind("127.0.0.2:0").is_ok(), "Linux has it, macOS not");
+        assert_eq!(
+            is_ours("127.0.0.2"),
+            UdpSocket::bind("127.0.0.2:0").is_ok(),
+            "Linux has it, macOS not"
+        );
         assert!(!is_ours("192.0.2.1") && !is_ours("2001:db8::1"));
         assert!(!is_ours("0.0.0.0") && !is_ours("::"));
-        assert!(!is_ours("239.1.2.3") && !is_ours("ff02::1"), "a group can be bound, and is no host");
+        assert!(
+            !is_ours("239.1.2.3") && !is_ours("ff02::1"),
+            "a group can be bound, and is no host"
+        );
         let default = advertised("0.0.0.0:4711", &[]).ip();
         assert!(is_local(default), "{default}");
     }
@@ -185,7 +232,10 @@ mod tests {
 
     /// The choice on a host with `172.31.0.1` (management, default route) and `10.9.0.1` and `fd00::1` (cluster).
     fn chosen(current: Option<&str>, others: &[&str]) -> String {
-        let others: Vec<_> = others.iter().map(|ip| SocketAddr::new(ip.parse().unwrap(), 7946)).collect();
+        let others: Vec<_> = others
+            .iter()
+            .map(|ip| SocketAddr::new(ip.parse().unwrap(), 7946))
+            .collect();
         let route = |target: SocketAddr| {
             let from = match target.ip() {
                 IpAddr::V4(ip) if ip.is_loopback() => "127.0.0.1",
@@ -206,7 +256,11 @@ mod tests {
         assert_eq!(chosen(None, &[]), "172.31.0.1");
         assert_eq!(chosen(None, &["10.9.0.2"]), "10.9.0.1");
         assert_eq!(chosen(Some("172.31.0.1"), &["10.9.0.2"]), "10.9.0.1");
-        assert_eq!(chosen(Some("172.31.0.1"), &["127.0.1.1", "10.9.0.1"]), "10.9.0.1", "a shared list");
+        assert_eq!(
+            chosen(Some("172.31.0.1"), &["127.0.1.1", "10.9.0.1"]),
+            "10.9.0.1",
+            "a shared list"
+        );
         assert_eq!(chosen(Some("172.31.0.1"), &["fd00::2"]), "fd00::1");
     }
 
@@ -215,7 +269,10 @@ mod tests {
         let (here, there) = ("10.9.0.2", "172.31.0.2");
         for current in ["10.9.0.1", "172.31.0.1"] {
             assert_eq!(chosen(Some(current), &[here, there]), current);
-            assert_eq!(chosen(Some(current), &[there, here, "10.9.0.3"]), "10.9.0.1");
+            assert_eq!(
+                chosen(Some(current), &[there, here, "10.9.0.3"]),
+                "10.9.0.1"
+            );
             assert_eq!(chosen(Some(current), &[]), current, "nobody to go by");
         }
     }
@@ -223,20 +280,31 @@ mod tests {
     #[test]
     fn a_floating_seed_address_is_not_advertised_once_there_are_peers() {
         let route = |target: SocketAddr| {
-            let last = if target.ip().to_string() == "10.9.0.100" { 100 } else { 1 };
+            let last = if target.ip().to_string() == "10.9.0.100" {
+                100
+            } else {
+                1
+            };
             Some(IpAddr::from([10, 9, 0, last]))
         };
         let [seed, peer] = [[10, 9, 0, 100], [10, 9, 0, 2]].map(|ip| SocketAddr::from((ip, 7946)));
-        let advertised = |others: &[SocketAddr]| choose(Ipv4Addr::UNSPECIFIED.into(), None, others, route);
+        let advertised =
+            |others: &[SocketAddr]| choose(Ipv4Addr::UNSPECIFIED.into(), None, others, route);
         assert_eq!(advertised(&[seed]), seed.ip());
         assert_eq!(advertised(&[seed, peer]), IpAddr::from([10, 9, 0, 1]));
     }
 
     #[test]
     fn a_loopback_or_link_local_address_is_the_last_resort() {
-        assert_eq!(chosen(Some("10.9.0.1"), &["127.0.0.1", "fe80::2"]), "10.9.0.1");
+        assert_eq!(
+            chosen(Some("10.9.0.1"), &["127.0.0.1", "fe80::2"]),
+            "10.9.0.1"
+        );
         assert_eq!(chosen(None, &["127.0.0.1", "fe80::2"]), "127.0.0.1");
         assert_eq!(chosen(None, &["fe80::2"]), "172.31.0.1");
-        assert_eq!(choose(Ipv6Addr::UNSPECIFIED.into(), None, &[], |_| None).to_string(), "::1");
+        assert_eq!(
+            choose(Ipv6Addr::UNSPECIFIED.into(), None, &[], |_| None).to_string(),
+            "::1"
+        );
     }
 }

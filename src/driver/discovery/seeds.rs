@@ -88,7 +88,9 @@ impl SeedOutcome {
         match self {
             Self::Joined(node) if matches!(of, SeedOrigin::Seed(_)) => Answer::Member(node.clone()),
             Self::Joined(_) | Self::Known => Answer::NobodyElse,
-            Self::Failed(Error::Refused { code, .. }) if *code != CloseCode::LEFT.0 => Answer::Refused,
+            Self::Failed(Error::Refused { code, .. }) if *code != CloseCode::LEFT.0 => {
+                Answer::Refused
+            }
             // One address that refuses must not delay the retries of the others by its back-off.
             Self::Failed(_) | Self::InPart(_) => Answer::Silence,
         }
@@ -129,7 +131,11 @@ impl Registration {
             number
         };
         run.step(|protocol, now| protocol.add_seed(number, now));
-        Self { run: Arc::downgrade(run), number, due }
+        Self {
+            run: Arc::downgrade(run),
+            number,
+            due,
+        }
     }
 }
 
@@ -152,13 +158,17 @@ pub(in crate::driver) async fn contact(
     let mut thorough: Option<Instant> = None;
     let mut faulty_lines = Vec::new();
     let begun = clock::monotonic();
-    let Some(registration) = run.upgrade().map(|run| Registration::take(&run)) else { return };
+    let Some(registration) = run.upgrade().map(|run| Registration::take(&run)) else {
+        return;
+    };
     if let SeedOrigin::Seed(_) = seed
         && let Some(run) = run.upgrade()
     {
         run.step(|protocol, _| protocol.search_seed(registration.number)); // its first lookup may take long
     }
-    let Some(node) = run.upgrade().map(|run| run.node_id.clone()) else { return };
+    let Some(node) = run.upgrade().map(|run| run.node_id.clone()) else {
+        return;
+    };
     let mut dialler = SeedDialler::new(node, registration.number, &seed, first);
     loop {
         seed.wait_until_due(&registration.due).await;
@@ -171,19 +181,34 @@ pub(in crate::driver) async fn contact(
         if is_thorough {
             thorough = Some(now);
         }
-        let patience = if is_thorough { limits::HANDSHAKE } else { limits::ANSWER };
+        let patience = if is_thorough {
+            limits::HANDSHAKE
+        } else {
+            limits::ANSWER
+        };
         let outcome = try_seed(&alive, &seed, &mut dialler, patience).await;
         // Overdue peers do not delay the initial sync, but a lone node keeps dialling them: it may be cut off itself.
         let is_overdue = matches!(seed, SeedOrigin::Known(_))
             && (begun.elapsed() >= ABSENT_MAX || alive.peers.are_all_overdue());
-        let is_given_up =
-            is_overdue && alive.read_core(Protocol::peer_addresses).is_some_and(|live| !live.is_empty());
-        let answer = if is_overdue { Answer::NobodyElse } else { outcome.answer(&seed) };
+        let is_given_up = is_overdue
+            && alive
+                .read_core(Protocol::peer_addresses)
+                .is_some_and(|live| !live.is_empty());
+        let answer = if is_overdue {
+            Answer::NobodyElse
+        } else {
+            outcome.answer(&seed)
+        };
         alive.step(|protocol, now| protocol.seed_answered(registration.number, answer, now));
         drop(alive);
         if let SeedOutcome::Failed(error) | SeedOutcome::InPart(Some(error)) = &outcome {
-            let code = if let Error::Refused { code, .. } = error { Some(*code) } else { None };
-            let is_logged = (is_thorough || code.is_some()) && !matches!(seed, SeedOrigin::Known(_));
+            let code = if let Error::Refused { code, .. } = error {
+                Some(*code)
+            } else {
+                None
+            };
+            let is_logged =
+                (is_thorough || code.is_some()) && !matches!(seed, SeedOrigin::Known(_));
             if is_logged && let Some(times) = failures.note(code, clock::monotonic()) {
                 let seed = seed.shown();
                 tracing::warn!(
@@ -231,19 +256,27 @@ async fn log_faulty_lines(path: &Path, logged: &mut Vec<String>) {
 async fn read_seeds(path: &Path) -> Result<Vec<Result<Seed, String>>, Error> {
     let path = path.to_path_buf();
     let read = spawn_blocking(move || read_bounded(&path, SEEDS_FILE_LEN_MAX)).await;
-    read.unwrap_or_else(|_| Err(Error::NotRunning)).map(|bytes| seeds_in(&bytes))
+    read.unwrap_or_else(|_| Err(Error::NotRunning))
+        .map(|bytes| seeds_in(&bytes))
 }
 
 /// Contacts each seed once. Returns how many admitted this node, and leaves their other addresses to the background.
 pub(in crate::driver) async fn join(run: &Arc<Running>, seeds: Vec<Seed>) -> usize {
     let (first, mut outcomes) = mpsc::channel(seeds.len().max(1));
     for seed in seeds {
-        run.spawn(contact_once(Arc::clone(run), SeedOrigin::Seed(seed), first.clone()));
+        run.spawn(contact_once(
+            Arc::clone(run),
+            SeedOrigin::Seed(seed),
+            first.clone(),
+        ));
     }
     drop(first);
     let mut answered = 0;
     while let Some(outcome) = outcomes.recv().await {
-        answered += usize::from(matches!(outcome, SeedOutcome::Joined(_) | SeedOutcome::InPart(_)));
+        answered += usize::from(matches!(
+            outcome,
+            SeedOutcome::Joined(_) | SeedOutcome::InPart(_)
+        ));
     }
     answered
 }
@@ -271,7 +304,11 @@ async fn try_seed(
     patience: Duration,
 ) -> SeedOutcome {
     let is_synced = run.read_core(Protocol::is_synced) == Some(true);
-    let extent = if is_synced { LookupExtent::Sample } else { LookupExtent::All };
+    let extent = if is_synced {
+        LookupExtent::Sample
+    } else {
+        LookupExtent::All
+    };
     let found = match seed.resolve(extent, &mut dialler.log).await {
         Ok(found) => found,
         Err(error) => {
@@ -287,10 +324,15 @@ async fn try_seed(
     dialler.attempt(run, found, patience).await
 }
 
-#[cfg_attr(not(feature = "srv"), expect(unused_variables, reason = "only SRV names have targets"))]
+#[cfg_attr(
+    not(feature = "srv"),
+    expect(unused_variables, reason = "only SRV names have targets")
+)]
 async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<Found, Error> {
     #[cfg(test)]
-    if let Some(found) = crate::net::memory::current().and_then(|network| network.resolve(&shown(seed))) {
+    if let Some(found) =
+        crate::net::memory::current().and_then(|network| network.resolve(&shown(seed)))
+    {
         return Ok(found);
     }
     match seed {
@@ -298,7 +340,10 @@ async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<Found, Error> {
         Seed::Host(host, port) => {
             match timeout(RESOLVE_MAX, tokio::net::lookup_host((host.as_str(), *port))).await {
                 Ok(Ok(addresses)) => Ok(vec![addresses.map(canonical).collect()]),
-                Ok(Err(error)) => Err(unresolved(&shown(seed), &format!("it was not resolved: {error}"))),
+                Ok(Err(error)) => Err(unresolved(
+                    &shown(seed),
+                    &format!("it was not resolved: {error}"),
+                )),
                 Err(_) => Err(unresolved(&shown(seed), "it was not resolved within 30 s")),
             }
         }
@@ -322,25 +367,35 @@ async fn resolve(seed: &Seed, extent: LookupExtent) -> Result<Found, Error> {
 }
 
 fn unresolved(seed: &str, reason: &str) -> Error {
-    Error::Unreachable { address: seed.into(), reason: reason.into() }
+    Error::Unreachable {
+        address: seed.into(),
+        reason: reason.into(),
+    }
 }
 
 impl SeedOrigin {
     async fn resolve(&self, extent: LookupExtent, log: &mut SeedLog) -> Result<Found, Error> {
-        let parsed =
-            |text: &String| Seed::parse(text).map_err(|(why, _)| unresolved(&shown::bare(text), &why));
+        let parsed = |text: &String| {
+            Seed::parse(text).map_err(|(why, _)| unresolved(&shown::bare(text), &why))
+        };
         let seeds: Vec<_> = match self {
             Self::Seed(seed) => return resolve(seed, extent).await,
             Self::Known(peers) => return Ok(vec![peers.iter().copied().collect()]),
             Self::File(path) => {
-                let seed = |line: Result<_, String>| line.map_err(|fault| unresolved(&self.shown(), &fault));
+                let seed = |line: Result<_, String>| {
+                    line.map_err(|fault| unresolved(&self.shown(), &fault))
+                };
                 read_seeds(path).await?.into_iter().map(seed).collect()
             }
             Self::Source(source) => {
                 let source = Arc::clone(source);
-                let asked = spawn_blocking(move || guarded("a source of seeds", || source.seeds())).await;
+                let asked =
+                    spawn_blocking(move || guarded("a source of seeds", || source.seeds())).await;
                 // Not treated as empty: the source may know of peers.
-                let texts = asked.ok().flatten().ok_or_else(|| unresolved(&self.shown(), "it panicked"))?;
+                let texts = asked
+                    .ok()
+                    .flatten()
+                    .ok_or_else(|| unresolved(&self.shown(), "it panicked"))?;
                 texts.iter().map(parsed).collect()
             }
         };
@@ -407,7 +462,10 @@ fn shown(seed: &Seed) -> String {
         #[cfg(feature = "srv")]
         Seed::Service { name, server: None } => format!("dns+srv://{name}"),
         #[cfg(feature = "srv")]
-        Seed::Service { name, server: Some(server) } => format!("dns+srv://{server}/{name}"),
+        Seed::Service {
+            name,
+            server: Some(server),
+        } => format!("dns+srv://{server}/{name}"),
     }
 }
 

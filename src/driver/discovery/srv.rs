@@ -83,23 +83,44 @@ impl Resolver {
 
     /// The system's name servers and search domains, read again for each lookup because they change with the network.
     pub(super) async fn of_the_system() -> Self {
-        let read = spawn_blocking(|| read_bounded(Path::new("/etc/resolv.conf"), FILE_LEN_MAX)).await;
-        let bytes = read.ok().and_then(std::result::Result::ok).unwrap_or_default();
+        let read =
+            spawn_blocking(|| read_bounded(Path::new("/etc/resolv.conf"), FILE_LEN_MAX)).await;
+        let bytes = read
+            .ok()
+            .and_then(std::result::Result::ok)
+            .unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);
-        Self { search: Arc::new(SearchList::parse(&text)), ..Self::new(&servers_in(&text)) }
+        Self {
+            search: Arc::new(SearchList::parse(&text)),
+            ..Self::new(&servers_in(&text))
+        }
     }
 
     /// The addresses of up to `count` targets of a service, those of the first priority first.
-    pub(super) async fn service(&self, service: &str, count: usize) -> Result<Vec<BTreeSet<SocketAddr>>> {
-        let mut targets =
-            self.search.find(service, AfterFault::NextDomain, |name| self.targets(name)).await?;
+    pub(super) async fn service(
+        &self,
+        service: &str,
+        count: usize,
+    ) -> Result<Vec<BTreeSet<SocketAddr>>> {
+        let mut targets = self
+            .search
+            .find(service, AfterFault::NextDomain, |name| self.targets(name))
+            .await?;
         targets.retain(|target| !target.host.is_empty() && target.port > 0);
         if targets.is_empty() {
-            return Err(Error::other("its record says that there is no such service"));
+            return Err(Error::other(
+                "its record says that there is no such service",
+            ));
         }
         let mut hosts = JoinSet::new();
         let turns = Arc::new(Semaphore::new(HOSTS_MAX));
-        for Target { priority, port, host, .. } in chosen(targets, count) {
+        for Target {
+            priority,
+            port,
+            host,
+            ..
+        } in chosen(targets, count)
+        {
             let resolver = self.clone();
             let turns = Arc::clone(&turns);
             hosts.spawn(async move {
@@ -139,8 +160,11 @@ impl Resolver {
             (Err(error), Err(_)) => return Err(error),
             (v4, v6) => (v4.unwrap_or_default(), v6.unwrap_or_default()),
         };
-        let ips: Vec<_> =
-            v4.into_iter().take(ADDRESSES_MAX).chain(v6.into_iter().take(ADDRESSES_MAX)).collect();
+        let ips: Vec<_> = v4
+            .into_iter()
+            .take(ADDRESSES_MAX)
+            .chain(v6.into_iter().take(ADDRESSES_MAX))
+            .collect();
         if ips.is_empty() {
             return Err(Error::other(format!("its host {host:?} has no address")));
         }
@@ -149,17 +173,38 @@ impl Resolver {
 
     /// Maps the records of the first answer with `read`. Owner names are not checked: a CNAME may intervene, and a lying
     /// server could use the right name anyway.
-    async fn ask<T>(&self, name: &str, kind: TYPE, read: fn(&RData<'_>) -> Option<T>) -> Result<Vec<T>> {
-        self.ask_for(name, kind, |packet| packet.answers.iter().filter_map(|it| read(&it.rdata)).collect())
-            .await
+    async fn ask<T>(
+        &self,
+        name: &str,
+        kind: TYPE,
+        read: fn(&RData<'_>) -> Option<T>,
+    ) -> Result<Vec<T>> {
+        self.ask_for(name, kind, |packet| {
+            packet
+                .answers
+                .iter()
+                .filter_map(|it| read(&it.rdata))
+                .collect()
+        })
+        .await
     }
 
     /// Queries the servers in turn, and reads the first answer.
-    async fn ask_for<T>(&self, name: &str, kind: TYPE, read: impl Fn(&Packet<'_>) -> T) -> Result<T> {
-        let deadline = self.deadline.unwrap_or_else(|| clock::monotonic() + ASK_MAX);
+    async fn ask_for<T>(
+        &self,
+        name: &str,
+        kind: TYPE,
+        read: impl Fn(&Packet<'_>) -> T,
+    ) -> Result<T> {
+        let deadline = self
+            .deadline
+            .unwrap_or_else(|| clock::monotonic() + ASK_MAX);
         let query = Arc::new(Query::new(name, kind));
         let count = self.servers.len();
-        let mut unasked = (0..count).cycle().skip(self.first.load(Relaxed)).take(count);
+        let mut unasked = (0..count)
+            .cycle()
+            .skip(self.first.load(Relaxed))
+            .take(count);
         let mut asking = JoinSet::new();
         let mut faults = SmallMap::new();
         loop {
@@ -176,8 +221,15 @@ impl Resolver {
                 Ok(Some(Ok(answered))) => answered,
                 Err(_) if until < deadline => continue,
                 ended => {
-                    let kind = if ended.is_err() { ErrorKind::TimedOut } else { ErrorKind::Other };
-                    return Err(Error::new(kind, faults.into_values().collect::<Vec<_>>().join("; ")));
+                    let kind = if ended.is_err() {
+                        ErrorKind::TimedOut
+                    } else {
+                        ErrorKind::Other
+                    };
+                    return Err(Error::new(
+                        kind,
+                        faults.into_values().collect::<Vec<_>>().join("; "),
+                    ));
                 }
             };
             let server = self.servers[at];
@@ -204,7 +256,9 @@ impl Resolver {
     /// The reason why a response settles nothing, so that another server must be asked.
     fn fault_of(&self, packet: &Packet<'_>) -> Option<String> {
         match packet.rcode() {
-            RCODE::NoError if self.deadline.is_some() && packet.has_flags(PacketFlag::TRUNCATION) => {
+            RCODE::NoError
+                if self.deadline.is_some() && packet.has_flags(PacketFlag::TRUNCATION) =>
+            {
                 Some("has more records than fit one answer".into())
             }
             RCODE::NoError if is_referral(packet) => Some("does not resolve this name".into()),
@@ -216,16 +270,28 @@ impl Resolver {
 
 /// Whether an empty response only points to other servers, and so does not say that there is no record (RFC 2308 §2.2).
 fn is_referral(packet: &Packet<'_>) -> bool {
-    let has = |kind| packet.name_servers.iter().any(|record| record.rdata.type_code() == kind);
+    let has = |kind| {
+        packet
+            .name_servers
+            .iter()
+            .any(|record| record.rdata.type_code() == kind)
+    };
     let knows_name = packet.has_flags(PacketFlag::AUTHORITATIVE_ANSWER)
         || (packet.has_flags(PacketFlag::RECURSION_AVAILABLE) && !has(TYPE::NS));
     packet.answers.is_empty() && !has(TYPE::SOA) && !knows_name
 }
 
 fn target(data: &RData<'_>) -> Option<Target> {
-    let RData::SRV(record) = data else { return None };
+    let RData::SRV(record) = data else {
+        return None;
+    };
     let host = record.target.to_string().to_ascii_lowercase();
-    Some(Target { priority: record.priority, weight: record.weight, port: record.port, host })
+    Some(Target {
+        priority: record.priority,
+        weight: record.weight,
+        port: record.port,
+        host,
+    })
 }
 
 fn ip(data: &RData<'_>) -> Option<IpAddr> {
@@ -241,8 +307,13 @@ fn chosen(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Target> {
     let mut random = fastrand::Rng::with_seed(clock::entropy());
     // Each exponential draw is the smallest with a probability proportional to its rate. Weight 0 gets a small rate.
     let mut draw = |target: &Target| -random.f64().ln() / (f64::from(target.weight) + 0.01);
-    let mut drawn: Vec<_> = targets.into_iter().map(|target| (draw(&target), target)).collect();
-    drawn.cold_sort_by(|(a, one), (b, other)| one.priority.cmp(&other.priority).then(a.total_cmp(b)));
+    let mut drawn: Vec<_> = targets
+        .into_iter()
+        .map(|target| (draw(&target), target))
+        .collect();
+    drawn.cold_sort_by(|(a, one), (b, other)| {
+        one.priority.cmp(&other.priority).then(a.total_cmp(b))
+    });
     if drawn.len() > count {
         random.shuffle(&mut drawn[count - HOSTS_AT_RANDOM..]);
     }
@@ -251,8 +322,16 @@ fn chosen(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Target> {
 
 /// The name servers in a resolv.conf, or localhost if there are none.
 fn servers_in(text: &str) -> Vec<SocketAddr> {
-    let servers: Vec<_> = text.lines().filter_map(server_in).take(SERVERS_MAX).collect();
-    if servers.is_empty() { vec![(Ipv4Addr::LOCALHOST, 53).into()] } else { servers }
+    let servers: Vec<_> = text
+        .lines()
+        .filter_map(server_in)
+        .take(SERVERS_MAX)
+        .collect();
+    if servers.is_empty() {
+        vec![(Ipv4Addr::LOCALHOST, 53).into()]
+    } else {
+        servers
+    }
 }
 
 /// The name server that a line of a resolv.conf names, if any.
@@ -263,7 +342,10 @@ fn server_in(line: &str) -> Option<SocketAddr> {
     }
     let host = words.next()?;
     // Accepts numeric scope ids, but not interface names.
-    host.parse().map(|ip| SocketAddr::new(ip, 53)).or_else(|_| format!("[{host}]:53").parse()).ok()
+    host.parse()
+        .map(|ip| SocketAddr::new(ip, 53))
+        .or_else(|_| format!("[{host}]:53").parse())
+        .ok()
 }
 
 #[cfg(all(test, feature = "authority"))]

@@ -21,7 +21,9 @@ pub(in crate::driver) async fn watch(run: Weak<Running>) {
     let mut warned: Vec<(Ending, Phase)> = Vec::new();
     let mut stale = Vec::new();
     loop {
-        let Some(driver) = run.upgrade().and_then(|run| run.driver()) else { return };
+        let Some(driver) = run.upgrade().and_then(|run| run.driver()) else {
+            return;
+        };
         let now = clock::wall_now();
         let mut wait = CHECK_INTERVAL;
         if let Some(identity) = driver.identity() {

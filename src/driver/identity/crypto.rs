@@ -69,8 +69,17 @@ impl CoreCrypto for IdentityCrypto {
         self.in_force.get().identity.device().is_some()
     }
 
-    fn verify(&self, who: (&NodeId, Option<&str>), chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
-        self.in_force.get().trust.verify_claim(who, chain, message, signature)
+    fn verify(
+        &self,
+        who: (&NodeId, Option<&str>),
+        chain: &[u8],
+        message: &[u8],
+        signature: &[u8],
+    ) -> bool {
+        self.in_force
+            .get()
+            .trust
+            .verify_claim(who, chain, message, signature)
     }
 
     fn digest(&self, bytes: &[u8]) -> Bytes {
@@ -98,12 +107,19 @@ impl CoreCrypto for IdentityCrypto {
     }
 
     fn term(&self, chain: &[u8]) -> Option<ChainTerm> {
-        self.in_force.get().signer.term_of(chain).map(|(end, renew_by)| chain_term(end, renew_by))
+        self.in_force
+            .get()
+            .signer
+            .term_of(chain)
+            .map(|(end, renew_by)| chain_term(end, renew_by))
     }
 }
 
 fn chain_term(end: SystemTime, renew_by: SystemTime) -> ChainTerm {
-    ChainTerm { end_ms: proto::time::wall_ms(end), renew_by_ms: proto::time::wall_ms(renew_by) }
+    ChainTerm {
+        end_ms: proto::time::wall_ms(end),
+        renew_by_ms: proto::time::wall_ms(renew_by),
+    }
 }
 
 pub(in crate::driver) fn term_of(identity: &Identity) -> ChainTerm {

@@ -37,17 +37,22 @@ impl Running {
     fn submit(&self, usage: KeyUse, message: Vec<u8>, answer: Answer) -> bool {
         let run = self.this.clone();
         let generation = self.crypto.generation();
-        let submitted = self.crypto.in_force.get().signer.submit(usage, message, move |signed| {
-            let Some(run) = run.upgrade() else { return };
-            let _clock = run.runtime.enter(); // a test may have paused it
-            run.step(|protocol, now| {
-                // After a reload the core has asked the new key instead.
-                if run.crypto.generation() == generation {
-                    answer(protocol, run.crypto.note(signed), now);
-                }
+        let submitted = self
+            .crypto
+            .in_force
+            .get()
+            .signer
+            .submit(usage, message, move |signed| {
+                let Some(run) = run.upgrade() else { return };
+                let _clock = run.runtime.enter(); // a test may have paused it
+                run.step(|protocol, now| {
+                    // After a reload the core has asked the new key instead.
+                    if run.crypto.generation() == generation {
+                        answer(protocol, run.crypto.note(signed), now);
+                    }
+                });
+                run.note_progress();
             });
-            run.note_progress();
-        });
         let Err(fault) = submitted else { return true };
         self.crypto.note(Err(fault));
         false
@@ -63,13 +68,18 @@ impl Running {
             spawn_blocking(move || hold.recv_timeout(FIRST_CLAIM_MAX));
         }
         let answered = async {
-            while is_pending() && self.crypto.fault().is_none() && progress.changed().await.is_ok() {}
+            while is_pending() && self.crypto.fault().is_none() && progress.changed().await.is_ok()
+            {
+            }
         };
         let _ = timeout(FIRST_CLAIM_MAX, answered).await; // checked next
         if !is_pending() {
             return Ok(());
         }
-        let why = self.crypto.fault().unwrap_or_else(|| format!("no answer within {FIRST_CLAIM_MAX:?}"));
+        let why = self
+            .crypto
+            .fault()
+            .unwrap_or_else(|| format!("no answer within {FIRST_CLAIM_MAX:?}"));
         Err(Error::Identity {
             what: "signing key".into(),
             fault: format!("it did not sign this node's membership claim: {why}"),

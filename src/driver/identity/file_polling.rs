@@ -33,7 +33,12 @@ pub(in crate::driver) struct PolledFiles {
 
 impl PolledFiles {
     pub(in crate::driver) fn new() -> Self {
-        Self { secret: (clock::entropy(), clock::entropy()), settled: None, rejected: None, looks: 0 }
+        Self {
+            secret: (clock::entropy(), clock::entropy()),
+            settled: None,
+            rejected: None,
+            looks: 0,
+        }
     }
 }
 
@@ -48,12 +53,18 @@ type Reading = Result<(u128, Option<Result<Identity, Error>>), Error>;
 
 pub(in crate::driver) async fn watch(driver: Weak<Driver>, paths: FilePaths, interval: Duration) {
     loop {
-        let Some(alive) = driver.upgrade() else { return };
+        let Some(alive) = driver.upgrade() else {
+            return;
+        };
         let rule = alive.setup().config.name_rule();
         let known = lock(&alive.settings).watched.clone();
         drop(alive); // do not keep it alive while reading
-        let Some(reading) = steady(&paths, rule, &known).await else { return };
-        let Some(driver) = driver.upgrade() else { return };
+        let Some(reading) = steady(&paths, rule, &known).await else {
+            return;
+        };
+        let Some(driver) = driver.upgrade() else {
+            return;
+        };
         driver.apply_files(reading);
         drop(driver); // do not keep it alive while waiting
         sleep(interval).await;
@@ -76,7 +87,10 @@ async fn steady(paths: &FilePaths, rule: Option<NameRule>, known: &PolledFiles) 
             Ok((contents, is_steady.then(|| files.load(rule.as_ref()))))
         });
         let reading: Reading = reading.await.ok()?;
-        let seen = reading.as_ref().map(|(contents, _)| *contents).map_err(ToString::to_string);
+        let seen = reading
+            .as_ref()
+            .map(|(contents, _)| *contents)
+            .map_err(ToString::to_string);
         if last.as_ref() == Some(&seen) || seen.as_ref().ok() == settled.as_ref() {
             return Some(reading);
         }
@@ -84,7 +98,10 @@ async fn steady(paths: &FilePaths, rule: Option<NameRule>, known: &PolledFiles) 
         sleep(DEBOUNCE).await;
     }
     let source = std::io::Error::other("they keep changing");
-    Some(Err(Error::System { action: "read the identity's files", source }))
+    Some(Err(Error::System {
+        action: "read the identity's files",
+        source,
+    }))
 }
 
 impl Driver {
@@ -121,6 +138,9 @@ impl Driver {
     }
 
     fn is_given(&self, identity: &Identity) -> bool {
-        lock(&self.settings).given.as_ref().is_some_and(|given| given.holds(identity))
+        lock(&self.settings)
+            .given
+            .as_ref()
+            .is_some_and(|given| given.holds(identity))
     }
 }

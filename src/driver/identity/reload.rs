@@ -43,7 +43,10 @@ pub(in crate::driver) struct Renewals {
 
 impl Renewals {
     pub(in crate::driver) fn of(identity: Option<&Identity>) -> Self {
-        Self { lists: identity.map(list_stats).unwrap_or_default(), ..Self::default() }
+        Self {
+            lists: identity.map(list_stats).unwrap_or_default(),
+            ..Self::default()
+        }
     }
 
     /// The lists whose successors are overdue.
@@ -65,7 +68,10 @@ impl Settings {
 
     /// A list that revokes this node never comes into force, so that fact is kept apart.
     fn note_refused_lists(&mut self, refused: &Identity) {
-        let current = self.identity.clone().map(|current| current.with_lists_of(refused));
+        let current = self
+            .identity
+            .clone()
+            .map(|current| current.with_lists_of(refused));
         if let Some(revoked) = current.filter(|current| current.is_revoked(clock::wall_now())) {
             self.note_revoked(&revoked);
         }
@@ -74,7 +80,9 @@ impl Settings {
 
 fn list_stats(identity: &Identity) -> Vec<ListStats> {
     let lists = identity.lists().into_iter();
-    lists.map(|list| ListStats::new(list.number, list.entries, list.next_update)).collect()
+    lists
+        .map(|list| ListStats::new(list.number, list.entries, list.next_update))
+        .collect()
 }
 
 /// A completed reload. Logged after `settings` is unlocked, since a log subscriber may read them.
@@ -109,7 +117,11 @@ impl Driver {
     pub(crate) fn is_revoked(&self) -> bool {
         let settings = lock(&self.settings);
         let in_use = settings.identity.as_ref().map(Identity::serial);
-        let Renewals { revoked, called_revoked, .. } = &settings.renewals;
+        let Renewals {
+            revoked,
+            called_revoked,
+            ..
+        } = &settings.renewals;
         in_use.is_some() && (in_use == revoked.as_deref() || in_use == called_revoked.as_deref())
     }
 
@@ -141,11 +153,20 @@ impl Driver {
         let mut settings = lock(&self.settings);
         // An unrelated change must not restore an identity that `reload_identity` or a peer's list has replaced.
         let known = [&setup.checked.identity, &settings.given, &settings.identity];
-        let new = new.filter(|new| !known.iter().copied().flatten().any(|known| known.holds(new)));
+        let new = new.filter(|new| {
+            !known
+                .iter()
+                .copied()
+                .flatten()
+                .any(|known| known.holds(new))
+        });
         let mut change = None;
         let mut in_force = None;
         if let Some(new) = new {
-            let old = settings.identity.as_ref().map_or_else(|| "none".into(), Identity::to_string);
+            let old = settings
+                .identity
+                .as_ref()
+                .map_or_else(|| "none".into(), Identity::to_string);
             in_force = Some(self.renew(&mut settings, new.clone(), policy)?);
             change = Some(ConfigChange::new("identity", old, new.to_string()));
         } else if policy != settings.policy
@@ -164,7 +185,12 @@ impl Driver {
         Ok(change)
     }
 
-    fn renew(&self, settings: &mut Settings, new: Identity, policy: Policy) -> Result<Reloaded, Error> {
+    fn renew(
+        &self,
+        settings: &mut Settings,
+        new: Identity,
+        policy: Policy,
+    ) -> Result<Reloaded, Error> {
         if let Some(given) = &settings.given {
             new.check_successor(given)?;
         }
@@ -194,7 +220,14 @@ impl Driver {
     pub(in crate::driver) fn renewal_stats(&self, now: SystemTime) -> IdentityStats {
         let settings = lock(&self.settings);
         let end = settings.identity.as_ref().map(Identity::not_after);
-        let Renewals { taken, failed, last, lists, issuer_end, .. } = &settings.renewals;
+        let Renewals {
+            taken,
+            failed,
+            last,
+            lists,
+            issuer_end,
+            ..
+        } = &settings.renewals;
         IdentityStats {
             not_after: end,
             renew_by: settings.identity.as_ref().map(Identity::renew_by),
@@ -216,7 +249,10 @@ impl Driver {
             advice = "correct the files, and reload",
             "identity reload failed; keeping the old identity"
         );
-        self.publish_own(EventKind::IdentityReloadFailed, EventData::Reason(error.to_string()));
+        self.publish_own(
+            EventKind::IdentityReloadFailed,
+            EventData::Reason(error.to_string()),
+        );
         #[cfg(feature = "authority")]
         self.enrolment.wake();
     }
@@ -225,7 +261,10 @@ impl Driver {
     pub(super) fn learn(&self, shown: Vec<CertificateDer<'static>>) {
         let Some(run) = self.run() else { return };
         let mut settings = lock(&self.settings);
-        let Some(identity) = settings.identity.as_ref().map(|identity| identity.with_authorities(shown))
+        let Some(identity) = settings
+            .identity
+            .as_ref()
+            .map(|identity| identity.with_authorities(shown))
         else {
             return;
         };
@@ -238,10 +277,17 @@ impl Driver {
     pub(in crate::driver) fn take_saved_lists(&self, saved: &Identity) {
         let mut settings = lock(&self.settings);
         // The identity may have been reloaded meanwhile.
-        let Some(identity) = settings.identity.clone().map(|current| current.with_lists_of(saved)) else {
+        let Some(identity) = settings
+            .identity
+            .clone()
+            .map(|current| current.with_lists_of(saved))
+        else {
             return;
         };
-        if identity.check_usable(settings.policy, clock::wall_now()).is_ok() {
+        if identity
+            .check_usable(settings.policy, clock::wall_now())
+            .is_ok()
+        {
             settings.set_identity(identity);
         }
     }
@@ -252,7 +298,9 @@ impl Driver {
         let mut log = DeferredLogs::default();
         let has_state_dir = self.state_file().is_some();
         let mut settings = lock(&self.settings);
-        let Some(current) = &settings.identity else { return };
+        let Some(current) = &settings.identity else {
+            return;
+        };
         let (judged, failure) = match current.with_list_of_peer(&list.bytes, &list.age) {
             ListOutcome::Known => (ListVerdict::Known, None),
             ListOutcome::Bad(error) => {
@@ -318,7 +366,10 @@ pub(in crate::driver) async fn take_authorities(driver: Weak<Driver>, shown: Arc
 }
 
 /// Verifies peers' revocation lists one at a time, on the blocking pool because a long list is slow.
-pub(in crate::driver) async fn judge_lists(driver: Weak<Driver>, mut lists: mpsc::Receiver<(NodeId, List)>) {
+pub(in crate::driver) async fn judge_lists(
+    driver: Weak<Driver>,
+    mut lists: mpsc::Receiver<(NodeId, List)>,
+) {
     while let Some((from, list)) = lists.recv().await {
         let driver = driver.clone();
         let judging = spawn_blocking(move || {
@@ -338,10 +389,16 @@ pub(in crate::driver) fn lists_of(identity: &Identity) -> Vec<List> {
     let lists = identity.lists();
     let mut announced = Vec::new();
     for list in &lists {
-        let others = lists.iter().filter(|other| other.is_plain && other.issuer == list.issuer);
+        let others = lists
+            .iter()
+            .filter(|other| other.is_plain && other.issuer == list.issuer);
         let is_newest = others.max_by_key(|other| &other.age) == Some(list);
-        let under =
-            |issuer, is_alias| List { issuer, age: list.age.clone(), bytes: list.der.clone(), is_alias };
+        let under = |issuer, is_alias| List {
+            issuer,
+            age: list.age.clone(),
+            bytes: list.der.clone(),
+            is_alias,
+        };
         announced.push(under(list.part, is_newest));
         if is_newest {
             announced.push(under(list.issuer, false));

@@ -85,12 +85,19 @@ impl Driver {
             return; // the start in progress spawns them
         }
         let wanted = self.setup().background();
-        for (_, task) in background.running.extract_if(.., |(kind, _)| !wanted.contains(kind)) {
+        for (_, task) in background
+            .running
+            .extract_if(.., |(kind, _)| !wanted.contains(kind))
+        {
             task.abort();
         }
         let (first, _) = mpsc::channel(1); // nobody waits for it
         for kind in wanted {
-            if !background.running.iter().any(|(running, _)| *running == kind) {
+            if !background
+                .running
+                .iter()
+                .any(|(running, _)| *running == kind)
+            {
                 let task = self.begin(run, &kind, &first);
                 background.running.push((kind, task));
             }

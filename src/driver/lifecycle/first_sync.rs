@@ -8,7 +8,8 @@ use std::{
 use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
 
 use crate::driver::{
-    Driver, ParticipantDuty, TableInput, core_clock, delivery::providers::Providers, running::Running,
+    Driver, ParticipantDuty, TableInput, core_clock, delivery::providers::Providers,
+    running::Running,
 };
 
 /// How long the first sync waits for providers to apply the state.

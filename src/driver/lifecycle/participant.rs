@@ -15,7 +15,10 @@ pub(crate) enum ParticipantDuty {
     /// Send the peers all that they lack. The participant limits the time.
     Flush,
     /// Reply with the whole state, for the next process.
-    #[cfg_attr(not(unix), allow(dead_code, reason = "a hand-over needs a Unix socket"))]
+    #[cfg_attr(
+        not(unix),
+        allow(dead_code, reason = "a hand-over needs a Unix socket")
+    )]
     Export,
     /// Take the state of the previous process.
     Import(Vec<u8>),
@@ -44,7 +47,10 @@ impl Driver {
     }
 
     /// The result is ready once the duty is done, and at once if the node has no participant.
-    pub(in crate::driver) fn ask_participant(&self, duty: ParticipantDuty) -> oneshot::Receiver<Vec<u8>> {
+    pub(in crate::driver) fn ask_participant(
+        &self,
+        duty: ParticipantDuty,
+    ) -> oneshot::Receiver<Vec<u8>> {
         let (reply, replied) = oneshot::channel();
         let mut link = lock(&self.participant);
         if let Some(duties) = link.duties.as_ref().filter(|duties| !duties.is_closed()) {

@@ -28,7 +28,11 @@ struct Switch {
 }
 
 const SWITCHES: [Switch; 4] = [
-    Switch { key: "sync-health", types: &[StateType::HEALTH], get: |config| &mut config.sync_health },
+    Switch {
+        key: "sync-health",
+        types: &[StateType::HEALTH],
+        get: |config| &mut config.sync_health,
+    },
     Switch {
         key: "sync-circuit-breaker",
         types: &[StateType::CIRCUIT_BREAKER],
@@ -63,9 +67,22 @@ impl Setup {
     /// Makes paths absolute, since a daemonising program may change its directory.
     pub(in crate::driver) fn new(mut config: Config, checked: Checked) -> Self {
         config.zone.clone_from(&checked.zone);
-        let Config { seeds_file, state_dir, token_file, tls, .. } = &mut config;
-        let paths =
-            [seeds_file, state_dir, token_file, &mut tls.ca, &mut tls.cert, &mut tls.key, &mut tls.crl];
+        let Config {
+            seeds_file,
+            state_dir,
+            token_file,
+            tls,
+            ..
+        } = &mut config;
+        let paths = [
+            seeds_file,
+            state_dir,
+            token_file,
+            &mut tls.ca,
+            &mut tls.cert,
+            &mut tls.key,
+            &mut tls.crl,
+        ];
         for path in paths.into_iter().flatten() {
             if let Ok(absolute) = std::path::absolute(&*path) {
                 *path = absolute;
@@ -93,7 +110,11 @@ impl Driver {
         let _guard = lock(&self.updating);
         let mut changes = self.config().changes_to(config);
         if matches!(self.status(), Status::Starting | Status::Running) {
-            let fixed: Vec<_> = changes.iter().filter(|change| change.needs_restart()).cloned().collect();
+            let fixed: Vec<_> = changes
+                .iter()
+                .filter(|change| change.needs_restart())
+                .cloned()
+                .collect();
             if !fixed.is_empty() {
                 return Err(Error::NeedsRestart { changes: fixed });
             }
@@ -112,7 +133,11 @@ impl Driver {
         self.lifecycle.note_enabled(setup.config.enabled);
         self.batch_len.store(setup.config.max_batch_size, SeqCst);
         if let Some(run) = self.run() {
-            run.reconfigure(&self.protocol_config(run.cluster.clone(), run.advertised(), run.epoch));
+            run.reconfigure(&self.protocol_config(
+                run.cluster.clone(),
+                run.advertised(),
+                run.epoch,
+            ));
             self.update_background(&run);
         }
         self.put_tags(setup.config.tags.clone());
@@ -135,7 +160,10 @@ impl Driver {
     /// Refuses a change of node id: providers and tables depend on it.
     fn check_name(&self, config: &Config, checked: &Checked) -> Result<(), Error> {
         let names_none = checked.enrolment.is_none()
-            && checked.identity.as_ref().is_none_or(|identity| identity.node_id().is_none());
+            && checked
+                .identity
+                .as_ref()
+                .is_none_or(|identity| identity.node_id().is_none());
         if checked.node_id == self.node_id || config.has_no_name() && names_none {
             return Ok(());
         }
@@ -145,7 +173,9 @@ impl Driver {
             format!("this handle is {}, and its id cannot change", self.node_id),
             "make a Cluster for each node",
         );
-        Err(Error::Config { faults: vec![fault] })
+        Err(Error::Config {
+            faults: vec![fault],
+        })
     }
 
     /// The given configuration with all later changes applied.
@@ -153,7 +183,8 @@ impl Driver {
         let settings = lock(&self.settings);
         let mut config = self.setup().config.clone();
         for switch in &SWITCHES {
-            *(switch.get)(&mut config) = !switch.types.iter().any(|of| read(&self.off).contains(of));
+            *(switch.get)(&mut config) =
+                !switch.types.iter().any(|of| read(&self.off).contains(of));
         }
         config.tags.clone_from(&settings.tags);
         config.identity = config.identity.and(settings.identity.clone());
@@ -196,9 +227,16 @@ impl Driver {
                 Sign::Claims if config.sign_types.is_empty() => Signed::None,
                 Sign::Claims => Signed::Types(config.sign_types.iter().cloned().collect()),
             },
-            roles: RoleRules { mode: config.roles, further: config.guard_types.iter().cloned().collect() },
+            roles: RoleRules {
+                mode: config.roles,
+                further: config.guard_types.iter().cloned().collect(),
+            },
         };
-        if config.fast_detection { settings.detecting_fast() } else { settings }
+        if config.fast_detection {
+            settings.detecting_fast()
+        } else {
+            settings
+        }
     }
 
     /// The configuration key that switches a type off here, if it is off.
@@ -207,13 +245,20 @@ impl Driver {
         if off.is_empty() || !off.contains(state_type) {
             return None;
         }
-        SWITCHES.iter().find(|switch| switch.types.contains(state_type)).map(|switch| switch.key)
+        SWITCHES
+            .iter()
+            .find(|switch| switch.types.contains(state_type))
+            .map(|switch| switch.key)
     }
 
     /// Turns the sharing of a built-in type on or off. Returns whether that is a change.
     pub(crate) fn set_sync(&self, state_type: &StateType, on: bool) -> Result<bool, Error> {
-        let switch = SWITCHES.iter().find(|switch| switch.types.first() == Some(state_type));
-        let switch = switch.ok_or_else(|| Error::NotSwitchable { state_type: state_type.to_string() })?;
+        let switch = SWITCHES
+            .iter()
+            .find(|switch| switch.types.first() == Some(state_type));
+        let switch = switch.ok_or_else(|| Error::NotSwitchable {
+            state_type: state_type.to_string(),
+        })?;
         let _guard = lock(&self.updating);
         Ok(self.switch(switch, on))
     }
@@ -234,12 +279,17 @@ impl Driver {
             // Page by page, so that a million records do not hold up the protocol.
             let mut next = (!on).then_some(0);
             while let Some(first) = next {
-                next = self.command(|protocol, now| protocol.drop_page(of, first, now)).flatten();
+                next = self
+                    .command(|protocol, now| protocol.drop_page(of, first, now))
+                    .flatten();
             }
         }
         self.publish_own(
             EventKind::SyncSwitched,
-            EventData::Switched { state_type: state_type.to_string(), on },
+            EventData::Switched {
+                state_type: state_type.to_string(),
+                on,
+            },
         );
         if on {
             self.providers.offer_if(|of| switch.types.contains(of));

@@ -41,9 +41,13 @@ mod tests {
 
     #[test]
     fn a_runtime_without_time_or_sockets_is_none() {
-        let ask = |runtime: &mut Builder| runtime.build().unwrap().block_on(async { check().is_ok() });
+        let ask =
+            |runtime: &mut Builder| runtime.build().unwrap().block_on(async { check().is_ok() });
         assert!(ask(Builder::new_current_thread().enable_all()));
-        for runtime in [&mut Builder::new_current_thread(), &mut Builder::new_multi_thread()] {
+        for runtime in [
+            &mut Builder::new_current_thread(),
+            &mut Builder::new_multi_thread(),
+        ] {
             assert!(!ask(runtime.enable_io()) && !ask(runtime) && check().is_err());
         }
         assert!(!ask(Builder::new_current_thread().enable_time()));

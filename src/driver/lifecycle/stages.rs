@@ -58,7 +58,10 @@ impl Stage {
     }
 }
 
-#[cfg_attr(not(unix), allow(dead_code, reason = "a hand-over needs a Unix socket"))]
+#[cfg_attr(
+    not(unix),
+    allow(dead_code, reason = "a hand-over needs a Unix socket")
+)]
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum HandOver {
     #[default]
@@ -94,7 +97,10 @@ impl Lifecycle {
         match stage.status {
             _ if is_taken_back && stage.hand_over != HandOver::InProgress => StartClaim::Refused,
             Status::Stopped => {
-                *stage = Stage { run_id: stage.run_id + 1, ..Stage::default() };
+                *stage = Stage {
+                    run_id: stage.run_id + 1,
+                    ..Stage::default()
+                };
                 self.enter(&mut stage, Status::Starting);
                 self.is_handed_over.send_replace(false);
                 StartClaim::Granted(stage.run_id)
@@ -126,7 +132,10 @@ impl Lifecycle {
             Status::Stopping | Status::Stopped => StopDuty::Wait,
             Status::Starting | Status::Running => {
                 self.enter(&mut stage, Status::Stopping);
-                stage.run.clone().map_or(StopDuty::CancelStart, StopDuty::Leave)
+                stage
+                    .run
+                    .clone()
+                    .map_or(StopDuty::CancelStart, StopDuty::Leave)
             }
         };
         (stage.run_id, duty)
@@ -197,8 +206,14 @@ impl Lifecycle {
     }
 
     fn publish_members(&self, stage: &Stage) {
-        let members = stage.readable().map(|_| Arc::clone(&stage.members)).unwrap_or_default();
-        let snapshot = MemberSnapshot { members, jobs: stage.jobs() };
+        let members = stage
+            .readable()
+            .map(|_| Arc::clone(&stage.members))
+            .unwrap_or_default();
+        let snapshot = MemberSnapshot {
+            members,
+            jobs: stage.jobs(),
+        };
         let has_changed = *self.members.borrow() != snapshot;
         if has_changed {
             self.members.send_replace(snapshot);
@@ -224,7 +239,11 @@ impl Lifecycle {
     /// The run that accepts commands.
     pub(in crate::driver) fn running(&self) -> Option<Arc<Running>> {
         let stage = lock(&self.stage);
-        if stage.status == Status::Running { stage.run.clone() } else { None }
+        if stage.status == Status::Running {
+            stage.run.clone()
+        } else {
+            None
+        }
     }
 
     /// The run that answers reads, which it also does between a hand-over and the stop.
@@ -234,12 +253,17 @@ impl Lifecycle {
 
     /// Waits until the run is stopping or has ended.
     pub(in crate::driver) async fn stopping(&self, run_id: u64) {
-        let is_over = |now: &(u64, _)| now.0 != run_id || matches!(now.1, Status::Stopping | Status::Stopped);
+        let is_over =
+            |now: &(u64, _)| now.0 != run_id || matches!(now.1, Status::Stopping | Status::Stopped);
         let _ = self.progress.subscribe().wait_for(is_over).await; // `self` owns the sender
     }
 
     pub(in crate::driver) async fn ended(&self, run_id: u64) {
-        let _ = self.progress.subscribe().wait_for(|now| now.0 != run_id || now.1 == Status::Stopped).await;
+        let _ = self
+            .progress
+            .subscribe()
+            .wait_for(|now| now.0 != run_id || now.1 == Status::Stopped)
+            .await;
     }
 }
 
@@ -269,7 +293,11 @@ impl Lifecycle {
     }
 
     pub(super) async fn handed_over(&self) {
-        let _ = self.is_handed_over.subscribe().wait_for(|is_so| *is_so).await; // `self` owns the sender
+        let _ = self
+            .is_handed_over
+            .subscribe()
+            .wait_for(|is_so| *is_so)
+            .await; // `self` owns the sender
     }
 
     pub(super) fn is_stop_waiting(&self) -> bool {

@@ -38,7 +38,9 @@ impl Driver {
             return Ok(None);
         }
         let is_inherited = initial.is_some();
-        let is_taken_back = initial.as_ref().is_some_and(|initial| initial.is_taken_back);
+        let is_taken_back = initial
+            .as_ref()
+            .is_some_and(|initial| initial.is_taken_back);
         let run_id = loop {
             match self.lifecycle.begin_start(is_taken_back) {
                 StartClaim::Granted(run_id) => break run_id,
@@ -46,7 +48,11 @@ impl Driver {
                 StartClaim::After(run_id) => self.lifecycle.ended(run_id).await,
             }
         };
-        let mut attempt = Attempt { driver: self, run_id, is_complete: false };
+        let mut attempt = Attempt {
+            driver: self,
+            run_id,
+            is_complete: false,
+        };
         self.announce(Transition::Start(runtime.as_ref()));
         // A disk, a name server or an issuer that does not answer must not hold up a stop.
         let initial = async {
@@ -58,7 +64,13 @@ impl Driver {
                 None => self.initial_state().await,
             })
         };
-        let InitialState { saved, fault, advertised, port, .. } = tokio::select! {
+        let InitialState {
+            saved,
+            fault,
+            advertised,
+            port,
+            ..
+        } = tokio::select! {
             () = self.lifecycle.stopping(run_id) => return Err(Error::StoppedWhileStarting),
             initial = initial => initial?,
         };
@@ -89,7 +101,9 @@ impl Driver {
         #[cfg(feature = "authority")]
         self.watch_enrolment(&run, saved.summary.epoch == 0);
         #[cfg(feature = "metrics")]
-        run.spawn(crate::driver::monitoring::metrics_report::report_periodically(Arc::downgrade(self)));
+        run.spawn(
+            crate::driver::monitoring::metrics_report::report_periodically(Arc::downgrade(self)),
+        );
         self.providers.offer_if(|_| true);
         let fallback = saved.fallback(is_inherited);
         run.saving.was_whole.store(fallback.is_some(), SeqCst);
@@ -109,7 +123,10 @@ impl Driver {
         }
         #[cfg(feature = "metrics")]
         self.report_metrics(); // shows the new status
-        Ok(Some(Started { node_id: self.node_id(), address }))
+        Ok(Some(Started {
+            node_id: self.node_id(),
+            address,
+        }))
     }
 
     /// Returns the identity to start with, and an epoch greater than every earlier one.
@@ -124,7 +141,11 @@ impl Driver {
         // An epoch far in the future came from a wrong clock, and peers would refuse it.
         let now = proto::time::wall_ms(clock::wall_now());
         let is_usable = |epoch: &u64| *epoch <= now.saturating_add(proto::AHEAD_MAX_MS);
-        let last = [settings.last_epoch, remembered].into_iter().filter(is_usable).max().unwrap_or(0);
+        let last = [settings.last_epoch, remembered]
+            .into_iter()
+            .filter(is_usable)
+            .max()
+            .unwrap_or(0);
         // Random, because the file may be an old one, from which another run has started. The two would share dots.
         let step = fastrand::Rng::with_seed(clock::entropy()).u64(1..=proto::EPOCH_STEP_MAX_MS);
         let is_from_file = last > settings.last_epoch && last >= now;

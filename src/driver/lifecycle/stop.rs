@@ -91,16 +91,18 @@ impl Driver {
             drop(alive);
         });
         let driver = Arc::clone(self);
-        let thread = std::thread::Builder::new().name("phalanx-stop".into()).spawn(move || {
-            let _ = gone.recv_timeout(STOP_MAX); // ends when the sender does
-            // A writer of the state file finishes first or finds the run ended: the file never changes after a stop.
-            let writing = state_file::lock_within(&driver.writing, QUIESCE_MAX);
-            run.kill();
-            drop(writing);
-            let removals = driver.providers.rest(QUIESCE_MAX);
-            lock(&driver.last_seen).extend(removals);
-            driver.end(run_id);
-        });
+        let thread = std::thread::Builder::new()
+            .name("phalanx-stop".into())
+            .spawn(move || {
+                let _ = gone.recv_timeout(STOP_MAX); // ends when the sender does
+                // A writer of the state file finishes first or finds the run ended: the file never changes after a stop.
+                let writing = state_file::lock_within(&driver.writing, QUIESCE_MAX);
+                run.kill();
+                drop(writing);
+                let removals = driver.providers.rest(QUIESCE_MAX);
+                lock(&driver.last_seen).extend(removals);
+                driver.end(run_id);
+            });
         if let Err(error) = thread {
             tracing::warn!(
                 target: "phalanx::driver",

@@ -71,13 +71,21 @@ impl Predecessor {
         bind: SocketAddr,
     ) -> io::Result<Option<(Self, SavedState, u16)>> {
         let stream = match UnixStream::connect(socket) {
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::NotFound | ErrorKind::ConnectionRefused
+                ) =>
+            {
                 return Ok(None);
             }
             stream => stream?,
         };
         let mut old = Self(with_timeouts(of_trusted_listener(stream, socket)?)?);
-        write_line(&mut old.0, &format!("{GREETING} {cluster} {node} {}", bind.port()))?;
+        write_line(
+            &mut old.0,
+            &format!("{GREETING} {cluster} {node} {}", bind.port()),
+        )?;
         let answer = read_line(&mut old.0)?;
         let (length, port) = match answer.split(' ').collect::<Vec<_>>()[..] {
             ["state", length, port] => (length.parse().ok(), port.parse().ok()),
@@ -159,7 +167,10 @@ fn read_line(from: &mut BufReader<UnixStream>) -> io::Result<String> {
     from.by_ref().take(LINE_LEN_MAX).read_line(&mut line)?;
     match line.pop() {
         Some('\n') => Ok(line),
-        _ => Err(io::Error::new(ErrorKind::UnexpectedEof, "the other process is gone")),
+        _ => Err(io::Error::new(
+            ErrorKind::UnexpectedEof,
+            "the other process is gone",
+        )),
     }
 }
 
@@ -168,7 +179,10 @@ fn expect(from: &mut BufReader<UnixStream>, word: &str) -> io::Result<()> {
     if heard == word {
         Ok(())
     } else {
-        Err(io::Error::other(format!("{:?} in place of {word}", one_line(&heard))))
+        Err(io::Error::other(format!(
+            "{:?} in place of {word}",
+            one_line(&heard)
+        )))
     }
 }
 
@@ -203,7 +217,12 @@ impl UpgradeSocket {
         };
         files::set_mode(path, 0o600)?;
         let user = fs::symlink_metadata(path)?.uid();
-        Ok(Self { listener, path: path.into(), is_passed_on: Arc::default(), user })
+        Ok(Self {
+            listener,
+            path: path.into(),
+            is_passed_on: Arc::default(),
+            user,
+        })
     }
 
     /// Accepts the next connection from this user or root.
@@ -247,12 +266,16 @@ impl Drop for UpgradeSocket {
 async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: Weak<Driver>) {
     loop {
         let stream = listener.next().await;
-        let Some((run, driver)) = run.upgrade().zip(driver.upgrade()) else { return };
+        let Some((run, driver)) = run.upgrade().zip(driver.upgrade()) else {
+            return;
+        };
         let socket = listener.path.clone();
         let is_passed_on = Arc::clone(&listener.is_passed_on);
         // On a thread, because this task ends with the run.
         let thread = std::thread::Builder::new().name("phalanx-upgrade".into());
-        if let Err(error) = thread.spawn(move || driver.hand_over(&run, stream, socket, &is_passed_on)) {
+        if let Err(error) =
+            thread.spawn(move || driver.hand_over(&run, stream, socket, &is_passed_on))
+        {
             tracing::warn!(
                 target: "phalanx::driver::upgrade",
                 error = %OneLine(&error),
@@ -272,7 +295,10 @@ impl Driver {
         Box::pin(self.start_or_take_over(socket))
     }
 
-    async fn start_or_take_over(self: &Arc<Self>, socket: PathBuf) -> Result<Option<Started>, Error> {
+    async fn start_or_take_over(
+        self: &Arc<Self>,
+        socket: PathBuf,
+    ) -> Result<Option<Started>, Error> {
         use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 
         let socket = std::path::absolute(&socket).unwrap_or(socket);
@@ -280,24 +306,44 @@ impl Driver {
             return self.start().await;
         }
         runtime_check::check()?;
-        let system =
-            |source| Error::System { action: "take the node over from the process that runs it", source };
+        let system = |source| Error::System {
+            action: "take the node over from the process that runs it",
+            source,
+        };
         // Resolve first: a slow name server must not prolong the gap between the two processes.
         let advertised = self.advertised_ip().await;
-        let cluster = self.identity().map(|identity| identity.cluster_name().to_owned());
+        let cluster = self
+            .identity()
+            .map(|identity| identity.cluster_name().to_owned());
         let node = self.node_id();
         let at = socket.clone();
         let bind = self.setup().config.bound();
-        let asking = spawn_blocking(move || Predecessor::ask(&at, &cluster.unwrap_or_default(), &node, bind));
-        let asked = match asking.await.map_err(io::Error::other).and_then(|asked| asked) {
+        let asking = spawn_blocking(move || {
+            Predecessor::ask(&at, &cluster.unwrap_or_default(), &node, bind)
+        });
+        let asked = match asking
+            .await
+            .map_err(io::Error::other)
+            .and_then(|asked| asked)
+        {
             // The old process has exited. If not, it still has the port and the id, and the start fails.
-            Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => None,
+            Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {
+                None
+            }
             asked => asked.map_err(system)?,
         };
         let (old, initial) = match asked {
             Some((old, saved, port)) => {
                 let port = Some(port);
-                (Some(old), Some(InitialState { saved, advertised, port, ..InitialState::default() }))
+                (
+                    Some(old),
+                    Some(InitialState {
+                        saved,
+                        advertised,
+                        port,
+                        ..InitialState::default()
+                    }),
+                )
             }
             None => (None, None),
         };
@@ -305,7 +351,9 @@ impl Driver {
         if let Some(old) = old
             && let Ok(Some(exported)) = spawn_blocking(|| old.let_go()).await
         {
-            let _ = self.ask_participant(ParticipantDuty::Import(exported)).await;
+            let _ = self
+                .ask_participant(ParticipantDuty::Import(exported))
+                .await;
         }
         Ok(started)
     }
@@ -319,12 +367,19 @@ impl Driver {
         socket: PathBuf,
         initial: Option<InitialState>,
     ) -> Result<Option<Started>, Error> {
-        let listener = UpgradeSocket::open(&socket, initial.is_some())
-            .map_err(|source| Error::System { action: "listen on the upgrade socket", source })?;
+        let listener =
+            UpgradeSocket::open(&socket, initial.is_some()).map_err(|source| Error::System {
+                action: "listen on the upgrade socket",
+                source,
+            })?;
         self.announce(Transition::TakeOver(&socket));
         let started = self.start_with(initial).await?;
         if let Some(run) = self.run() {
-            run.spawn(accept_successors(listener, Arc::downgrade(&run), Arc::downgrade(self)));
+            run.spawn(accept_successors(
+                listener,
+                Arc::downgrade(&run),
+                Arc::downgrade(self),
+            ));
         }
         Ok(started)
     }
@@ -336,8 +391,12 @@ impl Driver {
         socket: PathBuf,
         is_passed_on: &AtomicBool,
     ) {
-        let Ok(mut next) = with_timeouts(stream) else { return };
-        let Ok(request) = read_line(&mut next) else { return };
+        let Ok(mut next) = with_timeouts(stream) else {
+            return;
+        };
+        let Ok(request) = read_line(&mut next) else {
+            return;
+        };
         let port = match self.accept_request(&request, run) {
             Ok(port) => port,
             Err(reason) => {
@@ -372,12 +431,17 @@ impl Driver {
     fn accept_request(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
         let port = self.wanted_port(request, run)?;
         let has_begun = self.lifecycle.begin_hand_over(run.run_id);
-        if has_begun { Ok(port) } else { Err("the node is stopping") }
+        if has_begun {
+            Ok(port)
+        } else {
+            Err("the node is stopping")
+        }
     }
 
     fn wanted_port(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
-        let asked =
-            request.strip_prefix(GREETING).map(|rest| rest.split_ascii_whitespace().collect::<Vec<_>>());
+        let asked = request
+            .strip_prefix(GREETING)
+            .map(|rest| rest.split_ascii_whitespace().collect::<Vec<_>>());
         match asked.as_deref() {
             Some([cluster, node, port])
                 if *cluster == run.cluster.as_str() && *node == self.node_id.as_str() =>
@@ -390,7 +454,12 @@ impl Driver {
     }
 
     /// Sends the state and releases the port. Returns once the new process serves.
-    fn pass_on(&self, run: &Running, next: &mut BufReader<UnixStream>, wanted: u16) -> io::Result<()> {
+    fn pass_on(
+        &self,
+        run: &Running,
+        next: &mut BufReader<UnixStream>,
+        wanted: u16,
+    ) -> io::Result<()> {
         run.step(Protocol::announce_hand_over);
         run.seal(); // so that the state contains every accepted write
         let state = state_file::state_of(run)?;
@@ -406,7 +475,10 @@ impl Driver {
         write_line(next, "yours")?;
         expect(next, "serving")?;
         run.retire(true); // peers know the new address by now
-        if let Ok(exported) = self.ask_participant(ParticipantDuty::Export).blocking_recv() {
+        if let Ok(exported) = self
+            .ask_participant(ParticipantDuty::Export)
+            .blocking_recv()
+        {
             let _ = next.get_mut().write_all(&exported); // an earlier release has closed the stream
         }
         Ok(())
@@ -418,7 +490,9 @@ impl Driver {
             self.close_down(run.run_id, Arc::clone(run)); // it can still announce a leave
             return;
         }
-        let saved = state_file::state_of(run).ok().and_then(|state| state_file::parse(&state.into()).ok());
+        let saved = state_file::state_of(run)
+            .ok()
+            .and_then(|state| state_file::parse(&state.into()).ok());
         let initial = InitialState {
             saved: saved.unwrap_or_default(),
             fault: None,

@@ -19,10 +19,14 @@ impl DecisionLog {
     /// Logs a decision, unless the same was logged recently. The caller holds no lock.
     pub(in crate::driver) fn note(&self, node: &NodeId, decision: CoreDecision) {
         let repeats = match decision {
-            CoreDecision::HandoffRepeated { .. } | CoreDecision::HandoffGivenUp { .. } => &self.handoffs,
+            CoreDecision::HandoffRepeated { .. } | CoreDecision::HandoffGivenUp { .. } => {
+                &self.handoffs
+            }
             CoreDecision::OrderRefused { .. } => &self.orders,
         };
-        let Some(times) = lock(repeats).note(decision.clone(), clock::monotonic()) else { return };
+        let Some(times) = lock(repeats).note(decision.clone(), clock::monotonic()) else {
+            return;
+        };
         match decision {
             CoreDecision::HandoffRepeated { relay, next, why } => tracing::debug!(
                 target: "phalanx::state",
@@ -41,7 +45,13 @@ impl DecisionLog {
                 times,
                 "a hand-off of updates is left to gossip and push-pull"
             ),
-            CoreDecision::OrderRefused { peer, writer, state_type, key, why } => tracing::debug!(
+            CoreDecision::OrderRefused {
+                peer,
+                writer,
+                state_type,
+                key,
+                why,
+            } => tracing::debug!(
                 target: "phalanx::state",
                 %node,
                 %peer,

@@ -7,8 +7,8 @@ use tracing::{Span, field::display};
 
 use crate::proto::output::OrderNews;
 use crate::{
-    ClusterEvent, EventData, EventKind, NodeId, NodeInfo, ProbeOutcome, ReviewedOrder, SyncableState,
-    types::error::OneLine,
+    ClusterEvent, EventData, EventKind, NodeId, NodeInfo, ProbeOutcome, ReviewedOrder,
+    SyncableState, types::error::OneLine,
 };
 
 /// Logs a probe that has ended.
@@ -31,7 +31,10 @@ pub(in crate::driver) fn event(node: &NodeId, event: &ClusterEvent) {
     // These have their own, more detailed log lines.
     use EventKind::{ClusterHandedOver, ClusterStarted, ClusterStopped};
 
-    if matches!(event.kind, ClusterStarted | ClusterStopped | ClusterHandedOver) {
+    if matches!(
+        event.kind,
+        ClusterStarted | ClusterStopped | ClusterHandedOver
+    ) {
         return;
     }
     let peer = event.node_id.as_ref().map(display);
@@ -68,7 +71,13 @@ pub(in crate::driver) fn wrong_clock(node: &NodeId, peer: &NodeId, by: Duration,
 
 pub(in crate::driver) fn orders(node: &NodeId, news: &OrderNews) {
     match news {
-        OrderNews::Adopted(ReviewedOrder { state_type, key, writer, deleted, .. }) => {
+        OrderNews::Adopted(ReviewedOrder {
+            state_type,
+            key,
+            writer,
+            deleted,
+            ..
+        }) => {
             tracing::info!(
                 target: "phalanx::driver::log",
                 %node,
@@ -79,7 +88,12 @@ pub(in crate::driver) fn orders(node: &NodeId, news: &OrderNews) {
                 "an order was adopted"
             );
         }
-        OrderNews::Dropped(SyncableState { state_type, key, source_node: writer, .. }) => {
+        OrderNews::Dropped(SyncableState {
+            state_type,
+            key,
+            source_node: writer,
+            ..
+        }) => {
             tracing::warn!(
                 target: "phalanx::driver::log",
                 %node,

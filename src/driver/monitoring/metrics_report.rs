@@ -45,7 +45,10 @@ struct Peaks {
 
 impl Peaks {
     fn begin(&mut self, now: Instant) {
-        if self.begun.is_none_or(|begun| now.saturating_duration_since(begun) >= SHOWN) {
+        if self
+            .begun
+            .is_none_or(|begun| now.saturating_duration_since(begun) >= SHOWN)
+        {
             self.begun = Some(now);
             self.before = std::mem::take(&mut self.now);
         }
@@ -56,7 +59,11 @@ impl Peaks {
         let peak = self.now.entry(name).or_default();
         *peak = length.max(most).max(*peak);
         let longest = self.before.get(name).copied().unwrap_or(0).max(*peak);
-        Queue { name, length, longest }
+        Queue {
+            name,
+            length,
+            longest,
+        }
     }
 }
 
@@ -85,7 +92,10 @@ impl Driver {
         });
         let mut levels = levels.unwrap_or_default();
         levels.unreadable = self.map_queues().unreadable();
-        levels.connections = self.run().and_then(|run| run.transport()).map_or(0, |net| net.connections());
+        levels.connections = self
+            .run()
+            .and_then(|run| run.transport())
+            .map_or(0, |net| net.connections());
         let Reported { report, peaks, .. } = &mut *reported;
         peaks.begin(clock::monotonic());
         for queue in self.queues() {
@@ -122,7 +132,11 @@ mod tests {
             peaks.note(("pings", length, most)).longest
         };
         assert_eq!(longest(0, 1, 0), 1);
-        assert_eq!(longest(59, 0, 700), 700, "it was over before anybody looked");
+        assert_eq!(
+            longest(59, 0, 700),
+            700,
+            "it was over before anybody looked"
+        );
         assert_eq!((longest(60, 2, 3), longest(119, 0, 0)), (700, 700));
         assert_eq!((longest(120, 0, 0), longest(180, 0, 0)), (3, 0));
     }

@@ -10,7 +10,12 @@ impl Driver {
     pub(crate) fn stats(&self) -> Stats {
         let read = self.read_core(|protocol| {
             let lost: BTreeSet<_> = protocol.lost_zones().cloned().collect();
-            (protocol.nodes(), lost, protocol.counters(), protocol.seen_elsewhere())
+            (
+                protocol.nodes(),
+                lost,
+                protocol.counters(),
+                protocol.seen_elsewhere(),
+            )
         });
         let (nodes, lost, counters, seen_at) = read.unwrap_or_default();
         let count = |status| nodes.values().filter(|node| node.status == status).count();
@@ -37,7 +42,10 @@ impl Driver {
             config,
             providers,
             identity: self.renewal_stats(clock::wall_now()),
-            net: self.run().and_then(|run| Some(run.transport()?.counters())).unwrap_or_default(),
+            net: self
+                .run()
+                .and_then(|run| Some(run.transport()?.counters()))
+                .unwrap_or_default(),
             subscriber_panics: self.subscribers.panics(),
             handler_panics: self.channels.panics(),
         }

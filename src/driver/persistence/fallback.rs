@@ -16,7 +16,8 @@ pub(in crate::driver) async fn await_silence(run: Weak<Running>, fallback: Fallb
     loop {
         sleep(FIRST_ROUND).await;
         let Some(run) = run.upgrade() else { return };
-        let Some((is_synced, alive)) = run.read_core(|core| (core.is_synced(), core.alive().len())) else {
+        let Some((is_synced, alive)) = run.read_core(|core| (core.is_synced(), core.alive().len()))
+        else {
             return;
         };
         if is_synced {

@@ -11,11 +11,18 @@ impl Driver {
     pub(in crate::driver) fn state_file(&self) -> Option<state_file::StateFile> {
         let config = &self.setup().config;
         let dir = config.state_dir.as_ref()?;
-        Some(state_file::StateFile::of(dir, &self.node_id, config.persist_state, &self.writing))
+        Some(state_file::StateFile::of(
+            dir,
+            &self.node_id,
+            config.persist_state,
+            &self.writing,
+        ))
     }
 
     /// Returns the saved state, and the fault if it could not be read.
-    pub(in crate::driver) async fn read_state_file(&self) -> (state_file::SavedState, Option<ReadFault>) {
+    pub(in crate::driver) async fn read_state_file(
+        &self,
+    ) -> (state_file::SavedState, Option<ReadFault>) {
         let (Some(file), Some(identity)) = (self.state_file(), self.identity()) else {
             return (state_file::SavedState::default(), None);
         };
@@ -44,13 +51,18 @@ impl Driver {
             fault.or_else(|| file?.check_access())
         });
         let Ok(fault) = restoring.await else { return };
-        run.saving.is_unread.store(matches!(fault, Some(ReadFault::Kept(_))), SeqCst);
+        run.saving
+            .is_unread
+            .store(matches!(fault, Some(ReadFault::Kept(_))), SeqCst);
         if let Some(ReadFault::Kept(fault) | ReadFault::SetAside(fault)) = fault {
             self.report_state_file_fault(fault);
         }
         if has_file {
             run.saving.is_restored.store(true, SeqCst);
-            run.spawn(state_file::write_periodically(Arc::downgrade(run), Arc::downgrade(self)));
+            run.spawn(state_file::write_periodically(
+                Arc::downgrade(run),
+                Arc::downgrade(self),
+            ));
         }
     }
 }

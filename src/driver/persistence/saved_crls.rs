@@ -43,9 +43,19 @@ impl UnsavedLists {
     /// Asks to save the lists of `identity` that the operator's identity lacks.
     pub(in crate::driver) fn set(&self, identity: &Identity, given: Option<&Identity>) {
         let given = given.map(Identity::lists).unwrap_or_default();
-        let lists = identity.lists().into_iter().filter(|list| !given.contains(list)).map(|list| list.der);
-        let authorities = identity.shown_authorities().iter().map(|der| Bytes::copy_from_slice(der));
-        let saved = SavedLists { authorities: authorities.collect(), lists: lists.collect() };
+        let lists = identity
+            .lists()
+            .into_iter()
+            .filter(|list| !given.contains(list))
+            .map(|list| list.der);
+        let authorities = identity
+            .shown_authorities()
+            .iter()
+            .map(|der| Bytes::copy_from_slice(der));
+        let saved = SavedLists {
+            authorities: authorities.collect(),
+            lists: lists.collect(),
+        };
         let encoded = rmp_serde::to_vec_named(&saved).expect("byte strings can be encoded");
         *lock(&self.contents) = Some([MAGIC, &encoded].concat().into());
         self.changes.notify_one();
@@ -60,8 +70,13 @@ impl UnsavedLists {
     }
 
     /// Passes unsaved contents to `write`, and keeps them if that fails.
-    pub(in crate::driver) fn save(&self, write: impl FnOnce(&[u8]) -> io::Result<()>) -> io::Result<()> {
-        let Some(contents) = lock(&self.contents).take() else { return Ok(()) };
+    pub(in crate::driver) fn save(
+        &self,
+        write: impl FnOnce(&[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let Some(contents) = lock(&self.contents).take() else {
+            return Ok(());
+        };
         let written = write(&contents);
         if written.is_err() {
             lock(&self.contents).get_or_insert(contents); // unless newer contents have come meanwhile
@@ -75,14 +90,20 @@ fn read(path: &Path) -> io::Result<SavedLists> {
         return Ok(SavedLists::default());
     }
     let bytes = files::read(path)?;
-    let saved = bytes.strip_prefix(MAGIC).and_then(|encoded| decoder::from_slice(encoded).ok());
+    let saved = bytes
+        .strip_prefix(MAGIC)
+        .and_then(|encoded| decoder::from_slice(encoded).ok());
     saved.ok_or_else(|| io::Error::other("it is damaged"))
 }
 
 impl SavedLists {
     /// Returns `identity` with the lists that are newer than its own, if there are any.
     fn added_to(self, identity: &Identity) -> Option<Identity> {
-        let mut authorities: Vec<_> = self.authorities.into_iter().map(|der| Vec::from(der).into()).collect();
+        let mut authorities: Vec<_> = self
+            .authorities
+            .into_iter()
+            .map(|der| Vec::from(der).into())
+            .collect();
         authorities.retain(|der| !identity.shown_authorities().contains(der));
         let mut identity = identity.with_authorities(authorities);
         let mut is_newer = false;
@@ -99,12 +120,16 @@ impl SavedLists {
 impl Driver {
     /// Puts the saved lists in force. Call before the node accepts connections.
     pub(in crate::driver) async fn restore_lists(self: &Arc<Self>) {
-        let Some((file, identity)) = self.state_file().zip(self.identity()) else { return };
+        let Some((file, identity)) = self.state_file().zip(self.identity()) else {
+            return;
+        };
         let path = file.lists_path();
         let reading = spawn_blocking(move || read(&path).map(|saved| saved.added_to(&identity)));
         let read = match timeout(READ_MAX, reading).await {
             Ok(read) => read.unwrap_or_else(|error| Err(io::Error::other(error))),
-            Err(_) => Err(io::Error::other(format!("it was not read within {READ_MAX:?}"))),
+            Err(_) => Err(io::Error::other(format!(
+                "it was not read within {READ_MAX:?}"
+            ))),
         };
         match read {
             Ok(None) => {}

@@ -83,21 +83,32 @@ impl StateFile {
         with_records: bool,
         writing: &Arc<Mutex<()>>,
     ) -> Self {
-        Self { path: dir.join(format!("{node}.state")), with_records, writing: Arc::clone(writing) }
+        Self {
+            path: dir.join(format!("{node}.state")),
+            with_records,
+            writing: Arc::clone(writing),
+        }
     }
 
     /// Returns the saved state, or an empty one and the fault. A damaged or foreign file is renamed.
     pub(in crate::driver) fn read(&self, cluster: &str) -> (SavedState, Option<ReadFault>) {
         let path = &self.path;
         let read = match fs::metadata(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return (SavedState::default(), None),
-            Ok(metadata) if !metadata.is_file() => Err(io::Error::other("it is not a regular file")),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return (SavedState::default(), None);
+            }
+            Ok(metadata) if !metadata.is_file() => {
+                Err(io::Error::other("it is not a regular file"))
+            }
             _ => files::read(path),
         };
         let fault = match read.map(|bytes| parse(&bytes.into())) {
             Err(error) => self.kept(&error),
             Ok(Ok(saved)) if saved.summary.cluster == cluster => return (saved, None),
-            Ok(Ok(saved)) => self.set_aside(&format!("it belongs to cluster {:?}", saved.summary.cluster)),
+            Ok(Ok(saved)) => self.set_aside(&format!(
+                "it belongs to cluster {:?}",
+                saved.summary.cluster
+            )),
             Ok(Err(fault)) => self.set_aside(fault),
         };
         (SavedState::default(), Some(fault))
@@ -115,8 +126,8 @@ impl StateFile {
     fn set_aside(&self, fault: &str) -> ReadFault {
         let aside = self.path.with_extension("damaged");
         if aside.exists() {
-            let mut numbered =
-                (1..=SET_ASIDE_MAX).map(|number| self.path.with_extension(format!("damaged-{number}")));
+            let mut numbered = (1..=SET_ASIDE_MAX)
+                .map(|number| self.path.with_extension(format!("damaged-{number}")));
             if let Some(free) = numbered.find(|path| !path.exists()) {
                 let _ = files::rename(&aside, &free);
             }
@@ -146,16 +157,20 @@ impl StateFile {
     }
 
     pub(in crate::driver) fn fault(&self, error: &io::Error) -> String {
-        format!("{} cannot be written: {error}; it is tried again", self.path.display())
+        format!(
+            "{} cannot be written: {error}; it is tried again",
+            self.path.display()
+        )
     }
 
     fn write(&self, run: &Running) -> io::Result<()> {
         let _writing = lock(&self.writing);
         files::create_dir(self.path.parent().unwrap_or(Path::new(".")))?;
-        let lists = run
-            .saving
-            .lists
-            .save(|bytes| replace(&self.lists_path(), |mut out| out.write_all(bytes).map(|()| out)));
+        let lists = run.saving.lists.save(|bytes| {
+            replace(&self.lists_path(), |mut out| {
+                out.write_all(bytes).map(|()| out)
+            })
+        });
         if run.saving.is_unread.load(SeqCst) {
             if !matches!(self.path.try_exists(), Ok(false)) {
                 return lists;
@@ -191,8 +206,16 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
     let over = || io::Error::other("the node has stopped");
     let mut out = StateWriter::new(out)?;
     let written_ms = proto::time::wall_ms(clock::wall_now());
-    let basis = if with_records { run.basis() } else { Basis::Synced };
-    let types = if with_records { run.read_core(Protocol::kept_types).ok_or_else(over)? } else { vec![] };
+    let basis = if with_records {
+        run.basis()
+    } else {
+        Basis::Synced
+    };
+    let types = if with_records {
+        run.read_core(Protocol::kept_types).ok_or_else(over)?
+    } else {
+        vec![]
+    };
     for of in types {
         let mut written = Written::default();
         loop {
@@ -209,13 +232,31 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
         }
     }
     if with_records {
-        out.slice(&run.step(|protocol, now| protocol.closing_slice(now)).ok_or_else(over)?)?;
+        out.slice(
+            &run.step(|protocol, now| protocol.closing_slice(now))
+                .ok_or_else(over)?,
+        )?;
     }
     // Last, so that the clock covers all records and a run that ends meanwhile leaves no valid file.
     let (epoch, clock) = run.read_core(Protocol::epoch_and_clock).ok_or_else(over)?;
-    let seen = |absence: Duration| written_ms.saturating_sub(absence.as_secs().saturating_mul(1_000));
-    let peers = run.peers.all().into_iter().map(|(peer, absence)| (peer, seen(absence))).collect();
-    out.finish(&StateSummary { cluster: run.cluster.clone(), epoch, clock, written_ms, peers }, basis)
+    let seen =
+        |absence: Duration| written_ms.saturating_sub(absence.as_secs().saturating_mul(1_000));
+    let peers = run
+        .peers
+        .all()
+        .into_iter()
+        .map(|(peer, absence)| (peer, seen(absence)))
+        .collect();
+    out.finish(
+        &StateSummary {
+            cluster: run.cluster.clone(),
+            epoch,
+            clock,
+            written_ms,
+            peers,
+        },
+        basis,
+    )
 }
 
 impl SavedState {
@@ -228,7 +269,9 @@ impl SavedState {
         match self.basis {
             _ if self.slices.is_empty() => None,
             Basis::Partial => None,
-            Basis::Synced if is_inherited && self.summary.peers.is_empty() => Some(Fallback::Latest),
+            Basis::Synced if is_inherited && self.summary.peers.is_empty() => {
+                Some(Fallback::Latest)
+            }
             Basis::Synced | Basis::Restored if is_inherited => Some(Fallback::Inherited),
             Basis::Synced | Basis::Restored => Some(Fallback::Saved),
         }
@@ -239,7 +282,8 @@ impl SavedState {
         let mut refused = Refused::default();
         for slice in &self.slices {
             run.give_way();
-            let taken = run.step(|protocol, now| protocol.restore(slice, written_ms, &mut refused, now));
+            let taken =
+                run.step(|protocol, now| protocol.restore(slice, written_ms, &mut refused, now));
             if let Some(Err(fault)) = taken {
                 tracing::warn!(
                     target: "phalanx::driver::state_file",
@@ -256,12 +300,18 @@ impl Running {
     /// Adopts an earlier process's peers. This node's downtime does not count towards forgetting them.
     pub(in crate::driver) fn expect_peers(&self, summary: &StateSummary) {
         let absence = |seen| Duration::from_millis(summary.written_ms.saturating_sub(seen));
-        self.peers.adopt(summary.peers.iter().map(|(peer, seen)| (*peer, absence(*seen))));
+        self.peers.adopt(
+            summary
+                .peers
+                .iter()
+                .map(|(peer, seen)| (*peer, absence(*seen))),
+        );
     }
 
     /// Remembers the current peers for the next run, and forgets those that left: they have no state to offer.
     pub(in crate::driver) fn note_peers(&self) {
-        let Some((peers, left)) = self.read_core(|core| (core.peer_addresses(), core.left_addresses()))
+        let Some((peers, left)) =
+            self.read_core(|core| (core.peer_addresses(), core.left_addresses()))
         else {
             return;
         };
@@ -289,25 +339,34 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
     let mut written = None;
     let mut reported = false;
     let mut wait = Duration::ZERO;
-    let Some((new_lists, mut looked)) =
-        run.upgrade().map(|run| (run.saving.lists.changes(), run.clock.now()))
+    let Some((new_lists, mut looked)) = run
+        .upgrade()
+        .map(|run| (run.saving.lists.changes(), run.clock.now()))
     else {
         return;
     };
     loop {
         let _ = timeout(wait, new_lists.notified()).await;
         let Some(alive) = run.upgrade() else { return };
-        let Some(file) = driver.upgrade().and_then(|driver| driver.state_file()) else { return };
+        let Some(file) = driver.upgrade().and_then(|driver| driver.state_file()) else {
+            return;
+        };
         alive.note_peers();
-        let Some(hashes) = alive.read_core(Protocol::hashes) else { return };
+        let Some(hashes) = alive.read_core(Protocol::hashes) else {
+            return;
+        };
         wait = EVERY;
         let now = alive.clock.now();
         if is_clock_set(looked, now) {
             alive.step(Protocol::handle_clock_step);
         }
         looked = now;
-        let contents = (hashes.0, file.with_records.then(|| (hashes.1, alive.basis())));
-        let is_saved = written.is_some_and(|(saved, at)| saved == contents && !is_outdated(at, now));
+        let contents = (
+            hashes.0,
+            file.with_records.then(|| (hashes.1, alive.basis())),
+        );
+        let is_saved =
+            written.is_some_and(|(saved, at)| saved == contents && !is_outdated(at, now));
         let has_fault = alive.saving.is_unread.load(SeqCst) || lock(&alive.saving.fault).is_some();
         if is_saved && alive.saving.lists.is_empty() && !has_fault {
             continue;
@@ -355,16 +414,23 @@ pub(in crate::driver) async fn write(run: Arc<Running>, file: StateFile) -> io::
         }
         written
     };
-    spawn_blocking(writing).await.unwrap_or_else(|error| Err(io::Error::other(error)))
+    spawn_blocking(writing)
+        .await
+        .unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
 /// Whether the records have changed in a way that calls for another write.
 fn is_interrupted(written: &io::Result<()>) -> bool {
-    written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted)
+    written
+        .as_ref()
+        .is_err_and(|error| error.kind() == io::ErrorKind::Interrupted)
 }
 
 /// Waits for a write in progress; `None` if it takes longer than `limit`.
-pub(in crate::driver) fn lock_within(writing: &Mutex<()>, limit: Duration) -> Option<MutexGuard<'_, ()>> {
+pub(in crate::driver) fn lock_within(
+    writing: &Mutex<()>,
+    limit: Duration,
+) -> Option<MutexGuard<'_, ()>> {
     let begun = clock::monotonic();
     loop {
         match writing.try_lock() {
@@ -379,13 +445,20 @@ pub(in crate::driver) fn lock_within(writing: &Mutex<()>, limit: Duration) -> Op
 impl Driver {
     pub(in crate::driver) async fn initial_state(&self) -> InitialState {
         let (saved, fault) = self.read_state_file().await;
-        InitialState { saved, fault, advertised: self.advertised_ip().await, ..InitialState::default() }
+        InitialState {
+            saved,
+            fault,
+            advertised: self.advertised_ip().await,
+            ..InitialState::default()
+        }
     }
 
     /// With `persist-state`, writes the records to the disk now, and fails with the reason if they are not there.
     #[cfg(all(feature = "control", unix))]
     pub(crate) async fn save(&self) -> Result<(), String> {
-        let Some(file) = self.state_file().filter(|file| file.with_records) else { return Ok(()) };
+        let Some(file) = self.state_file().filter(|file| file.with_records) else {
+            return Ok(());
+        };
         // A file that is written before the old one is loaded would lack its records.
         let run = self.run().filter(|run| run.saving.is_restored.load(SeqCst));
         let run = run.ok_or("the node does not run")?;
@@ -399,7 +472,10 @@ impl Driver {
         let file = self.state_file().filter(|file| file.with_records)?;
         let run = self.run()?;
         if run.saving.is_unread.load(SeqCst) {
-            return Some(format!("{} could not be read, and so is not replaced", file.path.display()));
+            return Some(format!(
+                "{} could not be read, and so is not replaced",
+                file.path.display()
+            ));
         }
         lock(&run.saving.fault).clone()
     }

@@ -27,23 +27,35 @@ impl Running {
 
     /// Waits for the first connection to a peer.
     pub(in crate::driver) async fn met(&self) {
-        let _ = self.is_connected.subscribe().wait_for(|is_connected| *is_connected).await; // `self` owns the sender
+        let _ = self
+            .is_connected
+            .subscribe()
+            .wait_for(|is_connected| *is_connected)
+            .await; // `self` owns the sender
     }
 
     /// The address of another live process with this node's id, unless some seed has admitted us.
     pub(in crate::driver) fn incumbent(&self) -> Option<String> {
         let incumbent = lock(&self.incumbent).clone();
-        if self.is_admitted.load(Relaxed) { None } else { incumbent }
+        if self.is_admitted.load(Relaxed) {
+            None
+        } else {
+            incumbent
+        }
     }
 }
 
 /// The address of the other process, if the refusal is for a duplicate node id. Only the code decides; the address is
 /// parsed from the reason for display.
 pub(in crate::driver) fn incumbent(error: &Error) -> Option<String> {
-    let Error::Refused { code, reason, .. } = error else { return None };
+    let Error::Refused { code, reason, .. } = error else {
+        return None;
+    };
     if *code != CloseCode::DUPLICATE_ID.0 {
         return None;
     }
-    let at = reason.rsplit_once(" at ").and_then(|(_, at)| at.parse::<SocketAddr>().ok());
+    let at = reason
+        .rsplit_once(" at ")
+        .and_then(|(_, at)| at.parse::<SocketAddr>().ok());
     Some(at.map_or_else(|| "an unknown address".into(), |at| at.to_string()))
 }

@@ -11,7 +11,11 @@ use crate::{
 
 impl Running {
     /// Switches to a new identity, or keeps the old on error. Returns the number of connections closed.
-    pub(in crate::driver) fn reload(&self, identity: &Identity, policy: Policy) -> Result<usize, Error> {
+    pub(in crate::driver) fn reload(
+        &self,
+        identity: &Identity,
+        policy: Policy,
+    ) -> Result<usize, Error> {
         self.put_in_force(identity, policy, |protocol, now| {
             protocol.note_own_term(term_of(identity));
             self.crypto.note_reload();
@@ -21,7 +25,11 @@ impl Running {
     }
 
     /// Like `reload`, where only the trusted CAs, lists or policy have changed.
-    pub(in crate::driver) fn trust(&self, identity: &Identity, policy: Policy) -> Result<usize, Error> {
+    pub(in crate::driver) fn trust(
+        &self,
+        identity: &Identity,
+        policy: Policy,
+    ) -> Result<usize, Error> {
         self.put_in_force(identity, policy, |_, _| ())
     }
 
@@ -31,8 +39,13 @@ impl Running {
         policy: Policy,
         then: impl FnOnce(&mut Protocol, Now),
     ) -> Result<usize, Error> {
-        let Some(transport) = self.transport() else { return Ok(0) };
-        let successor = self.crypto.in_force.successor(identity, policy, clock::wall_now())?;
+        let Some(transport) = self.transport() else {
+            return Ok(0);
+        };
+        let successor = self
+            .crypto
+            .in_force
+            .successor(identity, policy, clock::wall_now())?;
         let lists = reload::lists_of(identity);
         self.step(|protocol, now| {
             // In the same step, or a record signed in between would name the old certificate.

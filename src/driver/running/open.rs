@@ -61,7 +61,10 @@ impl Running {
         identity.check_usable(policy, clock::wall_now())?;
         identity.check_zone(config.zone.as_deref())?; // it may differ from the configured identity
         let in_force = InForce::new(identity, policy)?;
-        let crypto = Arc::new(IdentityCrypto { in_force: in_force.clone(), key: Mutex::default() });
+        let crypto = Arc::new(IdentityCrypto {
+            in_force: in_force.clone(),
+            key: Mutex::default(),
+        });
         let mut bind = config.bound();
         if bind.port() == 0
             && let Some(port) = port
@@ -146,7 +149,10 @@ impl Running {
         });
         run.spawn(run_timer(RuntimeGuard(Arc::downgrade(&run))));
         run.spawn(reload::judge_lists(Arc::downgrade(driver), lists_of_peers));
-        run.spawn(reload::take_authorities(Arc::downgrade(driver), Arc::clone(run.crypto.in_force.shown())));
+        run.spawn(reload::take_authorities(
+            Arc::downgrade(driver),
+            Arc::clone(run.crypto.in_force.shown()),
+        ));
         Ok(run)
     }
 }

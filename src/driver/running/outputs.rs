@@ -28,7 +28,9 @@ impl Running {
                 core.presence = presence;
                 // Before the outputs, so that the snapshot has an event's change, and tables see a node revive before
                 // they see its records.
-                driver.lifecycle.update_members(self.run_id, |before| core.protocol.live_members(before));
+                driver
+                    .lifecycle
+                    .update_members(self.run_id, |before| core.protocol.live_members(before));
                 driver.watchers.notify_tables(&TableInput::Members);
             }
             while let Some(output) = core.protocol.poll_output() {
@@ -72,7 +74,13 @@ impl Running {
         lines
     }
 
-    fn perform<'a>(&'a self, core: &mut Core, driver: &Driver, output: Output, lines: &mut DeferredLogs<'a>) {
+    fn perform<'a>(
+        &'a self,
+        core: &mut Core,
+        driver: &Driver,
+        output: Output,
+        lines: &mut DeferredLogs<'a>,
+    ) {
         let transport = &core.transport;
         match output {
             Output::Send { to, bytes } => {
@@ -105,7 +113,12 @@ impl Running {
             Output::Reset { stream } => transport.reset(stream),
             Output::Close { peer, code, reason } => transport.close(&peer, code, reason),
             Output::Release { peer } => transport.release(&peer),
-            Output::Probed { peer, probe, took, outcome } => {
+            Output::Probed {
+                peer,
+                probe,
+                took,
+                outcome,
+            } => {
                 if outcome == ProbeOutcome::Reached {
                     let peer = peer.clone();
                     lines.push(move || self.note_unreachable(&peer));
@@ -132,7 +145,13 @@ impl Running {
                 self.turn.note_changes(batch.records.len());
                 let is_receiving = core.is_receiving;
                 for map in driver.map_queues().publish(&core.protocol, batch) {
-                    lines.push_first(move || if is_receiving { map.catch_up() } else { map.wake() });
+                    lines.push_first(move || {
+                        if is_receiving {
+                            map.catch_up()
+                        } else {
+                            map.wake()
+                        }
+                    });
                 }
             }
             Output::Change(change) => {
@@ -145,7 +164,11 @@ impl Running {
                 }
             }
             Output::Stored(change, epoch) => driver.watchers.publish_stored(&change, epoch),
-            Output::Arrived { source, written_ms, records } => {
+            Output::Arrived {
+                source,
+                written_ms,
+                records,
+            } => {
                 driver.arrivals.note(source, written_ms, records);
             }
             Output::NodeFailed(node) => driver.providers.node_failed(&node),

@@ -17,7 +17,10 @@ impl Running {
         if self.step(Protocol::leave).is_none() {
             return;
         }
-        if timeout(LEAVE_MAX, spread.wait_for(|spread| *spread)).await.is_err() {
+        if timeout(LEAVE_MAX, spread.wait_for(|spread| *spread))
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 target: "phalanx::driver::running",
                 advice = "check the network if this happens at every stop",

@@ -56,7 +56,9 @@ impl Running {
     /// Polls the timer. Yields `true` when it rings, and `false` once the run has ended.
     fn poll_alarm(&self, cx: &mut Context<'_>) -> Poll<bool> {
         let mut slot = self.core.lock();
-        let Some(core) = slot.as_mut() else { return Poll::Ready(false) };
+        let Some(core) = slot.as_mut() else {
+            return Poll::Ready(false);
+        };
         ready!(core.alarm.as_mut().poll(cx));
         core.armed = None;
         Poll::Ready(true)
@@ -65,6 +67,7 @@ impl Running {
 
 impl Core {
     fn run_timers(&mut self, now: Now) {
-        self.protocol.handle_timeout_on(&|peer| self.transport.path(peer), now);
+        self.protocol
+            .handle_timeout_on(&|peer| self.transport.path(peer), now);
     }
 }

@@ -7,10 +7,23 @@ use crate::DirectFault;
 async fn forgetful(world: &World, size: u8) -> Vec<Cluster> {
     let mut fleet = Vec::new();
     for number in 1..=size {
-        let config = world.config(&format!("n{number}"), number, &[if number == 1 { 2 } else { 1 }]);
-        fleet.push(started(Config { dead_node_reclaim: Duration::from_secs(60), ..config }).await);
+        let config = world.config(
+            &format!("n{number}"),
+            number,
+            &[if number == 1 { 2 } else { 1 }],
+        );
+        fleet.push(
+            started(Config {
+                dead_node_reclaim: Duration::from_secs(60),
+                ..config
+            })
+            .await,
+        );
     }
-    until("all see all", || fleet.iter().all(|node| node.cluster_size() == fleet.len())).await;
+    until("all see all", || {
+        fleet.iter().all(|node| node.cluster_size() == fleet.len())
+    })
+    .await;
     fleet
 }
 
@@ -35,7 +48,13 @@ async fn a_send_that_a_stop_interrupts_says_whether_it_may_have_arrived() {
                 unsent += 1;
                 assert!(messages.next().now_or_never().is_none());
             }
-            Err(Error::Direct { fault: DirectFault::Lost { may_have_arrived: true }, .. }) => in_doubt += 1,
+            Err(Error::Direct {
+                fault:
+                    DirectFault::Lost {
+                        may_have_arrived: true,
+                    },
+                ..
+            }) => in_doubt += 1,
             other => panic!("{other:?}"),
         }
     }
@@ -60,7 +79,10 @@ mod slow {
         let mut fleet = forgetful(&world, 3).await;
         world.network.group(address(3), 1);
         fleet.pop();
-        until("it is dead", || fleet.iter().all(|node| holds(node, "n3", NodeStatus::Dead))).await;
+        until("it is dead", || {
+            fleet.iter().all(|node| holds(node, "n3", NodeStatus::Dead))
+        })
+        .await;
         for node in fleet.iter().cycle().take(6) {
             restart(node).await;
             sleep(Duration::from_secs(20)).await;
@@ -74,14 +96,22 @@ mod slow {
             let world = world(Weather::default());
             let fleet = forgetful(&world, 4).await;
             world.network.group(address(4), 1);
-            until("it is forgotten", || fleet.iter().map(|node| node.all_nodes().len()).eq([3, 3, 3, 1]))
-                .await;
+            until("it is forgotten", || {
+                fleet
+                    .iter()
+                    .map(|node| node.all_nodes().len())
+                    .eq([3, 3, 3, 1])
+            })
+            .await;
             sleep(Duration::from_secs(20)).await; // until the last dial has failed
             if seed_restarts {
                 restart(&fleet[0]).await;
             }
             world.network.group(address(4), 0);
-            let took = until("all see all", || fleet.iter().all(|node| node.cluster_size() == 4)).await;
+            let took = until("all see all", || {
+                fleet.iter().all(|node| node.cluster_size() == 4)
+            })
+            .await;
             assert!(took < Duration::from_secs(120), "{took:?}");
         }
     }

@@ -10,8 +10,12 @@ const NODES: usize = 16;
 const UPDATES: usize = 100;
 
 fn packets_sent(nodes: &TestCluster) -> u64 {
-    let pairs = nodes.iter().flat_map(|node| nodes.iter().map(|peer| node.explain(&peer.node_id())));
-    pairs.filter_map(|explained| Some(explained?.connection?.packets_sent)).sum()
+    let pairs = nodes
+        .iter()
+        .flat_map(|node| nodes.iter().map(|peer| node.explain(&peer.node_id())));
+    pairs
+        .filter_map(|explained| Some(explained?.connection?.packets_sent))
+        .sum()
 }
 
 mod slow {
@@ -24,13 +28,19 @@ mod slow {
         sleep(Duration::from_secs(20)).await;
         let before = packets_sent(&nodes);
         for update in 0..UPDATES {
-            nodes[update % NODES].broadcast("updates", update.to_string(), &update).unwrap();
+            nodes[update % NODES]
+                .broadcast("updates", update.to_string(), &update)
+                .unwrap();
             sleep(Duration::from_millis(100)).await;
         }
         let packets = packets_sent(&nodes) - before;
         let deliveries = (NODES * UPDATES) as u64;
         println!("{packets} packets for {deliveries} deliveries");
-        assert!(nodes.iter().all(|node| node.stats().gossip.counters.records_held == UPDATES as u64));
+        assert!(
+            nodes
+                .iter()
+                .all(|node| node.stats().gossip.counters.records_held == UPDATES as u64)
+        );
         assert!(packets < 5 * deliveries);
     }
 }

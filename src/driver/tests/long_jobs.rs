@@ -20,16 +20,30 @@ const LIMIT: Duration = Duration::from_secs(60);
 fn records(writer: &Cluster, count: u64) -> Vec<SyncableState> {
     let value = Value::encode(&[0_u8; 32]).unwrap();
     let keys = (0..count).map(|number| format!("{number:016}"));
-    keys.map(|key| SyncableState::new("routes", key, value.clone(), writer.next_version(), writer.node_id()))
-        .collect()
+    keys.map(|key| {
+        SyncableState::new(
+            "routes",
+            key,
+            value.clone(),
+            writer.next_version(),
+            writer.node_id(),
+        )
+    })
+    .collect()
 }
 
 fn stored(node: &Cluster) -> u64 {
-    node.driver().read_core(|core| core.counters().records_held).unwrap()
+    node.driver()
+        .read_core(|core| core.counters().records_held)
+        .unwrap()
 }
 
 async fn signing(config: Config) -> Cluster {
-    started(Config { sign: Sign::All, ..config }).await
+    started(Config {
+        sign: Sign::All,
+        ..config
+    })
+    .await
 }
 
 /// Watches the records in a task. Returns the most that were stored but not yet read.
@@ -39,7 +53,10 @@ fn greatest_lag(node: &Cluster, count: u64) -> tokio::task::JoinHandle<u64> {
     tokio::spawn(async move {
         let mut lag = 0;
         for read in 0..count {
-            assert!(changes.next().await.unwrap().record().is_some(), "the watch has lagged");
+            assert!(
+                changes.next().await.unwrap().record().is_some(),
+                "the watch has lagged"
+            );
             lag = lag.max(stored(&node) - read);
         }
         lag
@@ -70,9 +87,16 @@ async fn relayed_and_synced_records_are_verified_outside_the_lock() {
 async fn the_verification_of_a_packet_yields_after_eight_signatures() {
     let world = world(Weather::default());
     let writer = signing(world.config("n1", 1, &[])).await;
-    writer.broadcast_many_flushed(records(&writer, 80), LIMIT).await.unwrap();
-    let save = |core: &mut Protocol, now| core.snapshot_slice(&"routes".into(), &mut Written::default(), now);
-    let Some(Slice::Last(packet)) = writer.driver().command(save) else { panic!("the records fit a slice") };
+    writer
+        .broadcast_many_flushed(records(&writer, 80), LIMIT)
+        .await
+        .unwrap();
+    let save = |core: &mut Protocol, now| {
+        core.snapshot_slice(&"routes".into(), &mut Written::default(), now)
+    };
+    let Some(Slice::Last(packet)) = writer.driver().command(save) else {
+        panic!("the records fit a slice")
+    };
     let node = signing(world.config("n2", 2, &[])).await;
     let run = node.driver().run().unwrap();
     let from = id("n1");
@@ -91,7 +115,10 @@ async fn a_watch_gets_turns_during_a_flushed_batch() {
     let world = world(Weather::default());
     let writer = world.node(1).await;
     let lag = greatest_lag(&writer, 5_000);
-    writer.broadcast_many_flushed(records(&writer, 5_000), LIMIT).await.unwrap();
+    writer
+        .broadcast_many_flushed(records(&writer, 5_000), LIMIT)
+        .await
+        .unwrap();
     let lag = lag.await.unwrap();
     assert!(lag <= 1_024, "{lag}");
 }
@@ -114,8 +141,14 @@ async fn the_limit_on_types_holds_across_the_slices_of_a_batch() {
     for (number, record) in batch.iter_mut().enumerate() {
         record.state_type = format!("type-{}", number / 30).as_str().into();
     }
-    assert!(matches!(writer.broadcast_many(batch.clone()), Err(Error::TooManyTypes { .. })));
-    assert!(matches!(writer.broadcast_many_flushed(batch, LIMIT).await, Err(Error::TooManyTypes { .. })));
+    assert!(matches!(
+        writer.broadcast_many(batch.clone()),
+        Err(Error::TooManyTypes { .. })
+    ));
+    assert!(matches!(
+        writer.broadcast_many_flushed(batch, LIMIT).await,
+        Err(Error::TooManyTypes { .. })
+    ));
     assert_eq!(stored(&writer), 0);
 }
 
@@ -126,7 +159,10 @@ mod slow {
     async fn a_watch_gets_a_turn_after_each_frame_of_a_sync() {
         let world = world(Weather::default());
         let writer = world.node(1).await;
-        writer.broadcast_many_flushed(records(&writer, 20_000), LIMIT).await.unwrap();
+        writer
+            .broadcast_many_flushed(records(&writer, 20_000), LIMIT)
+            .await
+            .unwrap();
         let joiner = Cluster::new(world.config("n2", 2, &[1])).unwrap();
         let lag = greatest_lag(&joiner, 20_000);
         joiner.start().await.unwrap();

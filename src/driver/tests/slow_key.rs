@@ -48,23 +48,40 @@ impl SigningKey for Gated {
             *gate = Gate::Reached;
             gate = self.opened.wait(gate).unwrap();
         }
-        let signer = self.key.choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
+        let signer = self
+            .key
+            .choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
         Ok(signer.ok_or("no P-256 key")?.sign(message)?)
     }
 }
 
 async fn soon(what: &str, condition: impl FnMut() -> bool) {
-    tokio::time::timeout(LIMIT, until(what, condition)).await.expect(what);
+    tokio::time::timeout(LIMIT, until(what, condition))
+        .await
+        .expect(what);
 }
 
 fn gated(authority: &Authority, name: &str) -> (Identity, Arc<Gated>) {
-    let (issued, dir) = (authority.issue(&id(name)).unwrap(), tempfile::tempdir().unwrap());
+    let (issued, dir) = (
+        authority.issue(&id(name)).unwrap(),
+        tempfile::tempdir().unwrap(),
+    );
     let files = issued.write_to(dir.path()).unwrap();
     let [ca, cert] = [files.ca, files.cert].map(|path| std::fs::read(path).unwrap());
     let secret = issued.secret().unwrap().clone_key();
-    let key = crate::identity::provider().key_provider.load_private_key(secret).unwrap();
-    let key = Arc::new(Gated { key, gate: Mutex::new(Gate::Open), opened: Condvar::new() });
-    (Identity::from_signing_key(&ca, &cert, Arc::clone(&key) as _).unwrap(), key)
+    let key = crate::identity::provider()
+        .key_provider
+        .load_private_key(secret)
+        .unwrap();
+    let key = Arc::new(Gated {
+        key,
+        gate: Mutex::new(Gate::Open),
+        opened: Condvar::new(),
+    });
+    (
+        Identity::from_signing_key(&ca, &cert, Arc::clone(&key) as _).unwrap(),
+        key,
+    )
 }
 
 fn on_loopback(identity: Identity) -> Config {
@@ -105,13 +122,21 @@ impl Pair {
         let peer = started(on_loopback(authority.issue(&id("peer")).unwrap())).await;
         assert_eq!(join(&peer, &slow).await.unwrap(), 1);
         key.set(Gate::Closed);
-        Self { authority, slow, key, peer }
+        Self {
+            authority,
+            slow,
+            key,
+            peer,
+        }
     }
 
     async fn exchange_unsigned_records(&self) {
         self.slow.broadcast("plain", "there", &1).unwrap();
         self.peer.broadcast("plain", "back", &1).unwrap();
-        soon("both arrive", || has(&self.peer, "plain", "there") && has(&self.slow, "plain", "back")).await;
+        soon("both arrive", || {
+            has(&self.peer, "plain", "there") && has(&self.slow, "plain", "back")
+        })
+        .await;
     }
 }
 
@@ -120,7 +145,11 @@ async fn a_node_serves_its_peers_while_a_handshake_in_either_direction_waits_for
     for dials in [false, true] {
         let pair = Pair::new(|_| ()).await;
         let new = started(on_loopback(pair.authority.issue(&id("new")).unwrap())).await;
-        let joining = if dials { join(&pair.slow, &new) } else { join(&new, &pair.slow) };
+        let joining = if dials {
+            join(&pair.slow, &new)
+        } else {
+            join(&new, &pair.slow)
+        };
         pair.key.reached().await;
         pair.exchange_unsigned_records().await;
         assert!(!joining.is_finished());
@@ -135,28 +164,45 @@ async fn only_signed_records_claims_and_their_flush_wait_for_the_key() {
     let flush = |of: &str| {
         let slow = pair.slow.clone();
         let record = SyncableState::new(of, "k", Value::NIL, slow.next_version(), slow.node_id());
-        tokio::spawn(async move { slow.broadcast_many_flushed(vec![record], LIMIT).await.unwrap() })
+        tokio::spawn(async move {
+            slow.broadcast_many_flushed(vec![record], LIMIT)
+                .await
+                .unwrap()
+        })
     };
     let is_tagged = || !pair.peer.all_nodes()[&id("slow")].tags.is_empty();
     let signed = flush("signed");
     pair.key.reached().await;
-    pair.slow.set_tags([("rack".into(), "r1".into())].into()).unwrap();
+    pair.slow
+        .set_tags([("rack".into(), "r1".into())].into())
+        .unwrap();
     assert_eq!(flush("plain").await.unwrap(), 1);
     pair.exchange_unsigned_records().await;
     assert!(!signed.is_finished() && !has(&pair.peer, "signed", "k") && !is_tagged());
     pair.key.set(Gate::Open);
     assert_eq!(signed.await.unwrap(), 1);
-    soon("both arrive", || has(&pair.peer, "signed", "k") && is_tagged()).await;
+    soon("both arrive", || {
+        has(&pair.peer, "signed", "k") && is_tagged()
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_reload_replaces_a_key_that_hangs() {
     for is_device in [false, true] {
-        let Pair { authority, slow, key, peer } = Pair::new(|_| ()).await;
+        let Pair {
+            authority,
+            slow,
+            key,
+            peer,
+        } = Pair::new(|_| ()).await;
         slow.broadcast("signed", "k", &1).unwrap();
         key.reached().await;
-        let next =
-            if is_device { gated(&authority, "slow").0 } else { authority.issue(&id("slow")).unwrap() };
+        let next = if is_device {
+            gated(&authority, "slow").0
+        } else {
+            authority.issue(&id("slow")).unwrap()
+        };
         slow.reload_identity(next).unwrap();
         soon("the new key signs it", || has(&peer, "signed", "k")).await;
         key.set(Gate::Open);
@@ -172,7 +218,10 @@ async fn a_start_awaits_its_first_claim_and_fails_with_the_key() {
         tokio::join!(slow.start(), key.reached().map(|()| key.set(then))).0
     };
     let error = start(Gate::Broken).await.unwrap_err().to_string();
-    assert!(error.contains("the token was pulled out") && !slow.is_running(), "{error}");
+    assert!(
+        error.contains("the token was pulled out") && !slow.is_running(),
+        "{error}"
+    );
     assert!(start(Gate::Open).await.unwrap().is_some());
 }
 
@@ -182,9 +231,12 @@ mod slow {
     #[tokio::test]
     async fn a_persisted_record_that_was_not_signed_before_a_stop_is_signed_after_the_start() {
         let dir = tempfile::tempdir().unwrap();
-        let persist =
-            |config: &mut Config| (config.state_dir, config.persist_state) = (Some(dir.path().into()), true);
-        let Pair { slow, key, peer, .. } = Pair::new(persist).await;
+        let persist = |config: &mut Config| {
+            (config.state_dir, config.persist_state) = (Some(dir.path().into()), true)
+        };
+        let Pair {
+            slow, key, peer, ..
+        } = Pair::new(persist).await;
         slow.broadcast("signed", "k", &1).unwrap();
         slow.stop().await.unwrap();
         key.set(Gate::Open);

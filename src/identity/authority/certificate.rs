@@ -85,7 +85,11 @@ impl Certificate {
     /// See [`SigningRequest`](crate::SigningRequest).
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<Paths, Error> {
         let dir = dir.as_ref();
-        let draft = |name, bytes| Draft { name, bytes, secret: false };
+        let draft = |name, bytes| Draft {
+            name,
+            bytes,
+            secret: false,
+        };
         let mut drafts = vec![draft("ca.pem", self.ca_pem.clone())];
         if !self.crl_pem.is_empty() {
             drafts.push(draft("crl.pem", self.crl_pem.clone()));
@@ -93,7 +97,12 @@ impl Certificate {
         drafts.push(draft("cert.pem", self.pem()));
         file::write_all(dir, &drafts)?;
         let crl = (!self.crl_pem.is_empty()).then(|| dir.join("crl.pem"));
-        Ok(Paths { ca: dir.join("ca.pem"), cert: dir.join("cert.pem"), key: dir.join("key.pem"), crl })
+        Ok(Paths {
+            ca: dir.join("ca.pem"),
+            cert: dir.join("cert.pem"),
+            key: dir.join("key.pem"),
+            crl,
+        })
     }
 }
 
@@ -102,7 +111,10 @@ impl fmt::Debug for Certificate {
         f.debug_struct("Certificate")
             .field("name", &format_args!("{}", self.leaf.name))
             .field("serial", &format_args!("{}", self.leaf.serial))
-            .field("not_after", &format_args!("{}", x509::written(self.leaf.not_after)))
+            .field(
+                "not_after",
+                &format_args!("{}", x509::written(self.leaf.not_after)),
+            )
             .finish_non_exhaustive()
     }
 }

@@ -21,13 +21,21 @@ pub(super) fn check(dir: &Path) -> Result<(), Error> {
     }
     let bytes = file::read(&path, "format mark", PEM_LEN_MAX)?;
     let text = String::from_utf8_lossy(&bytes);
-    let (text, remedy) = match text.strip_prefix(PREFIX).and_then(|rest| rest.lines().next()?.parse().ok()) {
+    let (text, remedy) = match text
+        .strip_prefix(PREFIX)
+        .and_then(|rest| rest.lines().next()?.parse().ok())
+    {
         Some(FORMAT) => return Ok(()),
         Some(later) if later > FORMAT => (
-            format!("the authority has format {later}, and this version knows only format {FORMAT}"),
+            format!(
+                "the authority has format {later}, and this version knows only format {FORMAT}"
+            ),
             "use the newer phalanx that wrote it; nothing was changed",
         ),
-        _ => (format!("its first line is not \"{PREFIX}{FORMAT}\""), "restore it from a backup"),
+        _ => (
+            format!("its first line is not \"{PREFIX}{FORMAT}\""),
+            "restore it from a backup",
+        ),
     };
     Err(fault(named("format mark", &path), text, remedy))
 }
@@ -38,7 +46,15 @@ pub(super) fn mark(dir: &Path) -> Result<(), Error> {
         return Ok(());
     }
     let bytes = format!("{PREFIX}{FORMAT}\n").into_bytes();
-    file::write_all(dir, &[Draft { name: FILE, bytes, secret: false }]).map(drop)
+    file::write_all(
+        dir,
+        &[Draft {
+            name: FILE,
+            bytes,
+            secret: false,
+        }],
+    )
+    .map(drop)
 }
 
 #[cfg(test)]
@@ -50,15 +66,23 @@ mod tests {
 
     #[test]
     fn an_authority_is_used_without_a_mark_or_with_unknown_lines_but_not_in_a_later_format() {
-        let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::generate("edge").unwrap());
+        let (dir, authority) = (
+            tempfile::tempdir().unwrap(),
+            Authority::generate("edge").unwrap(),
+        );
         let (dir, mark) = (dir.path(), dir.path().join(FILE));
         authority.write_to(dir).unwrap();
         assert_eq!(fs::read_to_string(&mark).unwrap(), "phalanx authority 1\n");
         fs::remove_file(&mark).unwrap();
         Authority::load(dir).unwrap();
 
-        authority.revoke(&authority.issue(&NodeId::new("a").unwrap()).unwrap()).unwrap();
-        for (text, words) in [("phalanx authority 2\n", "use the newer phalanx"), ("x", "restore it")] {
+        authority
+            .revoke(&authority.issue(&NodeId::new("a").unwrap()).unwrap())
+            .unwrap();
+        for (text, words) in [
+            ("phalanx authority 2\n", "use the newer phalanx"),
+            ("x", "restore it"),
+        ] {
             fs::write(&mark, text).unwrap();
             for refused in [Authority::load(dir).map(drop), authority.write_to(dir)] {
                 assert!(refused.unwrap_err().to_string().contains(words), "{text}");

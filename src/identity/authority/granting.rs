@@ -37,7 +37,11 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn issue_granted(&self, node: &NodeId, grants: &Grants) -> Result<Identity, Error> {
-        self.issue_with(&self.name(Some(node.clone())), self.validity(LIFE_DAYS)?, grants)
+        self.issue_with(
+            &self.name(Some(node.clone())),
+            self.validity(LIFE_DAYS)?,
+            grants,
+        )
     }
 
     /// Sets the grants of the node's next certificate, whether that is issued, renewed or signed from a request.
@@ -103,13 +107,20 @@ impl Authority {
     }
 
     pub(super) fn has_grants_in_force(&self, leaf: &Leaf) -> bool {
-        !leaf.grants.is_empty() && matches!(self.standing(leaf), Standing::Valid | Standing::Expired)
+        !leaf.grants.is_empty()
+            && matches!(self.standing(leaf), Standing::Valid | Standing::Expired)
     }
 
     /// Refuses grants that lack one which the node has by an unrevoked certificate or token.
     pub(super) fn refuse_demotion(&self, node: &NodeId, grants: &Grants) -> Result<(), Error> {
-        let is_held = |leaf: &&Leaf| leaf.name.node.as_ref() == Some(node) && self.has_grants_in_force(leaf);
-        let issued: Grants = self.ledger().iter().filter(is_held).map(|leaf| leaf.grants.clone()).collect();
+        let is_held =
+            |leaf: &&Leaf| leaf.name.node.as_ref() == Some(node) && self.has_grants_in_force(leaf);
+        let issued: Grants = self
+            .ledger()
+            .iter()
+            .filter(is_held)
+            .map(|leaf| leaf.grants.clone())
+            .collect();
         let enrolled = self.grants_of_tokens(|token| token.may_enrol(node), Some(node));
         refuse_fewer(
             &format!("node {node}"),
@@ -120,21 +131,38 @@ impl Authority {
     }
 
     /// Refuses grants that lack one which the nodes of the group have by an earlier token.
-    pub(super) fn refuse_group_demotion(&self, group: &NodeId, grants: &Grants) -> Result<(), Error> {
+    pub(super) fn refuse_group_demotion(
+        &self,
+        group: &NodeId,
+        grants: &Grants,
+    ) -> Result<(), Error> {
         let held = self.grants_of_tokens(|token| token.is_group && token.name == *group, None);
-        refuse_fewer(&format!("group {group}"), &held, grants, &format!("token revoke {group} --with-nodes"))
+        refuse_fewer(
+            &format!("group {group}"),
+            &held,
+            grants,
+            &format!("token revoke {group} --with-nodes"),
+        )
     }
 
-    fn grants_of_tokens(&self, is_meant: impl Fn(&TokenInfo) -> bool, node: Option<&NodeId>) -> Grants {
+    fn grants_of_tokens(
+        &self,
+        is_meant: impl Fn(&TokenInfo) -> bool,
+        node: Option<&NodeId>,
+    ) -> Grants {
         let tokens = self.tokens().into_iter().filter(is_meant);
-        tokens.filter(|token| !self.has_revoked_enrolled(token, node)).map(|token| token.grants).collect()
+        tokens
+            .filter(|token| !self.has_revoked_enrolled(token, node))
+            .map(|token| token.grants)
+            .collect()
     }
 
     /// Whether all nodes of a token are revoked, or `node` among them. The token's own status does not affect its nodes.
     fn has_revoked_enrolled(&self, token: &TokenInfo, node: Option<&NodeId>) -> bool {
         self.roots().any(|root| {
             let by_id = node.and_then(|node| root.revoked_at(&entry_of_node(node.as_str())));
-            root.is_revoked(&entry_of_nodes_of(&token.serial)) || by_id >= Some(seconds(token.since))
+            root.is_revoked(&entry_of_nodes_of(&token.serial))
+                || by_id >= Some(seconds(token.since))
         })
     }
 }
@@ -142,7 +170,9 @@ impl Authority {
 /// Whether a valid issuer can have certified a token's nodes. A node renews at its issuer's address first, so it is
 /// assumed to end with that issuer, unless that has a successor of its name.
 fn has_issuer(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
-    let own = issuers.iter().find(|issuer| Some(&issuer.serial) == token.issuer.as_ref());
+    let own = issuers
+        .iter()
+        .find(|issuer| Some(&issuer.serial) == token.issuer.as_ref());
     issuers.iter().any(|issuer| {
         issuer.standing == Standing::Valid
             && issuer.grants.covers(&token.grants)
@@ -157,5 +187,9 @@ fn refuse_fewer(what: &str, held: &Grants, new: &Grants, command: &str) -> Resul
     let text = format!(
         "its earlier certificates or tokens grant {held}, even after they expire, and the new one would grant {new}"
     );
-    Err(fault(what, text, format!("keep those grants with --grant, or revoke them first: phalanx {command}")))
+    Err(fault(
+        what,
+        text,
+        format!("keep those grants with --grant, or revoke them first: phalanx {command}"),
+    ))
 }

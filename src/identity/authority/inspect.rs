@@ -163,7 +163,10 @@ impl Inspected {
         if shown::is_token(&String::from_utf8_lossy(&text)) {
             let found = certificate(Token::read_file(path)?.certificate());
             let found = found.map_err(|text| fault(&what, text, "copy the file again"))?;
-            return Ok(vec![Self::Certificate(InspectedCertificate { fault: None, ..found })]);
+            return Ok(vec![Self::Certificate(InspectedCertificate {
+                fault: None,
+                ..found
+            })]);
         }
         let blocks = pem::blocks(&text, &what)?;
         let mut found = Vec::with_capacity(blocks.len());
@@ -192,7 +195,9 @@ fn certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String>
     let name = match name {
         Ok(name) => Some(name.to_string()),
         // An authority names its cluster, without a node.
-        Err(_) => x509::uris(der).ok().and_then(|(uris, _)| uris.into_iter().next()),
+        Err(_) => x509::uris(der)
+            .ok()
+            .and_then(|(uris, _)| uris.into_iter().next()),
     };
     Ok(InspectedCertificate {
         name: name.map(|name| plain(&name)),
@@ -224,10 +229,12 @@ fn fault_of_leaf(facts: &x509::Facts) -> Option<String> {
     None
 }
 
-fn list(der: &rustls::pki_types::CertificateRevocationListDer<'_>) -> Result<InspectedList, String> {
+fn list(
+    der: &rustls::pki_types::CertificateRevocationListDer<'_>,
+) -> Result<InspectedList, String> {
     let facts = x509::list_facts(der)?;
-    let (_, list) =
-        CertificateRevocationList::from_der(der).map_err(|error| format!("it cannot be read ({error})"))?;
+    let (_, list) = CertificateRevocationList::from_der(der)
+        .map_err(|error| format!("it cannot be read ({error})"))?;
     let next_update = list.next_update().map(|time| moment(time.timestamp()));
     let serial = |raw: &[u8]| x509::hex(raw).trim_start_matches('0').to_owned();
     Ok(InspectedList {
@@ -235,13 +242,17 @@ fn list(der: &rustls::pki_types::CertificateRevocationListDer<'_>) -> Result<Ins
         number: facts.number(),
         this_update: moment(list.last_update().timestamp()),
         next_update,
-        revoked: facts.revoked.iter().map(|(raw, at)| (serial(raw), moment(*at))).collect(),
+        revoked: facts
+            .revoked
+            .iter()
+            .map(|(raw, at)| (serial(raw), moment(*at)))
+            .collect(),
     })
 }
 
 fn request(der: &[u8]) -> Result<InspectedRequest, String> {
-    let (_, request) =
-        X509CertificationRequest::from_der(der).map_err(|error| format!("it cannot be read ({error})"))?;
+    let (_, request) = X509CertificationRequest::from_der(der)
+        .map_err(|error| format!("it cannot be read ({error})"))?;
     let info = &request.certification_request_info;
     let mut asks_for = Vec::new();
     let mut asks_for_authority = false;
@@ -268,11 +279,16 @@ fn request(der: &[u8]) -> Result<InspectedRequest, String> {
 }
 
 fn private_key(key: &PrivateKeyDer<'_>) -> Result<InspectedKey, String> {
-    let pair = KeyPair::try_from(key).map_err(|error| format!("its key cannot be used ({error})"))?;
+    let pair =
+        KeyPair::try_from(key).map_err(|error| format!("its key cannot be used ({error})"))?;
     let public = pair.subject_public_key_info();
     let (_, info) = SubjectPublicKeyInfo::from_der(&public)
         .map_err(|error| format!("its key cannot be read ({error})"))?;
-    Ok(InspectedKey { key: kind(&info), public_key: sha256(&public), fault: None })
+    Ok(InspectedKey {
+        key: kind(&info),
+        public_key: sha256(&public),
+        fault: None,
+    })
 }
 
 /// Adds the fault in the permissions of the key's file, if any.
@@ -285,9 +301,17 @@ fn guarded(key: InspectedKey, path: &Path) -> InspectedKey {
 }
 
 fn kind(info: &SubjectPublicKeyInfo<'_>) -> String {
-    let curve = info.algorithm.parameters.as_ref().and_then(|curve| curve.as_oid().ok());
+    let curve = info
+        .algorithm
+        .parameters
+        .as_ref()
+        .and_then(|curve| curve.as_oid().ok());
     let curve = curve.map(|oid| oid.to_id_string()).unwrap_or_default();
-    match (info.parsed(), info.algorithm.algorithm.to_id_string().as_str(), curve.as_str()) {
+    match (
+        info.parsed(),
+        info.algorithm.algorithm.to_id_string().as_str(),
+        curve.as_str(),
+    ) {
         (Ok(PublicKey::RSA(key)), ..) => {
             let bits = key.modulus.iter().skip_while(|byte| **byte == 0).count() * 8;
             format!("RSA of {bits} bits")
@@ -304,7 +328,11 @@ fn kind(info: &SubjectPublicKeyInfo<'_>) -> String {
 fn plain(text: &str) -> String {
     let mut shown = String::new();
     for c in text.chars().take(SHOWN_MAX) {
-        if c == ' ' || c.is_ascii_graphic() { shown.push(c) } else { shown.extend(c.escape_default()) }
+        if c == ' ' || c.is_ascii_graphic() {
+            shown.push(c)
+        } else {
+            shown.extend(c.escape_default())
+        }
     }
     shown
 }

@@ -7,7 +7,9 @@ use rcgen::{BasicConstraints, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose};
 use super::{
     Authority,
     ledger::{self, ISSUERS, OtherRecord, Standing, TOKENS},
-    make::{BACKDATED, Validity, common_name, new_key, of_leaf, parameters, seconds, serial_of, uri},
+    make::{
+        BACKDATED, Validity, common_name, new_key, of_leaf, parameters, seconds, serial_of, uri,
+    },
     root::Revocations,
 };
 use crate::{
@@ -65,7 +67,12 @@ impl Authority {
     ///
     /// # Examples
     /// See [`Token`].
-    pub fn create_issuer(&self, name: &str, address: &str, validity: Validity) -> Result<Issuer, Error> {
+    pub fn create_issuer(
+        &self,
+        name: &str,
+        address: &str,
+        validity: Validity,
+    ) -> Result<Issuer, Error> {
         self.create_issuer_granted(name, address, validity, &Grants::default())
     }
 
@@ -91,11 +98,20 @@ impl Authority {
         grants: &Grants,
     ) -> Result<Issuer, Error> {
         if let Some(text) = zone_fault(name) {
-            return Err(fault("the issuer's name", text, "use 1 to 64 of A-Z a-z 0-9 . _ -"));
+            return Err(fault(
+                "the issuer's name",
+                text,
+                "use 1 to 64 of A-Z a-z 0-9 . _ -",
+            ));
         }
         if let Some(text) = address_fault(address) {
-            let remedy = "use the HOST:PORT at which nodes reach the issuer, such as issuer.example:7947";
-            return Err(fault(format!("address {}", shown::quoted(address)), text, remedy));
+            let remedy =
+                "use the HOST:PORT at which nodes reach the issuer, such as issuer.example:7947";
+            return Err(fault(
+                format!("address {}", shown::quoted(address)),
+                text,
+                remedy,
+            ));
         }
         if !self.allows_issuers() {
             return Err(fault(
@@ -108,17 +124,25 @@ impl Authority {
         let serial = serial_of(&params);
         // Unique, because lists are matched to their issuers by name.
         params.distinguished_name = common_name(format!("phalanx issuer {serial}"));
-        SubjectMarks::put(&mut params.distinguished_name, &[("address", address.into())]);
+        SubjectMarks::put(
+            &mut params.distinguished_name,
+            &[("address", address.into())],
+        );
         params.subject_alt_names = vec![uri(&format!("spiffe://{}/issuer/{name}", self.cluster))?];
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = new_key()?;
-        let issuer = Issuer::new(self.current.certify(&params, &key, grants)?, key, "the new issuer")?;
+        let issuer = Issuer::new(
+            self.current.certify(&params, &key, grants)?,
+            key,
+            "the new issuer",
+        )?;
         // The root revokes its nodes, so this list stays empty. It satisfies `tls.crl-required`.
         let list = Revocations::sign(&issuer.signer(), 0, Vec::new())?.list;
         let der = issuer.certificate().clone();
         let pem = [pem::certificates_pem([&der]), pem::lists_pem([&list[..]])].concat();
-        self.ledger().add_other(ISSUERS, serial, OtherRecord { der, pem });
+        self.ledger()
+            .add_other(ISSUERS, serial, OtherRecord { der, pem });
         Ok(issuer)
     }
 
@@ -129,7 +153,10 @@ impl Authority {
     #[must_use]
     pub fn issuers(&self) -> Vec<IssuerInfo> {
         let records = self.ledger().others(ISSUERS);
-        let mut issuers: Vec<_> = records.iter().filter_map(|record| self.describe_issuer(record)).collect();
+        let mut issuers: Vec<_> = records
+            .iter()
+            .filter_map(|record| self.describe_issuer(record))
+            .collect();
         issuers.cold_sort_by(|a, b| (&a.name, a.not_after).cmp(&(&b.name, b.not_after)));
         issuers
     }
@@ -137,7 +164,11 @@ impl Authority {
     fn describe_issuer(&self, record: &OtherRecord) -> Option<IssuerInfo> {
         let (info, facts) = IssuerInfo::read(&record.der).ok()?;
         let under_old_root = self.is_old_root(&facts.issuer);
-        Some(IssuerInfo { standing: self.standing_of(&facts), under_old_root, ..info })
+        Some(IssuerInfo {
+            standing: self.standing_of(&facts),
+            under_old_root,
+            ..info
+        })
     }
 
     /// Revokes an issuer by its serial number, and with it every certificate that it made. To retire an issuer without
@@ -176,7 +207,10 @@ impl Authority {
         let mut all = self.crl_pem();
         let records = self.ledger().others(ISSUERS);
         for record in records {
-            if self.describe_issuer(&record).is_some_and(|issuer| issuer.standing == Standing::Valid) {
+            if self
+                .describe_issuer(&record)
+                .is_some_and(|issuer| issuer.standing == Standing::Valid)
+            {
                 let lists = pem::revocation_lists(&record.pem, "the record of an issuer")?;
                 all.extend(pem::lists_pem(lists.iter().map(AsRef::as_ref)));
             }
@@ -188,7 +222,9 @@ impl Authority {
 impl Issuer {
     /// Signs an empty revocation list, in DER. It has the lowest number, so the list on record at the authority replaces it.
     pub(crate) fn empty_list(&self) -> Result<Vec<u8>, Error> {
-        Ok(Revocations::sign_numbered(&self.signer(), 1, Vec::new())?.list.to_vec())
+        Ok(Revocations::sign_numbered(&self.signer(), 1, Vec::new())?
+            .list
+            .to_vec())
     }
 }
 
@@ -210,7 +246,9 @@ impl Authority {
         if let Some(node) = terms.node_id() {
             self.refuse_demotion(node, terms.grants())?;
             // A revocation in this very second must not end the new token.
-            let revoked = self.roots().filter_map(|root| root.revoked_at(&entry_of_node(node.as_str())));
+            let revoked = self
+                .roots()
+                .filter_map(|root| root.revoked_at(&entry_of_node(node.as_str())));
             since = revoked.map(|at| at + 1).fold(since, i64::max);
             marks.push(("issuer", issuers[0].serial.clone()));
         } else {
@@ -218,19 +256,36 @@ impl Authority {
             since = self.after_recent_revocations(since);
         }
         marks.push(("since", since.to_string()));
-        let end = now.checked_add(terms.lifetime()).unwrap_or(self.current.not_after);
+        let end = now
+            .checked_add(terms.lifetime())
+            .unwrap_or(self.current.not_after);
         let params = parameters(self.within_life(Validity::between(now - BACKDATED, end))?)?;
         let serial = serial_of(&params);
         let mut subject = rcgen::DistinguishedName::new();
         SubjectMarks::put(&mut subject, &marks);
         let name = format!("spiffe://{}/token/{serial}", self.cluster);
-        let params = of_leaf(params, &name, subject, &[ExtendedKeyUsagePurpose::ClientAuth])?;
+        let params = of_leaf(
+            params,
+            &name,
+            subject,
+            &[ExtendedKeyUsagePurpose::ClientAuth],
+        )?;
         let key = new_key()?;
         let der = self.current.certify(&params, &key, terms.grants())?;
-        let pins = self.roots().filter_map(|root| pin_of(&root.certificate)).collect();
+        let pins = self
+            .roots()
+            .filter_map(|root| pin_of(&root.certificate))
+            .collect();
         let addresses = issuers.into_iter().map(|issuer| issuer.address).collect();
         let token = Token::new(der.clone(), key.serialize_der(), pins, addresses)?;
-        self.ledger().add_other(TOKENS, serial, OtherRecord { pem: pem::certificates_pem([&der]), der });
+        self.ledger().add_other(
+            TOKENS,
+            serial,
+            OtherRecord {
+                pem: pem::certificates_pem([&der]),
+                der,
+            },
+        );
         Ok(token)
     }
 
@@ -242,7 +297,11 @@ impl Authority {
         let mut since = now;
         for root in self.roots() {
             let revocations = root.revocations();
-            let dates = revocations.revoked.iter().map(|(_, at)| *at).filter(|at| recent.contains(at));
+            let dates = revocations
+                .revoked
+                .iter()
+                .map(|(_, at)| *at)
+                .filter(|at| recent.contains(at));
             since = dates.map(|at| at + 1).fold(since, i64::max);
         }
         since
@@ -254,11 +313,15 @@ impl Authority {
         issuers.retain(|issuer| issuer.standing == Standing::Valid && !issuer.under_old_root);
         let is_preferred =
             |issuer: &IssuerInfo| Some(issuer.name.as_str()) == terms.issuer().or(terms.zone());
-        issuers.cold_sort_by_key(|issuer| (!is_preferred(issuer), std::cmp::Reverse(issuer.not_after)));
+        issuers.cold_sort_by_key(|issuer| {
+            (!is_preferred(issuer), std::cmp::Reverse(issuer.not_after))
+        });
         match (issuers.first(), terms.issuer()) {
-            (None, _) => {
-                Err(fault("token", "no valid issuer is on record", "make one: phalanx issuer create"))
-            }
+            (None, _) => Err(fault(
+                "token",
+                "no valid issuer is on record",
+                "make one: phalanx issuer create",
+            )),
             (Some(first), Some(name)) if first.name != name => Err(fault(
                 format!("issuer {}", shown::quoted(name)),
                 "no valid one has that name",
@@ -275,7 +338,10 @@ impl Authority {
     #[must_use]
     pub fn tokens(&self) -> Vec<TokenInfo> {
         let records = self.ledger().others(TOKENS);
-        let mut tokens: Vec<_> = records.iter().filter_map(|record| self.describe_token(record)).collect();
+        let mut tokens: Vec<_> = records
+            .iter()
+            .filter_map(|record| self.describe_token(record))
+            .collect();
         tokens.cold_sort_by_key(|token| token.since);
         tokens
     }
@@ -283,7 +349,11 @@ impl Authority {
     fn describe_token(&self, record: &OtherRecord) -> Option<TokenInfo> {
         let (info, facts) = TokenInfo::read(&record.der).ok()?;
         let under_old_root = self.is_old_root(&facts.issuer);
-        Some(TokenInfo { standing: self.standing_of(&facts), under_old_root, ..info })
+        Some(TokenInfo {
+            standing: self.standing_of(&facts),
+            under_old_root,
+            ..info
+        })
     }
 
     /// Revokes a token by its serial number, so that it enrols nobody. The nodes that it has enrolled stay.
@@ -335,7 +405,11 @@ impl Authority {
     /// ```
     pub fn revoke_id(&self, node: &NodeId) -> Result<(), Error> {
         // A token's date is ahead if it followed a revocation at once, or if the clock was set back.
-        let dates = self.tokens().into_iter().filter(|token| token.may_enrol(node)).map(|token| token.since);
+        let dates = self
+            .tokens()
+            .into_iter()
+            .filter(|token| token.may_enrol(node))
+            .map(|token| token.since);
         let at = seconds(dates.fold(clock::wall_now(), SystemTime::max));
         for root in self.roots() {
             root.revoke_as_of(&entry_of_node(node.as_str()), at)?;
@@ -347,10 +421,16 @@ impl Authority {
     fn revoke_other(&self, kind: &str, serial: &str, remedy: &str) -> Result<String, Error> {
         let wanted = ledger::serial(serial);
         let records = self.ledger().others(kind);
-        let mut all = records.iter().filter_map(|record| x509::facts(&record.der).ok());
+        let mut all = records
+            .iter()
+            .filter_map(|record| x509::facts(&record.der).ok());
         let Some(facts) = all.find(|facts| Some(&facts.serial) == wanted.as_ref()) else {
             let what = format!("serial number {:?}", shown::beginning(serial, 64));
-            return Err(fault(what, format!("none of this authority's {kind} has it"), remedy));
+            return Err(fault(
+                what,
+                format!("none of this authority's {kind} has it"),
+                remedy,
+            ));
         };
         if let Some(root) = self.root_named(&facts.issuer) {
             root.revoke(std::slice::from_ref(&facts.serial_number))?;
@@ -359,17 +439,26 @@ impl Authority {
     }
 
     fn standing_of(&self, certificate: &Facts) -> Standing {
-        self.standing_under(&certificate.issuer, &certificate.serial_number, certificate.not_after)
+        self.standing_under(
+            &certificate.issuer,
+            &certificate.serial_number,
+            certificate.not_after,
+        )
     }
 }
 
 /// Keeps the issuers that have a token's grants. The issuer that the terms name must be among them.
-fn with_grants_of(terms: &TokenTerms, mut issuers: Vec<IssuerInfo>) -> Result<Vec<IssuerInfo>, Error> {
+fn with_grants_of(
+    terms: &TokenTerms,
+    mut issuers: Vec<IssuerInfo>,
+) -> Result<Vec<IssuerInfo>, Error> {
     let grants = terms.grants();
     issuers.retain(|issuer| issuer.grants.covers(grants));
     let text = match (issuers.first(), terms.issuer()) {
         (None, _) => format!("no valid issuer may grant {grants}"),
-        (Some(first), Some(name)) if first.name != name => format!("issuer {name} may not grant {grants}"),
+        (Some(first), Some(name)) if first.name != name => {
+            format!("issuer {name} may not grant {grants}")
+        }
         _ => return Ok(issuers),
     };
     let remedy = "use one from phalanx issuer create --grant, or issue the certificate here: phalanx node issue --grant";

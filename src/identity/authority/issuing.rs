@@ -209,15 +209,26 @@ impl Authority {
         }
         let what = "the authority's certificate";
         if now > end {
-            return Err(fault(what, format!("it expired at {}", x509::written(end)), "make a new authority"));
+            return Err(fault(
+                what,
+                format!("it expired at {}", x509::written(end)),
+                "make a new authority",
+            ));
         }
         if validity.not_before > end {
             let begin = x509::written(validity.not_before);
-            let text = format!("it ends at {}, and what is asked for begins at {begin}", x509::written(end));
-            let remedy = "choose an earlier time, or first move to another root: phalanx ca rotate begin";
+            let text = format!(
+                "it ends at {}, and what is asked for begins at {begin}",
+                x509::written(end)
+            );
+            let remedy =
+                "choose an earlier time, or first move to another root: phalanx ca rotate begin";
             return Err(fault(what, text, remedy));
         }
-        Ok(Validity { not_after: end, ..validity })
+        Ok(Validity {
+            not_after: end,
+            ..validity
+        })
     }
 
     /// Extends `validity` past the expiry of `leaf`, so that a renewal never shortens a node's validity and is visible
@@ -227,7 +238,10 @@ impl Authority {
         if self.standing(leaf) != Standing::Valid {
             return validity;
         }
-        Validity { not_after: validity.not_after.max(leaf.not_after + SECOND), ..validity }
+        Validity {
+            not_after: validity.not_after.max(leaf.not_after + SECOND),
+            ..validity
+        }
     }
 
     pub(super) fn name(&self, node: Option<NodeId>) -> SpiffeName {
@@ -239,7 +253,11 @@ impl Authority {
     }
 
     /// Issues an identity for any name. Tests use it for names that peers must refuse.
-    pub(crate) fn issue_as(&self, name: &SpiffeName, validity: Validity) -> Result<Identity, Error> {
+    pub(crate) fn issue_as(
+        &self,
+        name: &SpiffeName,
+        validity: Validity,
+    ) -> Result<Identity, Error> {
         self.issue_with(name, validity, &self.next_grants(name.node.as_ref(), None))
     }
 
@@ -283,16 +301,28 @@ impl Authority {
         params.not_after = moment(self.within_life(validity)?.not_after)?;
         let params = make::of_node(params, name, DistinguishedName::new())?;
         let der = self.current.certify(&params, key, grants)?;
-        let leaf = Leaf::read(der)
-            .map_err(|text| fault(format!("the certificate of {name}"), text, "choose another name"))?;
+        let leaf = Leaf::read(der).map_err(|text| {
+            fault(
+                format!("the certificate of {name}"),
+                text,
+                "choose another name",
+            )
+        })?;
         self.ledger().add(leaf.clone());
         let crl_pem = lists_pem(self.lists_in_use().iter().map(AsRef::as_ref));
-        Ok(Certificate { leaf, ca_pem: self.ca_pem(), crl_pem })
+        Ok(Certificate {
+            leaf,
+            ca_pem: self.ca_pem(),
+            crl_pem,
+        })
     }
 
     /// The lists that revoke anything.
     fn lists_in_use(&self) -> Vec<CertificateRevocationListDer<'static>> {
         let lists = self.roots().map(Root::revocations);
-        lists.filter(|list| !list.revoked.is_empty()).map(|list| list.list.clone()).collect()
+        lists
+            .filter(|list| !list.revoked.is_empty())
+            .map(|list| list.list.clone())
+            .collect()
     }
 }

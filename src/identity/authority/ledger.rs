@@ -108,10 +108,28 @@ impl Leaf {
     pub(super) fn read(der: CertificateDer<'static>) -> Result<Self, String> {
         let name = SpiffeName::from_certificate(&der)?;
         let facts = x509::facts(&der)?;
-        let raw_serial =
-            webpki::EndEntityCert::try_from(&der).map_err(|error| error.to_string())?.serial().to_vec();
-        let x509::Facts { serial, issuer, not_before, not_after, grants, .. } = facts;
-        Ok(Self { der, name, serial, raw_serial, issuer, not_before, not_after, grants })
+        let raw_serial = webpki::EndEntityCert::try_from(&der)
+            .map_err(|error| error.to_string())?
+            .serial()
+            .to_vec();
+        let x509::Facts {
+            serial,
+            issuer,
+            not_before,
+            not_after,
+            grants,
+            ..
+        } = facts;
+        Ok(Self {
+            der,
+            name,
+            serial,
+            raw_serial,
+            issuer,
+            not_before,
+            not_after,
+            grants,
+        })
     }
 }
 
@@ -142,8 +160,14 @@ impl IssueLedger {
         let mut ledger = Self::default();
         for kind in [DIR, ISSUERS, TOKENS] {
             let dir = dir.join(kind);
-            let unreadable =
-                |source| Error::file("read", &dir, source, "let the user this process runs as read it");
+            let unreadable = |source| {
+                Error::file(
+                    "read",
+                    &dir,
+                    source,
+                    "let the user this process runs as read it",
+                )
+            };
             let entries = match fs::read_dir(&dir) {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
                 entries => entries.map_err(unreadable)?,
@@ -179,7 +203,11 @@ impl IssueLedger {
     }
 
     pub(super) fn others(&self, kind: &str) -> Vec<OtherRecord> {
-        self.others.iter().filter(|((of, _), _)| *of == kind).map(|(_, record)| record.clone()).collect()
+        self.others
+            .iter()
+            .filter(|((of, _), _)| *of == kind)
+            .map(|(_, record)| record.clone())
+            .collect()
     }
 
     pub(super) fn add(&mut self, leaf: Leaf) {
@@ -199,10 +227,17 @@ impl IssueLedger {
 
     /// The name for a node's next certificate, or for one that nodes share.
     pub(super) fn next_name(&self, cluster: &str, node: Option<NodeId>) -> SpiffeName {
-        let name = SpiffeName { cluster: cluster.into(), zone: None, node };
+        let name = SpiffeName {
+            cluster: cluster.into(),
+            zone: None,
+            node,
+        };
         let pinned = name.node.as_ref().and_then(|node| self.zones.get(node));
         let last = || self.newest(&name).and_then(|leaf| leaf.name.zone.clone());
-        SpiffeName { zone: pinned.cloned().unwrap_or_else(last), ..name }
+        SpiffeName {
+            zone: pinned.cloned().unwrap_or_else(last),
+            ..name
+        }
     }
 
     pub(super) fn pin_zone(&mut self, node: NodeId, zone: Option<String>) {
@@ -219,7 +254,9 @@ impl IssueLedger {
 
     /// The newest certificate of a node: the one that begins last.
     pub(super) fn newest(&self, name: &SpiffeName) -> Option<&Leaf> {
-        self.iter().filter(|leaf| leaf.name.is_same_node(name)).max_by_key(|leaf| leaf.not_before)
+        self.iter()
+            .filter(|leaf| leaf.name.is_same_node(name))
+            .max_by_key(|leaf| leaf.not_before)
     }
 
     /// Delays the start of `validity` by whole seconds until no other certificate of the node shares it. Certificates
@@ -229,7 +266,8 @@ impl IssueLedger {
         let mut later = validity;
         while later.not_before + SECOND <= later.not_after
             && self.iter().any(|leaf| {
-                leaf.name.is_same_node(name) && seconds(leaf.not_before) == seconds(later.not_before)
+                leaf.name.is_same_node(name)
+                    && seconds(leaf.not_before) == seconds(later.not_before)
             })
         {
             later.not_before += SECOND;
@@ -240,8 +278,14 @@ impl IssueLedger {
     /// Writes the records that `dir` lacks. Files are only added, so concurrent issuers lose nothing.
     pub(super) fn write_to(&self, dir: &Path) -> Result<(), Error> {
         let pem = |leaf: &Leaf| pem::encode("CERTIFICATE", &leaf.der).into_bytes();
-        let leaves = self.leaves.iter().map(|(serial, leaf)| (DIR, serial, pem(leaf)));
-        let others = self.others.iter().map(|((kind, serial), record)| (*kind, serial, record.pem.clone()));
+        let leaves = self
+            .leaves
+            .iter()
+            .map(|(serial, leaf)| (DIR, serial, pem(leaf)));
+        let others = self
+            .others
+            .iter()
+            .map(|((kind, serial), record)| (*kind, serial, record.pem.clone()));
         let mut missing = SmallMap::<_, Vec<_>>::new();
         for (kind, serial, bytes) in leaves.chain(others) {
             let name = format!("{serial}.pem");
@@ -252,7 +296,11 @@ impl IssueLedger {
         for (kind, files) in &missing {
             let drafts: Vec<_> = files
                 .iter()
-                .map(|(name, bytes)| Draft { name, bytes: bytes.clone(), secret: false })
+                .map(|(name, bytes)| Draft {
+                    name,
+                    bytes: bytes.clone(),
+                    secret: false,
+                })
                 .collect();
             file::write_all(&dir.join(kind), &drafts)?;
         }
@@ -262,11 +310,19 @@ impl IssueLedger {
 
 /// Whether a file is a ledger record: named by its serial number, in a directory called `issued`.
 pub(super) fn is_record(path: &Path) -> bool {
-    let Ok(real) = fs::canonicalize(path) else { return false };
-    if real.parent().and_then(Path::file_name).is_none_or(|name| name != DIR) {
+    let Ok(real) = fs::canonicalize(path) else {
+        return false;
+    };
+    if real
+        .parent()
+        .and_then(Path::file_name)
+        .is_none_or(|name| name != DIR)
+    {
         return false;
     }
-    let Some(name) = path.file_stem() else { return false };
+    let Some(name) = path.file_stem() else {
+        return false;
+    };
     serial_in(path).is_some_and(|serial| *name == *serial)
 }
 
@@ -280,7 +336,11 @@ fn serial_in(path: &Path) -> Option<String> {
 /// Normalises a serial number: `4F:0A` and `0x4f0a` become `4f0a`.
 pub(super) fn serial(text: &str) -> Option<String> {
     let text = text.trim().to_ascii_lowercase().replace(':', "");
-    let digits = text.strip_prefix("0x").unwrap_or(&text).trim_start_matches('0');
-    let is_serial = !digits.is_empty() && digits.len() <= 40 && digits.bytes().all(|c| c.is_ascii_hexdigit());
+    let digits = text
+        .strip_prefix("0x")
+        .unwrap_or(&text)
+        .trim_start_matches('0');
+    let is_serial =
+        !digits.is_empty() && digits.len() <= 40 && digits.bytes().all(|c| c.is_ascii_hexdigit());
     is_serial.then(|| digits.to_owned())
 }

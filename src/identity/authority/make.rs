@@ -6,8 +6,8 @@ use std::{
 };
 
 use rcgen::{
-    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, SanType,
-    SerialNumber,
+    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair,
+    KeyUsagePurpose, SanType, SerialNumber,
 };
 use rustls::pki_types::PrivateKeyDer;
 use time::OffsetDateTime;
@@ -62,7 +62,10 @@ impl Validity {
     #[must_use]
     pub fn days(days: u32) -> Self {
         let now = clock::wall_now();
-        Self { not_before: now - BACKDATED, not_after: now + DAY * days.min(DAYS_MAX) }
+        Self {
+            not_before: now - BACKDATED,
+            not_after: now + DAY * days.min(DAYS_MAX),
+        }
     }
 
     /// Returns a period between two moments.
@@ -79,7 +82,10 @@ impl Validity {
     /// ```
     #[must_use]
     pub fn between(not_before: SystemTime, not_after: SystemTime) -> Self {
-        Self { not_before, not_after }
+        Self {
+            not_before,
+            not_after,
+        }
     }
 
     /// Like [`Validity::days`], but randomly up to a tenth shorter.
@@ -87,14 +93,21 @@ impl Validity {
         let validity = Self::days(days);
         let jitter_max = (DAY * days.min(DAYS_MAX) / JITTER_PART).as_secs();
         let jitter = Duration::from_secs(clock::entropy() % (jitter_max + 1));
-        Self { not_after: validity.not_after - jitter, ..validity }
+        Self {
+            not_after: validity.not_after - jitter,
+            ..validity
+        }
     }
 }
 
 /// Overrides rcgen's defaults: validity from 1975 to 4096, and a serial number derived from the public key.
 pub(in crate::identity) fn parameters(validity: Validity) -> Result<CertificateParams, Error> {
     if validity.not_after < validity.not_before {
-        return Err(fault("validity", "it ends before it begins", "swap its start and end"));
+        return Err(fault(
+            "validity",
+            "it ends before it begins",
+            "swap its start and end",
+        ));
     }
     let mut params = CertificateParams::default();
     params.not_before = moment(validity.not_before)?;
@@ -112,7 +125,10 @@ pub(in crate::identity) fn of_node(
     name: &SpiffeName,
     subject: DistinguishedName,
 ) -> Result<CertificateParams, Error> {
-    let purposes = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    let purposes = [
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
     of_leaf(params, &name.to_string(), subject, &purposes)
 }
 
@@ -132,12 +148,19 @@ pub(in crate::identity) fn of_leaf(
 
 /// The serial number that `parameters` has drawn, in hexadecimal.
 pub(in crate::identity) fn serial_of(params: &CertificateParams) -> String {
-    params.serial_number.as_ref().map(|serial| x509::hex(serial.as_ref())).unwrap_or_default()
+    params
+        .serial_number
+        .as_ref()
+        .map(|serial| x509::hex(serial.as_ref()))
+        .unwrap_or_default()
 }
 
 /// A unique name for a root. Issuers are found by name, so equal names would be confused during a rotation.
 pub(in crate::identity) fn distinguished_name() -> Result<DistinguishedName, Error> {
-    Ok(common_name(format!("phalanx CA {}", x509::hex(&random::<8>()?))))
+    Ok(common_name(format!(
+        "phalanx CA {}",
+        x509::hex(&random::<8>()?)
+    )))
 }
 
 pub(in crate::identity) fn common_name(text: String) -> DistinguishedName {
@@ -157,35 +180,57 @@ pub(in crate::identity) fn read_key_pair(path: &Path, kind: &str) -> Result<KeyP
     key_pair(&secret, &what)
 }
 
-pub(in crate::identity) fn key_pair(secret: &PrivateKeyDer<'_>, what: &str) -> Result<KeyPair, Error> {
+pub(in crate::identity) fn key_pair(
+    secret: &PrivateKeyDer<'_>,
+    what: &str,
+) -> Result<KeyPair, Error> {
     KeyPair::try_from(secret).map_err(|error| {
-        fault(what, format!("it cannot be used ({error})"), "use a P-256 key, or restore it from a backup")
+        fault(
+            what,
+            format!("it cannot be used ({error})"),
+            "use a P-256 key, or restore it from a backup",
+        )
     })
 }
 
 fn random<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
-    provider()
-        .secure_random
-        .fill(&mut bytes)
-        .map_err(|_| fault("random number", "the system gives none", "check the system's random source"))?;
+    provider().secure_random.fill(&mut bytes).map_err(|_| {
+        fault(
+            "random number",
+            "the system gives none",
+            "check the system's random source",
+        )
+    })?;
     Ok(bytes)
 }
 
 pub(in crate::identity) fn uri(name: &str) -> Result<SanType, Error> {
-    name.try_into().map(SanType::URI).map_err(refused("put the name into a certificate"))
+    name.try_into()
+        .map(SanType::URI)
+        .map_err(refused("put the name into a certificate"))
 }
 
 /// Converts a time for rcgen, truncated to seconds.
 pub(in crate::identity) fn moment(time: SystemTime) -> Result<OffsetDateTime, Error> {
-    let out_of_range = || fault("validity", "it leaves the years 1970 to 9999", "choose a time in between");
-    let since = time.duration_since(UNIX_EPOCH).map_err(|_| out_of_range())?;
+    let out_of_range = || {
+        fault(
+            "validity",
+            "it leaves the years 1970 to 9999",
+            "choose a time in between",
+        )
+    };
+    let since = time
+        .duration_since(UNIX_EPOCH)
+        .map_err(|_| out_of_range())?;
     let seconds = i64::try_from(since.as_secs()).map_err(|_| out_of_range())?;
     OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| out_of_range())
 }
 
 pub(in crate::identity) fn seconds(time: SystemTime) -> i64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX))
+    time.duration_since(UNIX_EPOCH).map_or(0, |since| {
+        i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
+    })
 }
 
 pub(in crate::identity) fn refused<E: std::error::Error + Send + Sync + 'static>(

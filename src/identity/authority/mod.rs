@@ -97,7 +97,13 @@ impl Authority {
         let cluster = cluster_name.into();
         check_cluster_name(&cluster)?;
         let current = Root::generate(&cluster)?;
-        Ok(Self { cluster, current, previous: None, dropped: Vec::new(), issued: Mutex::default() })
+        Ok(Self {
+            cluster,
+            current,
+            previous: None,
+            dropped: Vec::new(),
+            issued: Mutex::default(),
+        })
     }
 
     /// Returns the name of the authority's cluster.
@@ -165,7 +171,11 @@ impl Authority {
     /// ```
     #[must_use]
     pub fn issued(&self) -> Vec<Issued> {
-        let mut issued: Vec<_> = self.ledger().iter().map(|leaf| self.describe(leaf)).collect();
+        let mut issued: Vec<_> = self
+            .ledger()
+            .iter()
+            .map(|leaf| self.describe(leaf))
+            .collect();
         issued.cold_sort_by(|a, b| {
             (&a.node_id, a.not_before, &a.serial).cmp(&(&b.node_id, b.not_before, &b.serial))
         });
@@ -214,7 +224,10 @@ impl fmt::Debug for Authority {
         let revocations = self.current.revocations();
         f.debug_struct("Authority")
             .field("cluster", &self.cluster)
-            .field("not_after", &format_args!("{}", x509::written(self.current.not_after)))
+            .field(
+                "not_after",
+                &format_args!("{}", x509::written(self.current.not_after)),
+            )
             .field("crl_number", &revocations.number)
             .field("revoked", &revocations.revoked.len())
             .field("rotating", &self.previous.is_some())

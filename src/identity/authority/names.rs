@@ -38,26 +38,52 @@ impl NamedSigner<'_> {
         let units: Vec<_> = grants.words().iter().map(|word| unit(word)).collect();
         if units.len() > GRANTS_MAX {
             let remedy = format!("use at most {GRANTS_MAX}, or the grant operator");
-            return Err(fault("grants", format!("there are {}", units.len()), remedy));
+            return Err(fault(
+                "grants",
+                format!("there are {}", units.len()),
+                remedy,
+            ));
         }
         let edit = |fields: &mut [Vec<u8>]| {
-            let [_version, _serial, _algorithm, issuer, _validity, subject, ..] = fields else { return None };
+            let [
+                _version,
+                _serial,
+                _algorithm,
+                issuer,
+                _validity,
+                subject,
+                ..,
+            ] = fields
+            else {
+                return None;
+            };
             *issuer = self.name.into();
             *subject = encode(SEQUENCE, &[elements(subject)?, units].concat());
             Some(())
         };
-        let signed = params.signed_by(key, self.issuer).and_then(|draft| self.edited(draft.der(), edit));
-        signed.map(Into::into).map_err(refused("issue a certificate"))
+        let signed = params
+            .signed_by(key, self.issuer)
+            .and_then(|draft| self.edited(draft.der(), edit));
+        signed
+            .map(Into::into)
+            .map_err(refused("issue a certificate"))
     }
 
     /// Gives a list of this authority its exact name.
-    pub(super) fn name_list(&self, list: &[u8]) -> Result<CertificateRevocationListDer<'static>, Error> {
+    pub(super) fn name_list(
+        &self,
+        list: &[u8],
+    ) -> Result<CertificateRevocationListDer<'static>, Error> {
         let edit = |fields: &mut [Vec<u8>]| {
-            let [_version, _algorithm, issuer, ..] = fields else { return None };
+            let [_version, _algorithm, issuer, ..] = fields else {
+                return None;
+            };
             *issuer = self.name.into();
             Some(())
         };
-        self.edited(list, edit).map(Into::into).map_err(refused("sign the revocation list"))
+        self.edited(list, edit)
+            .map(Into::into)
+            .map_err(refused("sign the revocation list"))
     }
 
     /// Edits the fields of the signed part (RFC 5280 §4.1, §5.1), and signs again if that changes any.
@@ -86,7 +112,10 @@ impl NamedSigner<'_> {
 /// The relative name `OU=phalanx:<word>`.
 fn unit(word: &str) -> Vec<u8> {
     let value = encode(UTF8_STRING, &[PREFIX.into(), word.into()]);
-    encode(SET, &[encode(SEQUENCE, &[ORGANISATIONAL_UNIT.into(), value])])
+    encode(
+        SET,
+        &[encode(SEQUENCE, &[ORGANISATIONAL_UNIT.into(), value])],
+    )
 }
 
 /// The elements of a sequence, each with its header.

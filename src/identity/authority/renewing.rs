@@ -46,7 +46,11 @@ impl Authority {
     pub fn renew_for(&self, node: &NodeId, validity: Validity) -> Result<Identity, Error> {
         let leaf = self.renewable(node)?;
         let grants = self.next_grants(Some(node), Some(&leaf));
-        self.issue_with(&self.name(Some(node.clone())), self.after(&leaf, validity), &grants)
+        self.issue_with(
+            &self.name(Some(node.clone())),
+            self.after(&leaf, validity),
+            &grants,
+        )
     }
 
     /// Renews a certificate as [`Authority::renew_for`] does, but keeps the node's key. Prefer a new key where it can
@@ -64,14 +68,24 @@ impl Authority {
     /// assert_ne!(authority.renew_certificate(&id, Validity::days(90))?.serial(), old);
     /// # Ok::<(), phalanx::Error>(())
     /// ```
-    pub fn renew_certificate(&self, node: &NodeId, validity: Validity) -> Result<Certificate, Error> {
+    pub fn renew_certificate(
+        &self,
+        node: &NodeId,
+        validity: Validity,
+    ) -> Result<Certificate, Error> {
         let leaf = self.renewable(node)?;
         let what = || format!("certificate {} of {}", leaf.serial, leaf.name);
-        let info = x509::key_info(&leaf.der).map_err(|text| fault(what(), text, "issue a new one"))?;
+        let info =
+            x509::key_info(&leaf.der).map_err(|text| fault(what(), text, "issue a new one"))?;
         let key = SubjectPublicKeyInfo::from_der(&info)
             .map_err(|error| fault(what(), error.to_string(), "renew it with a new key"))?;
         let grants = self.next_grants(Some(node), Some(&leaf));
-        self.certify(&key, &self.name(Some(node.clone())), self.after(&leaf, validity), &grants)
+        self.certify(
+            &key,
+            &self.name(Some(node.clone())),
+            self.after(&leaf, validity),
+            &grants,
+        )
     }
 
     /// The newest certificate of a node, if it is not revoked.
@@ -79,10 +93,15 @@ impl Authority {
         let name = self.name(Some(node.clone()));
         let what = || format!("node {node}");
         let newest = self.ledger().newest(&name).cloned();
-        let newest = newest.ok_or_else(|| fault(what(), NO_RECORD, "issue one: phalanx node issue"))?;
+        let newest =
+            newest.ok_or_else(|| fault(what(), NO_RECORD, "issue one: phalanx node issue"))?;
         if self.standing(&newest) == Standing::Revoked {
             let text = format!("its certificate {} was revoked", newest.serial);
-            return Err(fault(what(), text, "to readmit the node, issue a new one: phalanx node issue"));
+            return Err(fault(
+                what(),
+                text,
+                "to readmit the node, issue a new one: phalanx node issue",
+            ));
         }
         Ok(newest)
     }

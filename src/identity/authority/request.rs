@@ -94,8 +94,14 @@ impl SigningRequest {
     fn of(node: &NodeId, key: KeyPair, is_new: bool) -> Result<Self, Error> {
         let mut params = CertificateParams::default();
         params.distinguished_name = common_name(node.to_string());
-        let request = params.serialize_request(&key).map_err(refused("make the request"))?;
-        Ok(Self { key, is_new, der: request.der().to_vec() })
+        let request = params
+            .serialize_request(&key)
+            .map_err(refused("make the request"))?;
+        Ok(Self {
+            key,
+            is_new,
+            der: request.der().to_vec(),
+        })
     }
 
     /// Returns the request in PEM.
@@ -118,18 +124,33 @@ impl SigningRequest {
     /// See [`SigningRequest`].
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<RequestPaths, Error> {
         let dir = dir.as_ref();
-        let paths = RequestPaths { key: dir.join("key.pem"), csr: dir.join("node.csr") };
+        let paths = RequestPaths {
+            key: dir.join("key.pem"),
+            csr: dir.join("node.csr"),
+        };
         let mut drafts = Vec::new();
         if self.is_new {
             // A dangling symbolic link counts too.
             if paths.key.symlink_metadata().is_ok() {
                 let remedy = "name a fresh directory and swap the files once the certificate is there, or \
                               keep that key";
-                return Err(fault(named("private key", &paths.key), "it is there already", remedy));
+                return Err(fault(
+                    named("private key", &paths.key),
+                    "it is there already",
+                    remedy,
+                ));
             }
-            drafts.push(Draft { name: "key.pem", bytes: self.key.serialize_pem().into(), secret: true });
+            drafts.push(Draft {
+                name: "key.pem",
+                bytes: self.key.serialize_pem().into(),
+                secret: true,
+            });
         }
-        drafts.push(Draft { name: "node.csr", bytes: self.csr_pem(), secret: false });
+        drafts.push(Draft {
+            name: "node.csr",
+            bytes: self.csr_pem(),
+            secret: false,
+        });
         file::write_all(dir, &drafts)?;
         Ok(paths)
     }
@@ -137,7 +158,9 @@ impl SigningRequest {
 
 impl std::fmt::Debug for SigningRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SigningRequest").field("bytes", &self.der.len()).finish_non_exhaustive()
+        f.debug_struct("SigningRequest")
+            .field("bytes", &self.der.len())
+            .finish_non_exhaustive()
     }
 }
 
@@ -145,7 +168,11 @@ impl std::fmt::Debug for SigningRequest {
 pub(super) fn requested_key(pem: &[u8], what: &str) -> Result<SubjectPublicKeyInfo, Error> {
     const REMEDY: &str = "make it again on the node: phalanx node csr";
     if pem.len() as u64 > PEM_LEN_MAX {
-        return Err(fault(what, format!("it has more than {PEM_LEN_MAX} bytes"), REMEDY));
+        return Err(fault(
+            what,
+            format!("it has more than {PEM_LEN_MAX} bytes"),
+            REMEDY,
+        ));
     }
     key_of(&pem::signing_request(pem, what)?).map_err(|text| fault(what, text, REMEDY))
 }
@@ -163,12 +190,20 @@ pub(crate) fn key_of(der: &[u8]) -> Result<SubjectPublicKeyInfo, String> {
     }
     let key = &info.subject_pki.subject_public_key.data;
     // The handshake's algorithms, so that only keys that work in a handshake are certified.
-    let proves = provider().signature_verification_algorithms.all.iter().any(|algorithm| {
-        is_of(info.subject_pki.raw, algorithm.public_key_alg_id().as_ref())
-            && algorithm.verify_signature(key, info.raw, &request.signature_value.data).is_ok()
-    });
+    let proves = provider()
+        .signature_verification_algorithms
+        .all
+        .iter()
+        .any(|algorithm| {
+            is_of(info.subject_pki.raw, algorithm.public_key_alg_id().as_ref())
+                && algorithm
+                    .verify_signature(key, info.raw, &request.signature_value.data)
+                    .is_ok()
+        });
     if !proves {
-        return Err("its signature does not match its key; whoever made it may not have that key".into());
+        return Err(
+            "its signature does not match its key; whoever made it may not have that key".into(),
+        );
     }
     SubjectPublicKeyInfo::from_der(info.subject_pki.raw)
         .map_err(|error| format!("its key is of a kind that cannot be certified ({error})"))
@@ -181,7 +216,9 @@ fn is_of(key: &[u8], id: &[u8]) -> bool {
         Some(long) if long & 0x80 != 0 => 2 + usize::from(long & 0x7f),
         _ => 2,
     };
-    let Ok(len) = u8::try_from(id.len()) else { return false };
+    let Ok(len) = u8::try_from(id.len()) else {
+        return false;
+    };
     key.get(header..)
         .and_then(|rest| rest.strip_prefix(&[0x30, len]))
         .is_some_and(|rest| rest.starts_with(id))

@@ -83,11 +83,15 @@ impl Authority {
     }
 
     fn revoke_leaf(&self, der: &CertificateDer<'static>, what: &str) -> Result<Leaf, Error> {
-        let leaf = Leaf::read(der.clone()).map_err(|text| fault(what, text, "name a node's certificate"))?;
+        let leaf = Leaf::read(der.clone())
+            .map_err(|text| fault(what, text, "name a node's certificate"))?;
         if let Ok(facts) = x509::facts(der)
             && let Some(enrolled) = facts.marks.enrolled()
         {
-            let remedy = format!("revoke its id: phalanx node revoke {}", shown::bare(enrolled.node));
+            let remedy = format!(
+                "revoke its id: phalanx node revoke {}",
+                shown::bare(enrolled.node)
+            );
             return Err(fault(what, "an issuer made it, and would renew it", remedy));
         }
         let mut reason = String::new();
@@ -117,12 +121,17 @@ impl Authority {
     /// See [`Authority`].
     pub fn revoke_node(&self, node: &NodeId) -> Result<Vec<Issued>, Error> {
         let name = self.name(Some(node.clone()));
-        let mut known: Vec<Leaf> =
-            self.ledger().iter().filter(|leaf| leaf.name.is_same_node(&name)).cloned().collect();
+        let mut known: Vec<Leaf> = self
+            .ledger()
+            .iter()
+            .filter(|leaf| leaf.name.is_same_node(&name))
+            .cloned()
+            .collect();
         if self.tokens().iter().any(|token| token.may_enrol(node)) {
             self.revoke_id(node)?;
         } else if known.is_empty() {
-            let remedy = "check the id, or revoke by its certificate: phalanx node revoke --cert FILE";
+            let remedy =
+                "check the id, or revoke by its certificate: phalanx node revoke --cert FILE";
             return Err(fault(format!("node {node}"), NO_RECORD, remedy));
         }
         let is_usable =
@@ -160,13 +169,16 @@ impl Authority {
                 "use the hexadecimal digits that phalanx node list shows",
             ));
         };
-        let remedy =
-            "check it with phalanx node list, or revoke by the certificate: phalanx node revoke --cert FILE";
+        let remedy = "check it with phalanx node list, or revoke by the certificate: phalanx node revoke --cert FILE";
         let Some(leaf) = self.ledger().get(&number).cloned() else {
             return Err(fault(what(), "this authority has no record of it", remedy));
         };
         let Some(root) = self.root_named(&leaf.issuer) else {
-            return Err(fault(what(), "its root was dropped, nobody trusts it any more", remedy));
+            return Err(fault(
+                what(),
+                "its root was dropped, nobody trusts it any more",
+                remedy,
+            ));
         };
         root.revoke(std::slice::from_ref(&leaf.raw_serial))?;
         Ok(self.describe(&leaf))
@@ -202,7 +214,10 @@ impl Authority {
     /// ```
     #[must_use]
     pub fn crl_pem(&self) -> Vec<u8> {
-        let lists: Vec<_> = self.roots().map(|root| root.revocations().list.clone()).collect();
+        let lists: Vec<_> = self
+            .roots()
+            .map(|root| root.revocations().list.clone())
+            .collect();
         lists_pem(lists.iter().map(AsRef::as_ref))
     }
 }

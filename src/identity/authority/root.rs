@@ -6,15 +6,18 @@ use std::{
 };
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType, DnValue,
-    IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData, RevokedCertParams, SerialNumber,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
+    DnType, DnValue, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData,
+    RevokedCertParams, SerialNumber,
 };
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::{asn1_rs::Tag, x509::X509Name};
 
 use super::{
     Validity,
-    make::{AUTHORITY_LIFE, DAY, distinguished_name, moment, new_key, parameters, refused, seconds, uri},
+    make::{
+        AUTHORITY_LIFE, DAY, distinguished_name, moment, new_key, parameters, refused, seconds, uri,
+    },
     names::NamedSigner,
 };
 use crate::{
@@ -58,8 +61,12 @@ impl Root {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1)); // room for issuers
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = new_key()?;
-        let certificate = params.self_signed(&key).map_err(refused("make the authority's certificate"))?;
-        Self::assemble(certificate.der().clone(), key, |issuer| Revocations::sign(issuer, 0, Vec::new()))
+        let certificate = params
+            .self_signed(&key)
+            .map_err(refused("make the authority's certificate"))?;
+        Self::assemble(certificate.der().clone(), key, |issuer| {
+            Revocations::sign(issuer, 0, Vec::new())
+        })
     }
 
     /// Rebuilds a stored root; `list` is its newest revocation list.
@@ -79,9 +86,19 @@ impl Root {
     ) -> Result<Self, Error> {
         let facts = x509::facts(&certificate)
             .map_err(|text| fault("the authority's certificate", text, "make a new authority"))?;
-        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(refused("use the authority"))?;
-        let revocations = Mutex::new(revocations(&NamedSigner { issuer: &issuer, name: &facts.subject })?);
-        Ok(Self { certificate, not_after: facts.not_after, subject: facts.subject, issuer, revocations })
+        let issuer =
+            Issuer::from_ca_cert_der(&certificate, key).map_err(refused("use the authority"))?;
+        let revocations = Mutex::new(revocations(&NamedSigner {
+            issuer: &issuer,
+            name: &facts.subject,
+        })?);
+        Ok(Self {
+            certificate,
+            not_after: facts.not_after,
+            subject: facts.subject,
+            issuer,
+            revocations,
+        })
     }
 
     pub(super) fn certify(
@@ -94,11 +111,17 @@ impl Root {
     }
 
     fn signer(&self) -> NamedSigner<'_> {
-        NamedSigner { issuer: &self.issuer, name: &self.subject }
+        NamedSigner {
+            issuer: &self.issuer,
+            name: &self.subject,
+        }
     }
 
     /// Signs the root's certificate again, with the same key, name and validity, and with room for issuers below it.
-    pub(super) fn with_room_for_issuers(&self, cluster: &str) -> Result<CertificateDer<'static>, Error> {
+    pub(super) fn with_room_for_issuers(
+        &self,
+        cluster: &str,
+    ) -> Result<CertificateDer<'static>, Error> {
         let foreign = |text: String| {
             let remedy = "sign it again with pathlen:1 by the program that made it, or move to a new root: phalanx ca rotate begin";
             fault("the authority's certificate", text, remedy)
@@ -106,24 +129,38 @@ impl Root {
         let old = x509::parse(&self.certificate).map_err(foreign)?;
         let facts = x509::facts(&self.certificate).map_err(foreign)?;
         // Key identifiers, key usage, alternative names and basic constraints.
-        let is_kept =
-            |oid: &str| matches!(oid, "2.5.29.14" | "2.5.29.35" | "2.5.29.15" | "2.5.29.17" | "2.5.29.19");
-        if let Some(lost) = old.extensions().iter().map(|it| it.oid.to_id_string()).find(|oid| !is_kept(oid))
+        let is_kept = |oid: &str| {
+            matches!(
+                oid,
+                "2.5.29.14" | "2.5.29.35" | "2.5.29.15" | "2.5.29.17" | "2.5.29.19"
+            )
+        };
+        if let Some(lost) = old
+            .extensions()
+            .iter()
+            .map(|it| it.oid.to_id_string())
+            .find(|oid| !is_kept(oid))
         {
-            return Err(foreign(format!("it has the extension {lost}, which would be lost")));
+            return Err(foreign(format!(
+                "it has the extension {lost}, which would be lost"
+            )));
         }
         let mut params = parameters(Validity::between(facts.not_before, facts.not_after))?;
         params.distinguished_name = copy_of(old.subject()).unwrap_or_default();
         params.subject_alt_names = vec![uri(&format!("spiffe://{cluster}"))?];
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.key_identifier_method = facts.key_id.map_or(KeyIdMethod::Sha256, KeyIdMethod::PreSpecified);
+        params.key_identifier_method = facts
+            .key_id
+            .map_or(KeyIdMethod::Sha256, KeyIdMethod::PreSpecified);
         let new = params
             .self_signed(self.issuer.key())
             .map_err(refused("sign its certificate again"))?
             .der()
             .clone();
-        if facts.issuer != facts.subject || x509::facts(&new).map_err(foreign)?.subject != self.subject {
+        if facts.issuer != facts.subject
+            || x509::facts(&new).map_err(foreign)?.subject != self.subject
+        {
             return Err(foreign("its name cannot be copied exactly".into()));
         }
         Ok(new)
@@ -142,7 +179,16 @@ impl Root {
         let verify = |usage| {
             let algorithms = provider().signature_verification_algorithms.all;
             let anchors = std::slice::from_ref(&anchor);
-            end.verify_for_usage(algorithms, anchors, &[], unix_time(inside), usage, None, None).map(|_| ())
+            end.verify_for_usage(
+                algorithms,
+                anchors,
+                &[],
+                unix_time(inside),
+                usage,
+                None,
+                None,
+            )
+            .map(|_| ())
         };
         verify(webpki::KeyUsage::server_auth()).or_else(|_| verify(webpki::KeyUsage::client_auth()))
     }
@@ -177,15 +223,25 @@ impl Root {
 
     /// The time of an entry, in seconds since 1970.
     pub(super) fn revoked_at(&self, serial: &[u8]) -> Option<i64> {
-        self.revocations().revoked.iter().find(|(revoked, _)| revoked == serial).map(|(_, at)| *at)
+        self.revocations()
+            .revoked
+            .iter()
+            .find(|(revoked, _)| revoked == serial)
+            .map(|(_, at)| *at)
     }
 
     /// Adds an entry whose time matters, or gives it a later one.
     pub(super) fn revoke_as_of(&self, serial: &[u8], at: i64) -> Result<(), Error> {
         let mut revocations = self.revocations();
-        let old = revocations.revoked.iter().find(|(other, _)| other == serial);
+        let old = revocations
+            .revoked
+            .iter()
+            .find(|(other, _)| other == serial);
         let at = old.map_or(at, |(_, old_at)| at.max(*old_at));
-        let others = revocations.revoked.iter().filter(|(other, _)| other != serial);
+        let others = revocations
+            .revoked
+            .iter()
+            .filter(|(other, _)| other != serial);
         let revoked = others.cloned().chain([(serial.to_vec(), at)]).collect();
         *revocations = Revocations::sign(&self.signer(), revocations.number, revoked)?;
         Ok(())
@@ -194,7 +250,11 @@ impl Root {
     /// Signs the same list again with a greater number.
     pub(super) fn refresh(&self) -> Result<(), Error> {
         let mut revocations = self.revocations();
-        *revocations = Revocations::sign(&self.signer(), revocations.number, revocations.revoked.clone())?;
+        *revocations = Revocations::sign(
+            &self.signer(),
+            revocations.number,
+            revocations.revoked.clone(),
+        )?;
         Ok(())
     }
 }
@@ -206,7 +266,9 @@ impl Revocations {
         previous: u64,
         revoked: Vec<(Vec<u8>, i64)>,
     ) -> Result<Self, Error> {
-        let number = previous.saturating_add(1).max(seconds(clock::wall_now()).unsigned_abs());
+        let number = previous
+            .saturating_add(1)
+            .max(seconds(clock::wall_now()).unsigned_abs());
         Self::sign_numbered(signer, number, revoked)
     }
 
@@ -236,15 +298,27 @@ impl Revocations {
         }
         .signed_by(signer.issuer)
         .map_err(refused("sign the revocation list"))?;
-        Ok(Self { list: signer.name_list(list.der())?, number, revoked })
+        Ok(Self {
+            list: signer.name_list(list.der())?,
+            number,
+            revoked,
+        })
     }
 
     fn read(list: CertificateRevocationListDer<'static>, what: &str) -> Result<Self, Error> {
         let facts = x509::list_facts(&list).map_err(|text| fault(what, text, "restore it"))?;
         let number = facts.count().ok_or_else(|| {
-            fault(what, "its number has more than 64 bits", "restore the authority's own list")
+            fault(
+                what,
+                "its number has more than 64 bits",
+                "restore the authority's own list",
+            )
         })?;
-        Ok(Self { list, number, revoked: facts.revoked })
+        Ok(Self {
+            list,
+            number,
+            revoked: facts.revoked,
+        })
     }
 
     /// Whether another list of the same root has a greater number, or entries that this one lacks.
@@ -281,7 +355,9 @@ pub(super) fn lists_of(
     for root in roots {
         let signer = x509::facts(root).map_err(|text| fault("CA file", text, "restore it"))?;
         let signers = std::slice::from_ref(&signer);
-        let readable = lists.iter().filter_map(|der| RevocationList::read(der, signers, what).ok());
+        let readable = lists
+            .iter()
+            .filter_map(|der| RevocationList::read(der, signers, what).ok());
         let own = readable.filter(|list| list.is_by(&signer)).collect();
         let newest = crl::merge(&[], own, signers, what)?.into_iter().next();
         found.push(newest.map(|list| CertificateRevocationListDer::from(list.der().to_vec())));
@@ -296,13 +372,19 @@ pub(super) fn cluster_of(roots: &[CertificateDer<'_>], what: &str) -> Result<Str
     for root in roots {
         let (uris, _) = x509::uris(root).map_err(|text| fault(what, text, remedy))?;
         let named = match uris.as_slice() {
-            [uri] => uri.strip_prefix("spiffe://").filter(|name| check_cluster_name(name).is_ok()),
+            [uri] => uri
+                .strip_prefix("spiffe://")
+                .filter(|name| check_cluster_name(name).is_ok()),
             _ => None,
         };
         let named = named.ok_or_else(|| fault(what, "it does not name its cluster", remedy))?;
         if cluster.as_ref().is_some_and(|cluster| cluster != named) {
             let remedy = "leave the certificates of one authority";
-            return Err(fault(what, "its certificates name different clusters", remedy));
+            return Err(fault(
+                what,
+                "its certificates name different clusters",
+                remedy,
+            ));
         }
         cluster = Some(named.to_owned());
     }

@@ -104,7 +104,8 @@ impl Shown {
     }
 
     fn add_one(&mut self, certificate: CertificateDer<'static>, what: &str) -> Result<(), Error> {
-        let facts = x509::facts(&certificate).map_err(|text| fault(what, text, "copy the file again"))?;
+        let facts =
+            x509::facts(&certificate).map_err(|text| fault(what, text, "copy the file again"))?;
         if !facts.is_ca {
             self.0.push(certificate);
         }
@@ -134,24 +135,43 @@ impl Shown {
     /// See [`Shown`].
     pub fn add_path(&mut self, path: impl AsRef<Path>) -> Result<(), Error> {
         let path = path.as_ref();
-        if path.is_dir() { self.add_directory(path, DEPTH_MAX) } else { self.add_file(path) }
+        if path.is_dir() {
+            self.add_directory(path, DEPTH_MAX)
+        } else {
+            self.add_file(path)
+        }
     }
 
     fn add_file(&mut self, path: &Path) -> Result<(), Error> {
-        self.add(&file::read(path, "certificate", PEM_LEN_MAX)?, &named("certificate", path))
+        self.add(
+            &file::read(path, "certificate", PEM_LEN_MAX)?,
+            &named("certificate", path),
+        )
     }
 
     fn add_directory(&mut self, dir: &Path, depth: usize) -> Result<(), Error> {
-        let unreadable =
-            |source| Error::file("read", dir, source, "let the user this process runs as read it");
+        let unreadable = |source| {
+            Error::file(
+                "read",
+                dir,
+                source,
+                "let the user this process runs as read it",
+            )
+        };
         for entry in fs::read_dir(dir).map_err(unreadable)? {
             let entry = entry.map_err(unreadable)?;
             let path = entry.path();
             let kind = entry.file_type().map_err(unreadable)?;
-            let is_pem = path.extension().is_some_and(|end| end == "pem" || end == "crt");
+            let is_pem = path
+                .extension()
+                .is_some_and(|end| end == "pem" || end == "crt");
             if kind.is_dir() && depth > 0 {
                 self.add_directory(&path, depth - 1)?;
-            } else if kind.is_file() && is_pem && holds_certificate(&path)? && !ledger::is_record(&path) {
+            } else if kind.is_file()
+                && is_pem
+                && holds_certificate(&path)?
+                && !ledger::is_record(&path)
+            {
                 self.add_file(&path)?;
             }
         }
@@ -183,7 +203,11 @@ impl Shown {
 
 /// Filters out the keys and lists in the same directories.
 fn holds_certificate(path: &Path) -> Result<bool, Error> {
-    Ok(pem::may_hold_certificate(&file::read(path, "certificate", file::CRL_LEN_MAX)?))
+    Ok(pem::may_hold_certificate(&file::read(
+        path,
+        "certificate",
+        file::CRL_LEN_MAX,
+    )?))
 }
 
 /// # Replacing the root
@@ -211,7 +235,8 @@ impl Authority {
     /// ```
     pub fn begin_rotation(&mut self) -> Result<(), Error> {
         if self.previous.is_some() {
-            let remedy = "finish it before the next: phalanx ca rotate status shows what it waits for";
+            let remedy =
+                "finish it before the next: phalanx ca rotate status shows what it waits for";
             return Err(fault("rotation", "one is under way already", remedy));
         }
         let next = Root::generate(&self.cluster)?;
@@ -236,7 +261,9 @@ impl Authority {
         let mut seen_old = Vec::new();
         let mut seen_new = Vec::new();
         for certificate in &shown.0 {
-            let Ok(leaf) = Leaf::read(certificate.clone()) else { continue };
+            let Ok(leaf) = Leaf::read(certificate.clone()) else {
+                continue;
+            };
             // These come from outside, so check the signature and not only the issuer's name.
             if self.current.check_issued(certificate).is_ok() {
                 seen_new.push(leaf);
@@ -247,9 +274,14 @@ impl Authority {
         let ledger = self.ledger();
         let mut waiting = Vec::new();
         for leaf in ledger.iter().chain(&seen_old) {
-            let is_valid =
-                old.is_named(&leaf.issuer) && leaf.not_after > now && !old.is_revoked(&leaf.raw_serial);
-            if !is_valid || waiting.iter().any(|other: &Waiting| other.serial == leaf.serial) {
+            let is_valid = old.is_named(&leaf.issuer)
+                && leaf.not_after > now
+                && !old.is_revoked(&leaf.raw_serial);
+            if !is_valid
+                || waiting
+                    .iter()
+                    .any(|other: &Waiting| other.serial == leaf.serial)
+            {
                 continue;
             }
             let has = |seen: &[Leaf]| seen.iter().any(|other| other.name.is_same_node(&leaf.name));
@@ -284,7 +316,11 @@ impl Authority {
             .iter()
             .filter(|leaf| leaf.standing == Standing::Valid && !leaf.under_old_root)
             .count();
-        Some(Rotation { waiting, moved, old_root_not_after: old.not_after })
+        Some(Rotation {
+            waiting,
+            moved,
+            old_root_not_after: old.not_after,
+        })
     }
 
     /// Drops the old root. Write the authority afterwards, then give every node the CA file with the new root
@@ -303,12 +339,24 @@ impl Authority {
             return Err(fault("rotation", "none is under way", remedy));
         };
         if !rotation.waiting.is_empty() {
-            let named: Vec<_> = rotation.waiting.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+            let named: Vec<_> = rotation
+                .waiting
+                .iter()
+                .take(NAMED_MAX)
+                .map(ToString::to_string)
+                .collect();
             let more = rotation.waiting.len().saturating_sub(NAMED_MAX);
-            let more = if more > 0 { format!(", and {more} more") } else { String::new() };
-            let text =
-                format!("the old root cannot be dropped, nodes may still show {}{more}", named.join(", "));
-            let remedy = "renew these nodes, then show what they use, or revoke what is not in use any more";
+            let more = if more > 0 {
+                format!(", and {more} more")
+            } else {
+                String::new()
+            };
+            let text = format!(
+                "the old root cannot be dropped, nodes may still show {}{more}",
+                named.join(", ")
+            );
+            let remedy =
+                "renew these nodes, then show what they use, or revoke what is not in use any more";
             return Err(fault("rotation", text, remedy));
         }
         if let Some(old) = self.previous.take() {
@@ -323,7 +371,9 @@ fn renewal_of(leaf: &Leaf, ledger: &IssueLedger, root: &Root, now: SystemTime) -
     let renewals = ledger.iter().filter(|other| {
         other.name.is_same_node(&leaf.name) && root.is_named(&other.issuer) && other.not_after > now
     });
-    renewals.max_by_key(|other| other.not_before).map(|other| other.serial.clone())
+    renewals
+        .max_by_key(|other| other.not_before)
+        .map(|other| other.serial.clone())
 }
 
 impl std::fmt::Display for Waiting {

@@ -58,12 +58,16 @@ impl Authority {
         let certificates = roots(&file::read(&ca, "CA file", PEM_LEN_MAX)?, &ca_name)?;
         if certificates.len() > 2 {
             let text = format!("it holds {} certificates", certificates.len());
-            let remedy = "leave the authority's own, and in a rotation the new root before the old one";
+            let remedy =
+                "leave the authority's own, and in a rotation the new root before the old one";
             return Err(fault(ca_name, text, remedy));
         }
         let cluster = cluster_of(&certificates, &ca_name)?;
         let keys = Keys::read(dir)?;
-        let lists = pem::revocation_lists(&file::read(&list, "revocation list", CRL_LEN_MAX)?, &list_name)?;
+        let lists = pem::revocation_lists(
+            &file::read(&list, "revocation list", CRL_LEN_MAX)?,
+            &list_name,
+        )?;
         let lists = lists_of(&certificates, &lists, &list_name)?;
         let mut loaded = Vec::new();
         for (certificate, list) in certificates.into_iter().zip(lists) {
@@ -76,9 +80,17 @@ impl Authority {
             loaded.push(Root::restore(certificate, key, list, &list_name)?);
         }
         let previous = if loaded.len() > 1 { loaded.pop() } else { None };
-        let current = loaded.pop().ok_or_else(|| fault(ca_name, "it is empty", "restore it"))?;
+        let current = loaded
+            .pop()
+            .ok_or_else(|| fault(ca_name, "it is empty", "restore it"))?;
         let issued = Mutex::new(IssueLedger::load(dir)?);
-        Ok(Self { cluster, current, previous, dropped: Vec::new(), issued })
+        Ok(Self {
+            cluster,
+            current,
+            previous,
+            dropped: Vec::new(),
+            issued,
+        })
     }
 
     /// Writes `ca.pem`, `crl.pem`, `ca.key` (readable only by its owner), `ca.format` and `issued/` into `dir`,
@@ -108,14 +120,23 @@ impl Authority {
         format::mark(dir)?;
         // A certificate is on record before anybody can have it.
         ledger.write_to(dir)?;
-        let draft = |name, bytes, secret| Draft { name, bytes, secret };
+        let draft = |name, bytes, secret| Draft {
+            name,
+            bytes,
+            secret,
+        };
         let ca = draft(CA, self.ca_pem(), false);
         let lists = draft(LISTS, self.crl_pem(), false);
         let issuing = self.current.key_pem();
         let old = self.previous.as_ref().map(Root::key_pem);
         let drafts = match old {
             // Adding a root: its key and list go first, since a root without its key cannot be loaded.
-            Some(old) => vec![draft(NEXT_KEY, issuing, true), draft(KEY, old, true), lists, ca],
+            Some(old) => vec![
+                draft(NEXT_KEY, issuing, true),
+                draft(KEY, old, true),
+                lists,
+                ca,
+            ],
             // Dropping a root: `ca.pem` goes first, after which the old key is not needed.
             None if stored.roots.len() > 1 => vec![ca, draft(KEY, issuing, true), lists],
             None => vec![draft(KEY, issuing, true), lists, ca],
@@ -146,7 +167,8 @@ impl Authority {
 
     /// Whether `dir` has these very roots, keys and lists.
     fn is_in(&self, dir: &Path) -> bool {
-        let same = |name: &str, mine: &[u8]| fs::read(dir.join(name)).is_ok_and(|stored| stored == mine);
+        let same =
+            |name: &str, mine: &[u8]| fs::read(dir.join(name)).is_ok_and(|stored| stored == mine);
         same(CA, &self.ca_pem())
             && same(LISTS, &self.crl_pem())
             && match &self.previous {
@@ -163,25 +185,40 @@ impl Authority {
             return Ok(()); // nothing there that could be lost for good
         }
         if stored.roots.is_empty() {
-            let remedy =
-                "restore its ca.pem; if its making was interrupted, nothing was issued: remove ca.key";
-            return refuse("it holds the key of an authority, but not its certificate", remedy);
+            let remedy = "restore its ca.pem; if its making was interrupted, nothing was issued: remove ca.key";
+            return refuse(
+                "it holds the key of an authority, but not its certificate",
+                remedy,
+            );
         }
-        let knows = |root: &CertificateDer<'static>| own.contains(&root) || self.dropped.contains(root);
+        let knows =
+            |root: &CertificateDer<'static>| own.contains(&root) || self.dropped.contains(root);
         if stored.roots.first().is_some_and(|newest| !knows(newest)) {
             if stored.roots.iter().any(knows) {
-                return refuse("a rotation of this authority was begun in it", "load it from there");
+                return refuse(
+                    "a rotation of this authority was begun in it",
+                    "load it from there",
+                );
             }
             let remedy = "choose another directory, or load that authority";
             return refuse("it holds the key of another authority", remedy);
         }
-        let was_finished = stored.roots.first() == own.first().copied() && stored.roots.len() < own.len();
+        let was_finished =
+            stored.roots.first() == own.first().copied() && stored.roots.len() < own.len();
         if was_finished {
-            return refuse("the rotation of this authority was finished in it", "load it from there");
+            return refuse(
+                "the rotation of this authority was finished in it",
+                "load it from there",
+            );
         }
         for list in &stored.lists {
-            let Ok(list) = x509::list_facts(list) else { continue };
-            if self.roots().any(|root| root.is_named(&list.issuer) && root.revocations().is_behind(&list)) {
+            let Ok(list) = x509::list_facts(list) else {
+                continue;
+            };
+            if self
+                .roots()
+                .any(|root| root.is_named(&list.issuer) && root.revocations().is_behind(&list))
+            {
                 let text = "it holds a newer revocation list of this authority";
                 return refuse(text, "load the authority from there and revoke again");
             }
@@ -232,9 +269,16 @@ impl Keys {
         let Some((name, key)) = found else {
             let name = self.0.first().map_or("CA key", |(name, _)| name);
             let text = format!("it does not belong to the {ca_name}");
-            return Err(fault(name, text, "restore the key and the certificate of one authority"));
+            return Err(fault(
+                name,
+                text,
+                "restore the key and the certificate of one authority",
+            ));
         };
-        key_pair(&rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der()).into(), name)
+        key_pair(
+            &rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der()).into(),
+            name,
+        )
     }
 }
 
@@ -258,7 +302,8 @@ impl Lock {
                 Err(fault(named("directory", dir), text, remedy))
             }
             Err(source) => {
-                let remedy = "check the directory, its owner and the free space; nothing was written";
+                let remedy =
+                    "check the directory, its owner and the free space; nothing was written";
                 Err(Error::file("write", &path, source, remedy))
             }
         }
@@ -273,9 +318,12 @@ impl Drop for Lock {
 
 fn remove(path: &Path) -> Result<(), Error> {
     match files::remove(path) {
-        Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
-            Err(Error::file("remove", path, source, "remove it by hand; the key in it is in ca.key too"))
-        }
+        Err(source) if source.kind() != std::io::ErrorKind::NotFound => Err(Error::file(
+            "remove",
+            path,
+            source,
+            "remove it by hand; the key in it is in ca.key too",
+        )),
         _ => Ok(()),
     }
 }

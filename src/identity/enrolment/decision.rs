@@ -73,9 +73,17 @@ pub(crate) fn check_client(
 
 /// The name under which a client's requests are counted: a token's serial number, or an enrolled node's id.
 pub(crate) fn client_name(chain: &[CertificateDer<'_>]) -> String {
-    let Some(leaf) = chain.first() else { return String::new() };
-    let Ok(facts) = x509::facts(leaf) else { return String::new() };
-    facts.marks.enrolled().map_or(facts.serial.as_str(), |enrolled| enrolled.node).into()
+    let Some(leaf) = chain.first() else {
+        return String::new();
+    };
+    let Ok(facts) = x509::facts(leaf) else {
+        return String::new();
+    };
+    facts
+        .marks
+        .enrolled()
+        .map_or(facts.serial.as_str(), |enrolled| enrolled.node)
+        .into()
 }
 
 impl Issuer {
@@ -84,17 +92,31 @@ impl Issuer {
         let key = new_key().map_err(|error| error.to_string())?;
         let cluster = self.info().cluster.clone();
         let node = NodeId::random();
-        let enrolled = Enrolled { node: node.as_str(), token: "0", since: seconds(now) };
-        let name = SpiffeName { cluster, zone: None, node: Some(node.clone()) };
+        let enrolled = Enrolled {
+            node: node.as_str(),
+            token: "0",
+            since: seconds(now),
+        };
+        let name = SpiffeName {
+            cluster,
+            zone: None,
+            node: Some(node.clone()),
+        };
         if self.info().not_after < now {
-            return Err(format!("it expired at {}", x509::written(self.info().not_after)));
+            return Err(format!(
+                "it expired at {}",
+                x509::written(self.info().not_after)
+            ));
         }
         let chain = self
             .certify(&key, &name, enrolled, &Grants::default(), now)
             .map_err(|error| error.to_string())?;
         match trust.judge(&chain, Role::Dialler, unix_time(now)) {
             Ok(_) => Ok(()),
-            Err(rejection) => Err(format!("peers would refuse its certificates: {}", rejection.reason)),
+            Err(rejection) => Err(format!(
+                "peers would refuse its certificates: {}",
+                rejection.reason
+            )),
         }
     }
 
@@ -106,15 +128,18 @@ impl Issuer {
         (chain, csr): (&[CertificateDer<'_>], &[u8]),
         now: SystemTime,
     ) -> Result<Granted, Denied> {
-        let path = trust.validate(chain, Role::Signer, unix_time(now), None).map_err(|rejection| {
-            Denied::Final(if rejection.kind == RejectionKind::Revoked {
-                IssuerRefusal::Revoked
-            } else {
-                IssuerRefusal::Other(rejection.reason)
-            })
-        })?;
+        let path = trust
+            .validate(chain, Role::Signer, unix_time(now), None)
+            .map_err(|rejection| {
+                Denied::Final(if rejection.kind == RejectionKind::Revoked {
+                    IssuerRefusal::Revoked
+                } else {
+                    IssuerRefusal::Other(rejection.reason)
+                })
+            })?;
         if let Ok((token, facts)) = TokenInfo::read(&chain[0]) {
-            self.check_token(trust, &token, &facts, now).map_err(Denied::because)?;
+            self.check_token(trust, &token, &facts, now)
+                .map_err(Denied::because)?;
             self.check_grants(&token.grants)?;
             return self.enrol(trust, uses, &token, csr, now);
         }
@@ -153,7 +178,11 @@ impl Issuer {
                 trust.cluster()
             ));
         }
-        if token.issuer.as_ref().is_some_and(|only| *only != self.info().serial) {
+        if token
+            .issuer
+            .as_ref()
+            .is_some_and(|only| *only != self.info().serial)
+        {
             return Err("it is for another issuer, which this one may have replaced".into());
         }
         token.check_unexpired(now)
@@ -169,21 +198,37 @@ impl Issuer {
     ) -> Result<Granted, Denied> {
         let key = key_of(csr).map_err(|text| Denied::Final(IssuerRefusal::FaultyRequest(text)))?;
         let node = token.node_for(key.der_bytes());
-        let enrolled = Enrolled { node: node.as_str(), token: &token.serial, since: seconds(token.since) };
-        let name =
-            SpiffeName { cluster: token.cluster.clone(), zone: token.zone.clone(), node: Some(node.clone()) };
-        let chain = accepted(trust, self.certify(&key, &name, enrolled, &token.grants, now)?, now)?;
+        let enrolled = Enrolled {
+            node: node.as_str(),
+            token: &token.serial,
+            since: seconds(token.since),
+        };
+        let name = SpiffeName {
+            cluster: token.cluster.clone(),
+            zone: token.zone.clone(),
+            node: Some(node.clone()),
+        };
+        let chain = accepted(
+            trust,
+            self.certify(&key, &name, enrolled, &token.grants, now)?,
+            now,
+        )?;
         match uses.take(token, key.der_bytes()) {
-            Ok(true) => Ok(Granted { chain, node, token: Some(token.serial.clone()) }),
-            Ok(false) if token.is_group => {
-                Err(Denied::because(format!("it is used up: it has enrolled {} nodes", token.uses)))
-            }
-            Ok(false) => {
-                Err(Denied::because(format!("it was used already: it has enrolled {node} with another key")))
-            }
-            Err(error) => {
-                Err(Denied::Failed(format!("it cannot record the token's use in its state-dir ({error})")))
-            }
+            Ok(true) => Ok(Granted {
+                chain,
+                node,
+                token: Some(token.serial.clone()),
+            }),
+            Ok(false) if token.is_group => Err(Denied::because(format!(
+                "it is used up: it has enrolled {} nodes",
+                token.uses
+            ))),
+            Ok(false) => Err(Denied::because(format!(
+                "it was used already: it has enrolled {node} with another key"
+            ))),
+            Err(error) => Err(Denied::Failed(format!(
+                "it cannot record the token's use in its state-dir ({error})"
+            ))),
         }
     }
 
@@ -214,16 +259,26 @@ impl Issuer {
         if let Ok(late) = now.duration_since(path.end) {
             let expired = format!("it expired at {}", x509::written(path.end));
             if is_of_group(enrolled.node, &path.leaf.key) {
-                return Err(refuse(&format!("{expired}, and the nodes of a group get no grace")));
+                return Err(refuse(&format!(
+                    "{expired}, and the nodes of a group get no grace"
+                )));
             }
             if late > self.grace {
-                return Err(refuse(&format!("{expired}, and the grace after that is over")));
+                return Err(refuse(&format!(
+                    "{expired}, and the grace after that is over"
+                )));
             }
         }
-        let key = x509::key_info(leaf).ok().and_then(|key| SubjectPublicKeyInfo::from_der(&key).ok());
+        let key = x509::key_info(leaf)
+            .ok()
+            .and_then(|key| SubjectPublicKeyInfo::from_der(&key).ok());
         let key = key.ok_or_else(|| refuse("its key is of a kind that cannot be certified"))?;
         Ok(Granted {
-            chain: accepted(trust, self.certify(&key, &name, enrolled, grants, now)?, now)?,
+            chain: accepted(
+                trust,
+                self.certify(&key, &name, enrolled, grants, now)?,
+                now,
+            )?,
             node,
             token: None,
         })
@@ -238,9 +293,9 @@ fn accepted(
 ) -> Result<Vec<CertificateDer<'static>>, Denied> {
     match trust.judge(&chain, Role::Dialler, unix_time(now)) {
         Ok(_) => Ok(chain),
-        Err(rejection) if rejection.kind == RejectionKind::Revoked => {
-            Err(Denied::because("its node id was revoked after the token was made, or the issuer was".into()))
-        }
+        Err(rejection) if rejection.kind == RejectionKind::Revoked => Err(Denied::because(
+            "its node id was revoked after the token was made, or the issuer was".into(),
+        )),
         Err(rejection) => Err(Denied::Failed(rejection.reason)),
     }
 }

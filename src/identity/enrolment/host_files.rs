@@ -83,7 +83,11 @@ impl Made {
 pub(crate) fn needs_token(cert: &Path, now: SystemTime) -> bool {
     let Ok(held) = held(cert) else { return false };
     let Some((_, facts)) = held else { return true };
-    facts.not_after < now && facts.marks.enrolled().is_some_and(|it| is_of_group(it.node, &facts.key))
+    facts.not_after < now
+        && facts
+            .marks
+            .enrolled()
+            .is_some_and(|it| is_of_group(it.node, &facts.key))
 }
 
 /// The node's identity, if that token has enrolled it already and the certificate is still valid.
@@ -98,11 +102,15 @@ pub(crate) fn enrolled_by(token: &Token, files: &FilePaths, now: SystemTime) -> 
 
 /// The certificate in a file, if there is such a file.
 fn held(cert: &Path) -> Result<Option<(CertificateDer<'static>, Facts)>, Error> {
-    if cert.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
+    if cert
+        .symlink_metadata()
+        .is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
+    {
         return Ok(None);
     }
     let what = named("certificate", cert);
-    let der = pem::certificates(&file::read(cert, "certificate", PEM_LEN_MAX)?, &what)?.swap_remove(0);
+    let der =
+        pem::certificates(&file::read(cert, "certificate", PEM_LEN_MAX)?, &what)?.swap_remove(0);
     let facts = x509::facts(&der).map_err(|text| fault(what, text, "move it away"))?;
     Ok(Some((der, facts)))
 }
@@ -119,20 +127,33 @@ impl Newcomer {
         files: FilePaths,
         now: SystemTime,
     ) -> Result<Self, Error> {
-        token.info().check_unexpired(now).map_err(|text| fault("token", text, NEW_TOKEN))?;
+        token
+            .info()
+            .check_unexpired(now)
+            .map_err(|text| fault("token", text, NEW_TOKEN))?;
         if !files.are_distinct() {
             let remedy = "name a file each as tls.ca, tls.cert, tls.key and tls.crl";
-            return Err(fault("token", "the files that it fills share a name", remedy));
+            return Err(fault(
+                "token",
+                "the files that it fills share a name",
+                remedy,
+            ));
         }
         existing_roots(&token, &files.ca)?;
         let held = held(&files.cert)?;
-        let is_same_token =
-            |facts: &Facts| facts.marks.enrolled().is_some_and(|it| it.token == token.info().serial);
+        let is_same_token = |facts: &Facts| {
+            facts
+                .marks
+                .enrolled()
+                .is_some_and(|it| it.token == token.info().serial)
+        };
         let key = match &held {
             // The issuer has recorded that key for this token.
             Some((_, facts)) if is_same_token(facts) => read_key(&files.key)?,
             // A node of a group keeps its id only with its key.
-            Some((_, facts)) if old == OldCertificate::Expired && is_of_its_group(&token, facts) => {
+            Some((_, facts))
+                if old == OldCertificate::Expired && is_of_its_group(&token, facts) =>
+            {
                 read_key(&files.key)?
             }
             Some((der, facts)) => {
@@ -165,40 +186,70 @@ impl Newcomer {
 
     /// The issuers that take the token.
     pub(crate) fn issuers(&self) -> &[String] {
-        if self.token.info().is_group { &self.token.addresses } else { &self.token.addresses[..1] }
+        if self.token.info().is_group {
+            &self.token.addresses
+        } else {
+            &self.token.addresses[..1]
+        }
     }
 
     pub(crate) fn applicant(&self) -> Applicant {
         let cluster = self.token.info().cluster.clone();
         let roots = ExpectedRoots::Pinned(self.token.pins.clone());
-        Applicant { certified: self.token.certified(), cluster, roots }
+        Applicant {
+            certified: self.token.certified(),
+            cluster,
+            roots,
+        }
     }
 
     /// The signing request, in DER.
     pub(crate) fn request(&self) -> Result<Bytes, Error> {
         let request = CertificateParams::default().serialize_request(&self.key);
-        Ok(request.map_err(refused("make the request"))?.der().to_vec().into())
+        Ok(request
+            .map_err(refused("make the request"))?
+            .der()
+            .to_vec()
+            .into())
     }
 
     /// Refuses a group's token that is no younger than the revocation of the host's present id. An issuer cannot do that,
     /// since a new key has a new id.
     pub(crate) fn check_readmitted(&self, lists: &[Bytes]) -> Result<(), Error> {
-        let Some((_, facts)) = held(&self.files.cert)? else { return Ok(()) };
-        let Some(old) = facts.marks.enrolled().filter(|_| is_of_its_group(&self.token, &facts)) else {
+        let Some((_, facts)) = held(&self.files.cert)? else {
+            return Ok(());
+        };
+        let Some(old) = facts
+            .marks
+            .enrolled()
+            .filter(|_| is_of_its_group(&self.token, &facts))
+        else {
             return Ok(());
         };
         let info = self.token.info();
-        let again = Enrolled { node: old.node, token: &info.serial, since: seconds(info.since) };
-        let mut lists = lists.iter().filter_map(|der| RevocationList::read(&der[..].into(), &[], "").ok());
+        let again = Enrolled {
+            node: old.node,
+            token: &info.serial,
+            since: seconds(info.since),
+        };
+        let mut lists = lists
+            .iter()
+            .filter_map(|der| RevocationList::read(&der[..].into(), &[], "").ok());
         if lists.any(|list| list.revokes_enrolled(again)) {
-            return Err(fault("token", format!("{} was revoked after it was made", old.node), NEW_TOKEN));
+            return Err(fault(
+                "token",
+                format!("{} was revoked after it was made", old.node),
+                NEW_TOKEN,
+            ));
         }
         Ok(())
     }
 
     pub(crate) fn store_key(&self) -> Result<Made, Error> {
         let path = pending_path(&self.files.key);
-        let missing = path.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists());
+        let missing = path
+            .ancestors()
+            .take_while(|path| !path.as_os_str().is_empty() && !path.exists());
         let made = Made(missing.map(Into::into).collect());
         match file::write(&path, "private key", self.key.serialize_pem().into(), true) {
             Ok(()) => Ok(made),
@@ -217,17 +268,29 @@ impl Newcomer {
         now: SystemTime,
     ) -> Result<Identity, Error> {
         let FilePaths { ca, cert, key, crl } = &self.files;
-        let ders =
-            |all: &[Bytes]| all.iter().map(|der| CertificateDer::from(der.to_vec())).collect::<Vec<_>>();
+        let ders = |all: &[Bytes]| {
+            all.iter()
+                .map(|der| CertificateDer::from(der.to_vec()))
+                .collect::<Vec<_>>()
+        };
         let existing = existing_roots(&self.token, ca)?;
-        let roots = existing.clone().unwrap_or_else(|| pinned(&self.token.pins, &ders(answer.roots)));
+        let roots = existing
+            .clone()
+            .unwrap_or_else(|| pinned(&self.token.pins, &ders(answer.roots)));
         let identity = self.identity_of(roots, ders(answer.chain))?;
         let lists: Vec<_> = answer.lists.iter().map(|der| der.to_vec().into()).collect();
-        let with_lists = identity.clone().with_lists(&lists, "the issuer's revocation lists")?;
+        let with_lists = identity
+            .clone()
+            .with_lists(&lists, "the issuer's revocation lists")?;
         with_lists.check_usable(policy, now)?;
         self.check_readmitted(&with_lists.list_ders())?;
         if existing.is_none() {
-            file::write(ca, "CA file", pem::certificates_pem(identity.roots()), false)?;
+            file::write(
+                ca,
+                "CA file",
+                pem::certificates_pem(identity.roots()),
+                false,
+            )?;
         }
         if let Some(crl) = crl
             && !crl.exists()
@@ -254,14 +317,23 @@ impl Newcomer {
             with_lists.write_issuers_list(crl)?;
         }
         let addresses = Contacts::new(self.token.addresses.clone(), answer.seeds.iter().copied());
-        Contacts { roles: answer.roles.cloned(), ..addresses }.write_beside(cert)?;
+        Contacts {
+            roles: answer.roles.cloned(),
+            ..addresses
+        }
+        .write_beside(cert)?;
         if held(cert)?.is_some_and(|(_, facts)| facts.key != self.key.der_bytes()) {
             // After a crash, a certificate beside another key would fail every start. Without one, the node enrols.
             files::remove(cert)
                 .map_err(|source| Error::file("remove", cert, source, "check its directory"))?;
         }
         file::write(key, "private key", self.key.serialize_pem().into(), true)?;
-        file::write(cert, "certificate", pem::certificates_pem(identity.chain()), false)?;
+        file::write(
+            cert,
+            "certificate",
+            pem::certificates_pem(identity.chain()),
+            false,
+        )?;
         let _ = files::remove(&pending_path(key)); // a copy that is left is ignored
         Files::read(&self.files)?.load(None)
     }
@@ -272,16 +344,25 @@ impl Newcomer {
         roots: Vec<CertificateDer<'static>>,
         chain: Vec<CertificateDer<'static>>,
     ) -> Result<Identity, Error> {
-        let labels = Labels { cert: "the issuer's answer".into(), ..Labels::of_texts() };
+        let labels = Labels {
+            cert: "the issuer's answer".into(),
+            ..Labels::of_texts()
+        };
         let info = self.token.info();
         let wrong = |text| fault(&labels.cert, text, "check the issuer's log and version");
         if chain.is_empty() || roots.is_empty() {
             return Err(wrong("it lacks the certificate or the token's root"));
         }
-        let key = Key::of_bytes(PrivateKeyDer::Pkcs8(self.key.serialize_der().into()), &labels.key)?;
+        let key = Key::of_bytes(
+            PrivateKeyDer::Pkcs8(self.key.serialize_der().into()),
+            &labels.key,
+        )?;
         let identity = Identity::from_key(roots, chain, key, None, &labels)?;
-        let name =
-            SpiffeName { cluster: info.cluster.clone(), zone: info.zone.clone(), node: Some(self.node_id()) };
+        let name = SpiffeName {
+            cluster: info.cluster.clone(),
+            zone: info.zone.clone(),
+            node: Some(self.node_id()),
+        };
         if identity.own.name != name || !identity.is_enrolled() {
             return Err(wrong("it certifies another node than the token names"));
         }
@@ -294,7 +375,9 @@ impl Newcomer {
 
 impl fmt::Debug for Newcomer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Newcomer").field("token", &self.token).finish_non_exhaustive()
+        f.debug_struct("Newcomer")
+            .field("token", &self.token)
+            .finish_non_exhaustive()
     }
 }
 
@@ -305,20 +388,32 @@ fn existing_roots(token: &Token, ca: &Path) -> Result<Option<Vec<CertificateDer<
     }
     let what = named("CA file", ca);
     let roots = roots(&file::read(ca, "CA file", PEM_LEN_MAX)?, &what)?;
-    if roots.iter().filter_map(pin_of).any(|pin| token.pins.first() == Some(&pin)) {
+    if roots
+        .iter()
+        .filter_map(pin_of)
+        .any(|pin| token.pins.first() == Some(&pin))
+    {
         return Ok(Some(roots));
     }
     let text = format!(
         "it is of another cluster: the {what} lacks the root of its cluster {:?}",
         token.info().cluster
     );
-    Err(fault("token", text, "use a token of this host's cluster, or a new directory"))
+    Err(fault(
+        "token",
+        text,
+        "use a token of this host's cluster, or a new directory",
+    ))
 }
 
 /// Whether a group token is for the group of a certificate's node.
 fn is_of_its_group(token: &Token, facts: &Facts) -> bool {
     let node = token.info().node_for(&facts.key);
-    token.info().is_group && facts.marks.enrolled().is_some_and(|it| it.node == node.as_str())
+    token.info().is_group
+        && facts
+            .marks
+            .enrolled()
+            .is_some_and(|it| it.node == node.as_str())
 }
 
 /// Refuses to overwrite a valid certificate of another node.
@@ -329,7 +424,9 @@ fn check_replaceable(
     cert: &Path,
     now: SystemTime,
 ) -> Result<(), Error> {
-    let node = SpiffeName::from_certificate(der).ok().and_then(|name| name.node);
+    let node = SpiffeName::from_certificate(der)
+        .ok()
+        .and_then(|name| name.node);
     let info = token.info();
     if facts.not_after < now || !info.is_group && node.as_ref() == Some(&info.name) {
         return Ok(());

@@ -8,7 +8,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use rcgen::{CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, KeyPair, PublicKeyData};
+use rcgen::{
+    CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, KeyPair, PublicKeyData,
+};
 use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer},
     sign::CertifiedKey,
@@ -114,7 +116,11 @@ impl IssuerInfo {
         if now + NOTICE < self.not_after {
             return None;
         }
-        let ends = if now > self.not_after { "ended" } else { "ends" };
+        let ends = if now > self.not_after {
+            "ended"
+        } else {
+            "ends"
+        };
         let end = x509::written(self.not_after);
         let cure = issuer_cure(&self.name);
         Some(format!(
@@ -156,15 +162,21 @@ pub(super) fn split_name(uri: &str) -> Option<(&str, &str)> {
 
 /// Checks that a text is `HOST:PORT`, and could be dialled.
 pub(in crate::identity) fn address_fault(address: &str) -> Option<&'static str> {
-    let Some((host, Ok(1..))) = address.rsplit_once(':').map(|(host, port)| (host, port.parse::<u16>()))
+    let Some((host, Ok(1..))) = address
+        .rsplit_once(':')
+        .map(|(host, port)| (host, port.parse::<u16>()))
     else {
         return Some("it has no port from 1 to 65535");
     };
     let is_name = (1..=253).contains(&host.len())
-        && host.bytes().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'.' | b'-' | b'_'))
+        && host
+            .bytes()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, b'.' | b'-' | b'_'))
         && !is_mistyped_ip(address);
     match address.parse::<SocketAddr>().as_ref().map(SocketAddr::ip) {
-        Ok(ip) if ip.is_unspecified() || IpAddr::is_multicast(&ip) => Some("it names no single host"),
+        Ok(ip) if ip.is_unspecified() || IpAddr::is_multicast(&ip) => {
+            Some("it names no single host")
+        }
         Err(_) if !is_name => Some("its host is neither a name nor an IP address"),
         _ => None,
     }
@@ -177,12 +189,21 @@ impl Issuer {
         what: &str,
     ) -> Result<Self, Error> {
         let remedy = "name the issuer.pem and issuer.key that phalanx issuer create wrote";
-        let (info, facts) = IssuerInfo::read(&certificate).map_err(|text| fault(what, text, remedy))?;
+        let (info, facts) =
+            IssuerInfo::read(&certificate).map_err(|text| fault(what, text, remedy))?;
         if key.der_bytes() != facts.key {
             return Err(fault(what, "the key does not belong to it", remedy));
         }
-        let signer = rcgen::Issuer::from_ca_cert_der(&certificate, key).map_err(refused("use the issuer"))?;
-        Ok(Self { certificate, signer: Arc::new(signer), facts, info, lifetime: LIFETIME, grace: GRACE })
+        let signer = rcgen::Issuer::from_ca_cert_der(&certificate, key)
+            .map_err(refused("use the issuer"))?;
+        Ok(Self {
+            certificate,
+            signer: Arc::new(signer),
+            facts,
+            info,
+            lifetime: LIFETIME,
+            grace: GRACE,
+        })
     }
 
     /// Reads the files that [`write_to`](Self::write_to) wrote.
@@ -193,8 +214,13 @@ impl Issuer {
     pub fn from_pem_files(cert: impl AsRef<Path>, key: impl AsRef<Path>) -> Result<Self, Error> {
         let cert = cert.as_ref();
         let what = named("issuer", cert);
-        let certificate = pem::certificates(&file::read(cert, "issuer", PEM_LEN_MAX)?, &what)?.swap_remove(0);
-        Self::new(certificate, read_key_pair(key.as_ref(), "issuer's key")?, &what)
+        let certificate =
+            pem::certificates(&file::read(cert, "issuer", PEM_LEN_MAX)?, &what)?.swap_remove(0);
+        Self::new(
+            certificate,
+            read_key_pair(key.as_ref(), "issuer's key")?,
+            &what,
+        )
     }
 
     /// Writes `issuer.pem`, and `issuer.key`, which only the owner may read, into `dir`.
@@ -202,9 +228,16 @@ impl Issuer {
     /// # Errors
     /// Returns [`Error::File`] or [`Error::Identity`] if the directory cannot be written.
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
-        let key = Draft { name: "issuer.key", bytes: self.signer.key().serialize_pem().into(), secret: true };
-        let cert =
-            Draft { name: "issuer.pem", bytes: pem::certificates_pem([&self.certificate]), secret: false };
+        let key = Draft {
+            name: "issuer.key",
+            bytes: self.signer.key().serialize_pem().into(),
+            secret: true,
+        };
+        let cert = Draft {
+            name: "issuer.pem",
+            bytes: pem::certificates_pem([&self.certificate]),
+            secret: false,
+        };
         file::write_all(dir.as_ref(), &[key, cert]).map(drop)
     }
 
@@ -250,15 +283,22 @@ impl Issuer {
     }
 
     pub(in crate::identity) fn signer(&self) -> NamedSigner<'_> {
-        NamedSigner { issuer: &self.signer, name: &self.facts.subject }
+        NamedSigner {
+            issuer: &self.signer,
+            name: &self.facts.subject,
+        }
     }
 
     /// A new key for the issuer's port, because TLS takes no authority's certificate as a server's. Its chain ends in the
     /// root, of which a new host knows only the hash.
-    pub(crate) fn server_key(&self, roots: &[CertificateDer<'static>]) -> Result<Arc<CertifiedKey>, Error> {
+    pub(crate) fn server_key(
+        &self,
+        roots: &[CertificateDer<'static>],
+    ) -> Result<Arc<CertifiedKey>, Error> {
         let IssuerInfo { name, cluster, .. } = &self.info;
-        let is_root =
-            |root: &&CertificateDer<'_>| x509::facts(root).is_ok_and(|root| has_issued(&root, &self.facts));
+        let is_root = |root: &&CertificateDer<'_>| {
+            x509::facts(root).is_ok_and(|root| has_issued(&root, &self.facts))
+        };
         let root = roots.iter().find(is_root).ok_or_else(|| {
             fault(
                 format!("issuer {name}"),
@@ -266,14 +306,28 @@ impl Issuer {
                 "use the ca.pem that was written with it",
             )
         })?;
-        let params = parameters(Validity::between(self.facts.not_before, self.facts.not_after))?;
+        let params = parameters(Validity::between(
+            self.facts.not_before,
+            self.facts.not_after,
+        ))?;
         let key = new_key()?;
         let uri = format!("spiffe://{cluster}/issuer/{name}");
-        let params = of_leaf(params, &uri, DistinguishedName::new(), &[ExtendedKeyUsagePurpose::ServerAuth])?;
+        let params = of_leaf(
+            params,
+            &uri,
+            DistinguishedName::new(),
+            &[ExtendedKeyUsagePurpose::ServerAuth],
+        )?;
         let mut chain = self.sign(&params, &key, &Grants::default())?;
         chain.push(root.clone());
-        let key = Key::of_bytes(PrivateKeyDer::Pkcs8(key.serialize_der().into()), "the issuer's key")?;
-        Ok(Arc::new(CertifiedKey::new(chain, Arc::clone(key.signing()))))
+        let key = Key::of_bytes(
+            PrivateKeyDer::Pkcs8(key.serialize_der().into()),
+            "the issuer's key",
+        )?;
+        Ok(Arc::new(CertifiedKey::new(
+            chain,
+            Arc::clone(key.signing()),
+        )))
     }
 
     /// Signs a node's certificate, and returns its chain.
@@ -287,14 +341,23 @@ impl Issuer {
     ) -> Result<Vec<CertificateDer<'static>>, Error> {
         // Nodes plan their renewal by the whole period, so only a small part of it may lie in the past.
         let begin = now - BACKDATED.min(self.lifetime / 10);
-        let end =
-            now.checked_add(self.lifetime).map_or(self.facts.not_after, |end| end.min(self.facts.not_after));
+        let end = now
+            .checked_add(self.lifetime)
+            .map_or(self.facts.not_after, |end| end.min(self.facts.not_after));
         let mut subject = DistinguishedName::new();
         SubjectMarks::put(
             &mut subject,
-            &[("node", node.into()), ("token", token.into()), ("since", since.to_string())],
+            &[
+                ("node", node.into()),
+                ("token", token.into()),
+                ("since", since.to_string()),
+            ],
         );
-        self.sign(&of_node(parameters(Validity::between(begin, end))?, name, subject)?, key, grants)
+        self.sign(
+            &of_node(parameters(Validity::between(begin, end))?, name, subject)?,
+            key,
+            grants,
+        )
     }
 
     fn sign(
@@ -303,13 +366,21 @@ impl Issuer {
         key: &impl PublicKeyData,
         grants: &Grants,
     ) -> Result<Vec<CertificateDer<'static>>, Error> {
-        Ok(vec![self.signer().certify(params, key, grants)?, self.certificate.clone()])
+        Ok(vec![
+            self.signer().certify(params, key, grants)?,
+            self.certificate.clone(),
+        ])
     }
 }
 
 impl fmt::Debug for Issuer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { info, lifetime, grace, .. } = self;
+        let Self {
+            info,
+            lifetime,
+            grace,
+            ..
+        } = self;
         f.debug_struct("Issuer")
             .field("info", info)
             .field("lifetime", lifetime)

@@ -36,8 +36,15 @@ pub(super) enum ExpectedRoots {
 
 impl Applicant {
     /// Checks a server's chain. `Err` says what the server is instead.
-    pub(crate) fn check_issuer(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), String> {
-        let uri = chain.first().and_then(|leaf| x509::only_uri(leaf).ok()).unwrap_or_default();
+    pub(crate) fn check_issuer(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), String> {
+        let uri = chain
+            .first()
+            .and_then(|leaf| x509::only_uri(leaf).ok())
+            .unwrap_or_default();
         let (cluster, _) = split_name(&uri).ok_or("it is no issuer")?;
         if cluster != self.cluster {
             return Err(format!(
@@ -57,17 +64,33 @@ impl Applicant {
                 roots => Trust::of_roots(roots, cluster),
             },
         };
-        let path = trust.map_err(|error| error.to_string())?.validate(chain, Role::Dialled, now, None);
+        let path =
+            trust
+                .map_err(|error| error.to_string())?
+                .validate(chain, Role::Dialled, now, None);
         path.map(drop).map_err(|rejection| {
-            let reason = rejection.reason.split_once(": ").map_or(&*rejection.reason, |(_, reason)| reason);
+            let reason = rejection
+                .reason
+                .split_once(": ")
+                .map_or(&*rejection.reason, |(_, reason)| reason);
             format!("its certificate is refused: {reason}")
         })
     }
 
     /// Returns the lists among `offered` that a root has signed, if they revoke the node. A token has no roots to check them.
-    pub(crate) fn proof_of_revocation(&self, offered: &[Bytes], now: SystemTime) -> Option<Vec<Bytes>> {
-        let ExpectedRoots::Of(identity) = &self.roots else { return None };
-        let lists: Vec<_> = identity.roots().iter().flat_map(|root| lists_by(root, offered)).collect();
+    pub(crate) fn proof_of_revocation(
+        &self,
+        offered: &[Bytes],
+        now: SystemTime,
+    ) -> Option<Vec<Bytes>> {
+        let ExpectedRoots::Of(identity) = &self.roots else {
+            return None;
+        };
+        let lists: Vec<_> = identity
+            .roots()
+            .iter()
+            .flat_map(|root| lists_by(root, offered))
+            .collect();
         let mut informed = identity.clone();
         for list in &lists {
             if let ListOutcome::News(newer) = informed.with_list_of_peer(list, &[]) {
@@ -80,19 +103,29 @@ impl Applicant {
 
 /// The revocation lists among `lists` that an authority has signed.
 pub(crate) fn lists_by(authority: &CertificateDer<'_>, lists: &[Bytes]) -> Vec<Bytes> {
-    let Ok(authority) = x509::facts(authority) else { return Vec::new() };
+    let Ok(authority) = x509::facts(authority) else {
+        return Vec::new();
+    };
     let is_by_it = |der: &&Bytes| {
-        RevocationList::read(&der[..].into(), &[], "revocation list").is_ok_and(|list| list.is_by(&authority))
+        RevocationList::read(&der[..].into(), &[], "revocation list")
+            .is_ok_and(|list| list.is_by(&authority))
     };
     lists.iter().filter(is_by_it).cloned().collect()
 }
 
 /// The roots among `offered` whose keys are pinned. Each must be signed by that key, or an issuer could wrap the key in
 /// a certificate of its own making.
-pub(super) fn pinned(pins: &[Bytes], offered: &[CertificateDer<'_>]) -> Vec<CertificateDer<'static>> {
+pub(super) fn pinned(
+    pins: &[Bytes],
+    offered: &[CertificateDer<'_>],
+) -> Vec<CertificateDer<'static>> {
     let is_pinned = |root: &&CertificateDer<'_>| {
         pin_of(root).is_some_and(|pin| pins.contains(&pin))
             && x509::facts(root).is_ok_and(|root| root.is_ca && has_issued(&root, &root))
     };
-    offered.iter().filter(is_pinned).map(|root| root.clone().into_owned()).collect()
+    offered
+        .iter()
+        .filter(is_pinned)
+        .map(|root| root.clone().into_owned())
+        .collect()
 }

@@ -46,8 +46,14 @@ mod tests {
     fn a_refusal_has_the_text_that_all_releases_read() {
         for (text, refusal) in [
             ("it was revoked", IssuerRefusal::Revoked),
-            ("its signing request is faulty: empty", IssuerRefusal::FaultyRequest("empty".into())),
-            ("it was revoked, perhaps", IssuerRefusal::Other("it was revoked, perhaps".into())),
+            (
+                "its signing request is faulty: empty",
+                IssuerRefusal::FaultyRequest("empty".into()),
+            ),
+            (
+                "it was revoked, perhaps",
+                IssuerRefusal::Other("it was revoked, perhaps".into()),
+            ),
         ] {
             assert_eq!(refusal.to_string(), text);
             assert_eq!(IssuerRefusal::parse(text), refusal);

@@ -26,7 +26,11 @@ use crate::{
 
 /// The end of the issuer that has signed a chain, without verifying it.
 pub(crate) fn issuers_end(chain: &[Bytes]) -> Option<SystemTime> {
-    Some(x509::facts(&CertificateDer::from(&chain.get(1)?[..])).ok()?.not_after)
+    Some(
+        x509::facts(&CertificateDer::from(&chain.get(1)?[..]))
+            .ok()?
+            .not_after,
+    )
 }
 
 impl Identity {
@@ -37,7 +41,10 @@ impl Identity {
 
     /// The revocation lists among `lists` that the certificate's issuer has signed.
     fn issuers_lists(&self, lists: &[Bytes]) -> Vec<Bytes> {
-        self.chain().get(1).map(|issuer| lists_by(issuer, lists)).unwrap_or_default()
+        self.chain()
+            .get(1)
+            .map(|issuer| lists_by(issuer, lists))
+            .unwrap_or_default()
     }
 
     /// Adds the revocation list of the certificate's issuer from `offered`, unless the identity has one.
@@ -45,7 +52,11 @@ impl Identity {
         if !self.issuers_lists(&self.list_ders()).is_empty() {
             return Ok(self);
         }
-        let lists: Vec<_> = self.issuers_lists(offered).iter().map(|der| der.to_vec().into()).collect();
+        let lists: Vec<_> = self
+            .issuers_lists(offered)
+            .iter()
+            .map(|der| der.to_vec().into())
+            .collect();
         self.with_lists(&lists, "the issuer's revocation list")
     }
 
@@ -53,26 +64,41 @@ impl Identity {
     pub(crate) fn write_issuers_list(&self, crl: &Path) -> Result<(), Error> {
         const WHAT: &str = "revocation list";
 
-        let text = files::read(crl).map_err(|source| Error::file("read", crl, source, "check tls.crl"))?;
+        let text =
+            files::read(crl).map_err(|source| Error::file("read", crl, source, "check tls.crl"))?;
         let saved = pem::revocation_lists(&text, &named(WHAT, crl))?;
-        let saved: Vec<_> = saved.iter().map(|der| Bytes::copy_from_slice(der)).collect();
+        let saved: Vec<_> = saved
+            .iter()
+            .map(|der| Bytes::copy_from_slice(der))
+            .collect();
         if !self.issuers_lists(&saved).is_empty() {
             return Ok(());
         }
         let added = self.issuers_lists(&self.list_ders());
-        file::write(crl, WHAT, pem::lists_pem(saved.iter().chain(&added).map(|der| &der[..])), false)
+        file::write(
+            crl,
+            WHAT,
+            pem::lists_pem(saved.iter().chain(&added).map(|der| &der[..])),
+            false,
+        )
     }
 
     /// The time to renew: between half and two thirds of the certificate's validity, as `chance` picks. A certificate that
     /// ends with its issuer is counted from `received`, or it would be renewed without pause.
     pub(crate) fn renewal_time(&self, received: Option<SystemTime>, chance: u16) -> SystemTime {
-        let begin = self.own.not_before.max(received.unwrap_or(self.own.not_before));
+        let begin = self
+            .own
+            .not_before
+            .max(received.unwrap_or(self.own.not_before));
         let life = self.own.not_after.duration_since(begin).unwrap_or_default();
         begin + life / 2 + life / 6 / u32::from(u16::MAX) * u32::from(chance)
     }
 
     pub(crate) fn lifetime(&self) -> Duration {
-        self.own.not_after.duration_since(self.own.not_before).unwrap_or_default()
+        self.own
+            .not_after
+            .duration_since(self.own.not_before)
+            .unwrap_or_default()
     }
 
     /// The issuer that signed the certificate.
@@ -81,22 +107,38 @@ impl Identity {
     }
 
     pub(crate) fn applicant(&self) -> Applicant {
-        let certified = Arc::new(CertifiedKey::new(self.chain().to_vec(), Arc::clone(self.signing())));
-        Applicant { certified, cluster: self.cluster_name().into(), roots: ExpectedRoots::Of(self.clone()) }
+        let certified = Arc::new(CertifiedKey::new(
+            self.chain().to_vec(),
+            Arc::clone(self.signing()),
+        ));
+        Applicant {
+            certified,
+            cluster: self.cluster_name().into(),
+            roots: ExpectedRoots::Of(self.clone()),
+        }
     }
 
     /// This identity with an issuer's new chain, which must certify the same key, name, origin and grants.
     pub(crate) fn with_chain(&self, chain: &[Bytes]) -> Result<Self, Error> {
-        let labels = Labels { cert: "the issuer's answer".into(), ..Labels::of_texts() };
+        let labels = Labels {
+            cert: "the issuer's answer".into(),
+            ..Labels::of_texts()
+        };
         let wrong = |text| fault(&labels.cert, text, "check the issuer's log and version");
-        let chain: Vec<_> = chain.iter().map(|der| CertificateDer::from(der.to_vec())).collect();
+        let chain: Vec<_> = chain
+            .iter()
+            .map(|der| CertificateDer::from(der.to_vec()))
+            .collect();
         let old = leaf_facts(self.chain()).ok_or_else(|| wrong("it has no certificate"))?;
         let new = leaf_facts(&chain).ok_or_else(|| wrong("it has no certificate"))?;
         let own = Own::new(chain, self.own.key.clone(), &self.roots, None, &labels)?;
         if own.name != self.own.name || new.marks.enrolled() != old.marks.enrolled() {
             return Err(wrong("it certifies another node"));
         }
-        let renewed = Self { own: Arc::new(own), ..self.clone() };
+        let renewed = Self {
+            own: Arc::new(own),
+            ..self.clone()
+        };
         if renewed.grants() != self.grants() {
             return Err(wrong("it changes the node's grants"));
         }
@@ -107,9 +149,18 @@ impl Identity {
     pub(crate) fn write_chain(&self, cert: &Path, others: [Option<&Path>; 3]) -> Result<(), Error> {
         if others.contains(&Some(cert)) {
             let text = "it also holds the key, the roots or the lists";
-            return Err(fault(named("certificate", cert), text, "give the certificate a file of its own"));
+            return Err(fault(
+                named("certificate", cert),
+                text,
+                "give the certificate a file of its own",
+            ));
         }
-        file::write(cert, "certificate", pem::certificates_pem(self.chain()), false)
+        file::write(
+            cert,
+            "certificate",
+            pem::certificates_pem(self.chain()),
+            false,
+        )
     }
 }
 

@@ -35,8 +35,14 @@ fn bytes(ders: &[CertificateDer<'_>]) -> Vec<Bytes> {
 }
 
 fn files(dir: &Path) -> FilePaths {
-    let [ca, cert, key, crl] = ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.join(name));
-    FilePaths { ca, cert, key, crl: Some(crl) }
+    let [ca, cert, key, crl] =
+        ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.join(name));
+    FilePaths {
+        ca,
+        cert,
+        key,
+        crl: Some(crl),
+    }
 }
 
 /// An authority with two issuers, and a directory for all files.
@@ -54,31 +60,54 @@ impl Office {
 
     /// Only the first issuer has the grants.
     fn granting(grants: &Grants) -> Self {
-        let (authority, dir) = (Authority::generate("edge").unwrap(), tempfile::tempdir().unwrap());
+        let (authority, dir) = (
+            Authority::generate("edge").unwrap(),
+            tempfile::tempdir().unwrap(),
+        );
         let issuers = [("fra", grants), ("lon", &Grants::default())].map(|(name, grants)| {
             authority
-                .create_issuer_granted(name, &format!("{name}.example:7947"), Validity::days(400), grants)
+                .create_issuer_granted(
+                    name,
+                    &format!("{name}.example:7947"),
+                    Validity::days(400),
+                    grants,
+                )
                 .unwrap()
         });
-        Self { authority, issuers, dir: dir.path().into(), _kept: Some(dir) }
+        Self {
+            authority,
+            issuers,
+            dir: dir.path().into(),
+            _kept: Some(dir),
+        }
     }
 
     fn token(&self, node: &str) -> Token {
-        self.authority.create_token(&TokenTerms::for_node(id(node)).in_zone("fra")).unwrap()
+        self.authority
+            .create_token(&TokenTerms::for_node(id(node)).in_zone("fra"))
+            .unwrap()
     }
 
     fn group_token(&self, uses: u32) -> Token {
-        self.authority.create_token(&TokenTerms::for_group(id("edge"), uses)).unwrap()
+        self.authority
+            .create_token(&TokenTerms::for_group(id("edge"), uses))
+            .unwrap()
     }
 
     /// A member that has the newest revocation list.
     fn member(&self) -> Identity {
-        self.authority.issue(&id("member")).unwrap().with_crl_pem(&self.authority.crl_pem()).unwrap()
+        self.authority
+            .issue(&id("member"))
+            .unwrap()
+            .with_crl_pem(&self.authority.crl_pem())
+            .unwrap()
     }
 
     fn admits(&self, node: &Identity) -> bool {
         let trust = Trust::new(&self.member(), Policy::default()).unwrap();
-        trust.judge(node.chain(), Role::Dialler, unix_time(wall_now())).is_ok()
+        trust
+            .judge(node.chain(), Role::Dialler, unix_time(wall_now()))
+            .is_ok()
     }
 
     /// Each call opens the record of uses anew, as after a restart.
@@ -102,12 +131,31 @@ impl Office {
         let newcomer = Newcomer::new(token.clone(), files(&self.dir.join(host)), wall_now())
             .map_err(|it| it.to_string())?;
         let _kept = newcomer.store_key().unwrap();
-        let chain = self.ask(issuer, &token.certified().cert, &newcomer.request().unwrap(), wall_now())?;
+        let chain = self.ask(
+            issuer,
+            &token.certified().cert,
+            &newcomer.request().unwrap(),
+            wall_now(),
+        )?;
         let member = self.member();
-        let (roots, lists) =
-            (bytes(member.roots()), member.lists().into_iter().map(|list| list.der).collect::<Vec<_>>());
-        let answer = Enrolment { chain: &chain, roots: &roots, lists: &lists, seeds: &[], roles: None };
-        newcomer.complete(&answer, Policy::default(), wall_now()).map_err(|it| it.to_string())
+        let (roots, lists) = (
+            bytes(member.roots()),
+            member
+                .lists()
+                .into_iter()
+                .map(|list| list.der)
+                .collect::<Vec<_>>(),
+        );
+        let answer = Enrolment {
+            chain: &chain,
+            roots: &roots,
+            lists: &lists,
+            seeds: &[],
+            roles: None,
+        };
+        newcomer
+            .complete(&answer, Policy::default(), wall_now())
+            .map_err(|it| it.to_string())
     }
 
     fn operator(&self) -> (Token, Identity) {
@@ -118,13 +166,22 @@ impl Office {
 
     /// Signs a node's certificate again with any grants, as the holder of an issuer's key can.
     fn recertify(&self, issuer: usize, node: &Identity, grants: &Grants) -> Vec<Bytes> {
-        let (key, facts) = (key_pair(node.key(), "key").unwrap(), x509::facts(&node.chain()[0]).unwrap());
+        let (key, facts) = (
+            key_pair(node.key(), "key").unwrap(),
+            x509::facts(&node.chain()[0]).unwrap(),
+        );
         let enrolled = facts.marks.enrolled().unwrap();
-        bytes(&self.issuers[issuer].certify(&key, &node.own.name, enrolled, grants, wall_now()).unwrap())
+        bytes(
+            &self.issuers[issuer]
+                .certify(&key, &node.own.name, enrolled, grants, wall_now())
+                .unwrap(),
+        )
     }
 
     fn renew(&self, issuer: usize, node: &Identity, later: Duration) -> Result<Identity, String> {
-        Ok(node.with_chain(&self.ask(issuer, node.chain(), b"", wall_now() + later)?).unwrap())
+        Ok(node
+            .with_chain(&self.ask(issuer, node.chain(), b"", wall_now() + later)?)
+            .unwrap())
     }
 }
 
@@ -137,8 +194,15 @@ fn refused<T: std::fmt::Debug>(result: Result<T, String>, words: &str) {
 #[test]
 fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
     let line = Office::new().token("lb-4").reveal();
-    let utf_16: Vec<_> = format!("\u{feff}{line}").encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let wrapped = line.as_bytes().chunks(76).collect::<Vec<_>>().join(&b"\r\n"[..]);
+    let utf_16: Vec<_> = format!("\u{feff}{line}")
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes)
+        .collect();
+    let wrapped = line
+        .as_bytes()
+        .chunks(76)
+        .collect::<Vec<_>>()
+        .join(&b"\r\n"[..]);
     for (text, cause) in [
         (Vec::from(&line[..line.len() - 1]), "cut short"),
         (line[..300].into(), "cut short"),
@@ -148,24 +212,39 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
         (format!("\"{line}\"\n").into(), "in quotes"),
         (format!("'{line}'").into(), "in quotes"),
         (format!("“{line}”").into(), "in quotes"),
-        (format!("PHALANX_TOKEN={line}").into(), "other text comes before"),
-        (format!("{line}\nnext: copy it").into(), "other text follows"),
+        (
+            format!("PHALANX_TOKEN={line}").into(),
+            "other text comes before",
+        ),
+        (
+            format!("{line}\nnext: copy it").into(),
+            "other text follows",
+        ),
         (format!("{line}\n{line}\n").into(), "several tokens"),
-        (format!("{}{}", &line[..300], &line[310..]).into(), "missing or was changed"),
+        (
+            format!("{}{}", &line[..300], &line[310..]).into(),
+            "missing or was changed",
+        ),
         (line.replacen("-1.", "-2.", 1).into(), "a newer version"),
         (utf_16, "UTF-16"),
         (b" \n".into(), "empty"),
         (vec![b'x'; 70_000], "too long"),
     ] {
         let error = Token::parse(&text, "token").unwrap_err().to_string();
-        assert!(error.contains(cause) && error.len() < 200, "{cause}: {error}");
+        assert!(
+            error.contains(cause) && error.len() < 200,
+            "{cause}: {error}"
+        );
     }
     for text in [line.clone(), format!("\u{feff}  {line}\r\n\r\n")] {
         assert_eq!(text.parse::<Token>().unwrap().reveal(), line);
     }
     assert!(!format!("{:?}", line.parse::<Token>().unwrap()).contains(&line[100..120]));
     assert_eq!(
-        (shown::quoted(&line[..60]), shown::is_token("phalanx-token-1.txt")),
+        (
+            shown::quoted(&line[..60]),
+            shown::is_token("phalanx-token-1.txt")
+        ),
         (shown::HIDDEN.into(), false)
     );
 }
@@ -176,18 +255,25 @@ fn a_token_for_one_node_yields_one_key_at_one_issuer() {
     let token = office.token("lb-4");
     refused(office.enrol(1, &token, "first"), "for another issuer");
     let node = office.enrol(0, &token, "first").unwrap();
-    assert_eq!((node.node_id(), node.zone(), office.admits(&node)), (Some(id("lb-4")), Some("fra"), true));
+    assert_eq!(
+        (node.node_id(), node.zone(), office.admits(&node)),
+        (Some(id("lb-4")), Some("fra"), true)
+    );
     refused(office.enrol(0, &token, "second"), "used already");
     let again = office.enrol(0, &token, "first").unwrap();
     assert_eq!(again.key().secret_der(), node.key().secret_der());
-    refused(office.ask(0, &token.certified().cert, b"", wall_now() + DAY), "it expired at");
+    refused(
+        office.ask(0, &token.certified().cert, b"", wall_now() + DAY),
+        "it expired at",
+    );
 }
 
 #[test]
 fn each_issuer_counts_the_uses_of_a_group_token_and_ids_follow_from_keys() {
     let office = Office::new();
     let token = office.group_token(2);
-    let [one, two] = ["a", "b"].map(|host| office.enrol(0, &token, host).unwrap().node_id().unwrap());
+    let [one, two] =
+        ["a", "b"].map(|host| office.enrol(0, &token, host).unwrap().node_id().unwrap());
     assert!(one != two && token.info().may_enrol(&one), "{one}");
     refused(office.enrol(0, &token, "c"), "used up");
     assert_eq!(office.enrol(0, &token, "a").unwrap().node_id(), Some(one));
@@ -204,9 +290,15 @@ fn a_renewal_keeps_key_name_and_origin_at_any_issuer() {
     assert!(office.admits(&renewed) && renewed.serial() != node.serial());
     let other = office.enrol(0, &office.token("lb-5"), "b").unwrap();
     assert!(node.with_chain(&bytes(other.chain())).is_err() && node.with_chain(&[]).is_err());
-    let [first, last] =
-        [0, u16::MAX].map(|chance| node.not_after().duration_since(node.renewal_time(None, chance)).unwrap());
-    assert_eq!([first, last].map(|left| left.as_secs() / DAY.as_secs()), [15, 10]);
+    let [first, last] = [0, u16::MAX].map(|chance| {
+        node.not_after()
+            .duration_since(node.renewal_time(None, chance))
+            .unwrap()
+    });
+    assert_eq!(
+        [first, last].map(|left| left.as_secs() / DAY.as_secs()),
+        [15, 10]
+    );
 }
 
 #[test]
@@ -215,10 +307,16 @@ fn only_a_single_node_is_renewed_after_its_expiry_and_only_within_the_grace() {
     let single = office.enrol(0, &office.token("lb-4"), "a").unwrap();
     let of_group = office.enrol(0, &office.group_token(1), "b").unwrap();
     office.renew(1, &single, DAY * 59).unwrap();
-    refused(office.renew(1, &single, DAY * 61), "the grace after that is over");
+    refused(
+        office.renew(1, &single, DAY * 61),
+        "the grace after that is over",
+    );
     office.renew(1, &of_group, DAY * 29).unwrap();
     refused(office.renew(1, &of_group, DAY * 31), "get no grace");
-    refused(office.renew(0, &office.member(), Duration::ZERO), "does not come from a token");
+    refused(
+        office.renew(0, &office.member(), Duration::ZERO),
+        "does not come from a token",
+    );
 }
 
 #[test]
@@ -231,12 +329,18 @@ fn a_revoked_id_ends_all_its_certificates_and_tokens_but_not_a_new_one() {
         let renewed = office.renew(1, &node, Duration::ZERO).unwrap();
         assert!(office.admits(&renewed), "round {round}");
         office.authority.revoke_node(&id("lb-4")).unwrap();
-        assert!(!office.admits(&node) && !office.admits(&renewed), "round {round}");
+        assert!(
+            !office.admits(&node) && !office.admits(&renewed),
+            "round {round}"
+        );
         refused(office.renew(0, &renewed, DAY * 31), "it was revoked");
         refused(office.enrol(0, &token, "a"), "id was revoked");
         refused(office.enrol(0, &spare, "b"), "id was revoked");
     }
-    assert!(office.authority.revoke_node(&id("lb-5")).is_err(), "a misspelt id is noticed");
+    assert!(
+        office.authority.revoke_node(&id("lb-5")).is_err(),
+        "a misspelt id is noticed"
+    );
 }
 
 #[test]
@@ -244,8 +348,14 @@ fn a_new_token_for_an_id_replaces_its_key_and_no_token_replaces_another_node() {
     let office = Office::new();
     let [old, new] = [(); 2].map(|()| office.enrol(0, &office.token("lb-4"), "a").unwrap());
     assert_ne!(old.key().secret_der(), new.key().secret_der());
-    refused(office.enrol(0, &office.token("lb-5"), "a"), "a valid one of lb-4");
-    refused(office.enrol(0, &Office::new().token("lb-4"), "a"), "of another cluster");
+    refused(
+        office.enrol(0, &office.token("lb-5"), "a"),
+        "a valid one of lb-4",
+    );
+    refused(
+        office.enrol(0, &Office::new().token("lb-4"), "a"),
+        "of another cluster",
+    );
 }
 
 #[test]
@@ -253,7 +363,10 @@ fn a_revoked_node_of_a_group_gets_its_id_back_at_no_issuer() {
     let office = Office::new();
     let token = office.group_token(5);
     let [bad, good] = ["a", "b"].map(|host| office.enrol(0, &token, host).unwrap());
-    office.authority.revoke_node(&bad.node_id().unwrap()).unwrap();
+    office
+        .authority
+        .revoke_node(&bad.node_id().unwrap())
+        .unwrap();
     refused(office.enrol(1, &token, "a"), "id was revoked");
     assert!(!office.admits(&bad) && office.admits(&good));
 }
@@ -263,15 +376,27 @@ fn a_group_token_readmits_a_host_only_if_it_follows_the_revocation_even_within_a
     let office = Office::new();
     let node = office.enrol(0, &office.group_token(5), "a").unwrap();
     let earlier = office.group_token(5);
-    office.authority.revoke_node(&node.node_id().unwrap()).unwrap();
+    office
+        .authority
+        .revoke_node(&node.node_id().unwrap())
+        .unwrap();
     let later = office.group_token(5);
     let lists = office.member().list_ders();
     let check = |token| {
-        let newcomer =
-            Newcomer::replacing(OldCertificate::Revoked, token, files(&office.dir.join("a")), wall_now());
+        let newcomer = Newcomer::replacing(
+            OldCertificate::Revoked,
+            token,
+            files(&office.dir.join("a")),
+            wall_now(),
+        );
         newcomer.unwrap().check_readmitted(&lists)
     };
-    assert!(check(earlier).unwrap_err().to_string().contains("was revoked after it was made"));
+    assert!(
+        check(earlier)
+            .unwrap_err()
+            .to_string()
+            .contains("was revoked after it was made")
+    );
     check(later).unwrap();
 }
 
@@ -283,20 +408,37 @@ fn only_a_list_of_the_root_that_names_the_node_proves_its_revocation() {
     let other = Office::new();
     other.authority.revoke_id(&id("b")).unwrap();
     let lists = [office.member().list_ders(), other.member().list_ders()].concat();
-    assert!(bad.applicant().proof_of_revocation(&lists, wall_now()).is_some());
-    assert!(bad.applicant().proof_of_revocation(&[], wall_now()).is_none());
-    assert!(good.applicant().proof_of_revocation(&lists, wall_now()).is_none());
+    assert!(
+        bad.applicant()
+            .proof_of_revocation(&lists, wall_now())
+            .is_some()
+    );
+    assert!(
+        bad.applicant()
+            .proof_of_revocation(&[], wall_now())
+            .is_none()
+    );
+    assert!(
+        good.applicant()
+            .proof_of_revocation(&lists, wall_now())
+            .is_none()
+    );
 }
 
 #[test]
 fn a_revoked_token_enrols_nobody_and_its_nodes_stay_unless_they_are_revoked_with_it() {
     let office = Office::new();
     let token = office.group_token(5);
-    let node = office.renew(1, &office.enrol(0, &token, "a").unwrap(), Duration::ZERO).unwrap();
+    let node = office
+        .renew(1, &office.enrol(0, &token, "a").unwrap(), Duration::ZERO)
+        .unwrap();
     office.authority.revoke_token(&token.info().serial).unwrap();
     refused(office.enrol(0, &token, "b"), "it was revoked");
     assert!(office.admits(&office.renew(0, &node, Duration::ZERO).unwrap()));
-    office.authority.revoke_token_with_nodes(&token.info().serial).unwrap();
+    office
+        .authority
+        .revoke_token_with_nodes(&token.info().serial)
+        .unwrap();
     assert!(!office.admits(&node));
 }
 
@@ -305,7 +447,10 @@ fn a_revoked_issuer_ends_its_nodes_but_not_those_that_renewed_elsewhere() {
     let office = Office::new();
     let node = office.enrol(0, &office.token("lb-4"), "a").unwrap();
     let moved = office.renew(1, &node, Duration::ZERO).unwrap();
-    office.authority.revoke_issuer(&office.issuers[0].info().serial).unwrap();
+    office
+        .authority
+        .revoke_issuer(&office.issuers[0].info().serial)
+        .unwrap();
     assert!(!office.admits(&node) && office.admits(&moved));
     refused(office.renew(1, &node, Duration::ZERO), "it was revoked");
 }
@@ -316,11 +461,21 @@ fn an_issuers_key_makes_no_token() {
     let mut params = parameters(Validity::days(1)).unwrap();
     params.serial_number = Some(0x4f0a.into());
     let mut subject = rcgen::DistinguishedName::new();
-    SubjectMarks::put(&mut subject, &[("group", "edge".into()), ("uses", "5".into()), ("since", "1".into())]);
+    SubjectMarks::put(
+        &mut subject,
+        &[
+            ("group", "edge".into()),
+            ("uses", "5".into()),
+            ("since", "1".into()),
+        ],
+    );
     let purposes = [rcgen::ExtendedKeyUsagePurpose::ClientAuth];
     let params = of_leaf(params, "spiffe://edge/token/4f0a", subject, &purposes).unwrap();
     let issuer = &office.issuers[0];
-    let token = issuer.signer().certify(&params, &new_key().unwrap(), &Grants::default()).unwrap();
+    let token = issuer
+        .signer()
+        .certify(&params, &new_key().unwrap(), &Grants::default())
+        .unwrap();
     refused(
         office.ask(1, &[token, issuer.certificate().clone()], b"", wall_now()),
         "the root did not make it",
@@ -348,7 +503,10 @@ fn an_issuers_list_revokes_no_id() {
     };
     let list = list.signed_by(office.issuers[0].signer().issuer).unwrap();
     let node = node.with_lists(&[list.der().clone()], "the list").unwrap();
-    assert!(node.lists().iter().any(|list| list.entries == 1), "the list is in force");
+    assert!(
+        node.lists().iter().any(|list| list.entries == 1),
+        "the list is in force"
+    );
     assert!(!node.is_revoked(wall_now()));
 }
 
@@ -357,17 +515,30 @@ fn neither_a_member_nor_another_clusters_issuer_passes_as_an_issuer() {
     let (office, other) = (Office::new(), Office::new());
     let token = office.token("lb-4");
     let newcomer = Newcomer::new(token.clone(), files(&office.dir.join("a")), wall_now()).unwrap();
-    let server =
-        |office: &Office| office.issuers[1].server_key(office.member().roots()).unwrap().cert.clone();
+    let server = |office: &Office| {
+        office.issuers[1]
+            .server_key(office.member().roots())
+            .unwrap()
+            .cert
+            .clone()
+    };
     let member = office.member();
     let posing = [member.chain(), member.roots()].concat();
     let mut with_our_root = server(&other);
     with_our_root.extend_from_slice(member.roots());
-    for applicant in [newcomer.applicant(), office.enrol(0, &token, "a").unwrap().applicant()] {
-        let check = |chain: &[CertificateDer<'_>]| applicant.check_issuer(chain, unix_time(wall_now()));
+    for applicant in [
+        newcomer.applicant(),
+        office.enrol(0, &token, "a").unwrap().applicant(),
+    ] {
+        let check =
+            |chain: &[CertificateDer<'_>]| applicant.check_issuer(chain, unix_time(wall_now()));
         check(&server(&office)).unwrap();
         refused(check(&posing), "it is no issuer");
-        assert!(check(&server(&other)).is_err() && check(&with_our_root).is_err() && check(&[]).is_err());
+        assert!(
+            check(&server(&other)).is_err()
+                && check(&with_our_root).is_err()
+                && check(&[]).is_err()
+        );
     }
 }
 
@@ -375,10 +546,24 @@ fn neither_a_member_nor_another_clusters_issuer_passes_as_an_issuer() {
 fn no_member_admits_a_token_or_an_issuers_port_as_a_node() {
     let office = Office::new();
     let (member, token) = (office.member(), office.token("lb-4"));
-    let trust = Trust::new(&member, Policy { shared_certificate: true, crl_required: false }).unwrap();
-    for shown in [token.certified(), office.issuers[0].server_key(member.roots()).unwrap()] {
+    let trust = Trust::new(
+        &member,
+        Policy {
+            shared_certificate: true,
+            crl_required: false,
+        },
+    )
+    .unwrap();
+    for shown in [
+        token.certified(),
+        office.issuers[0].server_key(member.roots()).unwrap(),
+    ] {
         for role in [Role::Dialled, Role::Dialler, Role::Signer] {
-            assert!(trust.judge(&shown.cert, role, unix_time(wall_now())).is_err());
+            assert!(
+                trust
+                    .judge(&shown.cert, role, unix_time(wall_now()))
+                    .is_err()
+            );
         }
     }
 }
@@ -393,10 +578,24 @@ fn issuers_and_tokens_are_stored_and_a_rotation_waits_for_the_old_roots_issuers(
         (authority.issuers(), authority.tokens()),
         (office.authority.issuers(), vec![token.info().clone()])
     );
-    assert!(fs::read_dir(home.join("issued")).is_err(), "older versions would refuse these records there");
+    assert!(
+        fs::read_dir(home.join("issued")).is_err(),
+        "older versions would refuse these records there"
+    );
     authority.begin_rotation().unwrap();
-    assert!(authority.create_token(&TokenTerms::for_node(id("lb-5"))).is_err(), "the new root has no issuer");
-    assert!(authority.finish_rotation(&Shown::default()).unwrap_err().to_string().contains("issuer fra"));
+    assert!(
+        authority
+            .create_token(&TokenTerms::for_node(id("lb-5")))
+            .is_err(),
+        "the new root has no issuer"
+    );
+    assert!(
+        authority
+            .finish_rotation(&Shown::default())
+            .unwrap_err()
+            .to_string()
+            .contains("issuer fra")
+    );
     for issuer in authority.issuers() {
         authority.revoke_issuer(&issuer.serial).unwrap();
     }
@@ -411,8 +610,9 @@ mod slow {
 
     /// The office in a directory, which a killed process and its parent share.
     fn office_in(dir: &Path) -> (Office, Token) {
-        let issuers =
-            [(); 2].map(|()| Issuer::from_pem_files(dir.join("issuer.pem"), dir.join("issuer.key")).unwrap());
+        let issuers = [(); 2].map(|()| {
+            Issuer::from_pem_files(dir.join("issuer.pem"), dir.join("issuer.key")).unwrap()
+        });
         let office = Office {
             authority: Authority::load(dir.join("ca")).unwrap(),
             issuers,
@@ -426,8 +626,10 @@ mod slow {
     #[test]
     fn after_a_kill_at_any_step_the_retry_succeeds_and_the_token_yields_no_second_key() {
         const NAME: &str = "identity::enrolment::tests::slow::after_a_kill_at_any_step_the_retry_succeeds_and_the_token_yields_no_second_key";
-        if let (Some(dir), Ok(step)) = (std::env::var_os("TEST_KILLED_DIR"), std::env::var("TEST_KILLED_AT"))
-        {
+        if let (Some(dir), Ok(step)) = (
+            std::env::var_os("TEST_KILLED_DIR"),
+            std::env::var("TEST_KILLED_AT"),
+        ) {
             let (office, token) = office_in(Path::new(&dir));
             die_at(step.parse().unwrap());
             office.enrol(0, &token, "host").unwrap();
@@ -447,7 +649,10 @@ mod slow {
             assert!(status.success() || status.code() == Some(CODE), "{status}");
 
             let (office, token) = office_in(&made.dir);
-            assert!(office.admits(&office.enrol(0, &token, "host").unwrap()), "step {step}");
+            assert!(
+                office.admits(&office.enrol(0, &token, "host").unwrap()),
+                "step {step}"
+            );
             refused(office.enrol(0, &token, "thief"), "used already");
             if status.success() {
                 return assert!(step > 20, "only {step} steps");
@@ -459,7 +664,9 @@ mod slow {
 #[test]
 fn only_an_issuer_that_has_the_grants_enrols_and_renews_with_them() {
     // The most and the longest that a certificate can have.
-    let grants: Grants = (0..32).map(|at| Grants::writes(&format!("{at:064}")).unwrap()).collect();
+    let grants: Grants = (0..32)
+        .map(|at| Grants::writes(&format!("{at:064}")).unwrap())
+        .collect();
     let office = Office::granting(&grants);
     let terms = TokenTerms::for_group(id("ops"), 2).with_grants(grants.clone());
     let token = office.authority.create_token(&terms).unwrap();
@@ -468,24 +675,48 @@ fn only_an_issuer_that_has_the_grants_enrols_and_renews_with_them() {
     let node = office.enrol(0, &token, "a").unwrap();
     refused(office.renew(1, &node, DAY), "this one may grant none");
     assert_eq!(office.renew(0, &node, DAY).unwrap().grants(), grants);
-    assert!(office.enrol(0, &office.token("lb-4"), "b").unwrap().grants().is_empty());
+    assert!(
+        office
+            .enrol(0, &office.token("lb-4"), "b")
+            .unwrap()
+            .grants()
+            .is_empty()
+    );
 }
 
 #[test]
 fn a_token_is_refused_if_its_issuer_lacks_the_grant() {
     let drains = Grants::writes("drain").unwrap();
-    let (office, terms) = (Office::granting(&drains), TokenTerms::for_node(id("ops")).with_grants(drains));
-    let make = |terms| office.authority.create_token(&terms).map_err(|error| error.to_string());
-    refused(make(terms.clone().with_grants(Grants::operator())), "no valid issuer may grant operator");
-    refused(make(terms.clone().at_issuer("lon")), "issuer lon may not grant writes:drain");
-    office.enrol(0, &make(terms.in_zone("lon")).unwrap(), "a").unwrap();
+    let (office, terms) = (
+        Office::granting(&drains),
+        TokenTerms::for_node(id("ops")).with_grants(drains),
+    );
+    let make = |terms| {
+        office
+            .authority
+            .create_token(&terms)
+            .map_err(|error| error.to_string())
+    };
+    refused(
+        make(terms.clone().with_grants(Grants::operator())),
+        "no valid issuer may grant operator",
+    );
+    refused(
+        make(terms.clone().at_issuer("lon")),
+        "issuer lon may not grant writes:drain",
+    );
+    office
+        .enrol(0, &make(terms.in_zone("lon")).unwrap(), "a")
+        .unwrap();
 }
 
 #[test]
 fn a_renewal_does_not_make_a_grant_effective_that_an_ungranted_issuer_wrote() {
     let office = Office::granting(&Grants::operator());
     let node = office.enrol(0, &office.token("lb-4"), "a").unwrap();
-    let forged = node.with_chain(&office.recertify(1, &node, &Grants::operator())).unwrap();
+    let forged = node
+        .with_chain(&office.recertify(1, &node, &Grants::operator()))
+        .unwrap();
     assert!(office.admits(&forged) && forged.grants().is_empty());
     assert!(office.renew(0, &forged, DAY).unwrap().grants().is_empty());
 }
@@ -495,27 +726,53 @@ fn a_node_refuses_an_answer_that_drops_its_grants() {
     let office = Office::granting(&Grants::operator());
     let (token, node) = office.operator();
     let chain = office.recertify(0, &node, &Grants::default());
-    refused(node.with_chain(&chain).map_err(|error| error.to_string()), "changes the node's grants");
+    refused(
+        node.with_chain(&chain).map_err(|error| error.to_string()),
+        "changes the node's grants",
+    );
     let newcomer = Newcomer::new(token, files(&office.dir.join("ops")), wall_now()).unwrap();
-    let answer = Enrolment { chain: &chain, roots: &[], lists: &[], seeds: &[], roles: None };
+    let answer = Enrolment {
+        chain: &chain,
+        roots: &[],
+        lists: &[],
+        seeds: &[],
+        roles: None,
+    };
     let completed = newcomer.complete(&answer, Policy::default(), wall_now());
-    refused(completed.map_err(|error| error.to_string()), "other grants than the token");
+    refused(
+        completed.map_err(|error| error.to_string()),
+        "other grants than the token",
+    );
 }
 
 #[test]
 fn an_enrolled_signer_is_revoked_with_its_id_its_token_or_its_issuer() {
     let revocations: [fn(&Office, &Token) -> _; 3] = [
         |office, _| office.authority.revoke_id(&id("ops")),
-        |office, token| office.authority.revoke_token_with_nodes(&token.info().serial),
-        |office, _| office.authority.revoke_issuer(&office.issuers[0].info().serial),
+        |office, token| {
+            office
+                .authority
+                .revoke_token_with_nodes(&token.info().serial)
+        },
+        |office, _| {
+            office
+                .authority
+                .revoke_issuer(&office.issuers[0].info().serial)
+        },
     ];
     for revoke in revocations {
         let office = Office::granting(&Grants::operator());
         let (token, node) = office.operator();
         let judged = || {
             let trust = Trust::new(&office.member(), Policy::default()).unwrap();
-            let rights = trust.judge_signer(&id("ops"), &Signer::new(&node).chain()).unwrap();
-            (rights.grants, rights.is_revoked, office.authority.operators().len())
+            let rights = trust
+                .judge_signer(&id("ops"), &Signer::new(&node).chain())
+                .unwrap();
+            (
+                rights.grants,
+                rights.is_revoked,
+                office.authority.operators().len(),
+            )
         };
         assert_eq!(judged(), (Grants::operator(), false, 1));
         revoke(&office, &token).unwrap();

@@ -146,17 +146,26 @@ impl TokenTerms {
     /// Creates the terms for the nodes of an autoscaling group. The token works at every issuer, and each issuer counts
     /// `uses` by itself.
     pub fn for_group(name: NodeId, uses: u32) -> Self {
-        Self { uses: Some(uses), ..Self::for_node(name) }
+        Self {
+            uses: Some(uses),
+            ..Self::for_node(name)
+        }
     }
 
     /// Pins a zone in the certificates. A node without a configured zone takes this one.
     pub fn in_zone(self, zone: impl Into<String>) -> Self {
-        Self { zone: Some(zone.into()), ..self }
+        Self {
+            zone: Some(zone.into()),
+            ..self
+        }
     }
 
     /// Names the issuer of a token for one node. Default: the one named like the zone, or else the newest.
     pub fn at_issuer(self, name: impl Into<String>) -> Self {
-        Self { issuer: Some(name.into()), ..self }
+        Self {
+            issuer: Some(name.into()),
+            ..self
+        }
     }
 
     /// Sets how long the token is valid. The nodes that it has enrolled remain members after it expires.
@@ -196,7 +205,11 @@ impl TokenTerms {
     /// Checks the terms, and returns them as the marks of a certificate.
     pub(in crate::identity) fn marks(&self) -> Result<Vec<(&'static str, String)>, Error> {
         if let Some(text) = self.zone().and_then(zone_fault) {
-            return Err(fault("the token's zone", text, "use 1 to 64 of A-Z a-z 0-9 . _ -"));
+            return Err(fault(
+                "the token's zone",
+                text,
+                "use 1 to 64 of A-Z a-z 0-9 . _ -",
+            ));
         }
         if self.lifetime < Duration::from_secs(1) {
             return Err(fault(
@@ -248,8 +261,9 @@ impl TokenInfo {
         if !self.is_group {
             return *node == self.name;
         }
-        let is_hash =
-            |suffix: &str| suffix.len() == 2 * SUFFIX_BYTES && suffix.bytes().all(|c| c.is_ascii_hexdigit());
+        let is_hash = |suffix: &str| {
+            suffix.len() == 2 * SUFFIX_BYTES && suffix.bytes().all(|c| c.is_ascii_hexdigit())
+        };
         node.as_str()
             .rsplit_once('-')
             .is_some_and(|(group, suffix)| group == self.name.as_str() && is_hash(suffix))
@@ -268,7 +282,8 @@ impl TokenInfo {
     pub(in crate::identity) fn read(der: &CertificateDer<'_>) -> Result<(Self, Facts), String> {
         let facts = x509::facts(der)?;
         let uri = x509::only_uri(der)?;
-        let info = Self::of_certificate(&uri, &facts).ok_or("its certificate is not that of a token")?;
+        let info =
+            Self::of_certificate(&uri, &facts).ok_or("its certificate is not that of a token")?;
         Ok((info, facts))
     }
 
@@ -276,7 +291,10 @@ impl TokenInfo {
         let marks = &facts.marks;
         let (cluster, serial) = uri.strip_prefix("spiffe://")?.split_once("/token/")?;
         let zone = marks.get("zone");
-        if serial != facts.serial || cluster_fault(cluster).is_some() || zone.and_then(zone_fault).is_some() {
+        if serial != facts.serial
+            || cluster_fault(cluster).is_some()
+            || zone.and_then(zone_fault).is_some()
+        {
             return None;
         }
         let (name, uses, issuer) = match marks.get("group") {
@@ -306,17 +324,27 @@ impl TokenInfo {
         if now <= self.not_after {
             return Ok(());
         }
-        Err(format!("it expired at {}; the clock says {}", x509::written(self.not_after), x509::written(now)))
+        Err(format!(
+            "it expired at {}; the clock says {}",
+            x509::written(self.not_after),
+            x509::written(now)
+        ))
     }
 }
 
 fn id_in_group(group: &str, key: &[u8]) -> Option<NodeId> {
-    NodeId::new(format!("{group}-{}", x509::hex(&digest(key)[..SUFFIX_BYTES]))).ok()
+    NodeId::new(format!(
+        "{group}-{}",
+        x509::hex(&digest(key)[..SUFFIX_BYTES])
+    ))
+    .ok()
 }
 
 /// Whether a group token made the id for that key.
 pub(super) fn is_of_group(node: &str, key: &[u8]) -> bool {
-    node.rsplit_once('-').and_then(|(group, _)| id_in_group(group, key)).is_some_and(|id| id.as_str() == node)
+    node.rsplit_once('-')
+        .and_then(|(group, _)| id_in_group(group, key))
+        .is_some_and(|id| id.as_str() == node)
 }
 
 /// The hash of a root's key, which stays when the root is signed again.
@@ -332,11 +360,18 @@ impl Token {
         addresses: Vec<String>,
     ) -> Result<Self, Error> {
         let key = Key::of_bytes(PrivateKeyDer::Pkcs8(key.into()), "the token's key")?;
-        let (info, _) = TokenInfo::read(&certificate).map_err(|text| fault("token", text, COPY_AGAIN))?;
+        let (info, _) =
+            TokenInfo::read(&certificate).map_err(|text| fault("token", text, COPY_AGAIN))?;
         if addresses.is_empty() {
             return Err(fault("token", "it names no issuer", COPY_AGAIN));
         }
-        Ok(Self { certificate, key, pins, addresses, info })
+        Ok(Self {
+            certificate,
+            key,
+            pins,
+            addresses,
+            info,
+        })
     }
 
     /// Reads a token from a file.
@@ -365,18 +400,25 @@ impl Token {
                 "name the file that has the token",
             ));
         }
-        Self::parse(&Zeroizing::new(file::read(path, "token", LEN_MAX)?), &named("token", path))
+        Self::parse(
+            &Zeroizing::new(file::read(path, "token", LEN_MAX)?),
+            &named("token", path),
+        )
     }
 
     pub(crate) fn parse(bytes: &[u8], what: &str) -> Result<Self, Error> {
         let payload = payload_of(bytes).map_err(|(text, remedy)| fault(what, text, remedy))?;
         // Invalid base64 passes only with a forged checksum. `decode` then refuses the empty payload.
-        Self::decode(&Zeroizing::new(URL_SAFE_NO_PAD.decode(payload).unwrap_or_default()), what)
+        Self::decode(
+            &Zeroizing::new(URL_SAFE_NO_PAD.decode(payload).unwrap_or_default()),
+            what,
+        )
     }
 
     pub(crate) fn decode(payload: &[u8], what: &str) -> Result<Self, Error> {
-        let (certificate, key, pins, addresses): (&[u8], &[u8], _, _) = rmp_serde::from_slice(payload)
-            .map_err(|_| fault(what, "its contents cannot be read", COPY_AGAIN))?;
+        let (certificate, key, pins, addresses): (&[u8], &[u8], _, _) =
+            rmp_serde::from_slice(payload)
+                .map_err(|_| fault(what, "its contents cannot be read", COPY_AGAIN))?;
         Self::new(certificate.to_vec().into(), key.into(), pins, addresses)
     }
 
@@ -418,7 +460,10 @@ impl Token {
     }
 
     pub(super) fn certified(&self) -> Arc<CertifiedKey> {
-        Arc::new(CertifiedKey::new(vec![self.certificate.clone()], Arc::clone(self.key.signing())))
+        Arc::new(CertifiedKey::new(
+            vec![self.certificate.clone()],
+            Arc::clone(self.key.signing()),
+        ))
     }
 }
 
@@ -431,7 +476,9 @@ fn payload_of(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
     if bytes.contains(&0) || matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
         return Err(("it is UTF-16 or binary", "save it as UTF-8"));
     }
-    let Ok(text) = str::from_utf8(bytes) else { return again("it is not text") };
+    let Ok(text) = str::from_utf8(bytes) else {
+        return again("it is not text");
+    };
     let text = text.trim_start_matches('\u{feff}').trim();
     let Some((before, rest)) = text.split_once(TOKEN_PREFIX) else {
         return match text {
@@ -459,12 +506,14 @@ fn payload_of(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
     let sum = parts.next().unwrap_or_default();
     match version {
         _ if sum.len() < CHECKSUM_LEN && more.is_empty() => again("it is cut short"),
-        _ if sum.len() < CHECKSUM_LEN => {
-            Err(("it is wrapped over lines, or has spaces in it", "join it into one line"))
-        }
-        Some(version) if version != VERSION => {
-            Err(("a newer version of phalanx made it", "use that version here"))
-        }
+        _ if sum.len() < CHECKSUM_LEN => Err((
+            "it is wrapped over lines, or has spaces in it",
+            "join it into one line",
+        )),
+        Some(version) if version != VERSION => Err((
+            "a newer version of phalanx made it",
+            "use that version here",
+        )),
         _ if sum.len() > CHECKSUM_LEN || !more.is_empty() => again("other text follows it"),
         _ if sum != checksum(payload) => again("a part of it is missing or was changed"),
         _ => Ok(payload),
@@ -485,6 +534,8 @@ impl FromStr for Token {
 
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Token").field("info", &self.info).finish_non_exhaustive()
+        f.debug_struct("Token")
+            .field("info", &self.info)
+            .finish_non_exhaustive()
     }
 }

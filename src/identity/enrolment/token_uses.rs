@@ -31,16 +31,26 @@ impl TokenUses {
     /// Creates the directory if needed, and removes the records of tokens that have long expired.
     pub(crate) fn open(dir: &Path, now: SystemTime) -> Result<Self, Error> {
         let unusable = |source| {
-            Error::file("write", dir, source, "let the user this process runs as write to state-dir")
+            Error::file(
+                "write",
+                dir,
+                source,
+                "let the user this process runs as write to state-dir",
+            )
         };
         files::create_dir(dir).map_err(unusable)?;
         for entry in fs::read_dir(dir).map_err(unusable)?.flatten() {
-            let end = entry.file_name().to_str().and_then(|name| name.split('-').next()?.parse::<i64>().ok());
+            let end = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.split('-').next()?.parse::<i64>().ok());
             if end.is_some_and(|end| end < seconds(now - DAY * KEPT_DAYS)) {
                 remove_record(&entry.path()).map_err(unusable)?;
             }
         }
-        Ok(Self { dir: Mutex::new(dir.into()) })
+        Ok(Self {
+            dir: Mutex::new(dir.into()),
+        })
     }
 
     /// Records that a token yields a key. Returns `false` if other keys have used it up.

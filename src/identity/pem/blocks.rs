@@ -36,7 +36,11 @@ pub(super) fn find(text: &[u8], is_known: fn(&str) -> bool) -> Result<Vec<RawBlo
     } else {
         text
     };
-    let mut lines = Lines { text, at: 0, line: 1 };
+    let mut lines = Lines {
+        text,
+        at: 0,
+        line: 1,
+    };
     let mut boundaries = boundaries(text, is_known).into_iter().peekable();
     if boundaries.peek().is_none() {
         return Ok(Vec::new()); // no PEM at all
@@ -46,7 +50,8 @@ pub(super) fn find(text: &[u8], is_known: fn(&str) -> bool) -> Result<Vec<RawBlo
     while let Some(begin) = boundaries.next() {
         let line = lines.of(begin.start);
         let is_left_out = is_commented(text, begin.start);
-        let end = boundaries.next_if(|next| begin.begins && !next.begins && next.label == begin.label);
+        let end =
+            boundaries.next_if(|next| begin.begins && !next.begins && next.label == begin.label);
         let Some(end) = end else {
             let fault = match (begin.form, begin.begins) {
                 _ if is_left_out => continue,
@@ -63,21 +68,36 @@ pub(super) fn find(text: &[u8], is_known: fn(&str) -> bool) -> Result<Vec<RawBlo
         looked_at = end.end;
         // A comment without a final newline, joined to the next file, covers only the BEGIN line.
         if is_left_out && !is_commented(text, end.start) {
-            return Err(Damage { line, fault: "a comment hides the BEGIN line, but not the END line" });
+            return Err(Damage {
+                line,
+                fault: "a comment hides the BEGIN line, but not the END line",
+            });
         }
         if is_left_out {
             continue;
         }
-        let (base64, is_encrypted) = contents(&text[begin.end..end.start]).map_err(|at| Damage {
-            line: lines.of(begin.end + at),
-            fault: "it has a character that is not base64",
-        })?;
-        found.push(RawBlock { label: begin.label, line, base64, is_encrypted });
+        let (base64, is_encrypted) =
+            contents(&text[begin.end..end.start]).map_err(|at| Damage {
+                line: lines.of(begin.end + at),
+                fault: "it has a character that is not base64",
+            })?;
+        found.push(RawBlock {
+            label: begin.label,
+            line,
+            base64,
+            is_encrypted,
+        });
     }
     refuse_loose(text, looked_at..text.len())?;
-    let last = text.rsplit(|byte| is_line_end(*byte)).next().unwrap_or_default();
+    let last = text
+        .rsplit(|byte| is_line_end(*byte))
+        .next()
+        .unwrap_or_default();
     if !last.is_empty() && b"-----BEGIN ".starts_with(last) {
-        return Err(Damage { line: lines.of(text.len()), fault: "that line is cut" });
+        return Err(Damage {
+            line: lines.of(text.len()),
+            fault: "that line is cut",
+        });
     }
     Ok(found)
 }
@@ -125,11 +145,16 @@ enum Form {
 fn boundaries(text: &[u8], is_known: fn(&str) -> bool) -> Vec<Boundary> {
     let mut found = Vec::new();
     let mut at = 0;
-    while let Some(next) = text[at..].iter().position(|byte| matches!(byte, b'-' | 0xe2)) {
+    while let Some(next) = text[at..]
+        .iter()
+        .position(|byte| matches!(byte, b'-' | 0xe2))
+    {
         let start = at + next;
         let (count, len) = dashes(&text[start..], usize::MAX);
         at = start + len.max(1);
-        let Some(mut boundary) = boundary(text, start, len) else { continue };
+        let Some(mut boundary) = boundary(text, start, len) else {
+            continue;
+        };
         if count != 5 || len != 5 {
             boundary.form = Form::Loose;
         }
@@ -151,8 +176,16 @@ fn boundary(text: &[u8], start: usize, len: usize) -> Option<Boundary> {
         return None;
     }
     let (count, tail) = dashes(&rest[words.len()..], 5);
-    let words: String =
-        words.iter().map(|byte| if byte.is_ascii() { char::from(*byte) } else { ' ' }).collect();
+    let words: String = words
+        .iter()
+        .map(|byte| {
+            if byte.is_ascii() {
+                char::from(*byte)
+            } else {
+                ' '
+            }
+        })
+        .collect();
     let upper = words.to_ascii_uppercase();
     let mut parts = upper.split_whitespace();
     let begins = match parts.next()? {
@@ -163,10 +196,18 @@ fn boundary(text: &[u8], start: usize, len: usize) -> Option<Boundary> {
     let label = parts.collect::<Vec<_>>().join(" ");
     let form = match count {
         ..5 if words.starts_with("BEGIN ") => Form::Cut,
-        5 if tail == 5 && words == format!("{} {label}", if begins { "BEGIN" } else { "END" }) => Form::Exact,
+        5 if tail == 5 && words == format!("{} {label}", if begins { "BEGIN" } else { "END" }) => {
+            Form::Exact
+        }
         _ => Form::Loose,
     };
-    Some(Boundary { start, end: start + len + words.len() + tail, begins, label, form })
+    Some(Boundary {
+        start,
+        end: start + len + words.len() + tail,
+        begins,
+        label,
+        form,
+    })
 }
 
 /// Counts up to `max` leading dashes, and their bytes.
@@ -187,8 +228,13 @@ fn dashes(text: &[u8], max: usize) -> (usize, usize) {
 
 /// Whether the line containing `at` starts with a comment character.
 fn is_commented(text: &[u8], at: usize) -> bool {
-    let line = text[..at].rsplit(|byte| is_line_end(*byte)).next().unwrap_or_default();
-    let mut line = line.iter().skip_while(|byte| byte.is_ascii_whitespace() || !byte.is_ascii());
+    let line = text[..at]
+        .rsplit(|byte| is_line_end(*byte))
+        .next()
+        .unwrap_or_default();
+    let mut line = line
+        .iter()
+        .skip_while(|byte| byte.is_ascii_whitespace() || !byte.is_ascii());
     matches!(line.next(), Some(b'#' | b';'))
 }
 
@@ -200,7 +246,10 @@ fn contents(body: &[u8]) -> Result<(Zeroizing<Vec<u8>>, bool), usize> {
     let mut is_encrypted = false;
     while at < body.len() {
         let rest = &body[at..];
-        let line = &rest[..rest.iter().position(|byte| is_line_end(*byte)).map_or(rest.len(), |end| end + 1)];
+        let line = &rest[..rest
+            .iter()
+            .position(|byte| is_line_end(*byte))
+            .map_or(rest.len(), |end| end + 1)];
         // A header, as base64 has no colon.
         if line.contains(&b':') {
             is_encrypted |= line.windows(9).any(|part| part == b"ENCRYPTED");
@@ -223,7 +272,10 @@ fn add_line(line: &[u8], base64: &mut Vec<u8>) -> Result<(), usize> {
             _ if byte.is_ascii_whitespace() => 1,
             // Newlines escaped once or twice, as in JSON and variables; Unicode spaces; byte order marks.
             [b'\\', b'\\' | b'/', ..] => 1,
-            [b'\\', b'n' | b'r' | b't', ..] | [0xc2, 0xa0, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => 2,
+            [b'\\', b'n' | b'r' | b't', ..]
+            | [0xc2, 0xa0, ..]
+            | [0xff, 0xfe, ..]
+            | [0xfe, 0xff, ..] => 2,
             [0xe2, 0x80, 0x8b..=0x8d, ..] | [0xef, 0xbb, 0xbf, ..] => 3,
             _ => return Err(at),
         };
@@ -243,9 +295,21 @@ fn refuse_loose(text: &[u8], range: std::ops::Range<usize>) -> Result<(), Damage
         let base64 = base64.strip_suffix(b"=").unwrap_or(base64);
         let base64 = base64.strip_suffix(b"=").unwrap_or(base64);
         let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
-        let damage = |fault| Err(Damage { line: Lines { text, at: 0, line: 1 }.of(at), fault });
+        let damage = |fault| {
+            Err(Damage {
+                line: Lines {
+                    text,
+                    at: 0,
+                    line: 1,
+                }
+                .of(at),
+                fault,
+            })
+        };
         if base64.len() >= LOOSE_MIN && base64.iter().all(is_base64) && is_random(base64) {
-            return damage("there is base64 that belongs to no block: a BEGIN or END line is missing");
+            return damage(
+                "there is base64 that belongs to no block: a BEGIN or END line is missing",
+            );
         }
         // The start of an object identifier under 2.5, as in the names of any certificate or list.
         if line.windows(3).any(|part| part == [6, 3, 0x55]) {

@@ -4,18 +4,30 @@ use super::Wanted;
 
 /// The fault and remedy for a file without PEM blocks. Quotes nothing from it.
 pub(super) fn explain(bytes: &[u8], wanted: &Wanted) -> (String, String) {
-    let Wanted { command, of_pkcs12, .. } = wanted;
+    let Wanted {
+        command, of_pkcs12, ..
+    } = wanted;
     let starts = |start: &[u8]| bytes.trim_ascii_start().starts_with(start);
-    let has = |part: &[u8]| bytes[..bytes.len().min(64)].windows(part.len()).any(|some| some == part);
+    let has = |part: &[u8]| {
+        bytes[..bytes.len().min(64)]
+            .windows(part.len())
+            .any(|some| some == part)
+    };
     let (is, remedy) = if bytes[0] == 0x30 && has(&[2, 1, 3, 0x30]) {
-        ("PKCS#12, not PEM", format!("convert it: openssl pkcs12 -in FILE {of_pkcs12} -out FILE.pem"))
+        (
+            "PKCS#12, not PEM",
+            format!("convert it: openssl pkcs12 -in FILE {of_pkcs12} -out FILE.pem"),
+        )
     } else if bytes[0] == 0x30 && has(&[6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 7, 2]) {
         (
             "PKCS#7, not PEM",
             "convert it: openssl pkcs7 -inform DER -print_certs -in FILE -out FILE.pem".into(),
         )
     } else if bytes[0] == 0x30 && !bytes.is_ascii() {
-        ("DER, not PEM", format!("convert it: {command} -inform DER -in FILE -out FILE.pem"))
+        (
+            "DER, not PEM",
+            format!("convert it: {command} -inform DER -in FILE -out FILE.pem"),
+        )
     } else if starts(&[0xfe, 0xed, 0xfe, 0xed]) || starts(&[0xce, 0xce, 0xce, 0xce]) {
         (
             "a Java key store, not PEM",
@@ -34,7 +46,10 @@ pub(super) fn explain(bytes: &[u8], wanted: &Wanted) -> (String, String) {
             format!("convert it: base64 -d <FILE | {command} -inform DER -out FILE.pem"),
         )
     } else if starts(b"<") {
-        ("a web page, not PEM", "fetch the file again; a server has sent something else".into())
+        (
+            "a web page, not PEM",
+            "fetch the file again; a server has sent something else".into(),
+        )
     } else {
         ("not PEM", "name a file that has a BEGIN line".into())
     };
@@ -53,7 +68,10 @@ pub(super) fn sequence(der: &[u8]) -> Option<(usize, usize)> {
         [0x30, len @ ..=0x7f, ..] => Some((2, usize::from(*len))),
         [0x30, count @ 0x81..=0x84, rest @ ..] => {
             let count = usize::from(count & 0x7f);
-            let len = rest.get(..count)?.iter().fold(0, |len, byte| len << 8 | usize::from(*byte));
+            let len = rest
+                .get(..count)?
+                .iter()
+                .fold(0, |len, byte| len << 8 | usize::from(*byte));
             Some((2 + count, len))
         }
         _ => None,

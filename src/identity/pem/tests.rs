@@ -6,7 +6,10 @@ use super::*;
 
 /// DER of so many bytes, which begins as every certificate does.
 fn der(seed: u8, len: usize) -> Vec<u8> {
-    let bytes = (0..len).map(|at| seed.wrapping_mul(31).wrapping_add(u8::try_from(at * 97 % 251).unwrap()));
+    let bytes = (0..len).map(|at| {
+        seed.wrapping_mul(31)
+            .wrapping_add(u8::try_from(at * 97 % 251).unwrap())
+    });
     let [.., high, low] = len.to_be_bytes();
     [0x30, 0x82, high, low].into_iter().chain(bytes).collect()
 }
@@ -39,43 +42,113 @@ fn a_block_is_read_however_it_was_saved() {
     let (one, two) = (armour("CERTIFICATE", 1), armour("CERTIFICATE", 2));
     let each_line = |change: &dyn Fn(&str) -> String| two.lines().map(change).collect::<String>();
     let utf16 = |text: &str, mark: &str| -> Vec<u8> {
-        format!("{mark}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()
+        format!("{mark}{text}")
+            .encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect()
     };
     for (how, text) in [
         ("as it should be", one.clone() + &two),
         ("joined", one.trim_end().to_owned() + &two),
-        ("a second byte order mark", format!("\u{feff}{one}\u{feff}{two}")),
-        ("indented", one.clone() + &each_line(&|line| format!("    {line}\n"))),
-        ("indented with tabs, trailing blanks", one.clone() + &each_line(&|line| format!("\t{line} \t\n"))),
+        (
+            "a second byte order mark",
+            format!("\u{feff}{one}\u{feff}{two}"),
+        ),
+        (
+            "indented",
+            one.clone() + &each_line(&|line| format!("    {line}\n")),
+        ),
+        (
+            "indented with tabs, trailing blanks",
+            one.clone() + &each_line(&|line| format!("\t{line} \t\n")),
+        ),
         (
             "blanks that are none in ASCII",
             one.clone() + &each_line(&|line| format!("\u{a0}{line}\u{200b}\n")),
         ),
         ("blank lines", one.clone() + &two.replace('\n', "\n\n")),
-        ("line ends of Windows", (one.clone() + &two).replace('\n', "\r\n")),
-        ("line ends of old Macs", (one.clone() + &two).replace('\n', "\r")),
+        (
+            "line ends of Windows",
+            (one.clone() + &two).replace('\n', "\r\n"),
+        ),
+        (
+            "line ends of old Macs",
+            (one.clone() + &two).replace('\n', "\r"),
+        ),
         ("on one line", one.clone() + &two.replace('\n', " ")),
-        ("line ends written out", format!("{one}cert = \"{}\"", two.replace('\n', "\\n"))),
-        ("line ends written out twice", one.clone() + &two.replace('\n', "\\\\n")),
-        ("as JSON of PHP", one.clone() + &two.replace('/', "\\/").replace('\n', "\\n")),
-        ("text around", format!("# roots\nsubject=CN = a\n{one}\n======\n  Serial: 5f:00\n{two}trailing\n")),
-        ("headers", one.clone() + &two.replace("-----\nM", "-----\nComment: of the old site\n\nM")),
-        ("other labels", one.clone() + &two.replace("CERTIFICATE", "X509 CERTIFICATE")),
-        ("trusted by OpenSSL", one.clone() + &two.replace("CERTIFICATE", "TRUSTED CERTIFICATE")),
-        ("small letters", one.clone() + &two.replace("BEGIN CERTIFICATE", "Begin Certificate")),
-        ("dashes of a text program", one.clone() + &two.replace("-----", "\u{2014}\u{2013}")),
-        ("a dash too few", one.clone() + &two.replacen("-----", "----", 1)),
-        ("a heading that looks like a block", format!("--- Begin certificate ---\n{one}{two}")),
-        ("the end without its dashes", (one.clone() + &two).trim_end_matches(['-', '\n']).to_owned()),
-        ("no last line end", (one.clone() + &two).trim_end().to_owned()),
+        (
+            "line ends written out",
+            format!("{one}cert = \"{}\"", two.replace('\n', "\\n")),
+        ),
+        (
+            "line ends written out twice",
+            one.clone() + &two.replace('\n', "\\\\n"),
+        ),
+        (
+            "as JSON of PHP",
+            one.clone() + &two.replace('/', "\\/").replace('\n', "\\n"),
+        ),
+        (
+            "text around",
+            format!("# roots\nsubject=CN = a\n{one}\n======\n  Serial: 5f:00\n{two}trailing\n"),
+        ),
+        (
+            "headers",
+            one.clone() + &two.replace("-----\nM", "-----\nComment: of the old site\n\nM"),
+        ),
+        (
+            "other labels",
+            one.clone() + &two.replace("CERTIFICATE", "X509 CERTIFICATE"),
+        ),
+        (
+            "trusted by OpenSSL",
+            one.clone() + &two.replace("CERTIFICATE", "TRUSTED CERTIFICATE"),
+        ),
+        (
+            "small letters",
+            one.clone() + &two.replace("BEGIN CERTIFICATE", "Begin Certificate"),
+        ),
+        (
+            "dashes of a text program",
+            one.clone() + &two.replace("-----", "\u{2014}\u{2013}"),
+        ),
+        (
+            "a dash too few",
+            one.clone() + &two.replacen("-----", "----", 1),
+        ),
+        (
+            "a heading that looks like a block",
+            format!("--- Begin certificate ---\n{one}{two}"),
+        ),
+        (
+            "the end without its dashes",
+            (one.clone() + &two)
+                .trim_end_matches(['-', '\n'])
+                .to_owned(),
+        ),
+        (
+            "no last line end",
+            (one.clone() + &two).trim_end().to_owned(),
+        ),
     ] {
         assert_eq!(second(&text), Ok(2), "{how}:\n{text}");
-        let commented =
-            text.split(['\r', '\n']).map(|line| format!("# {line}\n")).collect::<Vec<_>>().concat();
-        assert_eq!(second(format!("{one}{commented}")), Ok(1), "{how}, commented out");
+        let commented = text
+            .split(['\r', '\n'])
+            .map(|line| format!("# {line}\n"))
+            .collect::<Vec<_>>()
+            .concat();
+        assert_eq!(
+            second(format!("{one}{commented}")),
+            Ok(1),
+            "{how}, commented out"
+        );
     }
     for mark in ["\u{feff}", ""] {
-        assert_eq!(second(utf16(&(one.clone() + &two).replace('\n', "\r\n"), mark)), Ok(2), "UTF-16");
+        assert_eq!(
+            second(utf16(&(one.clone() + &two).replace('\n', "\r\n"), mark)),
+            Ok(2),
+            "UTF-16"
+        );
         assert_eq!(
             second([one.as_bytes(), &utf16(&two, mark)].concat()),
             Ok(2),
@@ -101,17 +174,29 @@ fn a_file_that_was_cut_is_refused_or_has_lost_nothing() {
     }
     // Lines that are missing in the midst, of two blocks of different lengths.
     let blocks = [der(1, 400), der(2, 500)];
-    let text = blocks.each_ref().map(|der| encode("CERTIFICATE", der)).concat();
+    let text = blocks
+        .each_ref()
+        .map(|der| encode("CERTIFICATE", der))
+        .concat();
     let lines: Vec<_> = text.lines().collect();
     for from in 0..lines.len() {
         for to in from + 1..=lines.len() {
             let left = [&lines[..from], &lines[to..]].concat().join("\n") + "\n";
-            let Ok(read) = certificates(left.as_bytes(), "x") else { continue };
+            let Ok(read) = certificates(left.as_bytes(), "x") else {
+                continue;
+            };
             // The certificate parser refuses anything else later.
             if read.iter().all(|der| der.first() == Some(&0x30)) {
-                let lost = lines[from..to].iter().filter(|line| line.starts_with("-----BEGIN")).count();
-                let is_whole = |read: &CertificateDer<'_>| blocks.iter().any(|der| read[..] == der[..]);
-                assert!(read.iter().all(is_whole) && read.len() + lost == 2, "without lines {from} to {to}");
+                let lost = lines[from..to]
+                    .iter()
+                    .filter(|line| line.starts_with("-----BEGIN"))
+                    .count();
+                let is_whole =
+                    |read: &CertificateDer<'_>| blocks.iter().any(|der| read[..] == der[..]);
+                assert!(
+                    read.iter().all(is_whole) && read.len() + lost == 2,
+                    "without lines {from} to {to}"
+                );
             }
         }
     }
@@ -125,33 +210,66 @@ fn an_unreadable_block_is_refused_with_its_line() {
     let body = two.lines().nth(3).unwrap();
     let trusted = |aux: &[u8]| encode("TRUSTED CERTIFICATE", &[&der(2, 400), aux].concat());
     for (second, at, says) in [
-        (two.replace(body, &format!("{}*{}", &body[..9], &body[10..])), 3, "not base64"),
+        (
+            two.replace(body, &format!("{}*{}", &body[..9], &body[10..])),
+            3,
+            "not base64",
+        ),
         (two.replace(body, &body[1..]), 0, "missing"),
         (two.replace(body, ""), 0, "lines are missing"),
-        (two.replacen("CERTIFICATE", "X509 CRL", 1), 0, "no END line of its kind"),
-        (two.split_once('\n').unwrap().1.to_owned(), line - 3, "no BEGIN line"),
-        (trusted(&[0x30, 4, 0x30, 2, 6, 0]), 0, "such limits are not followed"),
-        (trusted(&[0x30, 4, 0xa0, 2, 6, 0]), 0, "such limits are not followed"),
+        (
+            two.replacen("CERTIFICATE", "X509 CRL", 1),
+            0,
+            "no END line of its kind",
+        ),
+        (
+            two.split_once('\n').unwrap().1.to_owned(),
+            line - 3,
+            "no BEGIN line",
+        ),
+        (
+            trusted(&[0x30, 4, 0x30, 2, 6, 0]),
+            0,
+            "such limits are not followed",
+        ),
+        (
+            trusted(&[0x30, 4, 0xa0, 2, 6, 0]),
+            0,
+            "such limits are not followed",
+        ),
         (encode("PKCS7", &der(2, 40)), 0, "PKCS#7"),
-        (format!("# the end of the first file{two}"), 0, "a comment hides the BEGIN line"),
+        (
+            format!("# the end of the first file{two}"),
+            0,
+            "a comment hides the BEGIN line",
+        ),
         ("0\x09\x06\x03U\x04\x03\x0c\x02ca".into(), 0, "there is DER"),
         (format!("> {}", two.replace('\n', "\n> ")), 1, "not base64"),
     ] {
-        let error = certificates(format!("{one}{second}").as_bytes(), "CA file").unwrap_err().to_string();
+        let error = certificates(format!("{one}{second}").as_bytes(), "CA file")
+            .unwrap_err()
+            .to_string();
         assert!(
             error.contains(&format!("line {}", line + at)) && error.contains(says),
             "{says}: {error}\n{second}"
         );
     }
     let named = trusted(&[0x30, 3, 0x0c, 1, b'x']);
-    assert_eq!(self::second(format!("{one}{named}")), Ok(2), "a name alone limits nothing");
+    assert_eq!(
+        self::second(format!("{one}{named}")),
+        Ok(2),
+        "a name alone limits nothing"
+    );
 }
 
 #[test]
 fn each_wrong_file_is_refused_by_name() {
     let certificate = encode("CERTIFICATE", b"abc");
     let key = encode("PRIVATE KEY", b"abc");
-    let base64: String = armour("PRIVATE KEY", 1).lines().filter(|line| !line.starts_with('-')).collect();
+    let base64: String = armour("PRIVATE KEY", 1)
+        .lines()
+        .filter(|line| !line.starts_with('-'))
+        .collect();
     let cases: [(&[u8], &str); 17] = [
         (b"", "it is empty"),
         (b" \n", "it is empty"),
@@ -178,19 +296,38 @@ fn each_wrong_file_is_refused_by_name() {
         (&key.repeat(2).into_bytes(), "more than one private key"),
     ];
     for (pem, says) in cases {
-        let error = private_key(pem, "private key k.pem").unwrap_err().to_string();
-        assert!(error.starts_with("private key k.pem: ") && error.contains(says), "{says}: {error}");
+        let error = private_key(pem, "private key k.pem")
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.starts_with("private key k.pem: ") && error.contains(says),
+            "{says}: {error}"
+        );
     }
-    let error = certificates(key.as_bytes(), "CA file").unwrap_err().to_string();
-    assert!(error.contains("holds no certificate, but a private key"), "{error}");
-    let error = revocation_lists(certificate.as_bytes(), "CRL").unwrap_err().to_string();
-    assert!(error.contains("holds no revocation list, but a certificate"), "{error}");
+    let error = certificates(key.as_bytes(), "CA file")
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("holds no certificate, but a private key"),
+        "{error}"
+    );
+    let error = revocation_lists(certificate.as_bytes(), "CRL")
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("holds no revocation list, but a certificate"),
+        "{error}"
+    );
 }
 
 #[test]
 fn a_key_may_stand_beside_what_belongs_to_it() {
-    let text =
-        encode("EC PARAMETERS", b"abc") + &encode("EC PRIVATE KEY", b"abc") + &armour("CERTIFICATE", 1);
-    assert!(matches!(private_key(text.as_bytes(), "x").unwrap(), PrivateKeyDer::Sec1(_)));
+    let text = encode("EC PARAMETERS", b"abc")
+        + &encode("EC PRIVATE KEY", b"abc")
+        + &armour("CERTIFICATE", 1);
+    assert!(matches!(
+        private_key(text.as_bytes(), "x").unwrap(),
+        PrivateKeyDer::Sec1(_)
+    ));
     assert_eq!(certificates(text.as_bytes(), "x").unwrap().len(), 1);
 }

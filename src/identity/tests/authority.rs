@@ -14,30 +14,53 @@ fn an_authority_survives_its_directory() {
     assert_eq!(second.cluster_name(), "edge");
     assert_eq!(second.crl_pem(), first.crl_pem());
     let kept = second.issue(&id("kept")).unwrap();
-    refused(judged(&trust(&kept), gone.chain()), RejectionKind::Revoked, 44, &[]);
+    refused(
+        judged(&trust(&kept), gone.chain()),
+        RejectionKind::Revoked,
+        44,
+        &[],
+    );
     second.revoke(&kept).unwrap();
     second.write_to(dir.path()).unwrap();
 
-    let here = trust(&Authority::load(dir.path()).unwrap().issue(&id("here")).unwrap());
+    let here = trust(
+        &Authority::load(dir.path())
+            .unwrap()
+            .issue(&id("here"))
+            .unwrap(),
+    );
     for revoked in [&gone, &kept] {
-        refused(judged(&here, revoked.chain()), RejectionKind::Revoked, 44, &[]);
+        refused(
+            judged(&here, revoked.chain()),
+            RejectionKind::Revoked,
+            44,
+            &[],
+        );
     }
     let error = first.write_to(dir.path()).unwrap_err().to_string();
     assert!(error.contains("holds a newer revocation list"), "{error}");
     let error = authority().write_to(dir.path()).unwrap_err().to_string();
-    assert!(error.contains("holds the key of another authority"), "{error}");
+    assert!(
+        error.contains("holds the key of another authority"),
+        "{error}"
+    );
 }
 
 #[test]
 fn list_numbers_only_grow() {
     let number = |authority: &Authority| {
-        let list = pem::revocation_lists(&authority.crl_pem(), "x").unwrap().remove(0);
+        let list = pem::revocation_lists(&authority.crl_pem(), "x")
+            .unwrap()
+            .remove(0);
         x509::list_facts(&list).unwrap().count().unwrap()
     };
     let dir = tempfile::tempdir().unwrap();
     let mut authority = authority();
     let mut before = number(&authority);
-    let now = clock::wall_now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    let now = clock::wall_now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_secs();
     assert!(before <= now && now - before < 60, "begins at the clock");
     for at in 0..4 {
         let identity = authority.issue(&id(&format!("n{at}"))).unwrap();
@@ -54,7 +77,10 @@ fn list_numbers_only_grow() {
 
 #[test]
 fn an_authority_revokes_only_its_own() {
-    let error = authority().revoke(&authority().issue(&id("a")).unwrap()).unwrap_err().to_string();
+    let error = authority()
+        .revoke(&authority().issue(&id("a")).unwrap())
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("this authority did not issue it"), "{error}");
 }
 
@@ -89,7 +115,14 @@ fn a_damaged_directory_is_no_authority() {
     {
         use std::os::unix::fs::PermissionsExt;
         write();
-        assert_eq!(fs::metadata(ours.join("ca.key")).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(ours.join("ca.key"))
+                .unwrap()
+                .permissions()
+                .mode()
+                & 0o777,
+            0o600
+        );
         fs::set_permissions(ours.join("ca.key"), fs::Permissions::from_mode(0o604)).unwrap();
         fails("run: chmod 600");
     }
@@ -104,7 +137,10 @@ fn a_validity_that_no_certificate_can_carry_is_refused() {
         (Validity::between(UNIX_EPOCH - HOUR, now), "1970 to 9999"),
         (Validity::days(u32::MAX), "1970 to 9999"),
     ] {
-        let error = authority.issue_for(&id("a"), validity).unwrap_err().to_string();
+        let error = authority
+            .issue_for(&id("a"), validity)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(says), "{error}");
     }
     let week = authority.issue_for(&id("a"), Validity::days(7)).unwrap();
@@ -118,18 +154,39 @@ fn no_certificate_outlives_its_authority_however_it_is_made() {
     let request = SigningRequest::generate(&id("a")).unwrap().csr_pem();
     let ages = Validity::between(now, now + 365_000 * DAY);
     let end = authority.not_after();
-    assert_eq!(authority.issue_for(&id("a"), ages).unwrap().not_after(), end);
-    assert_eq!(authority.renew_for(&id("a"), ages).unwrap().not_after(), end);
+    assert_eq!(
+        authority.issue_for(&id("a"), ages).unwrap().not_after(),
+        end
+    );
+    assert_eq!(
+        authority.renew_for(&id("a"), ages).unwrap().not_after(),
+        end
+    );
     assert_eq!(
         authority.renew(&id("a")).unwrap().not_after(),
         end,
         "nor does it end before the one it replaces"
     );
-    assert_eq!(authority.renew_certificate(&id("a"), ages).unwrap().not_after(), end);
-    assert_eq!(authority.sign_csr_for(&request, &id("b"), ages).unwrap().not_after(), end);
+    assert_eq!(
+        authority
+            .renew_certificate(&id("a"), ages)
+            .unwrap()
+            .not_after(),
+        end
+    );
+    assert_eq!(
+        authority
+            .sign_csr_for(&request, &id("b"), ages)
+            .unwrap()
+            .not_after(),
+        end
+    );
     let late = Validity::between(end + DAY, end + 2 * DAY);
     let error = authority.issue_for(&id("a"), late).unwrap_err().to_string();
-    assert!(error.contains("it ends at") && error.contains("ca rotate begin"), "{error}");
+    assert!(
+        error.contains("it ends at") && error.contains("ca rotate begin"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -141,8 +198,14 @@ fn a_renewal_ends_later_than_what_it_replaces() {
         // Each end is drawn from the last tenth of 90 days.
         let next = match round % 4 {
             0 => authority.renew(&id("a")).unwrap().not_after(),
-            1 => authority.renew_for(&id("a"), Validity::days(7)).unwrap().not_after(),
-            2 => authority.renew_certificate(&id("a"), authority.validity(90).unwrap()).unwrap().not_after(),
+            1 => authority
+                .renew_for(&id("a"), Validity::days(7))
+                .unwrap()
+                .not_after(),
+            2 => authority
+                .renew_certificate(&id("a"), authority.validity(90).unwrap())
+                .unwrap()
+                .not_after(),
             _ => authority.sign_csr(&request, &id("a")).unwrap().not_after(),
         };
         assert!(next > end, "round {round}");
@@ -150,14 +213,27 @@ fn a_renewal_ends_later_than_what_it_replaces() {
     }
     // A revoked certificate does not extend its successor.
     authority.revoke_node(&id("a")).unwrap();
-    let week = authority.sign_csr_for(&request, &id("a"), Validity::days(7)).unwrap();
+    let week = authority
+        .sign_csr_for(&request, &id("a"), Validity::days(7))
+        .unwrap();
     assert!(week.not_after() < clock::wall_now() + 8 * DAY);
 }
 
 #[test]
 fn cluster_names_are_checked() {
     for bad in ["", "Edge", "a/b", "a b", &"c".repeat(256)] {
-        assert!(matches!(Authority::generate(bad), Err(Error::InvalidClusterName { .. })), "{bad:?}");
+        assert!(
+            matches!(
+                Authority::generate(bad),
+                Err(Error::InvalidClusterName { .. })
+            ),
+            "{bad:?}"
+        );
     }
-    assert!(Authority::generate("c".repeat(255)).unwrap().issue(&id("a")).is_ok());
+    assert!(
+        Authority::generate("c".repeat(255))
+            .unwrap()
+            .issue(&id("a"))
+            .is_ok()
+    );
 }

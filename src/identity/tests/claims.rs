@@ -5,7 +5,10 @@ use super::*;
 #[test]
 fn a_claim_is_accepted_only_from_the_node_that_signed_it() {
     let authority = authority();
-    let (a, b) = (authority.issue(&id("a")).unwrap(), authority.issue(&id("b")).unwrap());
+    let (a, b) = (
+        authority.issue(&id("a")).unwrap(),
+        authority.issue(&id("b")).unwrap(),
+    );
     let here = trust(&b);
     let signer = Signer::new(&a);
     let (chain, signature) = (signer.chain(), signer.sign(b"I am here").unwrap());
@@ -13,7 +16,12 @@ fn a_claim_is_accepted_only_from_the_node_that_signed_it() {
     assert!(here.verify_claim((&id("a"), None), &chain, b"I am here", &signature));
     assert!(!here.verify_claim((&id("b"), None), &chain, b"I am here", &signature));
     assert!(!here.verify_claim((&id("a"), None), &chain, b"I am gone", &signature));
-    assert!(!here.verify_claim((&id("a"), None), &Signer::new(&b).chain(), b"I am here", &signature));
+    assert!(!here.verify_claim(
+        (&id("a"), None),
+        &Signer::new(&b).chain(),
+        b"I am here",
+        &signature
+    ));
     for cut in 0..chain.len() {
         assert!(!here.verify_claim((&id("a"), None), &chain[..cut], b"I am here", &signature));
     }
@@ -22,7 +30,12 @@ fn a_claim_is_accepted_only_from_the_node_that_signed_it() {
     }
     let other_scheme = [&[0x08, 0x07], &signature[2..]].concat();
     assert!(!here.verify_claim((&id("a"), None), &chain, b"I am here", &other_scheme));
-    let stranger = trust(&Authority::generate("edge").unwrap().issue(&id("b")).unwrap());
+    let stranger = trust(
+        &Authority::generate("edge")
+            .unwrap()
+            .issue(&id("b"))
+            .unwrap(),
+    );
     assert!(!stranger.verify_claim((&id("a"), None), &chain, b"I am here", &signature));
     // Surplus certificates are ignored, but count towards the length.
     let longer = |length: u16| {
@@ -30,7 +43,12 @@ fn a_claim_is_accepted_only_from_the_node_that_signed_it() {
         [&chain[..], &length.to_be_bytes(), &zeros].concat()
     };
     assert!(here.verify_claim((&id("a"), None), &longer(10), b"I am here", &signature));
-    assert!(!here.verify_claim((&id("a"), None), &longer(16 * 1024), b"I am here", &signature));
+    assert!(!here.verify_claim(
+        (&id("a"), None),
+        &longer(16 * 1024),
+        b"I am here",
+        &signature
+    ));
     assert!(!here.verify_claim((&id("a"), None), &vec![0; 20_000], b"I am here", &signature));
 }
 
@@ -46,13 +64,24 @@ fn a_claim_is_signed_as_tls_1_3_signs() {
     params.extended_key_usages = vec![Eku::ServerAuth, Eku::ClientAuth];
     let leaf = params.signed_by(&key, &ca.0).unwrap();
     let (cert, key) = (leaf.pem(), key.serialize_pem());
-    let identity = Identity::from_pem(ca.0.pem().as_bytes(), cert.as_bytes(), key.as_bytes()).unwrap();
+    let identity =
+        Identity::from_pem(ca.0.pem().as_bytes(), cert.as_bytes(), key.as_bytes()).unwrap();
     let signer = Signer::new(&identity);
     let here = ca.trust();
-    assert!(here.verify_claim((&id("a"), None), &signer.chain(), b"m", &signer.sign(b"m").unwrap()));
+    assert!(here.verify_claim(
+        (&id("a"), None),
+        &signer.chain(),
+        b"m",
+        &signer.sign(b"m").unwrap()
+    ));
 
     let old = SignatureScheme::RSA_PKCS1_SHA256;
-    let signature = identity.signing().choose_scheme(&[old]).unwrap().sign(b"m").unwrap();
+    let signature = identity
+        .signing()
+        .choose_scheme(&[old])
+        .unwrap()
+        .sign(b"m")
+        .unwrap();
     let signature = [&u16::from(old).to_be_bytes()[..], &signature].concat();
     assert!(!here.verify_claim((&id("a"), None), &signer.chain(), b"m", &signature));
 }
@@ -63,7 +92,9 @@ fn a_claim_outlives_its_certificate_but_not_its_revocation() {
     let now = clock::wall_now();
     let here = authority.issue(&id("b")).unwrap();
     for (from, to) in [(now - 2 * DAY, now - DAY), (now + DAY, now + 2 * DAY)] {
-        let other = authority.issue_for(&id("a"), Validity::between(from, to)).unwrap();
+        let other = authority
+            .issue_for(&id("a"), Validity::between(from, to))
+            .unwrap();
         let signer = Signer::new(&other);
         let signature = signer.sign(b"m").unwrap();
         assert!(trust(&here).verify_claim((&id("a"), None), &signer.chain(), b"m", &signature));
@@ -93,7 +124,11 @@ fn a_claim_of_another_zone_than_the_certificate_pins_is_refused() {
     let signer = Signer::new(&authority.issue(&id("a")).unwrap());
     let signature = signer.sign(b"m").unwrap();
     for (zone, good) in [(Some("fra"), true), (Some("ams"), false), (None, false)] {
-        assert_eq!(here.verify_claim((&id("a"), zone), &signer.chain(), b"m", &signature), good, "{zone:?}");
+        assert_eq!(
+            here.verify_claim((&id("a"), zone), &signer.chain(), b"m", &signature),
+            good,
+            "{zone:?}"
+        );
     }
 }
 
@@ -102,13 +137,21 @@ fn a_claim_of_another_cluster_is_refused() {
     let ca = Anything::new("one");
     let other = ca.identity(|leaf| leaf.subject_alt_names = vec![uri("spiffe://core/node/a")]);
     let signer = Signer::new(&other);
-    assert!(!ca.trust().verify_claim((&id("a"), None), &signer.chain(), b"m", &signer.sign(b"m").unwrap()));
+    assert!(!ca.trust().verify_claim(
+        (&id("a"), None),
+        &signer.chain(),
+        b"m",
+        &signer.sign(b"m").unwrap()
+    ));
 }
 
 #[test]
 fn no_bytes_make_a_parser_or_a_judge_panic() {
     let authority = authority();
-    let (a, b) = (authority.issue(&id("a")).unwrap(), authority.issue(&id("b")).unwrap());
+    let (a, b) = (
+        authority.issue(&id("a")).unwrap(),
+        authority.issue(&id("b")).unwrap(),
+    );
     authority.revoke(&b).unwrap();
     let here = trust(&b.with_crl_pem(&authority.crl_pem()).unwrap());
     let signer = Signer::new(&a);
@@ -149,7 +192,10 @@ fn no_bytes_make_a_parser_or_a_judge_panic() {
 #[test]
 #[cfg(feature = "aws-lc-rs")]
 fn the_first_group_offered_is_the_post_quantum_one() {
-    assert_eq!(provider().kx_groups[0].name(), rustls::NamedGroup::X25519MLKEM768);
+    assert_eq!(
+        provider().kx_groups[0].name(),
+        rustls::NamedGroup::X25519MLKEM768
+    );
 }
 
 #[test]
@@ -157,14 +203,32 @@ fn a_record_outlives_its_writers_certificate_and_its_revocation() {
     let authority = authority();
     let now = clock::wall_now();
     let here = authority.issue(&id("b")).unwrap();
-    let stranger = trust(&Authority::generate("edge").unwrap().issue(&id("b")).unwrap());
-    let strict = Policy { crl_required: true, ..Policy::default() };
-    for (from, to) in [(now - 2 * DAY, now - DAY), (now - DAY, now + DAY), (now + DAY, now + 2 * DAY)] {
-        let writer = authority.issue_for(&id("a"), Validity::between(from, to)).unwrap();
+    let stranger = trust(
+        &Authority::generate("edge")
+            .unwrap()
+            .issue(&id("b"))
+            .unwrap(),
+    );
+    let strict = Policy {
+        crl_required: true,
+        ..Policy::default()
+    };
+    for (from, to) in [
+        (now - 2 * DAY, now - DAY),
+        (now - DAY, now + DAY),
+        (now + DAY, now + 2 * DAY),
+    ] {
+        let writer = authority
+            .issue_for(&id("a"), Validity::between(from, to))
+            .unwrap();
         let chain = Signer::new(&writer).chain();
         authority.revoke(&writer).unwrap();
         let warned = here.clone().with_crl_pem(&authority.crl_pem()).unwrap();
-        for trust in [trust(&here), trust(&warned), Trust::new(&here, strict).unwrap()] {
+        for trust in [
+            trust(&here),
+            trust(&warned),
+            Trust::new(&here, strict).unwrap(),
+        ] {
             assert!(trust.has_issued(&id("a"), &chain));
             assert!(!trust.has_issued(&id("b"), &chain));
             assert!(!trust.has_issued(&id("a"), &chain[..chain.len() - 1]));
@@ -172,7 +236,12 @@ fn a_record_outlives_its_writers_certificate_and_its_revocation() {
         assert!(!stranger.has_issued(&id("a"), &chain));
     }
     let shared = Signer::new(&authority.issue_shared().unwrap()).chain();
-    assert!(!Trust::new(&here, SHARED).unwrap().has_issued(&id("a"), &shared), "it names nobody");
+    assert!(
+        !Trust::new(&here, SHARED)
+            .unwrap()
+            .has_issued(&id("a"), &shared),
+        "it names nobody"
+    );
 }
 
 #[test]

@@ -16,7 +16,11 @@ fn rights(trust: &Trust, node: &str, chain: &[CertificateDer<'_>]) -> Option<Sig
 }
 
 fn with_unit(unit: impl Into<DnValue>) -> impl FnOnce(&mut CertificateParams) {
-    |params| params.distinguished_name.push(DnType::OrganizationalUnitName, unit)
+    |params| {
+        params
+            .distinguished_name
+            .push(DnType::OrganizationalUnitName, unit)
+    }
 }
 
 fn expired() -> Validity {
@@ -64,14 +68,27 @@ fn only_an_exact_unit_grants_whatever_its_type_of_string() {
         DnValue::BmpString(OPERATOR.try_into().unwrap()),
         DnValue::UniversalString(OPERATOR.try_into().unwrap()),
     ] {
-        assert!(root.identity(with_unit(unit.clone())).grants().is_operator(), "{unit:?}");
+        assert!(
+            root.identity(with_unit(unit.clone()))
+                .grants()
+                .is_operator(),
+            "{unit:?}"
+        );
     }
-    for unit in
-        ["operator", "Phalanx:operator", "phalanx:operator\0", "phalanx:admin", "phalanx:writes:a,operator"]
-    {
+    for unit in [
+        "operator",
+        "Phalanx:operator",
+        "phalanx:operator\0",
+        "phalanx:admin",
+        "phalanx:writes:a,operator",
+    ] {
         assert!(root.identity(with_unit(unit)).grants().is_empty(), "{unit}");
     }
-    assert!(root.identity(|it| it.distinguished_name.push(DnType::CommonName, OPERATOR)).grants().is_empty());
+    assert!(
+        root.identity(|it| it.distinguished_name.push(DnType::CommonName, OPERATOR))
+            .grants()
+            .is_empty()
+    );
 }
 
 #[test]
@@ -93,8 +110,14 @@ fn every_intermediate_limits_the_grants_and_the_node_warns_of_a_lost_one() {
         for ca in [root.0.pem(), upper.0.pem()] {
             let (cert, key) = (pem::certificates_pem(&chain), key.serialize_pem());
             let node = Identity::from_pem(ca.as_bytes(), &cert, key.as_bytes()).unwrap();
-            assert_eq!((node.grants(), node.warnings().len()), (grants(effective), warnings));
-            assert_eq!(rights(&trust(&node), "a", &chain).unwrap().grants, grants(effective));
+            assert_eq!(
+                (node.grants(), node.warnings().len()),
+                (grants(effective), warnings)
+            );
+            assert_eq!(
+                rights(&trust(&node), "a", &chain).unwrap().grants,
+                grants(effective)
+            );
         }
     }
 }
@@ -104,18 +127,42 @@ fn several_paths_grant_alike_in_any_order_and_an_ungranted_one_hides_no_revocati
     let root = Anything::new("root");
     let mut later = intermediate("granted", OPERATOR);
     later.not_before = date_time_ymd(2020, 1, 1);
-    let (granted, plain) = (below(&root, later), below(&root, intermediate("plain", "sales")));
+    let (granted, plain) = (
+        below(&root, later),
+        below(&root, intermediate("plain", "sales")),
+    );
     let lower = below(&granted, intermediate("lower", OPERATOR));
-    let crossed = intermediate("lower", OPERATOR).signed_by(lower.0.key(), &plain.0).unwrap();
+    let crossed = intermediate("lower", OPERATOR)
+        .signed_by(lower.0.key(), &plain.0)
+        .unwrap();
     let leaf = lower.leaf(with_unit(OPERATOR));
-    let mut chain = [&leaf, crossed.der(), plain.0.der(), granted.0.der(), lower.0.der()].map(Clone::clone);
-    assert!(rights(&root.trust(), "a", &chain[..4]).unwrap().grants.is_empty());
+    let mut chain = [
+        &leaf,
+        crossed.der(),
+        plain.0.der(),
+        granted.0.der(),
+        lower.0.der(),
+    ]
+    .map(Clone::clone);
+    assert!(
+        rights(&root.trust(), "a", &chain[..4])
+            .unwrap()
+            .grants
+            .is_empty()
+    );
     for (revoked, is_revoked) in [("other", false), ("plain", false), ("granted", true)] {
-        let here = root.identity(|_| {}).with_crl_pem(list_of(&root.0, revoked).as_bytes()).unwrap();
+        let here = root
+            .identity(|_| {})
+            .with_crl_pem(list_of(&root.0, revoked).as_bytes())
+            .unwrap();
         for _ in 1..chain.len() {
             chain[1..].rotate_left(1);
             let found = rights(&trust(&here), "a", &chain).unwrap();
-            assert_eq!((found.grants, found.is_revoked), (Grants::operator(), is_revoked), "{revoked}");
+            assert_eq!(
+                (found.grants, found.is_revoked),
+                (Grants::operator(), is_revoked),
+                "{revoked}"
+            );
         }
     }
 }
@@ -123,11 +170,18 @@ fn several_paths_grant_alike_in_any_order_and_an_ungranted_one_hides_no_revocati
 #[test]
 fn a_stranger_another_node_and_a_shared_certificate_have_no_rights() {
     let root = Anything::new("root");
-    let (operator, here) =
-        (root.identity(with_unit(OPERATOR)), Trust::new(&root.identity(|_| {}), SHARED).unwrap());
+    let (operator, here) = (
+        root.identity(with_unit(OPERATOR)),
+        Trust::new(&root.identity(|_| {}), SHARED).unwrap(),
+    );
     assert!(rights(&here, "b", operator.chain()).is_none());
     assert!(rights(&Anything::new("root").trust(), "a", operator.chain()).is_none());
-    let name = SpiffeName { cluster: "edge".into(), zone: None, node: None }.to_string();
+    let name = SpiffeName {
+        cluster: "edge".into(),
+        zone: None,
+        node: None,
+    }
+    .to_string();
     let shared = root.identity(|params| {
         params.subject_alt_names = vec![uri(&name)];
         with_unit(OPERATOR)(params);
@@ -141,17 +195,32 @@ fn an_expired_certificate_keeps_its_grants_until_its_id_is_revoked() {
     let (authority, ops) = (authority(), id("ops"));
     authority.issue_for(&ops, expired()).unwrap();
     authority.grant_next(&ops, &Grants::operator());
-    let (old, here) = (authority.issue_for(&ops, expired()).unwrap(), authority.issue(&id("b")).unwrap());
-    let without_list = Trust::new(&here, Policy { crl_required: true, ..Policy::default() }).unwrap();
+    let (old, here) = (
+        authority.issue_for(&ops, expired()).unwrap(),
+        authority.issue(&id("b")).unwrap(),
+    );
+    let without_list = Trust::new(
+        &here,
+        Policy {
+            crl_required: true,
+            ..Policy::default()
+        },
+    )
+    .unwrap();
     let found = rights(&without_list, "ops", old.chain()).unwrap();
     assert!(found.grants.is_operator() && !found.is_revoked);
     assert_eq!(
-        (&*found.serial, UNIX_EPOCH + Duration::from_millis(found.end_ms)),
+        (
+            &*found.serial,
+            UNIX_EPOCH + Duration::from_millis(found.end_ms)
+        ),
         (old.serial(), old.not_after())
     );
 
     assert_eq!(authority.revoke_node(&ops).unwrap().len(), 1);
-    let here = here.with_crl_pem(&authority.refresh_crl().unwrap()).unwrap();
+    let here = here
+        .with_crl_pem(&authority.refresh_crl().unwrap())
+        .unwrap();
     let found = rights(&trust(&here), "ops", old.chain()).unwrap();
     assert!(found.grants.is_operator() && found.is_revoked);
 }
@@ -159,16 +228,26 @@ fn an_expired_certificate_keeps_its_grants_until_its_id_is_revoked() {
 #[test]
 fn renewals_and_a_rotation_keep_grants_and_a_revocation_ends_them() {
     let (dir, first, ops) = (tempfile::tempdir().unwrap(), authority(), id("ops"));
-    let (given, request) =
-        (grants("writes:a, writes:b, writes:ü"), SigningRequest::generate(&ops).unwrap().csr_pem());
+    let (given, request) = (
+        grants("writes:a, writes:b, writes:ü"),
+        SigningRequest::generate(&ops).unwrap().csr_pem(),
+    );
     first.issue_granted(&ops, &given).unwrap();
     first.write_to(dir.path()).unwrap();
     let mut authority = Authority::load(dir.path()).unwrap();
-    authority.renew_certificate(&ops, Validity::days(9)).unwrap();
+    authority
+        .renew_certificate(&ops, Validity::days(9))
+        .unwrap();
     authority.sign_csr(&request, &ops).unwrap();
     authority.begin_rotation().unwrap();
     assert_eq!(authority.renew(&ops).unwrap().grants(), given);
-    assert!(authority.revoke_node(&ops).unwrap().iter().all(|leaf| leaf.grants == given));
+    assert!(
+        authority
+            .revoke_node(&ops)
+            .unwrap()
+            .iter()
+            .all(|leaf| leaf.grants == given)
+    );
     authority.sign_csr(&request, &ops).unwrap();
     assert!(authority.renew(&ops).unwrap().grants().is_empty());
 }
@@ -177,7 +256,11 @@ fn renewals_and_a_rotation_keep_grants_and_a_revocation_ends_them() {
 fn a_signing_request_cannot_ask_for_a_grant() {
     let (authority, mut params) = (authority(), CertificateParams::default());
     with_unit(OPERATOR)(&mut params);
-    let request = params.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+    let request = params
+        .serialize_request(&KeyPair::generate().unwrap())
+        .unwrap()
+        .pem()
+        .unwrap();
     authority.sign_csr(request.as_bytes(), &id("a")).unwrap();
     assert!(authority.issued()[0].grants.is_empty());
 }
@@ -185,36 +268,77 @@ fn a_signing_request_cannot_ask_for_a_grant() {
 #[test]
 fn a_demotion_is_refused_until_the_earlier_certificates_and_tokens_are_revoked() {
     let (authority, all, fewer) = (authority(), Grants::operator(), grants("writes:a"));
-    authority.create_issuer_granted("fra", "fra.example:7947", Validity::days(9), &all).unwrap();
-    let token =
-        |terms: TokenTerms, grants: &Grants| authority.create_token(&terms.with_grants(grants.clone()));
+    authority
+        .create_issuer_granted("fra", "fra.example:7947", Validity::days(9), &all)
+        .unwrap();
+    let token = |terms: TokenTerms, grants: &Grants| {
+        authority.create_token(&terms.with_grants(grants.clone()))
+    };
     authority.grant_next(&id("issued"), &all);
     authority.issue_for(&id("issued"), expired()).unwrap();
     // Its node outlives a revoked token.
     authority
-        .revoke_token(&token(TokenTerms::for_node(id("enrolled")), &all).unwrap().info().serial)
+        .revoke_token(
+            &token(TokenTerms::for_node(id("enrolled")), &all)
+                .unwrap()
+                .info()
+                .serial,
+        )
         .unwrap();
     let of_group = token(TokenTerms::for_group(id("ops"), 2), &all).unwrap();
     for node in ["issued", "enrolled", "ops-0123456789abcdef0123"].map(id) {
         let demote = || {
-            let (plain, granted) = (authority.issue(&node), authority.issue_granted(&node, &fewer));
-            [plain.map(drop), granted.map(drop), token(TokenTerms::for_node(node.clone()), &fewer).map(drop)]
+            let (plain, granted) = (
+                authority.issue(&node),
+                authority.issue_granted(&node, &fewer),
+            );
+            [
+                plain.map(drop),
+                granted.map(drop),
+                token(TokenTerms::for_node(node.clone()), &fewer).map(drop),
+            ]
         };
         for error in demote().map(|result| result.unwrap_err().to_string()) {
-            assert!(error.ends_with(&format!("phalanx node revoke {node}")), "{error}");
+            assert!(
+                error.ends_with(&format!("phalanx node revoke {node}")),
+                "{error}"
+            );
         }
         authority.revoke_node(&node).unwrap();
         assert!(demote().iter().all(Result::is_ok));
     }
     let demote = || token(TokenTerms::for_group(id("ops"), 2), &fewer);
-    assert!(demote().unwrap_err().to_string().ends_with("phalanx token revoke ops --with-nodes"));
-    authority.revoke_token_with_nodes(&of_group.info().serial).unwrap();
+    assert!(
+        demote()
+            .unwrap_err()
+            .to_string()
+            .ends_with("phalanx token revoke ops --with-nodes")
+    );
+    authority
+        .revoke_token_with_nodes(&of_group.info().serial)
+        .unwrap();
     demote().unwrap();
 }
 
 #[test]
 fn a_certificate_has_at_most_32_grants() {
-    let many = |count| (0..count).map(|at| grants(&format!("writes:{at:064}"))).collect::<Grants>();
-    assert_eq!(authority().issue_granted(&id("a"), &many(32)).unwrap().grants(), many(32));
-    assert!(authority().issue_granted(&id("a"), &many(33)).unwrap_err().to_string().contains("at most 32"));
+    let many = |count| {
+        (0..count)
+            .map(|at| grants(&format!("writes:{at:064}")))
+            .collect::<Grants>()
+    };
+    assert_eq!(
+        authority()
+            .issue_granted(&id("a"), &many(32))
+            .unwrap()
+            .grants(),
+        many(32)
+    );
+    assert!(
+        authority()
+            .issue_granted(&id("a"), &many(33))
+            .unwrap_err()
+            .to_string()
+            .contains("at most 32")
+    );
 }

@@ -48,11 +48,19 @@ impl SigningKey for Token {
 }
 
 fn pems(authority: &Authority, identity: &Identity) -> [Vec<u8>; 2] {
-    [authority.ca_pem(), pem::encode("CERTIFICATE", &identity.chain()[0]).into_bytes()]
+    [
+        authority.ca_pem(),
+        pem::encode("CERTIFICATE", &identity.chain()[0]).into_bytes(),
+    ]
 }
 
 fn token(identity: &Identity, scheme: SignatureScheme, then: Then) -> Arc<Token> {
-    Arc::new(Token { key: Arc::clone(identity.signing()), scheme, asked: AtomicU64::new(0), then })
+    Arc::new(Token {
+        key: Arc::clone(identity.signing()),
+        scheme,
+        asked: AtomicU64::new(0),
+        then,
+    })
 }
 
 fn held(then: Then) -> (Authority, Identity, Arc<Token>) {
@@ -67,13 +75,22 @@ fn held(then: Then) -> (Authority, Identity, Arc<Token>) {
 #[test]
 fn a_node_whose_device_signs_is_accepted_as_any_other() {
     let (authority, identity, token) = held(Then::Signs);
-    assert_eq!((identity.node_id(), identity.cluster_name()), (Some(id("a")), "edge"));
-    identity.check_usable(Policy::default(), clock::wall_now()).unwrap();
+    assert_eq!(
+        (identity.node_id(), identity.cluster_name()),
+        (Some(id("a")), "edge")
+    );
+    identity
+        .check_usable(Policy::default(), clock::wall_now())
+        .unwrap();
     let signer = Signer::new(&identity);
     let signature = signer.sign(b"I am here").unwrap();
     let here = trust(&authority.issue(&id("b")).unwrap());
     assert!(here.verify_claim((&id("a"), None), &signer.chain(), b"I am here", &signature));
-    assert_eq!(token.asked.load(SeqCst), 2, "once at loading, once for the claim");
+    assert_eq!(
+        token.asked.load(SeqCst),
+        2,
+        "once at loading, once for the claim"
+    );
     let error = identity.write_to("/nonexistent").unwrap_err().to_string();
     assert!(error.contains("never leaves its device"), "{error}");
 }
@@ -81,11 +98,16 @@ fn a_node_whose_device_signs_is_accepted_as_any_other() {
 #[test]
 fn a_device_with_another_key_or_scheme_is_refused_at_loading() {
     let authority = authority();
-    let (mine, other) = (authority.issue(&id("a")).unwrap(), authority.issue(&id("b")).unwrap());
+    let (mine, other) = (
+        authority.issue(&id("a")).unwrap(),
+        authority.issue(&id("b")).unwrap(),
+    );
     let [ca, cert] = pems(&authority, &mine);
     let load = |identity: &Identity, scheme| {
         let token = token(identity, scheme, Then::Signs);
-        Identity::from_signing_key(&ca, &cert, token).unwrap_err().to_string()
+        Identity::from_signing_key(&ca, &cert, token)
+            .unwrap_err()
+            .to_string()
     };
     let error = load(&other, SignatureScheme::EcdsaP256Sha256);
     assert!(error.contains("does not match the certificate"), "{error}");
@@ -95,22 +117,36 @@ fn a_device_with_another_key_or_scheme_is_refused_at_loading() {
 
 #[test]
 fn a_device_that_fails_or_panics_makes_no_signature_and_is_asked_again() {
-    for (then, says) in [(Then::Fails, "the token was pulled out"), (Then::Panics, "it panicked")] {
+    for (then, says) in [
+        (Then::Fails, "the token was pulled out"),
+        (Then::Panics, "it panicked"),
+    ] {
         let (_, identity, token) = held(then);
-        let signer = identity.signing().choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
+        let signer = identity
+            .signing()
+            .choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
         let signer = signer.unwrap();
         for asked in [2, 3] {
             let error = signer.sign(b"m").unwrap_err().to_string();
             assert!(error.contains(says), "{error}");
             assert_eq!(token.asked.load(SeqCst), asked);
         }
-        assert!(Signer::new(&identity).sign(b"m").unwrap_err().contains(says));
+        assert!(
+            Signer::new(&identity)
+                .sign(b"m")
+                .unwrap_err()
+                .contains(says)
+        );
     }
 }
 
 fn submitted(signer: &Signer, message: &[u8]) -> mpsc::Receiver<Result<bytes::Bytes, String>> {
     let (answer, answered) = mpsc::channel();
-    signer.submit(KeyUse::Claim, message.into(), move |signed| answer.send(signed).unwrap()).unwrap();
+    signer
+        .submit(KeyUse::Claim, message.into(), move |signed| {
+            answer.send(signed).unwrap()
+        })
+        .unwrap();
     answered
 }
 
@@ -119,7 +155,11 @@ fn a_wrong_signature_of_a_device_is_never_sent() {
     let other = Arc::clone(authority().issue(&id("a")).unwrap().signing());
     let signer = Signer::new(&held(Then::Errs(other)).1);
     for signed in [signer.sign(b"m"), submitted(&signer, b"m").recv().unwrap()] {
-        assert!(signed.unwrap_err().contains("does not match the certificate"));
+        assert!(
+            signed
+                .unwrap_err()
+                .contains("does not match the certificate")
+        );
     }
 }
 
@@ -132,8 +172,10 @@ mod slow {
         let (authority, identity, token) = held(Then::Waits(Mutex::new(waits)));
         let signer = Signer::new(&identity);
         let claim = submitted(&signer, b"I am here");
-        let tls =
-            identity.signing().choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]).unwrap();
+        let tls = identity
+            .signing()
+            .choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256])
+            .unwrap();
         let error = tls.sign(b"m").unwrap_err().to_string();
         assert!(error.contains("no answer within 4s"), "{error}");
         drop(go);
@@ -141,6 +183,10 @@ mod slow {
         let here = trust(&authority.issue(&id("b")).unwrap());
         assert!(here.verify_claim((&id("a"), None), &signer.chain(), b"I am here", &signature));
         tls.sign(b"m").unwrap();
-        assert_eq!(token.asked.load(SeqCst), 3, "at loading, for the claim, and for the second handshake");
+        assert_eq!(
+            token.asked.load(SeqCst),
+            3,
+            "at loading, for the claim, and for the second handshake"
+        );
     }
 }

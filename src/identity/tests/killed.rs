@@ -22,13 +22,22 @@ fn doomed() -> Option<PathBuf> {
 fn killed(test: &str, dir: &Path, step: u32) -> bool {
     let mut child = Command::new(std::env::current_exe().unwrap());
     child.args(["--exact", &format!("identity::tests::killed::slow::{test}")]);
-    let status = child.env(DIR, dir).env(STEP, step.to_string()).stdout(Stdio::null()).status().unwrap();
+    let status = child
+        .env(DIR, dir)
+        .env(STEP, step.to_string())
+        .stdout(Stdio::null())
+        .status()
+        .unwrap();
     assert!(status.success() || status.code() == Some(CODE), "{status}");
     !status.success()
 }
 
 fn read(dir: &Path) -> Identity {
-    let identity = Identity::from_pem_files(dir.join("ca.pem"), dir.join("cert.pem"), dir.join("key.pem"));
+    let identity = Identity::from_pem_files(
+        dir.join("ca.pem"),
+        dir.join("cert.pem"),
+        dir.join("key.pem"),
+    );
     let identity = identity.unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     identity.with_crl_file(dir.join("crl.pem")).unwrap()
 }
@@ -38,14 +47,17 @@ mod slow {
 
     #[test]
     fn an_identity_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies() {
-        const SELF: &str = "an_identity_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies";
+        const SELF: &str =
+            "an_identity_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies";
         if let Some(dir) = doomed() {
             read(&dir.join("next")).write_to(dir.join("here")).unwrap();
             return;
         }
         let ours = authority();
         let issue = |authority: &Authority| {
-            authority.revoke(&authority.issue(&id("gone")).unwrap()).unwrap(); // so that there is a list
+            authority
+                .revoke(&authority.issue(&id("gone")).unwrap())
+                .unwrap(); // so that there is a list
             authority.issue(&id("a")).unwrap()
         };
         // Renewed by its authority, and replaced by one whose roots are others.
@@ -57,13 +69,17 @@ mod slow {
                 next.write_to(dir.path().join("next")).unwrap();
                 let was_killed = killed(SELF, dir.path(), step);
                 let left = read(&dir.path().join("here"));
-                left.check_usable(Policy::default(), clock::wall_now()).unwrap();
+                left.check_usable(Policy::default(), clock::wall_now())
+                    .unwrap();
                 kept.push(left.serial() == old.serial());
                 assert!(*kept.last().unwrap() || left.serial() == next.serial());
                 // The next writer completes the change.
                 next.write_to(dir.path().join("here")).unwrap();
                 assert_eq!(
-                    (read(&dir.path().join("here")).roots(), left.own.name.clone()),
+                    (
+                        read(&dir.path().join("here")).roots(),
+                        left.own.name.clone()
+                    ),
                     (next.roots(), next.own.name.clone())
                 );
                 if !was_killed {
@@ -71,14 +87,18 @@ mod slow {
                 }
             }
             // First the old one, from some step on the new one.
-            assert!(kept.len() > 10 && kept[0] && !kept[kept.len() - 1], "{kept:?}");
+            assert!(
+                kept.len() > 10 && kept[0] && !kept[kept.len() - 1],
+                "{kept:?}"
+            );
             assert!(kept.is_sorted_by_key(|old| !old), "{kept:?}");
         }
     }
 
     #[test]
     fn an_authority_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies() {
-        const SELF: &str = "an_authority_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies";
+        const SELF: &str =
+            "an_authority_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies";
         if let Some(dir) = doomed() {
             let mut authority = Authority::load(&dir).unwrap();
             authority.revoke_node(&id("gone")).unwrap();
@@ -92,14 +112,23 @@ mod slow {
             let dir = tempfile::tempdir().unwrap();
             old.write_to(dir.path()).unwrap();
             let was_killed = killed(SELF, dir.path(), step);
-            let left = Authority::load(dir.path()).unwrap_or_else(|error| panic!("at step {step}: {error}"));
+            let left = Authority::load(dir.path())
+                .unwrap_or_else(|error| panic!("at step {step}: {error}"));
             let roots = pem::certificates(&left.ca_pem(), "x").unwrap();
             assert!(roots.len() == 1 || roots.len() == 2);
-            left.issue(&id("n")).unwrap().check_usable(Policy::default(), clock::wall_now()).unwrap();
+            left.issue(&id("n"))
+                .unwrap()
+                .check_usable(Policy::default(), clock::wall_now())
+                .unwrap();
             // The error explains how to remove the stale lock.
             if let Err(error) = left.write_to(dir.path()) {
                 let lock = dir.path().join(".lock");
-                assert!(error.to_string().contains(&format!("rm {}", lock.display())), "{error}");
+                assert!(
+                    error
+                        .to_string()
+                        .contains(&format!("rm {}", lock.display())),
+                    "{error}"
+                );
                 fs::remove_file(lock).unwrap();
                 left.write_to(dir.path()).unwrap();
             }

@@ -38,7 +38,10 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// The policy that allows shared certificates.
-const SHARED: Policy = Policy { shared_certificate: true, crl_required: false };
+const SHARED: Policy = Policy {
+    shared_certificate: true,
+    crl_required: false,
+};
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
@@ -57,7 +60,11 @@ fn judged(trust: &Trust, chain: &[CertificateDer<'_>]) -> Result<Peer, Rejection
     judged_at(trust, chain, clock::wall_now())
 }
 
-fn judged_at(trust: &Trust, chain: &[CertificateDer<'_>], now: SystemTime) -> Result<Peer, Rejection> {
+fn judged_at(
+    trust: &Trust,
+    chain: &[CertificateDer<'_>],
+    now: SystemTime,
+) -> Result<Peer, Rejection> {
     let now = unix_time(now);
     let server = trust.judge(chain, Role::Dialled, now);
     let client = trust.judge(chain, Role::Dialler, now);
@@ -75,11 +82,24 @@ fn refused(result: Result<Peer, Rejection>, kind: RejectionKind, alert: u8, says
     let rustls::Error::InvalidCertificate(error) = rejection.error else {
         panic!("{:?}", rejection.error);
     };
-    assert_eq!(u8::from(AlertDescription::from(error)), alert, "{}", rejection.reason);
+    assert_eq!(
+        u8::from(AlertDescription::from(error)),
+        alert,
+        "{}",
+        rejection.reason
+    );
     for part in says {
-        assert!(rejection.reason.contains(part), "{part:?} is not in: {}", rejection.reason);
+        assert!(
+            rejection.reason.contains(part),
+            "{part:?} is not in: {}",
+            rejection.reason
+        );
     }
-    assert!(!rejection.reason.contains(char::is_control), "{:?}", rejection.reason);
+    assert!(
+        !rejection.reason.contains(char::is_control),
+        "{:?}",
+        rejection.reason
+    );
 }
 
 /// An authority that issues whatever it is asked for.
@@ -125,7 +145,12 @@ impl Anything {
         let (leaf, key) = self.leaf_and_key(change);
         let cert = pem::encode("CERTIFICATE", &leaf);
         let ca = pem::encode("CERTIFICATE", self.0.der());
-        Identity::from_pem(ca.as_bytes(), cert.as_bytes(), key.serialize_pem().as_bytes()).unwrap()
+        Identity::from_pem(
+            ca.as_bytes(),
+            cert.as_bytes(),
+            key.serialize_pem().as_bytes(),
+        )
+        .unwrap()
     }
 }
 

@@ -26,9 +26,19 @@ fn authority_named(name: &str, change: impl FnOnce(&mut CertificateParams)) -> C
 /// The trust of a node with these authorities in its CA file.
 fn trusting(authorities: &[&Anything]) -> Trust {
     let (own, key) = authorities[0].leaf_and_key(|_| {});
-    let ca: String = authorities.iter().map(|authority| authority.0.pem()).collect();
+    let ca: String = authorities
+        .iter()
+        .map(|authority| authority.0.pem())
+        .collect();
     let cert = pem::encode("CERTIFICATE", &own);
-    trust(&Identity::from_pem(ca.as_bytes(), cert.as_bytes(), key.serialize_pem().as_bytes()).unwrap())
+    trust(
+        &Identity::from_pem(
+            ca.as_bytes(),
+            cert.as_bytes(),
+            key.serialize_pem().as_bytes(),
+        )
+        .unwrap(),
+    )
 }
 
 fn until(year: i32) -> impl FnOnce(&mut CertificateParams) {
@@ -45,23 +55,34 @@ fn end_of(year: i32) -> SystemTime {
 #[test]
 fn a_certificate_ends_with_the_first_authority_above_it() {
     let root = Anything(
-        CertifiedIssuer::self_signed(authority_named("r", until(3000)), KeyPair::generate().unwrap())
-            .unwrap(),
+        CertifiedIssuer::self_signed(
+            authority_named("r", until(3000)),
+            KeyPair::generate().unwrap(),
+        )
+        .unwrap(),
     );
-    let (long, short) = (below(&root, "long", until(3100)), below(&root, "short", until(2500)));
+    let (long, short) = (
+        below(&root, "long", until(3100)),
+        below(&root, "short", until(2500)),
+    );
     let here = trusting(&[&root]);
     for (issuer, end) in [(&long, 3000), (&short, 2500)] {
         let chain = [issuer.leaf(|_| {}), issuer.0.der().clone()];
         assert_eq!(judged(&here, &chain).unwrap().not_after, end_of(end));
     }
-    assert_eq!(judged(&here, &[root.leaf(until(2100))]).unwrap().not_after, end_of(2100));
+    assert_eq!(
+        judged(&here, &[root.leaf(until(2100))]).unwrap().not_after,
+        end_of(2100)
+    );
 }
 
 #[test]
 fn nobody_is_let_in_below_a_root_outside_its_time_unless_that_was_renewed() {
     let key = KeyPair::generate().unwrap();
     let old = edition(&key, "root", until(2026));
-    let early = edition(&key, "root", |root| root.not_before = date_time_ymd(3000, 1, 1));
+    let early = edition(&key, "root", |root| {
+        root.not_before = date_time_ymd(3000, 1, 1)
+    });
     let renewed = edition(&key, "root", until(3000));
     let other = Anything::new("other");
     let peer = [old.leaf(|_| {})];
@@ -78,20 +99,31 @@ fn nobody_is_let_in_below_a_root_outside_its_time_unless_that_was_renewed() {
         &["or an issuer of it, is valid from"],
     );
     for roots in [[&old, &renewed], [&renewed, &old]] {
-        assert_eq!(judged(&trusting(&roots), &peer).unwrap().not_after, end_of(3000));
+        assert_eq!(
+            judged(&trusting(&roots), &peer).unwrap().not_after,
+            end_of(3000)
+        );
     }
 }
 
 #[test]
 fn an_authority_in_the_ca_file_ends_with_its_root_there_and_alone_counts_by_itself() {
     let root = Anything(
-        CertifiedIssuer::self_signed(authority_named("r", until(2026)), KeyPair::generate().unwrap())
-            .unwrap(),
+        CertifiedIssuer::self_signed(
+            authority_named("r", until(2026)),
+            KeyPair::generate().unwrap(),
+        )
+        .unwrap(),
     );
     let below = below(&root, "below", |_| {});
     let peer = [below.leaf(|_| {})];
     for both in [[&root, &below], [&below, &root]] {
-        refused(judged(&trusting(&both), &peer), RejectionKind::Expired, 45, &[]);
+        refused(
+            judged(&trusting(&both), &peer),
+            RejectionKind::Expired,
+            45,
+            &[],
+        );
     }
     assert!(judged(&trusting(&[&below]), &peer).is_ok());
 }
@@ -99,51 +131,86 @@ fn an_authority_in_the_ca_file_ends_with_its_root_there_and_alone_counts_by_itse
 #[test]
 fn two_authorities_that_certified_each_other_both_count() {
     let keys = [KeyPair::generate().unwrap(), KeyPair::generate().unwrap()];
-    let (one, two) = (edition(&keys[0], "one", |_| {}), edition(&keys[1], "two", |_| {}));
+    let (one, two) = (
+        edition(&keys[0], "one", |_| {}),
+        edition(&keys[1], "two", |_| {}),
+    );
     let by = |issuer: &Anything, key: &KeyPair, name: &str| {
         let key = KeyPair::try_from(key.serialize_der()).unwrap();
         Anything(CertifiedIssuer::signed_by(authority_named(name, |_| {}), key, &issuer.0).unwrap())
     };
     let here = trusting(&[&by(&two, &keys[0], "one"), &by(&one, &keys[1], "two")]);
-    assert!(judged(&here, &[one.leaf(|_| {})]).is_ok() && judged(&here, &[two.leaf(|_| {})]).is_ok());
+    assert!(
+        judged(&here, &[one.leaf(|_| {})]).is_ok() && judged(&here, &[two.leaf(|_| {})]).is_ok()
+    );
 }
 
 #[test]
 fn an_authority_issues_no_more_than_those_above_it_allow() {
-    let strict =
-        |authority: &mut CertificateParams| authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    let strict = |authority: &mut CertificateParams| {
+        authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0))
+    };
     let root = Anything(
-        CertifiedIssuer::self_signed(authority_named("r", strict), KeyPair::generate().unwrap()).unwrap(),
+        CertifiedIssuer::self_signed(authority_named("r", strict), KeyPair::generate().unwrap())
+            .unwrap(),
     );
     let here = trusting(&[&root]);
     assert!(judged(&here, &[root.leaf(|_| {})]).is_ok());
     let beyond = below(&root, "beyond", |_| {});
     let chain = [beyond.leaf(|_| {}), beyond.0.der().clone()];
-    refused(judged(&here, &chain), RejectionKind::Malformed, 46, &["pathlen"]);
+    refused(
+        judged(&here, &chain),
+        RejectionKind::Malformed,
+        46,
+        &["pathlen"],
+    );
     let root = Anything::new("root");
-    let signer = below(&root, "signer", |signer| signer.key_usages = vec![KeyUsagePurpose::DigitalSignature]);
+    let signer = below(&root, "signer", |signer| {
+        signer.key_usages = vec![KeyUsagePurpose::DigitalSignature]
+    });
     let chain = [signer.leaf(|_| {}), signer.0.der().clone()];
-    refused(judged(&trusting(&[&root]), &chain), RejectionKind::Malformed, 46, &["keyCertSign"]);
+    refused(
+        judged(&trusting(&[&root]), &chain),
+        RejectionKind::Malformed,
+        46,
+        &["keyCertSign"],
+    );
 }
 
 #[test]
 fn a_claim_outlives_its_root_but_none_was_signed_below_one_that_had_ended() {
     let key = KeyPair::generate().unwrap();
-    let (valid, ended) = (edition(&key, "root", |_| {}), edition(&key, "root", until(2020)));
+    let (valid, ended) = (
+        edition(&key, "root", |_| {}),
+        edition(&key, "root", until(2020)),
+    );
     let here = trusting(&[&ended]);
     for (begins, stands) in [(2019, true), (2021, false)] {
         let writer = valid.identity(|leaf| leaf.not_before = date_time_ymd(begins, 1, 1));
         let signer = Signer::new(&writer);
         let (chain, signature) = (signer.chain(), signer.sign(b"m").unwrap());
-        assert_eq!(here.verify_claim((&id("a"), None), &chain, b"m", &signature), stands, "{begins}");
+        assert_eq!(
+            here.verify_claim((&id("a"), None), &chain, b"m", &signature),
+            stands,
+            "{begins}"
+        );
         assert_eq!(here.has_issued(&id("a"), &chain), stands, "{begins}");
-        assert_eq!(here.is_of_unknown_root(&id("a"), &chain), !stands, "not forged: {begins}");
+        assert_eq!(
+            here.is_of_unknown_root(&id("a"), &chain),
+            !stands,
+            "not forged: {begins}"
+        );
     }
 }
 
 /// An element in DER.
 fn element(tag: u8, content: &[u8]) -> Vec<u8> {
-    let length = content.len().to_be_bytes().into_iter().skip_while(|byte| *byte == 0).collect::<Vec<_>>();
+    let length = content
+        .len()
+        .to_be_bytes()
+        .into_iter()
+        .skip_while(|byte| *byte == 0)
+        .collect::<Vec<_>>();
     let head = if content.len() < 0x80 {
         length
     } else {
@@ -158,7 +225,12 @@ fn within(der: &[u8]) -> Vec<Vec<u8>> {
         short @ ..0x80 => (2, usize::from(short)),
         long => {
             let size = usize::from(long & 0x7f);
-            (2 + size, der[2..2 + size].iter().fold(0, |length, byte| length << 8 | usize::from(*byte)))
+            (
+                2 + size,
+                der[2..2 + size]
+                    .iter()
+                    .fold(0, |length, byte| length << 8 | usize::from(*byte)),
+            )
         }
     };
     let (mut rest, mut parts) = (&der[header(der).0..], Vec::new());
@@ -175,9 +247,18 @@ fn signed_again(der: &[u8], keep: &[usize], key: &KeyPair) -> Vec<u8> {
     assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256);
     let [signed, algorithm, _] = <[Vec<u8>; 3]>::try_from(within(der)).unwrap();
     let parts = within(&signed);
-    let signed = element(0x30, &keep.iter().flat_map(|at| parts[*at].clone()).collect::<Vec<_>>());
+    let signed = element(
+        0x30,
+        &keep
+            .iter()
+            .flat_map(|at| parts[*at].clone())
+            .collect::<Vec<_>>(),
+    );
     let signature = [&[0][..], &key.sign(&signed).unwrap()].concat();
-    element(0x30, &[signed, algorithm, element(0x03, &signature)].concat())
+    element(
+        0x30,
+        &[signed, algorithm, element(0x03, &signature)].concat(),
+    )
 }
 
 #[test]
@@ -187,7 +268,12 @@ fn a_root_of_version_1_is_an_authority() {
     let old = signed_again(ca.0.der(), &[1, 2, 3, 4, 5, 6], ca.0.key());
     let (own, key) = ca.leaf_and_key(|_| {});
     let [root, own] = [&old[..], &own].map(|der| pem::encode("CERTIFICATE", der));
-    let here = Identity::from_pem(root.as_bytes(), own.as_bytes(), key.serialize_pem().as_bytes()).unwrap();
+    let here = Identity::from_pem(
+        root.as_bytes(),
+        own.as_bytes(),
+        key.serialize_pem().as_bytes(),
+    )
+    .unwrap();
     assert!(judged(&trust(&here), &[ca.leaf(|_| {})]).is_ok());
 }
 
@@ -213,8 +299,16 @@ fn a_list_counts_without_a_number_and_a_next_one_announced() {
     for (keep, number) in [(&[0, 1, 2, 3, 5, 6][..], "0x07"), (&[1, 2, 3, 5], "none")] {
         let text = pem::encode("X509 CRL", &signed_again(signed.der(), keep, ca.0.key()));
         let here = ca.identity(|_| {}).with_crl_pem(text.as_bytes()).unwrap();
-        assert_eq!((here.lists()[0].next_update, &here.lists()[0].number[..]), (None, number));
-        refused(judged(&trust(&here), std::slice::from_ref(&lost)), RejectionKind::Revoked, 44, &[]);
+        assert_eq!(
+            (here.lists()[0].next_update, &here.lists()[0].number[..]),
+            (None, number)
+        );
+        refused(
+            judged(&trust(&here), std::slice::from_ref(&lost)),
+            RejectionKind::Revoked,
+            44,
+            &[],
+        );
     }
 }
 
@@ -223,7 +317,10 @@ fn the_current_certificate_of_a_renewed_intermediate_is_sent() {
     let (root, key) = (Anything::new("root"), KeyPair::generate().unwrap());
     let [old, new] = [2026, 3000].map(|year| {
         let key = KeyPair::try_from(key.serialize_der()).unwrap();
-        Anything(CertifiedIssuer::signed_by(authority_named("below", until(year)), key, &root.0).unwrap())
+        Anything(
+            CertifiedIssuer::signed_by(authority_named("below", until(year)), key, &root.0)
+                .unwrap(),
+        )
     });
     for file in [[&root, &old, &new], [&root, &new, &old]] {
         let sent = authorities::as_sent(vec![new.leaf(|_| {})], &file.map(|ca| ca.0.der().clone()));

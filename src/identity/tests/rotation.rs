@@ -28,7 +28,10 @@ fn old_and_new_admit_one_another_while_both_roots_are_trusted() {
     let mut authority = authority();
     let before = authority.issue(&id("before")).unwrap();
     authority.begin_rotation().unwrap();
-    let (a, b) = (authority.issue(&id("a")).unwrap(), authority.issue(&id("b")).unwrap());
+    let (a, b) = (
+        authority.issue(&id("a")).unwrap(),
+        authority.issue(&id("b")).unwrap(),
+    );
     // The old certificate, beside the CA file with both.
     let cert = pem::encode("CERTIFICATE", &before.chain()[0]);
     let key = pem::encode_key(before.key());
@@ -36,19 +39,34 @@ fn old_and_new_admit_one_another_while_both_roots_are_trusted() {
     for (here, there) in [(&both, &a), (&a, &both), (&a, &b)] {
         assert!(judged(&trust(here), there.chain()).is_ok());
     }
-    refused(judged(&trust(&before), a.chain()), RejectionKind::UnknownIssuer, 48, &[]);
+    refused(
+        judged(&trust(&before), a.chain()),
+        RejectionKind::UnknownIssuer,
+        48,
+        &[],
+    );
 
     // What the old root revoked stays revoked, and the new one revokes too.
     authority.revoke(&before).unwrap();
     authority.revoke(&b).unwrap();
     let here = trust(&authority.issue(&id("c")).unwrap());
     for revoked in [&before, &b] {
-        refused(judged(&here, revoked.chain()), RejectionKind::Revoked, 44, &[]);
+        refused(
+            judged(&here, revoked.chain()),
+            RejectionKind::Revoked,
+            44,
+            &[],
+        );
     }
     assert!(judged(&here, a.chain()).is_ok());
     authority.finish_rotation(&Shown::default()).unwrap();
     let here = trust(&authority.issue(&id("d")).unwrap());
-    refused(judged(&here, before.chain()), RejectionKind::UnknownIssuer, 48, &[]);
+    refused(
+        judged(&here, before.chain()),
+        RejectionKind::UnknownIssuer,
+        48,
+        &[],
+    );
     assert!(judged(&here, a.chain()).is_ok());
 }
 
@@ -57,29 +75,56 @@ fn an_old_certificate_that_may_be_in_use_blocks_the_end_of_a_rotation() {
     let mut authority = authority();
     let now = clock::wall_now();
     authority.issue(&id("a")).unwrap();
-    authority.issue_for(&id("expired"), Validity::between(now - DAY, now - HOUR)).unwrap();
+    authority
+        .issue_for(&id("expired"), Validity::between(now - DAY, now - HOUR))
+        .unwrap();
     let gone = authority.issue(&id("gone")).unwrap();
     let shared = authority.issue_shared().unwrap();
     authority.begin_rotation().unwrap();
     authority.revoke(&gone).unwrap();
     let waiting = |authority: &Authority, shown: &Shown| -> Vec<_> {
-        authority.rotation(shown).unwrap().waiting.into_iter().map(|leaf| leaf.node_id).collect()
+        authority
+            .rotation(shown)
+            .unwrap()
+            .waiting
+            .into_iter()
+            .map(|leaf| leaf.node_id)
+            .collect()
     };
-    assert_eq!(waiting(&authority, &Shown::default()), [None, Some(id("a"))]);
-    let error = authority.finish_rotation(&Shown::default()).unwrap_err().to_string();
-    assert!(error.contains("nodes may still show the shared ") && error.contains("a's "), "{error}");
+    assert_eq!(
+        waiting(&authority, &Shown::default()),
+        [None, Some(id("a"))]
+    );
+    let error = authority
+        .finish_rotation(&Shown::default())
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("nodes may still show the shared ") && error.contains("a's "),
+        "{error}"
+    );
 
     let renewed = authority.renew(&id("a")).unwrap();
     let mut shown = Shown::default();
     shown.add_der(&renewed.chain()[0]).unwrap();
     shown.add_pem(&authority.ca_pem()).unwrap(); // an authority's own is no node's
     assert_eq!(shown.len(), 1);
-    assert_eq!(waiting(&authority, &shown), [None], "one holder says nothing of the others");
+    assert_eq!(
+        waiting(&authority, &shown),
+        [None],
+        "one holder says nothing of the others"
+    );
     authority.revoke(&shared).unwrap();
-    assert_eq!(waiting(&authority, &Shown::default()), [Some(id("a"))], "issued is not in use");
+    assert_eq!(
+        waiting(&authority, &Shown::default()),
+        [Some(id("a"))],
+        "issued is not in use"
+    );
     // A stranger's certificate with the right name in it.
     let mut forged = Shown::default();
-    forged.add_der(&super::authority().issue(&id("a")).unwrap().chain()[0]).unwrap();
+    forged
+        .add_der(&super::authority().issue(&id("a")).unwrap().chain()[0])
+        .unwrap();
     assert_eq!(waiting(&authority, &forged), [Some(id("a"))]);
     authority.finish_rotation(&shown).unwrap();
     assert!(authority.rotation(&shown).is_none());
@@ -100,7 +145,10 @@ fn what_is_seen_under_the_old_root_counts_even_if_it_is_not_on_record() {
     let mut shown = Shown::default();
     shown.add_der(&unrecorded.chain()[0]).unwrap();
     let waiting = authority.rotation(&shown).unwrap().waiting;
-    assert_eq!((waiting.len(), waiting[0].seen, &waiting[0].node_id), (1, true, &Some(id("u"))));
+    assert_eq!(
+        (waiting.len(), waiting[0].seen, &waiting[0].node_id),
+        (1, true, &Some(id("u")))
+    );
     assert!(authority.finish_rotation(&shown).is_err());
     authority.revoke(&unrecorded).unwrap();
     authority.finish_rotation(&shown).unwrap();
@@ -111,7 +159,11 @@ fn an_authoritys_own_records_show_nothing_of_what_nodes_use() {
     let root = tempfile::tempdir().unwrap();
     let (home, node) = (root.path().join("ca"), root.path().join("issued/lb-1"));
     let mut authority = authority();
-    authority.issue(&id("lb-1")).unwrap().write_to(&node).unwrap();
+    authority
+        .issue(&id("lb-1"))
+        .unwrap()
+        .write_to(&node)
+        .unwrap();
     authority.begin_rotation().unwrap();
     let renewed = authority.renew(&id("lb-1")).unwrap();
     authority.write_to(&home).unwrap();
@@ -119,7 +171,13 @@ fn an_authoritys_own_records_show_nothing_of_what_nodes_use() {
     fs::create_dir_all(root.path().join("backup/issued")).unwrap();
     for record in fs::read_dir(home.join("issued")).unwrap() {
         let path = record.unwrap().path();
-        fs::copy(&path, root.path().join("backup/issued").join(path.file_name().unwrap())).unwrap();
+        fs::copy(
+            &path,
+            root.path()
+                .join("backup/issued")
+                .join(path.file_name().unwrap()),
+        )
+        .unwrap();
     }
     let shown = || {
         let mut shown = Shown::default();
@@ -127,7 +185,10 @@ fn an_authoritys_own_records_show_nothing_of_what_nodes_use() {
         shown
     };
     assert_eq!(shown().len(), 1, "what lies in the node's directory");
-    assert!(authority.finish_rotation(&shown()).is_err(), "the record of the new one is no evidence either");
+    assert!(
+        authority.finish_rotation(&shown()).is_err(),
+        "the record of the new one is no evidence either"
+    );
     renewed.write_to(&node).unwrap();
     authority.finish_rotation(&shown()).unwrap();
 }
@@ -135,8 +196,11 @@ fn an_authoritys_own_records_show_nothing_of_what_nodes_use() {
 #[test]
 fn an_authority_that_was_killed_at_any_step_loads() {
     let root = tempfile::tempdir().unwrap();
-    let (old, both, new) =
-        (new_dir(root.path(), "old"), new_dir(root.path(), "both"), new_dir(root.path(), "new"));
+    let (old, both, new) = (
+        new_dir(root.path(), "old"),
+        new_dir(root.path(), "both"),
+        new_dir(root.path(), "new"),
+    );
     let mut authority = authority();
     let gone = authority.issue(&id("gone")).unwrap();
     authority.revoke(&gone).unwrap();
@@ -154,12 +218,16 @@ fn an_authority_that_was_killed_at_any_step_loads() {
     // and one root less comes first.
     let begun = ["next.key", "ca.key", "crl.pem", "ca.pem"];
     let finished = ["ca.pem", "ca.key", "crl.pem", "next.key"];
-    for (name, from, to, order) in [("begun", &old, &both, begun), ("finished", &both, &new, finished)] {
+    for (name, from, to, order) in [
+        ("begun", &old, &both, begun),
+        ("finished", &both, &new, finished),
+    ] {
         for done in 0..=order.len() {
             let dir = new_dir(root.path(), &format!("{name}-{done}"));
             copied(from, &dir, &FILES);
             copied(to, &dir, &order[..done]);
-            let mut loaded = Authority::load(&dir).unwrap_or_else(|error| panic!("{name} {done}: {error}"));
+            let mut loaded =
+                Authority::load(&dir).unwrap_or_else(|error| panic!("{name} {done}: {error}"));
             // It is one of the two, whole: it issues, and what it issues trusts itself.
             let roots = pem::certificates(&loaded.ca_pem(), "x").unwrap().len();
             let expected = match (name, done) {
@@ -168,7 +236,11 @@ fn an_authority_that_was_killed_at_any_step_loads() {
                 _ => 1,
             };
             assert_eq!(roots, expected, "{name} {done}");
-            loaded.issue(&id("n")).unwrap().check_usable(Policy::default(), clock::wall_now()).unwrap();
+            loaded
+                .issue(&id("n"))
+                .unwrap()
+                .check_usable(Policy::default(), clock::wall_now())
+                .unwrap();
             // And it goes on, from there or from the start.
             loaded.write_to(&dir).unwrap();
             if loaded.rotation(&Shown::default()).is_none() {
@@ -183,7 +255,11 @@ fn an_authority_that_was_killed_at_any_step_loads() {
                 .map(|entry| entry.unwrap().file_name().into_string().unwrap())
                 .collect::<Vec<_>>();
             left.sort();
-            assert_eq!(left, ["ca.format", "ca.key", "ca.pem", "crl.pem", "issued"], "{name} {done}");
+            assert_eq!(
+                left,
+                ["ca.format", "ca.key", "ca.pem", "crl.pem", "issued"],
+                "{name} {done}"
+            );
         }
     }
 }
@@ -194,7 +270,10 @@ fn an_older_copy_never_undoes_a_rotation_or_a_revocation() {
     let first = authority();
     first.issue(&id("a")).unwrap();
     first.write_to(dir.path()).unwrap();
-    let (stale, mut fresh) = (Authority::load(dir.path()).unwrap(), Authority::load(dir.path()).unwrap());
+    let (stale, mut fresh) = (
+        Authority::load(dir.path()).unwrap(),
+        Authority::load(dir.path()).unwrap(),
+    );
     fresh.revoke_node(&id("a")).unwrap();
     fresh.write_to(dir.path()).unwrap();
     let fails = |authority: &Authority, says: &str| {
@@ -213,7 +292,10 @@ fn an_older_copy_never_undoes_a_rotation_or_a_revocation() {
     stale.revoke_node(&id("a")).unwrap();
     stale.refresh_crl().unwrap();
     fails(&stale, "the rotation of this authority was finished in it");
-    assert_eq!(Authority::load(dir.path()).unwrap().ca_pem(), fresh.ca_pem());
+    assert_eq!(
+        Authority::load(dir.path()).unwrap().ca_pem(),
+        fresh.ca_pem()
+    );
 
     fs::remove_file(dir.path().join("ca.pem")).unwrap();
     fails(&fresh, "but not its certificate");

@@ -32,7 +32,8 @@ impl EntryWrite {
 
 impl SharedList<Backend> {
     pub(in crate::lb) fn listings(&self) -> impl Iterator<Item = (&str, &Listing)> {
-        self.pasts().map(|(name, past)| (name, &past.merged.listing))
+        self.pasts()
+            .map(|(name, past)| (name, &past.merged.listing))
     }
 }
 
@@ -55,14 +56,21 @@ impl Backends {
     /// Maps the listings in the order of their names, without copying the list. `select` runs under the fleet's lock, and
     /// must not use the fleet.
     pub(crate) fn select<T>(&self, mut select: impl FnMut(&str, &Listing) -> Option<T>) -> Vec<T> {
-        self.0.look(|list| list.listings().filter_map(|(name, listing)| select(name, listing)).collect())
+        self.0.look(|list| {
+            list.listings()
+                .filter_map(|(name, listing)| select(name, listing))
+                .collect()
+        })
     }
 
     /// Refuses writes that would make the list grow beyond its limits.
     pub(crate) fn check_room(&self, writes: &[EntryWrite]) -> Result<(), String> {
         let mut added = 0_isize;
         let mut joined = SmallMap::<&str, isize>::new();
-        for (listing, step) in writes.iter().flat_map(|write| [(&write.old, -1), (&write.new, 1)]) {
+        for (listing, step) in writes
+            .iter()
+            .flat_map(|write| [(&write.old, -1), (&write.new, 1)])
+        {
             if listing.entry != Backend::default() || listing.weight().is_some() {
                 added += step;
             }
@@ -96,18 +104,28 @@ impl Backends {
 
     /// Performs validated writes in their order, in one step of the core. A refusal hits the first write, or none.
     pub(crate) fn write_all(&self, writes: &[EntryWrite]) -> Result<(), Error> {
-        self.0.attachment.without_feed(|| self.write_and_note(writes))
+        self.0
+            .attachment
+            .without_feed(|| self.write_and_note(writes))
     }
 
     fn write_and_note(&self, writes: &[EntryWrite]) -> Result<(), Error> {
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
-        let pasts: Vec<_> = self.0.look(|list| writes.iter().map(|write| list.past(&write.name)).collect());
+        let pasts: Vec<_> = self
+            .0
+            .look(|list| writes.iter().map(|write| list.past(&write.name)).collect());
         // A tombstone is never urgent, so urgent records would overtake it on their way to the peers.
         let urgent = writes.iter().all(|write| !write.fields.is_empty());
         let write = |editor: &mut RecordEditor<'_>| {
             editor.check_grant(&TYPE)?;
             let mut records = Vec::with_capacity(writes.len());
-            for (EntryWrite { name, new, fields, .. }, past) in writes.iter().zip(pasts) {
+            for (
+                EntryWrite {
+                    name, new, fields, ..
+                },
+                past,
+            ) in writes.iter().zip(pasts)
+            {
                 if fields.is_empty() {
                     records.push(editor.remove(&TYPE, name));
                     continue;
@@ -117,7 +135,9 @@ impl Backends {
                 let stamp = editor.version_above(old.latest(), last.as_ref());
                 let (value, options) = old.edited(fields, new, stamp).record()?;
                 // With the next version, a concurrent write of an earlier release wins, and so is seen and merged.
-                let version = last.filter(|last| !last.deleted).map(|last| last.version.saturating_add(1));
+                let version = last
+                    .filter(|last| !last.deleted)
+                    .map(|last| last.version.saturating_add(1));
                 let mut put = |options| editor.write(&TYPE, name, value.clone(), version, options);
                 // A backlog refuses no urgent record.
                 records.push(put(Options { urgent, ..options }).or_else(|_| put(options))?);

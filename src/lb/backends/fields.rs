@@ -33,11 +33,20 @@ struct Bookkeeping {
     overridden: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     declared_weight: Option<u32>,
-    #[serde(skip_serializing_if = "EntryOwner::is_hand", deserialize_with = "or_default")]
+    #[serde(
+        skip_serializing_if = "EntryOwner::is_hand",
+        deserialize_with = "or_default"
+    )]
     owner: EntryOwner,
-    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "or_default")]
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "or_default"
+    )]
     disabled_by: Option<Box<Author>>,
-    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "or_default")]
+    #[serde(
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "or_default"
+    )]
     weight_by: Option<Box<Author>>,
 }
 
@@ -69,28 +78,53 @@ impl Serialize for Stamped {
             #[serde(flatten)]
             bookkeeping: Bookkeeping,
         }
-        let edited = EntryField::ALL.into_iter().filter(|field| self.is_edited(*field));
-        let edits = edited.map(|field| (field.name().into(), self.version(field))).collect_map();
-        let Listing { entry, operator_weight, owner, disabled_by, weight_by } = &self.listing;
+        let edited = EntryField::ALL
+            .into_iter()
+            .filter(|field| self.is_edited(*field));
+        let edits = edited
+            .map(|field| (field.name().into(), self.version(field)))
+            .collect_map();
+        let Listing {
+            entry,
+            operator_weight,
+            owner,
+            disabled_by,
+            weight_by,
+        } = &self.listing;
         let bookkeeping = Bookkeeping {
-            versions: Some(Versions { base: self.base, edits }),
+            versions: Some(Versions {
+                base: self.base,
+                edits,
+            }),
             overridden: operator_weight.is_some(),
             declared_weight: operator_weight.and(entry.weight),
             owner: owner.clone(),
             disabled_by: entry.disabled.as_ref().and(disabled_by.clone()),
             weight_by: operator_weight.and(weight_by.clone()),
         };
-        Written { entry: self.listing.effective(), bookkeeping }.serialize(serializer)
+        Written {
+            entry: self.listing.effective(),
+            bookkeeping,
+        }
+        .serialize(serializer)
     }
 }
 
 impl Stamped {
     pub(super) fn whole(entry: Backend, version: u64) -> Self {
-        Self { listing: entry.into(), base: version, ..Self::default() }
+        Self {
+            listing: entry.into(),
+            base: version,
+            ..Self::default()
+        }
     }
 
     fn version(&self, field: EntryField) -> u64 {
-        if self.is_edited(field) { self.edits[field as usize] } else { self.base }
+        if self.is_edited(field) {
+            self.edits[field as usize]
+        } else {
+            self.base
+        }
     }
 
     /// The greatest version of a field.
@@ -111,7 +145,11 @@ impl Stamped {
     pub(super) fn edited(&self, fields: &[EntryField], values: &Listing, stamp: u64) -> Self {
         let mut new = self.clone();
         for field in fields {
-            new.take(*field, values, stamp.max(self.version(*field).saturating_add(1)));
+            new.take(
+                *field,
+                values,
+                stamp.max(self.version(*field).saturating_add(1)),
+            );
         }
         new
     }
@@ -123,7 +161,13 @@ impl Stamped {
     }
 
     pub(super) fn record(&self) -> Result<(Value, Options), Error> {
-        Ok((Value::encode(self)?, Options { ttl: self.is_emptied().then_some(EMPTY_STAYS), urgent: true }))
+        Ok((
+            Value::encode(self)?,
+            Options {
+                ttl: self.is_emptied().then_some(EMPTY_STAYS),
+                urgent: true,
+            },
+        ))
     }
 }
 
@@ -138,7 +182,9 @@ pub(crate) struct EntryPast {
 impl EntryPast {
     /// The entry to edit, given the store's record or tombstone, which the table may not have seen yet.
     pub(super) fn current(mut self, last: Option<&SyncableState>, me: &NodeId) -> Stamped {
-        let Some(last) = last else { return Stamped::default() };
+        let Some(last) = last else {
+            return Stamped::default();
+        };
         // No field from before a removal may return.
         if last.deleted {
             return Stamped::whole(Backend::default(), last.version);
@@ -164,9 +210,14 @@ impl EntryPast {
                 weight_by,
             }) => {
                 new.base = versions.base;
-                new.listing = Listing { owner, disabled_by, weight_by, ..new.listing };
-                new.edits =
-                    EntryField::ALL.map(|field| versions.edits.get(field.name()).copied().unwrap_or(0));
+                new.listing = Listing {
+                    owner,
+                    disabled_by,
+                    weight_by,
+                    ..new.listing
+                };
+                new.edits = EntryField::ALL
+                    .map(|field| versions.edits.get(field.name()).copied().unwrap_or(0));
                 if overridden {
                     new.listing.operator_weight = new.listing.entry.weight;
                     new.listing.entry.weight = declared_weight;
@@ -252,12 +303,21 @@ impl EntryPast {
         let unset = Listing::default();
         let changed = known.listing.differences(&new.listing);
         // Earlier releases drop `below_floor` unasked.
-        let is_one_command = changed.iter().filter(|field| **field != EntryField::BelowFloor).count() == 1;
-        for field in EntryField::ALL.into_iter().filter(|field| known.is_edited(*field)) {
+        let is_one_command = changed
+            .iter()
+            .filter(|field| **field != EntryField::BelowFloor)
+            .count()
+            == 1;
+        for field in EntryField::ALL
+            .into_iter()
+            .filter(|field| known.is_edited(*field))
+        {
             let mut earlier = self.replaced.as_deref().into_iter().chain([&unset]);
             let is_unknown = match field {
                 EntryField::BelowFloor => new.listing.is_off(),
-                _ => !is_one_command && earlier.any(|earlier| !field.differs(earlier, &new.listing)),
+                _ => {
+                    !is_one_command && earlier.any(|earlier| !field.differs(earlier, &new.listing))
+                }
             };
             if !changed.contains(&field) || known.version(field) > written {
                 new.take(field, &known.listing, known.version(field));
@@ -281,10 +341,22 @@ impl ListEntry for Backend {
 
     const TYPE: StateType = super::TYPE;
 
-    fn read(record: &SyncableState, is_own: bool, past: &mut EntryPast) -> Result<ReadEntry<Self>, Error> {
+    fn read(
+        record: &SyncableState,
+        is_own: bool,
+        past: &mut EntryPast,
+    ) -> Result<ReadEntry<Self>, Error> {
         let needs_repair = past.merge(record, is_own)?;
-        let repair = if needs_repair { Some(past.merged.record()?) } else { None };
-        let entry = if past.merged.is_emptied() { None } else { Some(past.merged.listing.effective()) };
+        let repair = if needs_repair {
+            Some(past.merged.record()?)
+        } else {
+            None
+        };
+        let entry = if past.merged.is_emptied() {
+            None
+        } else {
+            Some(past.merged.listing.effective())
+        };
         Ok(ReadEntry { entry, repair })
     }
 

@@ -29,7 +29,8 @@ impl BackendLabels {
     /// The text of a label.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&String> {
-        self.iter().find_map(|(known, text)| (known == name).then_some(text))
+        self.iter()
+            .find_map(|(known, text)| (known == name).then_some(text))
     }
 
     /// The names with their texts, in the order of the names.
@@ -61,7 +62,12 @@ impl BackendLabels {
 
     /// Keeps only the labels whose name passes a test.
     pub fn retain(&mut self, mut keeps: impl FnMut(&str) -> bool) {
-        *self = self.0.iter().filter(|(name, _)| keeps(name)).cloned().collect();
+        *self = self
+            .0
+            .iter()
+            .filter(|(name, _)| keeps(name))
+            .cloned()
+            .collect();
     }
 
     pub(super) fn check(&self) -> Result<(), Error> {
@@ -70,14 +76,20 @@ impl BackendLabels {
             return Err(refused("a count", self.len().to_string(), &fault));
         }
         for (name, text) in self.iter() {
-            let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte));
+            let is_plain = name
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte));
             if !is_plain || !(1..=NAME_LEN_MAX).contains(&name.len()) {
                 let fault = format!("use 1 to {NAME_LEN_MAX} of A-Z a-z 0-9 . _ - /");
                 return Err(refused("a label name", shown::quoted(name), &fault));
             }
             if text.len() > TEXT_LEN_MAX || text.contains(char::is_control) {
                 let fault = format!("use at most {TEXT_LEN_MAX} bytes without control characters");
-                return Err(refused("the text", format!("label {}", shown::quoted(name)), &fault));
+                return Err(refused(
+                    "the text",
+                    format!("label {}", shown::quoted(name)),
+                    &fault,
+                ));
             }
         }
         Ok(())
@@ -88,7 +100,8 @@ impl Index<&str> for BackendLabels {
     type Output = String;
 
     fn index(&self, name: &str) -> &String {
-        self.get(name).expect("the caller names a label that exists")
+        self.get(name)
+            .expect("the caller names a label that exists")
     }
 }
 

@@ -41,7 +41,9 @@ impl Author {
         expect(dead_code, reason = "only the control socket shows authors")
     )]
     pub(crate) fn time(&self) -> SystemTime {
-        UNIX_EPOCH.checked_add(Duration::from_millis(self.at_ms)).unwrap_or(UNIX_EPOCH)
+        UNIX_EPOCH
+            .checked_add(Duration::from_millis(self.at_ms))
+            .unwrap_or(UNIX_EPOCH)
     }
 }
 
@@ -59,14 +61,20 @@ pub(crate) struct Listing {
 
 impl From<Backend> for Listing {
     fn from(entry: Backend) -> Self {
-        Self { entry, ..Self::default() }
+        Self {
+            entry,
+            ..Self::default()
+        }
     }
 }
 
 impl Listing {
     /// The entry as balancers follow it.
     pub(crate) fn effective(&self) -> Backend {
-        Backend { weight: self.weight(), ..self.entry.clone() }
+        Backend {
+            weight: self.weight(),
+            ..self.entry.clone()
+        }
     }
 
     pub(crate) fn weight(&self) -> Option<u32> {
@@ -82,12 +90,18 @@ impl Listing {
         if self.entry.address.is_none() || self.is_off() {
             return BTreeSet::new();
         }
-        self.entry.pools().chain(self.entry.pool.is_none().then_some("")).collect()
+        self.entry
+            .pools()
+            .chain(self.entry.pool.is_none().then_some(""))
+            .collect()
     }
 
     /// The fields in which `other` differs.
     pub(crate) fn differences(&self, other: &Self) -> Vec<EntryField> {
-        EntryField::ALL.into_iter().filter(|field| field.differs(self, other)).collect()
+        EntryField::ALL
+            .into_iter()
+            .filter(|field| field.differs(self, other))
+            .collect()
     }
 }
 

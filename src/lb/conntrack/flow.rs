@@ -11,7 +11,10 @@ use crate::{Error, Value, util::clock};
 
 /// A flow's transport protocol, by its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[expect(clippy::exhaustive_structs, reason = "a number of the IANA registry and nothing more")]
+#[expect(
+    clippy::exhaustive_structs,
+    reason = "a number of the IANA registry and nothing more"
+)]
 pub struct FlowProtocol(pub u8);
 
 impl FlowProtocol {
@@ -45,7 +48,10 @@ impl fmt::Display for FlowProtocol {
 /// # Ok::<(), std::net::AddrParseError>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[expect(clippy::exhaustive_structs, reason = "a 5-tuple is these five and nothing more")]
+#[expect(
+    clippy::exhaustive_structs,
+    reason = "a 5-tuple is these five and nothing more"
+)]
 pub struct FlowKey {
     /// The source address. An IPv6 flow label and scope are ignored.
     pub src: SocketAddr,
@@ -62,7 +68,8 @@ impl Hash for FlowKey {
             (self.src, self.dst, self.protocol).hash(state);
             return;
         };
-        let [src, dst] = [src, dst].map(|at| u128::from(at.ip().to_bits()) << 16 | u128::from(at.port()));
+        let [src, dst] =
+            [src, dst].map(|at| u128::from(at.ip().to_bits()) << 16 | u128::from(at.port()));
         state.write_u128(src << 56 | dst << 8 | u128::from(self.protocol.0));
     }
 }
@@ -89,7 +96,11 @@ impl FlowKey {
     /// Strips IPv6 flow labels and scopes.
     pub(super) fn plain(self) -> Self {
         let plain = |at: SocketAddr| SocketAddr::new(at.ip(), at.port());
-        Self { src: plain(self.src), dst: plain(self.dst), protocol: self.protocol }
+        Self {
+            src: plain(self.src),
+            dst: plain(self.dst),
+            protocol: self.protocol,
+        }
     }
 
     pub(crate) fn to_key(self) -> String {
@@ -124,7 +135,11 @@ impl FlowKey {
         };
         let src = address(rest.get(..src_len)?)?;
         let dst = address(rest.get(src_len..src_len + dst_len)?)?;
-        Some(Self { src, dst, protocol: FlowProtocol(*protocol) })
+        Some(Self {
+            src,
+            dst,
+            protocol: FlowProtocol(*protocol),
+        })
     }
 }
 
@@ -162,7 +177,8 @@ fn base64url(bytes: &[u8]) -> String {
     let digits = bytes.chunks(3).flat_map(|chunk| {
         let at = |place: usize| u32::from(chunk.get(place).copied().unwrap_or(0));
         let word = at(0) << 16 | at(1) << 8 | at(2);
-        (0..=chunk.len()).map(move |place| char::from(DIGITS[(word >> (18 - 6 * place) & 63) as usize]))
+        (0..=chunk.len())
+            .map(move |place| char::from(DIGITS[(word >> (18 - 6 * place) & 63) as usize]))
     });
     digits.collect()
 }
@@ -229,7 +245,14 @@ impl Flow {
     #[must_use]
     pub fn new(nat: Option<SocketAddr>) -> Self {
         let now = clock::wall_now();
-        Self { nat, created: now, last_seen: now, packets: 0, bytes: 0, extra: Vec::new() }
+        Self {
+            nat,
+            created: now,
+            last_seen: now,
+            packets: 0,
+            bytes: 0,
+            extra: Vec::new(),
+        }
     }
 
     /// Replaces the known fields and keeps `extra`.
@@ -274,12 +297,17 @@ const KNOWN: u8 = CLOSED | NAT_V4 | NAT_V6;
 impl Claim {
     /// The claim of the node that takes the flow over.
     pub(super) fn succeeding(&self) -> Self {
-        Self { generation: self.generation.saturating_add(1), ..self.clone() }
+        Self {
+            generation: self.generation.saturating_add(1),
+            ..self.clone()
+        }
     }
 
     pub(crate) fn to_value(&self) -> Result<Value, Error> {
         let flow = &self.flow;
-        let nat = flow.nat.map(|nat| if nat.is_ipv4() { NAT_V4 } else { NAT_V6 });
+        let nat = flow
+            .nat
+            .map(|nat| if nat.is_ipv4() { NAT_V4 } else { NAT_V6 });
         let created = seconds(flow.created);
         let last_seen = seconds(flow.last_seen);
         let mut bytes = Vec::with_capacity(32);
@@ -298,7 +326,9 @@ impl Claim {
 
     pub(crate) fn from_value(value: &Value) -> Result<Self, Error> {
         let bytes = value.decode_compact::<serde_bytes::ByteBuf>()?;
-        Self::parse(&bytes).ok_or_else(|| Error::Decode { source: "not a claim of a flow".into() })
+        Self::parse(&bytes).ok_or_else(|| Error::Decode {
+            source: "not a claim of a flow".into(),
+        })
     }
 
     fn parse(mut bytes: &[u8]) -> Option<Self> {
@@ -323,13 +353,26 @@ impl Claim {
         let time = |seconds| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds));
         let created = time(created)?;
         let last_seen = time(last_seen)?;
-        let flow = Flow { nat, created, last_seen, packets, bytes: byte_count, extra: bytes.to_vec() };
-        Some(Self { generation, closed: flags & CLOSED != 0, flow })
+        let flow = Flow {
+            nat,
+            created,
+            last_seen,
+            packets,
+            bytes: byte_count,
+            extra: bytes.to_vec(),
+        };
+        Some(Self {
+            generation,
+            closed: flags & CLOSED != 0,
+            flow,
+        })
     }
 }
 
 fn seconds(at: SystemTime) -> u64 {
-    at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+    at.duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
 }
 
 /// Seven bits a byte, the lowest first, the highest bit set on all but the last (LEB128).
@@ -364,8 +407,10 @@ mod tests {
     use super::*;
 
     fn any_address() -> impl Strategy<Value = SocketAddr> {
-        let ip =
-            prop_oneof![any::<[u8; 4]>().prop_map(IpAddr::from), any::<[u8; 16]>().prop_map(IpAddr::from)];
+        let ip = prop_oneof![
+            any::<[u8; 4]>().prop_map(IpAddr::from),
+            any::<[u8; 16]>().prop_map(IpAddr::from)
+        ];
         (ip, any::<u16>()).prop_map(SocketAddr::from)
     }
 
@@ -407,7 +452,11 @@ mod tests {
         assert_eq!(base64url(b"foobar"), "Zm9vYmFy");
         assert_eq!(base64url(b"foob"), "Zm9vYg");
         assert_eq!(base64url(&[0xfb, 0xff]), "-_8");
-        assert_eq!(from_base64url("Zm9vYh"), None, "bits that do not fill a byte");
+        assert_eq!(
+            from_base64url("Zm9vYh"),
+            None,
+            "bits that do not fill a byte"
+        );
         assert_eq!(from_base64url("Zm9vY"), None, "a digit too few");
     }
 }

@@ -186,7 +186,10 @@ impl Drop for Inner {
 impl fmt::Debug for Conntrack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let stats = self.stats();
-        f.debug_struct("Conntrack").field("own", &stats.own).field("shadows", &stats.shadows).finish()
+        f.debug_struct("Conntrack")
+            .field("own", &stats.own)
+            .field("shadows", &stats.shadows)
+            .finish()
     }
 }
 
@@ -209,37 +212,60 @@ impl Conntrack {
         let publisher = Arc::clone(&handovers);
         let sink = Box::new(move |flows: Vec<_>| publisher.publish(Handovers::Flows(flows.into())));
         let logic = Flows::new(rules, cluster.node_id(), sink).salted(clock::entropy());
-        Ok(Self(Arc::new(Inner { table: AttachedTable::attach(cluster, logic, check_record)?, handovers })))
+        Ok(Self(Arc::new(Inner {
+            table: AttachedTable::attach(cluster, logic, check_record)?,
+            handovers,
+        })))
     }
 
     /// Makes this node the owner of a flow. Returns `true` if the flow is new or taken from another node, and `false`
     /// if it only replaced the data of a flow that this node already carries.
-    #[expect(clippy::must_use_candidate, reason = "most callers know that it is new")]
+    #[expect(
+        clippy::must_use_candidate,
+        reason = "most callers know that it is new"
+    )]
     pub fn insert(&self, key: FlowKey, flow: Flow) -> bool {
-        self.0.table.act(|logic, now, changes| logic.insert(key.plain(), flow, now, changes))
+        self.0
+            .table
+            .act(|logic, now, changes| logic.insert(key.plain(), flow, now, changes))
     }
 
     /// Replaces a flow's data after packets have arrived. It takes the flow over, or returns `false`, in the same cases as
     /// [`seen`](Self::seen).
-    #[expect(clippy::must_use_candidate, reason = "a flow that has passed on needs no update")]
+    #[expect(
+        clippy::must_use_candidate,
+        reason = "a flow that has passed on needs no update"
+    )]
     pub fn update(&self, key: &FlowKey, flow: Flow) -> bool {
         let take = |stored: &mut Flow| stored.replace(flow);
-        self.0.table.act(|logic, now, changes| logic.update(&key.plain(), now, changes, take))
+        self.0
+            .table
+            .act(|logic, now, changes| logic.update(&key.plain(), now, changes, take))
     }
 
     /// Counts packets of a flow, and takes it over if its owner is suspect or gone. Returns `false` and does nothing if
     /// the flow is unknown or another live node carries it.
     /// If its packets now come here, call [`insert`](Self::insert) to take it over.
-    #[expect(clippy::must_use_candidate, reason = "a flow that has passed on needs no update")]
+    #[expect(
+        clippy::must_use_candidate,
+        reason = "a flow that has passed on needs no update"
+    )]
     pub fn seen(&self, key: &FlowKey, packets: u64, bytes: u64) -> bool {
         let count = |flow: &mut Flow| flow.count_packets(packets, bytes);
-        self.0.table.act(|logic, now, changes| logic.update(&key.plain(), now, changes, count))
+        self.0
+            .table
+            .act(|logic, now, changes| logic.update(&key.plain(), now, changes, count))
     }
 
     /// Ends a flow. Returns `false` and does nothing if this node does not carry it.
-    #[expect(clippy::must_use_candidate, reason = "a flow that has passed on ends elsewhere")]
+    #[expect(
+        clippy::must_use_candidate,
+        reason = "a flow that has passed on ends elsewhere"
+    )]
     pub fn remove(&self, key: &FlowKey) -> bool {
-        self.0.table.act(|logic, now, changes| logic.remove(&key.plain(), now, changes))
+        self.0
+            .table
+            .act(|logic, now, changes| logic.remove(&key.plain(), now, changes))
     }
 
     /// Looks up a flow of any node.
@@ -289,25 +315,30 @@ impl Conntrack {
         &self,
         callback: impl Fn(&FlowKey, &Handover) + Send + Sync + 'static,
     ) -> Subscription {
-        self.0.handovers.subscribe(Box::new(move |batch| match batch {
-            Handovers::Flows(flows) => {
-                for (key, handover) in flows.as_ref() {
-                    callback(key, handover);
+        self.0
+            .handovers
+            .subscribe(Box::new(move |batch| match batch {
+                Handovers::Flows(flows) => {
+                    for (key, handover) in flows.as_ref() {
+                        callback(key, handover);
+                    }
                 }
-            }
-            Handovers::Lagged(missed) => {
-                tracing::warn!(
-                    missed,
-                    advice = "do less in it, and read the rest with `Conntrack::all`",
-                    "a callback for promoted flows is too slow; batches were dropped"
-                );
-            }
-        }))
+                Handovers::Lagged(missed) => {
+                    tracing::warn!(
+                        missed,
+                        advice = "do less in it, and read the rest with `Conntrack::all`",
+                        "a callback for promoted flows is too slow; batches were dropped"
+                    );
+                }
+            }))
     }
 
     /// Like [`on_handover`](Self::on_handover), for takeovers only. A data path should use `on_handover`, because this
     /// node may have to yield the flow again.
-    pub fn on_promote(&self, callback: impl Fn(&FlowKey, &Flow) + Send + Sync + 'static) -> Subscription {
+    pub fn on_promote(
+        &self,
+        callback: impl Fn(&FlowKey, &Flow) + Send + Sync + 'static,
+    ) -> Subscription {
         self.on_handover(move |key, handover| {
             if let Handover::Taken { flow } = handover {
                 callback(key, flow);
@@ -317,7 +348,10 @@ impl Conntrack {
 
     /// Calls `callback` with every change of a flow, keyed by the flow's text, in order, on a dedicated thread. This
     /// slows down every counted packet, so use it only at low rates or for debugging.
-    pub fn on_change(&self, callback: impl Fn(&Change<FlowView>) + Send + Sync + 'static) -> Subscription {
+    pub fn on_change(
+        &self,
+        callback: impl Fn(&Change<FlowView>) + Send + Sync + 'static,
+    ) -> Subscription {
         self.0.table.subscribe(callback)
     }
 
@@ -338,7 +372,9 @@ fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let expected = "what phalanx::lb::Conntrack writes";
     let read = match FlowKey::from_key(key) {
         Some(_) => Claim::from_value(value).map(drop),
-        None => Err(Error::Decode { source: "its key is not a flow key".into() }),
+        None => Err(Error::Decode {
+            source: "its key is not a flow key".into(),
+        }),
     };
     read.map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }

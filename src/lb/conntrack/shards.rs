@@ -19,7 +19,10 @@ pub(super) struct Shards<T> {
 
 impl<T> Shards<T> {
     pub(super) fn new(salt: u64) -> Self {
-        Self { shards: std::iter::repeat_with(HashMap::new).take(SHARDS).collect(), salt }
+        Self {
+            shards: std::iter::repeat_with(HashMap::new).take(SHARDS).collect(),
+            salt,
+        }
     }
 
     fn place(&self, key: &FlowKey) -> usize {

@@ -27,12 +27,17 @@ pub(super) struct WorkQueue([BTreeMap<Moment, VecDeque<FlowKey>>; 3]);
 
 impl WorkQueue {
     pub(super) fn push(&mut self, task: FlowTask, at: Moment, key: FlowKey) {
-        self.0[task as usize].entry(on_grid(at)).or_default().push_back(key);
+        self.0[task as usize]
+            .entry(on_grid(at))
+            .or_default()
+            .push_back(key);
     }
 
     /// Takes the earliest flow that is due by `now`, with its due time.
     pub(super) fn pop(&mut self, task: FlowTask, now: Moment) -> Option<(Moment, FlowKey)> {
-        let mut first = self.0[task as usize].first_entry().filter(|first| *first.key() <= now)?;
+        let mut first = self.0[task as usize]
+            .first_entry()
+            .filter(|first| *first.key() <= now)?;
         let at = *first.key();
         let key = first.get_mut().pop_front()?;
         if first.get().is_empty() {
@@ -49,7 +54,10 @@ impl WorkQueue {
     pub(super) fn release(&mut self, now: Moment) {
         let [_, batches, writes] = &mut self.0;
         while let Some(batch) = batches.first_entry().filter(|batch| *batch.key() <= now) {
-            writes.entry(Moment::ZERO).or_default().extend(batch.remove());
+            writes
+                .entry(Moment::ZERO)
+                .or_default()
+                .extend(batch.remove());
         }
     }
 

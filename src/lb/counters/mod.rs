@@ -45,7 +45,11 @@ pub struct CounterView {
 impl CounterView {
     fn of(parts: BTreeMap<NodeId, CounterPart>) -> Self {
         let values = || parts.values().map(|part| part.value);
-        Self { sum: values().fold(0, u64::saturating_add), max: values().fold(0, u64::max), parts }
+        Self {
+            sum: values().fold(0, u64::saturating_add),
+            max: values().fold(0, u64::max),
+            parts,
+        }
     }
 
     fn insert(&mut self, node: &NodeId, part: CounterPart) {
@@ -71,7 +75,8 @@ impl ViewRule for SumRule {
         _: &mut DeferredLogs<'_>,
     ) -> Option<CounterView> {
         let counts = |node: &NodeId, register: &Register<CounterPart>| {
-            live.get(node).is_some_and(|peer| peer.may_live() && register.is_of(peer))
+            live.get(node)
+                .is_some_and(|peer| peer.may_live() && register.is_of(peer))
         };
         let parts: BTreeMap<_, _> = reports
             .iter()
@@ -95,11 +100,18 @@ pub(crate) struct CounterLogic {
 
 impl CounterLogic {
     pub(crate) fn new(me: NodeId) -> Self {
-        Self { sums: Observations::new(SumRule, me), windows: Arc::default(), due: BTreeSet::new() }
+        Self {
+            sums: Observations::new(SumRule, me),
+            windows: Arc::default(),
+            due: BTreeSet::new(),
+        }
     }
 
     pub(crate) fn set(&mut self, key: &str, value: u64, changes: &mut Changes<CounterView>) {
-        let part = CounterPart { value, window: None };
+        let part = CounterPart {
+            value,
+            window: None,
+        };
         if self.sums.own(key) != Some(&part) {
             self.sums.report(key, part, None, changes);
         }
@@ -134,10 +146,13 @@ impl CounterLogic {
 
     /// Shares a window's sum and schedules its next update, or withdraws a window that has emptied.
     fn share(&mut self, key: Arc<str>, now: Moment, changes: &mut Changes<CounterView>) {
-        let Some(update) = self.windows.slide(&key, self.sums.own(&key), now) else { return };
+        let Some(update) = self.windows.slide(&key, self.sums.own(&key), now) else {
+            return;
+        };
         self.due.remove(&(update.was_due, Arc::clone(&key)));
         if let Some(part) = update.report {
-            self.sums.report(&key, part, part.window.map(|span| now + span), changes);
+            self.sums
+                .report(&key, part, part.window.map(|span| now + span), changes);
         }
         if let Some(due) = update.due {
             self.due.insert((due, key));
@@ -147,7 +162,9 @@ impl CounterLogic {
     }
 
     fn forget_window(&mut self, key: &str) -> bool {
-        let Some(timer) = self.windows.remove(key) else { return false };
+        let Some(timer) = self.windows.remove(key) else {
+            return false;
+        };
         self.due.remove(&timer);
         true
     }
@@ -181,7 +198,10 @@ impl TableLogic for CounterLogic {
 
     fn next_timeout(&self) -> Option<Moment> {
         let due = self.due.first().map(|(at, _)| *at);
-        [due, self.windows.batch_due(), self.sums.next_timeout()].into_iter().flatten().min()
+        [due, self.windows.batch_due(), self.sums.next_timeout()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn has_writes(&self) -> bool {
@@ -244,7 +264,10 @@ impl Drop for Attached {
 impl fmt::Debug for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Counters")
-            .field("parts", &self.0.table.look(|logic| logic.sums.registers.len()))
+            .field(
+                "parts",
+                &self.0.table.look(|logic| logic.sums.registers.len()),
+            )
             .finish()
     }
 }
@@ -257,7 +280,10 @@ impl Counters {
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         let logic = CounterLogic::new(cluster.node_id());
         let windows = Arc::clone(&logic.windows);
-        Ok(Self(Arc::new(Attached { table: AttachedTable::attach(cluster, logic, check_record)?, windows })))
+        Ok(Self(Arc::new(Attached {
+            table: AttachedTable::attach(cluster, logic, check_record)?,
+            windows,
+        })))
     }
 
     /// Sets this node's part of a level.
@@ -266,7 +292,9 @@ impl Counters {
     /// [`Error::InvalidKey`] unless the name has 1 to 512 bytes.
     pub fn set(&self, name: impl AsRef<str>, value: u64) -> Result<(), Error> {
         validate::key(name.as_ref())?;
-        self.0.table.act(|logic, _, changes| logic.set(name.as_ref(), value, changes));
+        self.0
+            .table
+            .act(|logic, _, changes| logic.set(name.as_ref(), value, changes));
         Ok(())
     }
 
@@ -278,7 +306,11 @@ impl Counters {
     pub fn add(&self, name: impl AsRef<str>, by: u64, window: Duration) -> Result<(), Error> {
         validate::key(name.as_ref())?;
         validate::period("the window", window)?;
-        if self.0.windows.add(name.as_ref(), by, window, self.0.table.host.link.now()) {
+        if self
+            .0
+            .windows
+            .add(name.as_ref(), by, window, self.0.table.host.link.now())
+        {
             self.0.table.host.link.wake();
         }
         Ok(())
@@ -286,7 +318,9 @@ impl Counters {
 
     /// Withdraws this node's part of a counter. Returns whether there was one.
     pub fn withdraw(&self, name: impl AsRef<str>) -> bool {
-        self.0.table.act(|logic, _, changes| logic.withdraw(name.as_ref(), changes))
+        self.0
+            .table
+            .act(|logic, _, changes| logic.withdraw(name.as_ref(), changes))
     }
 
     /// The sum of the live nodes' parts.
@@ -304,7 +338,11 @@ impl Counters {
     /// Returns a counter with each node's part.
     #[must_use]
     pub fn view(&self, name: impl AsRef<str>) -> CounterView {
-        let mut view = self.0.table.views().look(name.as_ref(), |view| view.cloned().unwrap_or_default());
+        let mut view = self
+            .0
+            .table
+            .views()
+            .look(name.as_ref(), |view| view.cloned().unwrap_or_default());
         if let Some(own) = self.0.windows.part(name.as_ref()) {
             view.insert(self.0.table.node(), own);
         }
@@ -316,13 +354,18 @@ impl Counters {
     pub fn all(&self) -> BTreeMap<String, CounterView> {
         let mut all = self.0.table.views().all_cloned();
         for (name, own) in self.0.windows.parts() {
-            all.entry(name).or_default().insert(self.0.table.node(), own);
+            all.entry(name)
+                .or_default()
+                .insert(self.0.table.node(), own);
         }
         all
     }
 
     /// Calls `callback` with every change of a counter, in order, on a dedicated thread.
-    pub fn on_change(&self, callback: impl Fn(&Change<CounterView>) + Send + Sync + 'static) -> Subscription {
+    pub fn on_change(
+        &self,
+        callback: impl Fn(&Change<CounterView>) + Send + Sync + 'static,
+    ) -> Subscription {
         self.0.table.subscribe(callback)
     }
 
@@ -345,7 +388,9 @@ impl Counters {
         views.look(name, |view| {
             let parts = view.into_iter().flat_map(|view| &view.parts);
             let shared = parts.filter(|(node, _)| own.is_none() || *node != me);
-            shared.map(|(_, part)| part.value).fold(own.unwrap_or(0), combine)
+            shared
+                .map(|(_, part)| part.value)
+                .fold(own.unwrap_or(0), combine)
         })
     }
 }
@@ -369,17 +414,34 @@ mod tests {
         let [here, there] = [0, 1].map(|node| Counters::attach(&fleet[node]).unwrap());
         let window = Duration::from_secs(10);
         (0..100).for_each(|_| here.add("a", 1, window).unwrap());
-        assert_eq!([here.sum("a"), here.max("a"), here.view("a").sum, here.all()["a"].max], [100; 4]);
-        assert!(fleet[0].states(&StateType::COUNTER).is_empty(), "a request writes no record");
+        assert_eq!(
+            [
+                here.sum("a"),
+                here.max("a"),
+                here.view("a").sum,
+                here.all()["a"].max
+            ],
+            [100; 4]
+        );
+        assert!(
+            fleet[0].states(&StateType::COUNTER).is_empty(),
+            "a request writes no record"
+        );
         there.add("a", 5, window).unwrap();
-        let lag = fleet.until("both have the sum", |_| here.sum("a") == 105 && there.sum("a") == 105).await;
+        let lag = fleet
+            .until("both have the sum", |_| {
+                here.sum("a") == 105 && there.sum("a") == 105
+            })
+            .await;
         assert!(lag < window / 10);
 
         here.add("b", 1, window).unwrap();
         assert!(here.withdraw("b") && here.sum("b") == 0);
         here.add("c", 7, window).unwrap();
         drop(here);
-        fleet.until("the last count arrives", |_| there.sum("c") == 7).await;
+        fleet
+            .until("the last count arrives", |_| there.sum("c") == 7)
+            .await;
         assert_eq!(there.sum("b"), 0);
     }
 }

@@ -33,7 +33,10 @@ impl Window {
     }
 
     const fn part(&self) -> CounterPart {
-        CounterPart { value: self.sum, window: Some(self.span) }
+        CounterPart {
+            value: self.sum,
+            window: Some(self.span),
+        }
     }
 
     fn add(&mut self, by: u64, now: Moment) {
@@ -50,7 +53,10 @@ impl Window {
 
     fn slide(&mut self, now: Moment) {
         self.buckets.retain(|(begun, _)| now < *begun + self.span);
-        self.sum = self.buckets.iter().fold(0, |sum, (_, count)| sum.saturating_add(*count));
+        self.sum = self
+            .buckets
+            .iter()
+            .fold(0, |sum, (_, count)| sum.saturating_add(*count));
     }
 }
 
@@ -80,7 +86,11 @@ impl Windows {
         let key: Arc<str> = key.into();
         let window = shard.entry(Arc::clone(&key)).or_default();
         let is_in_batch = window.shared.is_none() && !window.buckets.is_empty();
-        *window = Window { span, due: window.due, ..Window::default() };
+        *window = Window {
+            span,
+            due: window.due,
+            ..Window::default()
+        };
         window.add(by, now);
         if is_in_batch {
             return false;
@@ -98,7 +108,11 @@ impl Windows {
     pub(super) fn parts(&self) -> Vec<(String, CounterPart)> {
         let mut parts = Vec::new();
         for shard in self.shards.all() {
-            parts.extend(lock(shard).iter().map(|(key, window)| (key.to_string(), window.part())));
+            parts.extend(
+                lock(shard)
+                    .iter()
+                    .map(|(key, window)| (key.to_string(), window.part())),
+            );
         }
         parts
     }
@@ -124,7 +138,11 @@ impl Windows {
         window.slide(now);
         if window.buckets.is_empty() {
             shard.remove(key);
-            return Some(WindowUpdate { report: None, was_due, due: None });
+            return Some(WindowUpdate {
+                report: None,
+                was_due,
+                due: None,
+            });
         }
         // The record expires after one window, so an unchanged sum is refreshed.
         let is_old = window.shared.is_none_or(|at| now >= at + window.span / 2);
@@ -134,11 +152,17 @@ impl Windows {
             window.shared = Some(now);
         }
         window.due = now + window.step();
-        Some(WindowUpdate { report: is_due.then_some(part), was_due, due: Some(window.due) })
+        Some(WindowUpdate {
+            report: is_due.then_some(part),
+            was_due,
+            due: Some(window.due),
+        })
     }
 
     /// Removes a window, and returns when it was due, with its key.
     pub(super) fn remove(&self, key: &str) -> Option<(Moment, Arc<str>)> {
-        lock(self.shards.of(key)).remove_entry(key).map(|(key, window)| (window.due, key))
+        lock(self.shards.of(key))
+            .remove_entry(key)
+            .map(|(key, window)| (window.due, key))
     }
 }

@@ -50,9 +50,16 @@ impl DrainAnswer {
     pub(crate) fn and(self, other: Self) -> Self {
         match (self, other) {
             (Self::Drained, answer) | (answer, Self::Drained) => answer,
-            (Self::Open { count, why }, Self::Open { count: more, why: other }) => {
-                Self::Open { count: count.saturating_add(more), why: why.or(other) }
-            }
+            (
+                Self::Open { count, why },
+                Self::Open {
+                    count: more,
+                    why: other,
+                },
+            ) => Self::Open {
+                count: count.saturating_add(more),
+                why: why.or(other),
+            },
             (unknown @ Self::Unknown { .. }, _) | (_, unknown) => unknown,
         }
     }
@@ -63,14 +70,19 @@ impl fmt::Display for DrainAnswer {
         match self {
             Self::Drained => f.write_str("drained"),
             Self::Open { count, why: None } => write!(f, "{count} open"),
-            Self::Open { count, why: Some(why) } => write!(f, "{count} open; {why}"),
+            Self::Open {
+                count,
+                why: Some(why),
+            } => write!(f, "{count} open; {why}"),
             Self::Unknown { because } => write!(f, "unknown, because {because}"),
         }
     }
 }
 
 /// Whether a balancer follows the fleet, and if not, in which way.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum BalancerCondition {
@@ -118,7 +130,10 @@ impl BalancerStatus {
     /// Creates a status.
     #[must_use]
     pub fn new(condition: BalancerCondition, why: impl Into<String>) -> Self {
-        Self { condition, why: why.into() }
+        Self {
+            condition,
+            why: why.into(),
+        }
     }
 }
 
@@ -145,22 +160,35 @@ impl PoolServer {
     /// The targets by which an order can name this server apart from others with its name: `pool/name`, and its address.
     pub fn scopes(&self) -> impl Iterator<Item = String> + use<> {
         let in_pool = (!self.pool.is_empty()).then(|| format!("{}/{}", self.pool, self.name));
-        in_pool.into_iter().chain(self.address.map(|address| address.to_string()))
+        in_pool
+            .into_iter()
+            .chain(self.address.map(|address| address.to_string()))
     }
 
     fn has_scope(&self, target: &str) -> bool {
-        target.strip_prefix(&self.pool).and_then(|rest| rest.strip_prefix('/')) == Some(&self.name)
+        target
+            .strip_prefix(&self.pool)
+            .and_then(|rest| rest.strip_prefix('/'))
+            == Some(&self.name)
             || (self.address.is_some() && target.parse().ok() == self.address)
     }
 
     /// Whether a selector means this server: its name, a scope, or its host with or without the port.
     pub(crate) fn is_meant_by(&self, selector: &str) -> bool {
-        if selector == self.name || self.has_scope(selector) || self.host.as_deref() == Some(selector) {
+        if selector == self.name
+            || self.has_scope(selector)
+            || self.host.as_deref() == Some(selector)
+        {
             return true;
         }
-        let Some(address) = self.address else { return false };
+        let Some(address) = self.address else {
+            return false;
+        };
         selector.trim_matches(['[', ']']).parse::<IpAddr>() == Ok(address.ip())
-            || self.host.as_ref().is_some_and(|host| selector == format!("{host}:{}", address.port()))
+            || self
+                .host
+                .as_ref()
+                .is_some_and(|host| selector == format!("{host}:{}", address.port()))
     }
 }
 
@@ -210,7 +238,12 @@ impl Unused {
     /// Creates a reason for a backend that is used in no other pool.
     #[must_use]
     pub fn new(pool: impl Into<String>, cause: UnusedCause, why: impl Into<String>) -> Self {
-        Self { pool: pool.into(), cause, why: why.into(), is_used_elsewhere: false }
+        Self {
+            pool: pool.into(),
+            cause,
+            why: why.into(),
+            is_used_elsewhere: false,
+        }
     }
 
     /// Creates the reason for a backend that the balancer keeps out because of an order. That order may have ended
@@ -289,14 +322,25 @@ impl BalancerView {
         if self.is_silent {
             // A balancer that has never answered may have any target.
             let may_have = carried.is_some() || self.carried.is_empty();
-            return may_have.then(|| DrainAnswer::Unknown { because: self.status().why });
+            return may_have.then(|| DrainAnswer::Unknown {
+                because: self.status().why,
+            });
         }
         Some(match (carried?, self.unknown.get(target)) {
-            (_, Some(because)) => DrainAnswer::Unknown { because: because.clone() },
-            (Carried { open: 0, obeys: true }, None) => DrainAnswer::Drained,
-            (Carried { open, .. }, None) => {
-                DrainAnswer::Open { count: open, why: self.lingering.get(target).cloned() }
-            }
+            (_, Some(because)) => DrainAnswer::Unknown {
+                because: because.clone(),
+            },
+            (
+                Carried {
+                    open: 0,
+                    obeys: true,
+                },
+                None,
+            ) => DrainAnswer::Drained,
+            (Carried { open, .. }, None) => DrainAnswer::Open {
+                count: open,
+                why: self.lingering.get(target).cloned(),
+            },
         })
     }
 
@@ -322,12 +366,16 @@ impl BalancerView {
         if self.is_unconcerned(target, &order.drain) {
             return None;
         }
-        let is_outdated =
-            !self.is_silent && self.read_after.as_ref().is_some_and(|ids| !ids.contains(&order.id));
+        let is_outdated = !self.is_silent
+            && self
+                .read_after
+                .as_ref()
+                .is_some_and(|ids| !ids.contains(&order.id));
         match self.answer(target) {
-            None | Some(DrainAnswer::Drained) if is_outdated => {
-                Some(DrainAnswer::Open { count: 0, why: None })
-            }
+            None | Some(DrainAnswer::Drained) if is_outdated => Some(DrainAnswer::Open {
+                count: 0,
+                why: None,
+            }),
             answer => answer,
         }
     }
@@ -347,7 +395,8 @@ impl BalancerView {
                 notes.extend(new.remove_entry(name));
             }
         }
-        self.unused.retain(|name, _| !part.carried.contains_key(name));
+        self.unused
+            .retain(|name, _| !part.carried.contains_key(name));
         self.unused.extend(part.unused);
         self.carried.extend(part.carried);
     }
@@ -357,7 +406,9 @@ impl BalancerView {
     pub fn status(&self) -> BalancerStatus {
         match (&self.fault, self.unknown.first_key_value()) {
             (Some(fault), _) => fault.clone(),
-            _ if self.is_silent => BalancerStatus::new(BalancerCondition::Unreachable, "it does not answer"),
+            _ if self.is_silent => {
+                BalancerStatus::new(BalancerCondition::Unreachable, "it does not answer")
+            }
             (None, Some((backend, because))) => BalancerStatus::new(
                 BalancerCondition::Unsure,
                 format!("the drain of {backend} is unknown, because {because}"),

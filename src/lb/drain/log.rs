@@ -23,14 +23,20 @@ impl DrainWaits {
             if view.waiting_for.contains(node) {
                 waits.insert(node.to_string(), why_at_node(progress));
             } else if let Some(worker) = &progress.old_worker {
-                waits.insert(node.to_string(), format!("only a strict wait goes on: {worker}"));
+                waits.insert(
+                    node.to_string(),
+                    format!("only a strict wait goes on: {worker}"),
+                );
             }
         }
         for node in &view.unconfirmed {
             waits.insert(node.to_string(), LOST.into());
         }
         if view.state == DrainState::Draining && view.waiting_for.is_empty() {
-            waits.insert(me.to_string(), "the node has not synced, so it does not know all members".into());
+            waits.insert(
+                me.to_string(),
+                "the node has not synced, so it does not know all members".into(),
+            );
         }
         if view.waiting_for.contains(me)
             && let Some(order) = view.orders.last()
@@ -41,10 +47,16 @@ impl DrainWaits {
                 }
             }
             if locals.answer_of_disk(&order.id) != DrainAnswer::Drained {
-                waits.insert(format!("the state file of {me}"), "the order is not saved yet".into());
+                waits.insert(
+                    format!("the state file of {me}"),
+                    "the order is not saved yet".into(),
+                );
             }
         }
-        Self { state: view.state, waits }
+        Self {
+            state: view.state,
+            waits,
+        }
     }
 
     pub(super) fn log_changes(&self, old: &Self, node: &NodeId, backend: &str, open: u64) {
@@ -55,7 +67,11 @@ impl DrainWaits {
         for at in old.waits.keys().filter(|at| !self.waits.contains_key(*at)) {
             tracing::debug!(target: "phalanx::lb::drain", %node, backend, at, "a drain no longer waits");
         }
-        for (at, why) in self.waits.iter().filter(|(at, why)| old.waits.get(*at) != Some(*why)) {
+        for (at, why) in self
+            .waits
+            .iter()
+            .filter(|(at, why)| old.waits.get(*at) != Some(*why))
+        {
             tracing::debug!(target: "phalanx::lb::drain", %node, backend, at, why, open_in_fleet = open, "a drain waits");
         }
         if self.state == DrainState::Drained && old.state != DrainState::Drained {
@@ -66,9 +82,16 @@ impl DrainWaits {
 
 fn why_at_node(progress: &NodeProgress) -> String {
     match progress {
-        NodeProgress { is_missing: true, .. } => "the node is gone, and its balancers may still serve".into(),
-        NodeProgress { held: Some(why), .. } => why.clone(),
-        NodeProgress { unknown: Some(because), .. } => format!("unknown, because {because}"),
+        NodeProgress {
+            is_missing: true, ..
+        } => "the node is gone, and its balancers may still serve".into(),
+        NodeProgress {
+            held: Some(why), ..
+        } => why.clone(),
+        NodeProgress {
+            unknown: Some(because),
+            ..
+        } => format!("unknown, because {because}"),
         NodeProgress { open: None, .. } => "the node has not reported on this order".into(),
         NodeProgress { open: Some(0), .. } => {
             "nothing is open, but the node has not confirmed that nothing can begin".into()
@@ -92,5 +115,8 @@ fn why_at_balancer(answer: DrainAnswer) -> Option<String> {
 /// Logs why each standing drain waits, after the log level was raised. A held drain may not change for hours.
 #[cfg(feature = "agent")]
 pub fn log_standing_drains(drains: &super::Drains) {
-    drains.0.table.act(|logic, _, changes| logic.log_all_waits(changes));
+    drains
+        .0
+        .table
+        .act(|logic, _, changes| logic.log_all_waits(changes));
 }

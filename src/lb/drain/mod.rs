@@ -43,7 +43,9 @@ use crate::driver::Driver;
 use crate::lb::views::Views;
 use crate::types::drain_key;
 pub(super) use crate::types::drain_key::TARGET_LEN_MAX;
-use crate::{Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value, util::clock};
+use crate::{
+    Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value, util::clock,
+};
 
 /// The least time that is left to a repeated order.
 const REST_MIN: Duration = Duration::from_secs(1);
@@ -127,15 +129,27 @@ pub struct DrainRules {
 
 impl Default for DrainRules {
     fn default() -> Self {
-        Self { absence: ABSENCE, doubts_leavers: false }
+        Self {
+            absence: ABSENCE,
+            doubts_leavers: false,
+        }
     }
 }
 
 impl Drain {
     /// An order without a deadline.
     #[must_use]
-    pub fn new(proxy_name: impl Into<String>, who: impl Into<String>, why: impl Into<String>) -> Self {
-        Self { proxy_name: proxy_name.into(), who: who.into(), why: why.into(), ..Self::default() }
+    pub fn new(
+        proxy_name: impl Into<String>,
+        who: impl Into<String>,
+        why: impl Into<String>,
+    ) -> Self {
+        Self {
+            proxy_name: proxy_name.into(),
+            who: who.into(),
+            why: why.into(),
+            ..Self::default()
+        }
     }
 
     /// The time of the order that this one repeats.
@@ -146,7 +160,9 @@ impl Drain {
     /// The time until the deadline, which for a repeated order counts from the first one.
     fn time_left(&self) -> Option<Duration> {
         let deadline = self.deadline?;
-        let Some(first) = self.first_given() else { return Some(deadline) };
+        let Some(first) = self.first_given() else {
+            return Some(deadline);
+        };
         let passed = clock::wall_now().duration_since(first).unwrap_or_default();
         // A clock that runs ahead must not end a repeated order at once.
         Some(deadline.saturating_sub(passed).max(deadline.min(REST_MIN)))
@@ -164,7 +180,9 @@ impl Drain {
 }
 
 /// The drain state of a target.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum DrainState {
@@ -194,7 +212,10 @@ pub struct Order {
 /// One node's progress with a drain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-#[expect(clippy::struct_excessive_bools, reason = "independent facts about a node")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "independent facts about a node"
+)]
 pub struct NodeProgress {
     /// The node's zone.
     pub zone: Option<String>,
@@ -325,7 +346,11 @@ impl Drains {
     }
 
     pub(super) fn new(table: AttachedTable<DrainLogic>, program: Arc<ProgramLoad>) -> Self {
-        Self(Arc::new(Inner { asked: table.look(DrainLogic::asked), table, program }))
+        Self(Arc::new(Inner {
+            asked: table.look(DrainLogic::asked),
+            table,
+            program,
+        }))
     }
 
     /// Starts draining a target and returns the order. It replaces earlier orders for the target and keeps their
@@ -337,26 +362,46 @@ impl Drains {
     /// is not between 1 ms and 366 days; [`Error::Forbidden`].
     pub fn start(&self, target: impl AsRef<str>, drain: Drain) -> Result<Order, Error> {
         let target = target.as_ref();
-        self.replace(target, drain, &self.0.table.look(|logic| logic.keys(target)))
+        self.replace(
+            target,
+            drain,
+            &self.0.table.look(|logic| logic.keys(target)),
+        )
     }
 
     /// Gives an order in place of those with these keys. The target's other orders stay.
-    pub(crate) fn replace(&self, target: &str, drain: Drain, old: &[String]) -> Result<Order, Error> {
+    pub(crate) fn replace(
+        &self,
+        target: &str,
+        drain: Drain,
+        old: &[String],
+    ) -> Result<Order, Error> {
         validate::key_within(target, TARGET_LEN_MAX)?;
         drain.check()?;
         let value = Value::encode(&drain)?;
-        let options = Options { ttl: drain.time_left(), urgent: true };
+        let options = Options {
+            ttl: drain.time_left(),
+            urgent: true,
+        };
         let driver = self.sharing_driver()?;
         let id = drain_key::name_of((clock::entropy(), clock::entropy()));
         let key = drain_key::key_of(target, &id);
         // Readers stay unblocked, since the core may wait for a signing key.
-        let SyncableState { source_node, timestamp, .. } = self.0.table.attachment.without_feed(|| {
+        let SyncableState {
+            source_node,
+            timestamp,
+            ..
+        } = self.0.table.attachment.without_feed(|| {
             let written = driver.replace_records(&StateType::DRAIN, old, (&key, value), options);
             let written = written.ok_or(Error::NotRunning)??;
             // Add before removing, so that the target is never active in between.
-            self.0.table.act(|logic, now, changes| logic.put_order(&written, now, changes));
+            self.0
+                .table
+                .act(|logic, now, changes| logic.put_order(&written, now, changes));
             for key in old {
-                self.0.table.act(|logic, _, changes| logic.take_back(key, changes));
+                self.0
+                    .table
+                    .act(|logic, _, changes| logic.take_back(key, changes));
             }
             Ok::<_, Error>(written)
         })?;
@@ -386,9 +431,13 @@ impl Drains {
         }
         self.0.table.attachment.without_feed(|| {
             for key in keys {
-                let removed = driver.remove_record(&StateType::DRAIN, key).ok_or(Error::NotRunning)??;
+                let removed = driver
+                    .remove_record(&StateType::DRAIN, key)
+                    .ok_or(Error::NotRunning)??;
                 if removed.is_some() {
-                    self.0.table.act(|logic, _, changes| logic.take_back(key, changes));
+                    self.0
+                        .table
+                        .act(|logic, _, changes| logic.take_back(key, changes));
                 }
             }
             Ok(())
@@ -400,7 +449,10 @@ impl Drains {
         let driver = self.0.table.driver().ok_or(Error::NotRunning)?;
         match driver.switch_off(&StateType::DRAIN) {
             None => Ok(driver),
-            Some(key) => Err(Error::TypeDisabled { state_type: StateType::DRAIN.to_string(), key }),
+            Some(key) => Err(Error::TypeDisabled {
+                state_type: StateType::DRAIN.to_string(),
+                key,
+            }),
         }
     }
 
@@ -424,8 +476,17 @@ impl Drains {
 
     fn advance(&self, target: &str, open: u64, done: bool) -> Result<(), Error> {
         self.0.program.note_asked(); // this program reports progress itself
-        let is_ordered = self.0.table.act(|logic, _, changes| logic.advance(target, open, done, changes));
-        if is_ordered { Ok(()) } else { Err(Error::NotDraining { target: target.into() }) }
+        let is_ordered = self
+            .0
+            .table
+            .act(|logic, _, changes| logic.advance(target, open, done, changes));
+        if is_ordered {
+            Ok(())
+        } else {
+            Err(Error::NotDraining {
+                target: target.into(),
+            })
+        }
     }
 
     /// Declares whether this node uses a target at all, so that drains need not wait to find out. Needs no order in
@@ -435,14 +496,19 @@ impl Drains {
     /// [`Error::InvalidKey`] unless the target's name has 1 to 479 bytes.
     pub fn set_serving(&self, target: impl AsRef<str>, serves: bool) -> Result<(), Error> {
         validate::key_within(target.as_ref(), TARGET_LEN_MAX)?;
-        self.0.table.act(|logic, _, changes| logic.set_apart(target.as_ref(), !serves, changes));
+        self.0
+            .table
+            .act(|logic, _, changes| logic.set_apart(target.as_ref(), !serves, changes));
         Ok(())
     }
 
     /// Returns a target's drain state, orders and progress.
     #[must_use]
     pub fn status(&self, target: impl AsRef<str>) -> DrainView {
-        self.0.table.views().look(target.as_ref(), |view| view.cloned().unwrap_or_default())
+        self.0
+            .table
+            .views()
+            .look(target.as_ref(), |view| view.cloned().unwrap_or_default())
     }
 
     /// Whether a target takes new connections. This does not take the table's lock, so it can be called for each request.
@@ -504,7 +570,11 @@ impl Drains {
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(example())?;
     /// # Ok::<(), phalanx::Error>(())
     /// ```
-    pub async fn wait_drained(&self, target: impl AsRef<str>, limit: Duration) -> Result<DrainView, Error> {
+    pub async fn wait_drained(
+        &self,
+        target: impl AsRef<str>,
+        limit: Duration,
+    ) -> Result<DrainView, Error> {
         let target = target.as_ref().to_owned();
         let mut changes = self.changes(); // before the first look, so that nothing falls between
         let driver = self.0.table.driver().ok_or(Error::NotRunning)?;
@@ -517,7 +587,9 @@ impl Drains {
                 match view.state {
                     DrainState::Drained => return Ok(view),
                     DrainState::Draining => was_ordered = true,
-                    DrainState::Active if was_ordered => return Err(Error::NotDraining { target: wanted }),
+                    DrainState::Active if was_ordered => {
+                        return Err(Error::NotDraining { target: wanted });
+                    }
                     DrainState::Active => {}
                 }
                 changes.0.recv().await.ok_or(Error::NotRunning)?;
@@ -533,21 +605,38 @@ impl Drains {
         let view = self.status(target);
         let mut names = Vec::new();
         for node in &view.waiting_for {
-            let obstacle = view.nodes.get(node).and_then(|at| at.held.as_ref().or(at.unknown.as_ref()));
+            let obstacle = view
+                .nodes
+                .get(node)
+                .and_then(|at| at.held.as_ref().or(at.unknown.as_ref()));
             match obstacle {
-                Some(obstacle) => names.push(format!("{node} ({})", crate::util::shown::one_line(obstacle))),
+                Some(obstacle) => names.push(format!(
+                    "{node} ({})",
+                    crate::util::shown::one_line(obstacle)
+                )),
                 None => names.push(node.to_string()),
             }
         }
         let remedy = match view.state {
             DrainState::Active => "no order is in force; start one".into(),
-            _ => format!("{} connections are open; waiting for {}", view.open, names.join(", ")),
+            _ => format!(
+                "{} connections are open; waiting for {}",
+                view.open,
+                names.join(", ")
+            ),
         };
-        Error::Timeout { what: format!("draining {target:?}"), limit, remedy }
+        Error::Timeout {
+            what: format!("draining {target:?}"),
+            limit,
+            remedy,
+        }
     }
 
     /// Calls `callback` with every change of a target's view, in order, on a dedicated thread.
-    pub fn on_change(&self, callback: impl Fn(&Change<DrainView>) + Send + Sync + 'static) -> Subscription {
+    pub fn on_change(
+        &self,
+        callback: impl Fn(&Change<DrainView>) + Send + Sync + 'static,
+    ) -> Subscription {
         self.0.table.subscribe(callback)
     }
 
@@ -574,6 +663,8 @@ pub(super) fn check_record(of: &StateType, key: &str, value: &Value) -> Result<(
         return record_check::reads::<Progress>(value)
             .map_err(|cause| record_check::refusal(of, key, &cause, expected));
     }
-    let expected = r#"{"proxy_name":"web","who":"alice","why":"update"}, as phalanx::lb::Drain has it"#;
-    record_check::reads::<Drain>(value).map_err(|cause| record_check::refusal(of, key, &cause, expected))
+    let expected =
+        r#"{"proxy_name":"web","who":"alice","why":"update"}, as phalanx::lb::Drain has it"#;
+    record_check::reads::<Drain>(value)
+        .map_err(|cause| record_check::refusal(of, key, &cause, expected))
 }

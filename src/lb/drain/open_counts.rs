@@ -29,9 +29,18 @@ pub(crate) struct Locals {
 impl Locals {
     /// The node's report on itself: whether a balancer or the program would go on serving after it has left.
     pub(super) fn of_node(&self, program: &ProgramLoad) -> Progress {
-        let mut conditions = self.balancers.values().map(|balancer| balancer.status().condition);
-        let outlasts = self.left_with_requests || conditions.any(|it| it != BalancerCondition::Stopped);
-        Progress { outlasts, apart: !outlasts, pools: self.only_pools(program), ..Progress::default() }
+        let mut conditions = self
+            .balancers
+            .values()
+            .map(|balancer| balancer.status().condition);
+        let outlasts =
+            self.left_with_requests || conditions.any(|it| it != BalancerCondition::Stopped);
+        Progress {
+            outlasts,
+            apart: !outlasts,
+            pools: self.only_pools(program),
+            ..Progress::default()
+        }
     }
 
     /// The only pools to which the node's balancers send requests, if they take all their backends from the shared list.
@@ -59,71 +68,121 @@ impl Locals {
             number += 1;
             unique = format!("{name}-{number}");
         }
-        self.balancers
-            .insert(unique.clone(), Arc::new(BalancerView { is_silent: true, ..BalancerView::default() }));
+        self.balancers.insert(
+            unique.clone(),
+            Arc::new(BalancerView {
+                is_silent: true,
+                ..BalancerView::default()
+            }),
+        );
         unique
     }
 
     /// The servers that these selectors mean, with all others of the same names.
     pub(in crate::lb) fn servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
-        let all = || self.balancers.values().flat_map(|balancer| &balancer.servers);
+        let all = || {
+            self.balancers
+                .values()
+                .flat_map(|balancer| &balancer.servers)
+        };
         // Most selectors are names, and need not be parsed for each server.
-        let is_name =
-            |selector: &&str| !selector.contains(['/', ':', '[', ']']) && selector.parse::<IpAddr>().is_err();
-        let (plain, others): (BTreeSet<_>, _) = selectors.iter().map(String::as_str).partition(is_name);
+        let is_name = |selector: &&str| {
+            !selector.contains(['/', ':', '[', ']']) && selector.parse::<IpAddr>().is_err()
+        };
+        let (plain, others): (BTreeSet<_>, _) =
+            selectors.iter().map(String::as_str).partition(is_name);
         let meant = all().filter(|server| {
             plain.contains(server.name.as_str())
-                || server.host.as_deref().is_some_and(|host| plain.contains(host))
+                || server
+                    .host
+                    .as_deref()
+                    .is_some_and(|host| plain.contains(host))
                 || others.iter().any(|selector| server.is_meant_by(selector))
         });
         let names: BTreeSet<_> = meant.map(|server| &server.name).collect();
-        all().filter(|server| names.contains(&server.name)).cloned().collect()
+        all()
+            .filter(|server| names.contains(&server.name))
+            .cloned()
+            .collect()
     }
 
     pub(in crate::lb) fn has(&self, target: &str) -> bool {
-        self.balancers.values().any(|balancer| balancer.carried.contains_key(target))
+        self.balancers
+            .values()
+            .any(|balancer| balancer.carried.contains_key(target))
     }
 
     /// The first note on a target in one of the maps of the balancers' reports, with the balancer's name.
-    fn note_on(&self, target: &str, notes: fn(&BalancerView) -> &BTreeMap<String, String>) -> Option<String> {
-        self.balancers.iter().find_map(|(name, view)| Some(format!("{name}: {}", notes(view).get(target)?)))
+    fn note_on(
+        &self,
+        target: &str,
+        notes: fn(&BalancerView) -> &BTreeMap<String, String>,
+    ) -> Option<String> {
+        self.balancers
+            .iter()
+            .find_map(|(name, view)| Some(format!("{name}: {}", notes(view).get(target)?)))
     }
 
     /// The answer on an order by the disk alone. After a power cut, an order that is not there would be gone.
     pub(super) fn answer_of_disk(&self, order: &str) -> DrainAnswer {
         match &self.saved {
-            Some(Ok(saved)) if !saved.contains(order) => DrainAnswer::Open { count: 0, why: None },
-            Some(Err(fault)) => DrainAnswer::Unknown { because: fault.clone() },
+            Some(Ok(saved)) if !saved.contains(order) => DrainAnswer::Open {
+                count: 0,
+                why: None,
+            },
+            Some(Err(fault)) => DrainAnswer::Unknown {
+                because: fault.clone(),
+            },
             _ => DrainAnswer::Drained,
         }
     }
 
     /// The progress with an order by the local load; `None` if the program reports that itself.
-    pub(super) fn progress(&self, target: &str, order: &Order, program: &ProgramLoad) -> Option<Progress> {
+    pub(super) fn progress(
+        &self,
+        target: &str,
+        order: &Order,
+        program: &ProgramLoad,
+    ) -> Option<Progress> {
         let requests = program.counted(target);
         let of_program = requests.map(|count| {
-            if count == 0 { DrainAnswer::Drained } else { DrainAnswer::Open { count, why: None } }
+            if count == 0 {
+                DrainAnswer::Drained
+            } else {
+                DrainAnswer::Open { count, why: None }
+            }
         });
-        let answers =
-            self.balancers.iter().filter_map(|(name, balancer)| match balancer.answer_on(target, order)? {
-                DrainAnswer::Unknown { because } => {
-                    Some(DrainAnswer::Unknown { because: format!("{name}: {because}") })
-                }
+        let answers = self.balancers.iter().filter_map(|(name, balancer)| {
+            match balancer.answer_on(target, order)? {
+                DrainAnswer::Unknown { because } => Some(DrainAnswer::Unknown {
+                    because: format!("{name}: {because}"),
+                }),
                 answer => Some(answer),
-            });
+            }
+        });
         let answer = match answers.chain(of_program).reduce(DrainAnswer::and) {
             Some(answer) => answer.and(self.answer_of_disk(&order.id)),
             None if !self.balancers.is_empty() => {
-                return Some(Progress { apart: true, ..Progress::default() });
+                return Some(Progress {
+                    apart: true,
+                    ..Progress::default()
+                });
             }
             None if self.is_fleet && program.open_at(target).is_some() => DrainAnswer::Drained,
             None => return None,
         };
-        let counts = self.balancers.values().filter_map(|balancer| Some(balancer.carried.get(target)?.open));
+        let counts = self
+            .balancers
+            .values()
+            .filter_map(|balancer| Some(balancer.carried.get(target)?.open));
         Some(Progress {
             open: counts.chain(requests).sum(),
             done: answer == DrainAnswer::Drained,
-            unknown: if let DrainAnswer::Unknown { because } = answer { Some(because) } else { None },
+            unknown: if let DrainAnswer::Unknown { because } = answer {
+                Some(because)
+            } else {
+                None
+            },
             old_worker: self.note_on(target, |view| &view.old_workers),
             caveat: self.note_on(target, |view| &view.caveats),
             counts_requests: requests.is_some(),

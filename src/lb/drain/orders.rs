@@ -19,7 +19,9 @@ use crate::lb::registers::{NodeReports, Registers, TableWrite, Unreadable, decod
 use crate::lb::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
 use crate::types::drain_key::{key_of, parts_of};
-use crate::{NodeId, StateChange, StateType, SyncableState, util::cold::ColdSort as _, util::debug_log};
+use crate::{
+    NodeId, StateChange, StateType, SyncableState, util::cold::ColdSort as _, util::debug_log,
+};
 
 /// The key of a node's report on itself, which is there before any order: `outlasts` if it has balancers or requests that
 /// would go on without it, and otherwise `apart`. Earlier releases take it for a target that nobody drains.
@@ -28,7 +30,10 @@ const OF_NODE: &str = "#balancers";
 /// A node's progress report for a target.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[expect(clippy::struct_excessive_bools, reason = "the fields of a record that all releases read")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "the fields of a record that all releases read"
+)]
 pub(crate) struct Progress {
     /// The order reported on; `None` if the report only sets `apart`.
     pub(super) order: Option<String>,
@@ -190,7 +195,9 @@ impl DrainLogic {
         done: bool,
         changes: &mut Changes<DrainView>,
     ) -> bool {
-        let Some(order) = self.newest(target) else { return false };
+        let Some(order) = self.newest(target) else {
+            return false;
+        };
         self.note_use(target, changes);
         let apart = self.reported(target).apart;
         let held = self.holds.get(target).cloned();
@@ -212,7 +219,11 @@ impl DrainLogic {
     pub(crate) fn note_locals(&mut self, target: Option<&str>) {
         match target {
             Some(target) => {
-                self.uncounted.extend(self.orders.get_key_value(target).map(|(key, _)| Arc::clone(key)));
+                self.uncounted.extend(
+                    self.orders
+                        .get_key_value(target)
+                        .map(|(key, _)| Arc::clone(key)),
+                );
             }
             None => self.are_all_uncounted = true,
         }
@@ -284,14 +295,25 @@ impl DrainLogic {
         if own.order.is_none() {
             return own.clone();
         }
-        let Some(earlier) = &self.earlier else { return own.clone() };
-        let pending = Progress { done: false, apart: false, outlasts: true, ..own.clone() };
+        let Some(earlier) = &self.earlier else {
+            return own.clone();
+        };
+        let pending = Progress {
+            done: false,
+            apart: false,
+            outlasts: true,
+            ..own.clone()
+        };
         match earlier.get(target) {
             Some(0) => own.clone(),
-            Some(open) => Progress { open: own.open.saturating_add(*open), ..pending },
+            Some(open) => Progress {
+                open: own.open.saturating_add(*open),
+                ..pending
+            },
             None => {
-                let unknown =
-                    Some("the process that had the node before has not counted its requests".into());
+                let unknown = Some(
+                    "the process that had the node before has not counted its requests".into(),
+                );
                 Progress { unknown, ..pending }
             }
         }
@@ -299,9 +321,19 @@ impl DrainLogic {
 
     /// Reports progress from the local load, and returns whether that has changed. A mere change of count waits until it
     /// `is_due`.
-    fn report_load(&mut self, target: &Arc<str>, program: &ProgramLoad, is_due: bool, now: Moment) -> bool {
-        let Some(order) = self.newest(target) else { return false };
-        let load = self.locals.progress(target, &self.orders[target][&order].order, program);
+    fn report_load(
+        &mut self,
+        target: &Arc<str>,
+        program: &ProgramLoad,
+        is_due: bool,
+        now: Moment,
+    ) -> bool {
+        let Some(order) = self.newest(target) else {
+            return false;
+        };
+        let load = self
+            .locals
+            .progress(target, &self.orders[target][&order].order, program);
         let order = Some(order);
         let held = self.holds.get(target).cloned();
         let reported = self.reported(target);
@@ -309,17 +341,39 @@ impl DrainLogic {
             None if reported.apart || (held.is_none() && reported.held.is_none()) => return false,
             // The hold has ended. The program now reports for itself, or shows that it lacks the target.
             None if held.is_none() => (Progress::default(), self.first_use(target, now)),
-            None => (Progress { order, held, open: reported.open, ..Progress::default() }, Use::Has),
+            None => (
+                Progress {
+                    order,
+                    held,
+                    open: reported.open,
+                    ..Progress::default()
+                },
+                Use::Has,
+            ),
             Some(load) if load.apart => (Progress { order, ..load }, Use::HasNot),
             Some(load) => {
                 let done = load.done && held.is_none();
                 let counts_requests = done && load.counts_requests;
-                (Progress { order, held, done, outlasts: !done, counts_requests, ..load }, Use::Has)
+                (
+                    Progress {
+                        order,
+                        held,
+                        done,
+                        outlasts: !done,
+                        counts_requests,
+                        ..load
+                    },
+                    Use::Has,
+                )
             }
         };
         self.set_use(target, used);
-        let is_other_count =
-            reported != progress && reported == Progress { open: reported.open, ..progress.clone() };
+        let is_other_count = reported != progress
+            && reported
+                == Progress {
+                    open: reported.open,
+                    ..progress.clone()
+                };
         // Requests to a held target go on, and their count is not announced.
         if progress.open > 0 || is_other_count || progress.held.is_some() {
             self.counted_at.get_or_insert(now + COUNT);
@@ -331,7 +385,12 @@ impl DrainLogic {
         true
     }
 
-    pub(crate) fn set_apart(&mut self, target: &str, apart: bool, changes: &mut Changes<DrainView>) {
+    pub(crate) fn set_apart(
+        &mut self,
+        target: &str,
+        apart: bool,
+        changes: &mut Changes<DrainView>,
+    ) {
         self.note_use(target, changes);
         let own = self.reported(target);
         let target: Arc<str> = target.into();
@@ -346,26 +405,40 @@ impl DrainLogic {
 
     /// Notes that the program has a drained target, since it has reported on it.
     fn note_use(&mut self, target: &str, changes: &mut Changes<DrainView>) {
-        let Some(used) = self.uses.get_mut(target) else { return };
+        let Some(used) = self.uses.get_mut(target) else {
+            return;
+        };
         let was_apart = *used == Use::HasNot;
         *used = Use::Has;
         if was_apart {
             let own = self.reported(target);
             let target: Arc<str> = target.into();
-            self.report(&target, &Progress { apart: false, ..own });
+            self.report(
+                &target,
+                &Progress {
+                    apart: false,
+                    ..own
+                },
+            );
             self.update_view(&target, changes);
         }
     }
 
     /// This process's part of the node's progress report.
     fn reported(&self, target: &str) -> Progress {
-        self.own_parts.get(target).cloned().unwrap_or_else(|| self.written(target))
+        self.own_parts
+            .get(target)
+            .cloned()
+            .unwrap_or_else(|| self.written(target))
     }
 
     /// This node's progress report in its current epoch.
     fn written(&self, target: &str) -> Progress {
         let me = self.live.get(&self.live.me);
-        let own = self.progress.own(target).filter(|own| me.is_none_or(|me| own.is_of(me)));
+        let own = self
+            .progress
+            .own(target)
+            .filter(|own| me.is_none_or(|me| own.is_of(me)));
         own.map(|own| own.value.clone()).unwrap_or_default()
     }
 
@@ -385,7 +458,9 @@ impl DrainLogic {
 
     fn newest(&self, target: &str) -> Option<String> {
         let orders = self.orders.get(target)?.iter();
-        orders.max_by_key(|(name, stored)| (stored.version, *name)).map(|(name, _)| name.clone())
+        orders
+            .max_by_key(|(name, stored)| (stored.version, *name))
+            .map(|(name, _)| name.clone())
     }
 
     /// Applies an order from the store, or one that was written here.
@@ -408,7 +483,11 @@ impl DrainLogic {
         };
         let (target, name) = parts_of(&record.key);
         let order = Order {
-            id: if name.is_empty() { record.version.to_string() } else { name.into() },
+            id: if name.is_empty() {
+                record.version.to_string()
+            } else {
+                name.into()
+            },
             given_through: record.source_node.clone(),
             given_at: drain.first_given().unwrap_or(record.timestamp),
             drain,
@@ -417,9 +496,21 @@ impl DrainLogic {
         let orders = self.orders.entry(Arc::clone(&target)).or_default();
         let known_end = orders.get(name).and_then(|known| known.ends);
         // An order without a name is a plain record, whose deadline is only displayed.
-        let deadline = if name.is_empty() { None } else { order.drain.deadline };
+        let deadline = if name.is_empty() {
+            None
+        } else {
+            order.drain.deadline
+        };
         let ends = known_end.or(deadline.map(|deadline| now + deadline));
-        orders.insert(name.into(), Stored { order, version: record.version, reading: self.reading, ends });
+        orders.insert(
+            name.into(),
+            Stored {
+                order,
+                version: record.version,
+                reading: self.reading,
+                ends,
+            },
+        );
         self.due = self.due.into_iter().chain(ends).min();
         if !self.uses.contains_key(&target) {
             self.asked.set(&target, Some(&Arc::default()));
@@ -435,12 +526,18 @@ impl DrainLogic {
     }
 
     fn first_use(&self, target: &str, now: Moment) -> Use {
-        if self.serves.contains(target) { Use::Has } else { Use::New(now + self.rules.absence / 2) }
+        if self.serves.contains(target) {
+            Use::Has
+        } else {
+            Use::New(now + self.rules.absence / 2)
+        }
     }
 
     fn remove_order(&mut self, key: &str, changes: &mut Changes<DrainView>) {
         let (target, name) = parts_of(key);
-        let Some(orders) = self.orders.get_mut(target) else { return };
+        let Some(orders) = self.orders.get_mut(target) else {
+            return;
+        };
         if orders.remove(name).is_some() {
             let target: Arc<str> = target.into();
             self.follow(&target);
@@ -458,21 +555,36 @@ impl DrainLogic {
             used = self.uses.remove(target);
         }
         let own = self.reported(target);
-        let stands = |name: &String| self.orders.get(target).is_some_and(|orders| orders.contains_key(name));
+        let stands = |name: &String| {
+            self.orders
+                .get(target)
+                .is_some_and(|orders| orders.contains_key(name))
+        };
         if own.order.as_ref().is_none_or(stands) {
             return;
         }
         let next = match self.newest(target) {
-            Some(order) => Progress { order: Some(order), ..own },
-            None => Progress { apart: own.apart && used != Some(Use::HasNot), ..Progress::default() },
+            Some(order) => Progress {
+                order: Some(order),
+                ..own
+            },
+            None => Progress {
+                apart: own.apart && used != Some(Use::HasNot),
+                ..Progress::default()
+            },
         };
         self.report(target, &next);
     }
 
     /// Determines which draining targets the program does not have, and reports them as `apart`.
     fn note_uses(&mut self, now: Moment, changes: &mut Changes<DrainView>) {
-        let due = self.uses.iter().filter(|(_, used)| used.due().is_some_and(|at| at <= now));
-        let due: Vec<_> = due.map(|(target, used)| (Arc::clone(target), *used)).collect();
+        let due = self
+            .uses
+            .iter()
+            .filter(|(_, used)| used.due().is_some_and(|at| at <= now));
+        let due: Vec<_> = due
+            .map(|(target, used)| (Arc::clone(target), *used))
+            .collect();
         for (target, used) in due {
             let was_asked = self.take_asked(&target);
             let used = match used {
@@ -483,7 +595,14 @@ impl DrainLogic {
             self.uses.insert(Arc::clone(&target), used);
             if used == Use::HasNot {
                 let order = self.newest(&target);
-                self.report(&target, &Progress { order, apart: true, ..Progress::default() });
+                self.report(
+                    &target,
+                    &Progress {
+                        order,
+                        apart: true,
+                        ..Progress::default()
+                    },
+                );
                 self.update_view(&target, changes);
             }
         }
@@ -491,7 +610,9 @@ impl DrainLogic {
 
     /// Returns whether the program has asked for a target since the last call.
     fn take_asked(&self, target: &str) -> bool {
-        let Some(asked) = self.asked.get(target) else { return false };
+        let Some(asked) = self.asked.get(target) else {
+            return false;
+        };
         asked.swap(false, SeqCst)
     }
 
@@ -517,7 +638,10 @@ impl DrainLogic {
 
     /// Recomputes a target's view.
     fn update_view(&mut self, target: &Arc<str>, changes: &mut Changes<DrainView>) {
-        let new = self.orders.get(target).map(|orders| self.view_of(target, orders));
+        let new = self
+            .orders
+            .get(target)
+            .map(|orders| self.view_of(target, orders));
         changes.set_view(&self.views, target, new);
         self.log_waits(target, changes);
     }
@@ -544,7 +668,9 @@ impl DrainLogic {
         if new != old {
             let me = self.live.me.clone();
             let target = Arc::clone(target);
-            changes.lines.push(move || new.log_changes(&old, &me, &target, view.open));
+            changes
+                .lines
+                .push(move || new.log_changes(&old, &me, &target, view.open));
         }
     }
 
@@ -560,23 +686,35 @@ impl DrainLogic {
 
     /// The view of a drain: its orders, and the progress of each node that may have connections.
     fn view_of(&self, target: &str, orders: &BTreeMap<String, Stored>) -> DrainView {
-        let mut view = DrainView { state: DrainState::Drained, ..DrainView::default() };
+        let mut view = DrainView {
+            state: DrainState::Drained,
+            ..DrainView::default()
+        };
         if self.live.sight == Sight::Joining {
             view.state = DrainState::Draining; // the members are not known yet
         }
         let reports = self.progress.get(target);
         let of_nodes = self.progress.get(OF_NODE);
         for (node, peer) in &self.live.nodes {
-            let progress = current_report(reports, node, peer).cloned().unwrap_or_default();
+            let progress = current_report(reports, node, peer)
+                .cloned()
+                .unwrap_or_default();
             let of_node = current_report(of_nodes, node, peer);
-            let of_order = progress.order.as_ref().is_some_and(|order| orders.contains_key(order));
+            let of_order = progress
+                .order
+                .as_ref()
+                .is_some_and(|order| orders.contains_key(order));
             let outlasts = (of_order && progress.outlasts)
                 || of_node.map_or(self.rules.doubts_leavers, |own| own.outlasts);
             if peer.liveness == Liveness::Left && !outlasts {
                 continue;
             }
             let pools = of_node.and_then(|own| own.pools.as_ref());
-            let is_unconcerned = || orders.values().all(|stored| are_apart(&stored.order.drain.pools, pools));
+            let is_unconcerned = || {
+                orders
+                    .values()
+                    .all(|stored| are_apart(&stored.order.drain.pools, pools))
+            };
             if !peer.is_here() && !of_order && is_unconcerned() {
                 continue;
             }
@@ -618,7 +756,10 @@ impl DrainLogic {
         }
         let mut stored: Vec<_> = orders.iter().collect();
         stored.cold_sort_by_key(|(name, stored)| (stored.version, *name));
-        view.orders = stored.into_iter().map(|(_, stored)| stored.order.clone()).collect();
+        view.orders = stored
+            .into_iter()
+            .map(|(_, stored)| stored.order.clone())
+            .collect();
         view
     }
 
@@ -629,7 +770,9 @@ impl DrainLogic {
         now: Moment,
         changes: &mut Changes<DrainView>,
     ) {
-        let Some(record) = change.record() else { return };
+        let Some(record) = change.record() else {
+            return;
+        };
         if record.state_type == StateType::DRAIN_PROGRESS {
             match self.progress.on_change(change, epoch, &mut changes.lines) {
                 Some(key) if *key == *OF_NODE => self.update_all_views(changes),
@@ -649,9 +792,17 @@ impl DrainLogic {
             return;
         }
         self.note_uses(now, changes);
-        self.end_orders(|stored| stored.ends.is_some_and(|ends| ends <= now), BTreeSet::new(), changes);
+        self.end_orders(
+            |stored| stored.ends.is_some_and(|ends| ends <= now),
+            BTreeSet::new(),
+            changes,
+        );
         let watched = self.uses.values().copied().filter_map(Use::due);
-        let ends = self.orders.values().flat_map(BTreeMap::values).filter_map(|stored| stored.ends);
+        let ends = self
+            .orders
+            .values()
+            .flat_map(BTreeMap::values)
+            .filter_map(|stored| stored.ends);
         self.due = watched.chain(ends).min();
     }
 }
@@ -705,7 +856,10 @@ impl TableLogic for DrainLogic {
     }
 
     fn next_timeout(&self) -> Option<Moment> {
-        [self.due, self.counted_at, self.swept_at].into_iter().flatten().min()
+        [self.due, self.counted_at, self.swept_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn has_writes(&self) -> bool {

@@ -103,12 +103,15 @@ impl ProgramLoad {
 
     /// The counter of a listed backend, which stays for as long as the caller keeps it and the backend is listed.
     pub(in crate::lb) fn counter(&self, target: &str) -> Arc<Count> {
-        self.counts.get_or(target, Count::new, |count| count.is_removed.store(false, SeqCst))
+        self.counts.get_or(target, Count::new, |count| {
+            count.is_removed.store(false, SeqCst)
+        })
     }
 
     /// The number of open requests; `None` if the target has no counter.
     pub(in crate::lb) fn counted(&self, target: &str) -> Option<u64> {
-        self.counts.look(target, |count| count.map(|count| count.open.load(SeqCst)))
+        self.counts
+            .look(target, |count| count.map(|count| count.open.load(SeqCst)))
     }
 
     /// The number of open requests; `None` if the program may have some and does not count them.
@@ -118,7 +121,11 @@ impl ProgramLoad {
     }
 
     pub(in crate::lb) fn all(&self) -> BTreeMap<String, u64> {
-        self.counts.all().into_iter().map(|(target, count)| (target, count.open.load(SeqCst))).collect_map()
+        self.counts
+            .all()
+            .into_iter()
+            .map(|(target, count)| (target, count.open.load(SeqCst)))
+            .collect_map()
     }
 
     /// Forgets a backend that has left the list, now or with its last request.
@@ -131,13 +138,15 @@ impl ProgramLoad {
 
     pub(in crate::lb) fn forget_if_removed(&self, count: &Count) {
         if count.is_removed.load(SeqCst) {
-            let is_over = |count: &Count| count.is_removed.load(SeqCst) && count.open.load(SeqCst) == 0;
+            let is_over =
+                |count: &Count| count.is_removed.load(SeqCst) && count.open.load(SeqCst) == 0;
             self.counts.remove_if(&count.target, is_over);
         }
     }
 
     /// Forgets the counters that no request or pool has, and that were not used since the last call.
     pub(super) fn sweep(&self) {
-        self.counts.retain(|count| count.was_used.swap(false, SeqCst) || Arc::strong_count(count) > 1);
+        self.counts
+            .retain(|count| count.was_used.swap(false, SeqCst) || Arc::strong_count(count) > 1);
     }
 }

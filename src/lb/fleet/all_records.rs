@@ -6,9 +6,12 @@ use super::Fleet;
 use super::own_record::BalancerRecord;
 use crate::lb::external::{Unused, UnusedCause};
 use crate::lb::{
-    BackendState, BackendView, Hold, HoldCause, live_nodes::has_tables, steering::hold_of_all_drains,
+    BackendState, BackendView, Hold, HoldCause, live_nodes::has_tables,
+    steering::hold_of_all_drains,
 };
-use crate::{Cluster, NodeId, NodeInfo, NodeStatus, types::built_in::BuiltIn, util::small_map::SmallMap};
+use crate::{
+    Cluster, NodeId, NodeInfo, NodeStatus, types::built_in::BuiltIn, util::small_map::SmallMap,
+};
 
 /// A member that has a record, or may have a balancer.
 pub(crate) struct MemberRecord {
@@ -24,7 +27,9 @@ impl MemberRecord {
 
     /// The whole record of a running process. An earlier release has none, nor has a program without a control socket.
     pub(super) fn current(&self) -> Option<&BalancerRecord> {
-        self.last.as_ref().filter(|record| record.epoch == self.info.epoch && !self.is_gone())
+        self.last
+            .as_ref()
+            .filter(|record| record.epoch == self.info.epoch && !self.is_gone())
     }
 
     /// Whether the member may send requests. A balancer may go on doing so after its agent is gone.
@@ -55,7 +60,10 @@ impl BalancerRecords {
         records.insert(cluster.node_id(), fleet.record(cluster));
         let mut all = SmallMap::new();
         for (node, info) in cluster.all_nodes() {
-            let member = MemberRecord { info, last: records.remove(&node) };
+            let member = MemberRecord {
+                info,
+                last: records.remove(&node),
+            };
             if member.current().is_some() || has_tables(&member.info.tags) {
                 all.insert(node, member);
             }
@@ -68,12 +76,18 @@ impl BalancerRecords {
     }
 
     pub(crate) fn current(&self) -> impl Iterator<Item = (&NodeId, &BalancerRecord)> {
-        self.0.iter().filter_map(|(node, member)| Some((node, member.current()?)))
+        self.0
+            .iter()
+            .filter_map(|(node, member)| Some((node, member.current()?)))
     }
 
     /// Whether the fleet has balancers, and all are known to lack the pool.
     pub(crate) fn lack(&self, pool: &str) -> bool {
-        let mut serving = self.0.values().filter(|member| member.may_serve()).peekable();
+        let mut serving = self
+            .0
+            .values()
+            .filter(|member| member.may_serve())
+            .peekable();
         serving.peek().is_some() && serving.all(|member| member.is_known_to_lack(pool))
     }
 
@@ -85,7 +99,9 @@ impl BalancerRecords {
 
     /// The pools in which no backend takes requests at some live node.
     pub(crate) fn empty_pools(&self) -> impl Iterator<Item = &String> {
-        self.live().filter_map(|member| member.last.as_ref()).flat_map(|record| &record.empty)
+        self.live()
+            .filter_map(|member| member.last.as_ref())
+            .flat_map(|record| &record.empty)
     }
 
     /// The backends that get no requests at some node, each with those nodes and their reasons.
@@ -101,16 +117,26 @@ impl BalancerRecords {
 
     /// Whether every live node with a balancer reports a backend as failing, even if its floor keeps it.
     pub(crate) fn fails_everywhere(&self, view: &BackendView) -> bool {
-        self.current().filter(|(_, record)| record.has_balancer).all(|(node, record)| {
-            let is_failing = record.unused.get(&view.name).is_some_and(|it| it.cause == UnusedCause::Failing);
-            is_failing || self.is_kept_at(node.as_str(), view)
-        })
+        self.current()
+            .filter(|(_, record)| record.has_balancer)
+            .all(|(node, record)| {
+                let is_failing = record
+                    .unused
+                    .get(&view.name)
+                    .is_some_and(|it| it.cause == UnusedCause::Failing);
+                is_failing || self.is_kept_at(node.as_str(), view)
+            })
     }
 
     /// Whether a node's floor keeps a backend although it fails. Beyond a record's bound, this node's verdict decides.
     pub(crate) fn is_kept_at(&self, node: &str, view: &BackendView) -> bool {
-        let Some(record) = self.0.get(node).and_then(MemberRecord::current) else { return false };
-        let is_held = view.held.as_ref().is_some_and(|held| held.cause == HoldCause::Health);
+        let Some(record) = self.0.get(node).and_then(MemberRecord::current) else {
+            return false;
+        };
+        let is_held = view
+            .held
+            .as_ref()
+            .is_some_and(|held| held.cause == HoldCause::Health);
         let fails_here = is_held || view.state == BackendState::Down;
         record.kept.contains(&view.name) || (fails_here && record.may_omit_kept())
     }
@@ -118,15 +144,30 @@ impl BalancerRecords {
     /// Takes this node's own verdict out of a view, and says instead where a floor keeps the backend although it fails.
     pub(crate) fn replace_verdict(&self, view: &mut BackendView) {
         view.held.take_if(|held| held.cause == HoldCause::Health);
-        if !matches!(view.state, BackendState::Ready | BackendState::Down | BackendState::Broken) {
+        if !matches!(
+            view.state,
+            BackendState::Ready | BackendState::Down | BackendState::Broken
+        ) {
             return;
         }
-        if let Some((node, _)) = self.current().find(|(_, record)| record.kept.contains(&view.name)) {
-            let why = format!("it fails, but is kept at {node} because too little of its pool would remain");
-            view.held = Some(Hold { cause: HoldCause::Health, why });
+        if let Some((node, _)) = self
+            .current()
+            .find(|(_, record)| record.kept.contains(&view.name))
+        {
+            let why = format!(
+                "it fails, but is kept at {node} because too little of its pool would remain"
+            );
+            view.held = Some(Hold {
+                cause: HoldCause::Health,
+                why,
+            });
         }
         view.state = BackendState::Ready;
-        view.why = view.held.as_ref().map(|held| held.why.clone()).unwrap_or_default();
+        view.why = view
+            .held
+            .as_ref()
+            .map(|held| held.why.clone())
+            .unwrap_or_default();
         view.since = None;
     }
 
@@ -152,7 +193,11 @@ impl Fleet {
         }
         let mut all = Vec::new();
         for (name, places) in BalancerRecords::of(cluster, self).unused() {
-            all.extend(places.into_iter().map(|(node, unused)| (node.clone(), name.clone(), unused.clone())));
+            all.extend(
+                places
+                    .into_iter()
+                    .map(|(node, unused)| (node.clone(), name.clone(), unused.clone())),
+            );
         }
         all
     }
@@ -161,7 +206,9 @@ impl Fleet {
     #[doc(hidden)]
     #[must_use]
     pub fn cannot_save(&self) -> bool {
-        self.0.driver().is_some_and(|driver| driver.save_fault().is_some())
+        self.0
+            .driver()
+            .is_some_and(|driver| driver.save_fault().is_some())
     }
 
     pub(crate) fn has_no_balancer(&self) -> bool {

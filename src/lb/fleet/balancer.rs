@@ -32,7 +32,10 @@ pub struct Balancer {
 impl Balancer {
     pub(super) fn new(fleet: &Arc<Inner>, name: &str) -> Self {
         let name = fleet.change_locals(|locals| locals.add(name));
-        Self { fleet: Arc::clone(fleet), name }
+        Self {
+            fleet: Arc::clone(fleet),
+            name,
+        }
     }
 
     /// Edits the balancer's report, as one step of the fleet.
@@ -57,8 +60,14 @@ impl Balancer {
 
     /// Replaces the balancer's whole report, except its [pools](Self::report_pools), in one step.
     pub fn report_all(&self, view: BalancerView) {
-        if self.fleet.reports().get(&self.name).is_none_or(|last| **last != view) {
-            self.fleet.change_reports(|reports| reports.insert(self.name.clone(), Arc::new(view)));
+        if self
+            .fleet
+            .reports()
+            .get(&self.name)
+            .is_none_or(|last| **last != view)
+        {
+            self.fleet
+                .change_reports(|reports| reports.insert(self.name.clone(), Arc::new(view)));
         }
     }
 
@@ -83,7 +92,10 @@ impl Balancer {
     /// Returns the balancer's answer on a drain, by its last report; `None` if it does not have that backend.
     #[must_use]
     pub fn answer(&self, backend: impl AsRef<str>) -> Option<DrainAnswer> {
-        self.fleet.reports().get(&self.name)?.answer(backend.as_ref())
+        self.fleet
+            .reports()
+            .get(&self.name)?
+            .answer(backend.as_ref())
     }
 
     /// Makes each node's [`Fleet::everywhere`](super::Fleet::everywhere) wait for a fresh report. A balancer whose
@@ -150,13 +162,16 @@ impl Balancer {
 impl Drop for Balancer {
     fn drop(&mut self) {
         self.fleet.configure(&self.name, BTreeMap::new());
-        self.fleet.change_reports(|reports| reports.remove(&self.name));
+        self.fleet
+            .change_reports(|reports| reports.remove(&self.name));
     }
 }
 
 impl fmt::Debug for Balancer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Balancer").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("Balancer")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }
 
@@ -171,8 +186,14 @@ mod tests {
         let cluster = Cluster::new(Config::default()).unwrap();
         let fleet = Fleet::attach(&cluster).unwrap();
         let balancer = fleet.balancer("haproxy");
-        balancer.report_silence(BalancerStatus::new(BalancerCondition::Unreachable, "no socket"));
+        balancer.report_silence(BalancerStatus::new(
+            BalancerCondition::Unreachable,
+            "no socket",
+        ));
         balancer.report(BTreeMap::new());
-        assert_eq!(balancer.fleet.reports()["haproxy"].status(), BalancerStatus::default());
+        assert_eq!(
+            balancer.fleet.reports()["haproxy"].status(),
+            BalancerStatus::default()
+        );
     }
 }

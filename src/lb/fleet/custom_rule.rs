@@ -19,14 +19,21 @@ impl CustomVerdicts {
         let (thread, wakes) = mpsc::sync_channel(1);
         host.act(|fleet, _, _| {
             fleet.state.health.observations.defer_views();
-            fleet.custom_rule = Some(Self { judge: judge.clone(), thread });
+            fleet.custom_rule = Some(Self {
+                judge: judge.clone(),
+                thread,
+            });
         });
         let serve = move || {
             for () in wakes {
                 judge();
             }
         };
-        driver.threads().run("phalanx-rule", serve).map(drop).map_err(|source| Error::NoThread { source })
+        driver
+            .threads()
+            .run("phalanx-rule", serve)
+            .map(drop)
+            .map_err(|source| Error::NoThread { source })
     }
 }
 
@@ -51,7 +58,10 @@ fn run_rule(host: &Weak<TableHost<RunningFleet>>, turn: &Mutex<()>) {
     let views = compute(&mut lines);
     host.act(|fleet, now, _| {
         fleet.step(now, &mut lines, |state, effects| {
-            state.health.observations.publish_deferred(views, &mut effects.health);
+            state
+                .health
+                .observations
+                .publish_deferred(views, &mut effects.health);
         });
     });
     host.link.wake();

@@ -18,7 +18,10 @@ impl RequestGate {
     /// The reason why a backend takes no requests, if there is one. Every drain counts as `Draining`.
     pub(super) fn get(&self, name: &str) -> Option<BackendState> {
         let (hash, shard) = self.0.place(name);
-        shard.load().find(hash, |(stored, _)| **stored == *name).map(|(_, exclusion)| *exclusion)
+        shard
+            .load()
+            .find(hash, |(stored, _)| **stored == *name)
+            .map(|(_, exclusion)| *exclusion)
     }
 
     /// Call this under the fleet's lock.
@@ -32,7 +35,9 @@ impl RequestGate {
             stored.remove();
         }
         if let Some(exclusion) = exclusion {
-            excluded.insert_unique(hash, (Arc::clone(name), exclusion), |(stored, _)| self.0.place(stored).0);
+            excluded.insert_unique(hash, (Arc::clone(name), exclusion), |(stored, _)| {
+                self.0.place(stored).0
+            });
         }
         shard.store(Arc::new(excluded));
     }
@@ -41,7 +46,9 @@ impl RequestGate {
     pub(super) fn all(&self, wanted: BackendState) -> std::collections::BTreeSet<Arc<str>> {
         let shards: Vec<_> = self.0.all().iter().map(ArcSwap::load_full).collect();
         let all = shards.iter().flat_map(|shard| shard.iter());
-        all.filter(|(_, exclusion)| *exclusion == wanted).map(|(name, _)| Arc::clone(name)).collect()
+        all.filter(|(_, exclusion)| *exclusion == wanted)
+            .map(|(name, _)| Arc::clone(name))
+            .collect()
     }
 }
 
@@ -52,10 +59,14 @@ mod tests {
     #[test]
     fn a_backend_is_excluded_until_nothing_speaks_against_it_any_more() {
         let gate = RequestGate::default();
-        let names: Vec<Arc<str>> = (0..2_000).map(|number| format!("web-{number}").into()).collect();
-        for (exclusion, drained) in
-            [(Some(BackendState::Draining), 2_000), (Some(BackendState::Down), 0), (None, 0)]
-        {
+        let names: Vec<Arc<str>> = (0..2_000)
+            .map(|number| format!("web-{number}").into())
+            .collect();
+        for (exclusion, drained) in [
+            (Some(BackendState::Draining), 2_000),
+            (Some(BackendState::Down), 0),
+            (None, 0),
+        ] {
             for name in &names {
                 gate.set(name, exclusion);
             }

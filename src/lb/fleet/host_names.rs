@@ -48,7 +48,11 @@ impl Names {
     /// Returns the fleet's cache.
     #[must_use]
     pub fn new(fleet: &Fleet) -> Self {
-        let empty = || Self { fleet: Arc::downgrade(&fleet.0), known: Arc::default(), ended: Arc::default() };
+        let empty = || Self {
+            fleet: Arc::downgrade(&fleet.0),
+            known: Arc::default(),
+            ended: Arc::default(),
+        };
         fleet.0.names.get_or_init(empty).clone()
     }
 
@@ -76,7 +80,9 @@ impl Names {
             return vec![address];
         }
         let found = self.resolve(text).await;
-        let Some(fleet) = self.fleet() else { return Vec::new() };
+        let Some(fleet) = self.fleet() else {
+            return Vec::new();
+        };
         self.choose(&fleet.look(backend), text, &found)
     }
 
@@ -101,16 +107,25 @@ impl Names {
         let text = view.entry.address.as_ref()?;
         let found = lock(&self.known).lookups.get(text)?.found.clone();
         self.note_failed(&view.name, text, address);
-        let next = *self.choose(view, text, &found).first().filter(|next| **next != address)?;
-        let has_failed =
-            lock(&self.known).failed.get(&view.name).is_some_and(|failed| failed.contains(&next));
+        let next = *self
+            .choose(view, text, &found)
+            .first()
+            .filter(|next| **next != address)?;
+        let has_failed = lock(&self.known)
+            .failed
+            .get(&view.name)
+            .is_some_and(|failed| failed.contains(&next));
         Some((next, has_failed))
     }
 
     /// Puts an address of the name `text` behind the others.
     pub(in crate::lb) fn note_failed(&self, backend: &str, text: &str, address: SocketAddr) {
-        let Known { lookups, failed, .. } = &mut *lock(&self.known);
-        let Some(lookup) = lookups.get(text) else { return };
+        let Known {
+            lookups, failed, ..
+        } = &mut *lock(&self.known);
+        let Some(lookup) = lookups.get(text) else {
+            return;
+        };
         let failed = failed.entry(backend.into()).or_default();
         failed.retain(|other| *other != address && lookup.found.contains(other));
         failed.push(address);
@@ -129,19 +144,34 @@ impl Names {
     fn choose(&self, view: &BackendView, text: &str, found: &[SocketAddr]) -> Vec<SocketAddr> {
         // The fleet has tested a literal address already.
         let is_literal = text.parse::<SocketAddr>().is_ok();
-        let Some(fleet) = self.fleet() else { return Vec::new() };
-        let mut allowed = if is_literal { found.into() } else { fleet.allowed_addresses(&view.name, found) };
+        let Some(fleet) = self.fleet() else {
+            return Vec::new();
+        };
+        let mut allowed = if is_literal {
+            found.into()
+        } else {
+            fleet.allowed_addresses(&view.name, found)
+        };
         let passed = view.health.opinions.iter().map(|opinion| &opinion.health);
         let passed: BTreeSet<_> = passed
             .filter(|health| health.status == HealthStatus::Healthy)
             .filter_map(|health| health.address)
             .collect();
         let Known { chosen, failed, .. } = &mut *lock(&self.known);
-        let turn = |address: &SocketAddr| failed.get(&view.name)?.iter().position(|other| other == address);
+        let turn = |address: &SocketAddr| {
+            failed
+                .get(&view.name)?
+                .iter()
+                .position(|other| other == address)
+        };
         let previous = chosen.get(&view.name).copied();
         // Among equals the previous address stays, so that round-robin DNS causes no reloads.
         allowed.cold_sort_by_key(|address| {
-            (turn(address), !passed.contains(address), Some(*address) != previous)
+            (
+                turn(address),
+                !passed.contains(address),
+                Some(*address) != previous,
+            )
         });
         match allowed.first() {
             Some(first) if Some(*first) != previous => _ = chosen.insert(view.name.clone(), *first),
@@ -161,19 +191,35 @@ impl Names {
             return Some(Vec::new()); // the resolver would turn it into another address
         }
         let lookups = &mut lock(&self.known).lookups;
-        if lookups.get(text).is_none_or(|lookup| lookup.begun.elapsed() >= REFRESH) {
-            let new = || Lookup { found: Vec::new(), begun: clock::monotonic(), has_ended: false };
+        if lookups
+            .get(text)
+            .is_none_or(|lookup| lookup.begun.elapsed() >= REFRESH)
+        {
+            let new = || Lookup {
+                found: Vec::new(),
+                begun: clock::monotonic(),
+                has_ended: false,
+            };
             lookups.entry(text.into()).or_insert_with(new).begun = clock::monotonic();
             tokio::spawn(boxed(self.clone().look_up(text.into())));
         }
-        lookups.get(text).filter(|lookup| lookup.has_ended).map(|lookup| lookup.found.clone())
+        lookups
+            .get(text)
+            .filter(|lookup| lookup.has_ended)
+            .map(|lookup| lookup.found.clone())
     }
 
     async fn look_up(self, text: String) {
-        let found: BTreeSet<_> = tokio::net::lookup_host(&text).await.into_iter().flatten().collect();
+        let found: BTreeSet<_> = tokio::net::lookup_host(&text)
+            .await
+            .into_iter()
+            .flatten()
+            .collect();
         let found = Vec::from_iter(found);
         let lookups = &mut lock(&self.known).lookups;
-        let Some(lookup) = lookups.get_mut(&text) else { return };
+        let Some(lookup) = lookups.get_mut(&text) else {
+            return;
+        };
         if !lookup.has_ended || (!found.is_empty() && found != lookup.found) {
             lookup.found = found;
             lookup.has_ended = true;
@@ -189,7 +235,11 @@ impl Names {
 
     /// Forgets the addresses of the backends that are not listed, and the names that are no longer asked for.
     pub fn retain(&self, is_listed: impl Fn(&str) -> bool) {
-        let Known { lookups, chosen, failed } = &mut *lock(&self.known);
+        let Known {
+            lookups,
+            chosen,
+            failed,
+        } = &mut *lock(&self.known);
         chosen.retain(|backend, _| is_listed(backend));
         failed.retain(|backend, _| is_listed(backend));
         lookups.retain(|_, lookup| lookup.begun.elapsed() < UNUSED);
@@ -203,15 +253,25 @@ mod tests {
     use crate::{Cluster, Config};
 
     fn names(networks: &[&str]) -> (Fleet, Names) {
-        let (cluster, mut rules) = (Cluster::new(Config::default()).unwrap(), FleetRules::default());
-        rules.backend_networks = networks.iter().map(|network| network.parse().unwrap()).collect();
+        let (cluster, mut rules) = (
+            Cluster::new(Config::default()).unwrap(),
+            FleetRules::default(),
+        );
+        rules.backend_networks = networks
+            .iter()
+            .map(|network| network.parse().unwrap())
+            .collect();
         let fleet = Fleet::attach_with(&cluster, rules).unwrap();
         let names = Names::new(&fleet);
         (fleet, names)
     }
 
     fn listed(name: &str, address: &str) -> BackendView {
-        BackendView { name: name.into(), entry: crate::lb::Backend::at(address), ..BackendView::default() }
+        BackendView {
+            name: name.into(),
+            entry: crate::lb::Backend::at(address),
+            ..BackendView::default()
+        }
     }
 
     #[tokio::test]
@@ -229,7 +289,11 @@ mod tests {
     async fn a_name_that_resolves_outside_the_networks_keeps_the_previous_address() {
         let (_fleet, names) = names(&["10.0.0.0/8"]);
         let before = names.of(&listed("a", "10.0.0.1:80"));
-        assert_eq!(names.of_listed("b", "localhost:80").await, [], "it is not checked");
+        assert_eq!(
+            names.of_listed("b", "localhost:80").await,
+            [],
+            "it is not checked"
+        );
         assert_eq!(names.of(&listed("a", "localhost:80")), before);
         assert_eq!(names.of(&listed("b", "localhost:80")), (None, false));
     }
@@ -239,16 +303,28 @@ mod tests {
         let cluster = Cluster::new(Config::default()).unwrap();
         let fleet = Fleet::attach(&cluster).unwrap();
         let [dead, live] = ["127.0.0.1:1", "127.0.0.1:2"].map(|address| address.parse().unwrap());
-        let lookup = Lookup { found: vec![dead, live], begun: clock::monotonic(), has_ended: true };
-        lock(&Names::new(&fleet).known).lookups.insert("localhost:1".into(), lookup);
-        fleet.backends().set("a", crate::lb::Backend::at("localhost:1")).unwrap();
+        let lookup = Lookup {
+            found: vec![dead, live],
+            begun: clock::monotonic(),
+            has_ended: true,
+        };
+        lock(&Names::new(&fleet).known)
+            .lookups
+            .insert("localhost:1".into(), lookup);
+        fleet
+            .backends()
+            .set("a", crate::lb::Backend::at("localhost:1"))
+            .unwrap();
         let pool = fleet.pool("");
         pool.wait_ready(Duration::from_secs(20)).await.unwrap();
         for picked in [(); 10].map(|()| pool.pick().unwrap()) {
             assert_eq!(picked.address(), dead);
             picked.unreachable();
         }
-        assert_eq!((pool.pick().unwrap().address(), fleet.circuits().all().len()), (live, 0));
+        assert_eq!(
+            (pool.pick().unwrap().address(), fleet.circuits().all().len()),
+            (live, 0)
+        );
         for _ in 0..4 {
             pool.pick().unwrap().unreachable();
         }

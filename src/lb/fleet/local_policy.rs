@@ -9,7 +9,9 @@ use super::{Fleet, Inner, state::FleetState};
 use crate::lb::drain::PROGRAM;
 use crate::lb::network;
 use crate::lb::steering::{BackendCounts, Fact, Pools, Steering, Taken};
-use crate::lb::{Backend, BalancerCondition, BalancerStatus, BalancerView, Evidence, PoolMargin, PoolMember};
+use crate::lb::{
+    Backend, BalancerCondition, BalancerStatus, BalancerView, Evidence, PoolMargin, PoolMember,
+};
 use crate::{Error, Options, Value};
 
 /// A node that is cut off for longer misses the waiver, and keeps a pool's last backend until that fails its checks.
@@ -22,8 +24,10 @@ impl Fleet {
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Backend> {
         let all = self.0.look(FleetState::snapshot).rows.into_iter();
-        all.filter_map(|(name, row)| Some((name.to_string(), row.decision.entry.as_deref()?.clone())))
-            .collect()
+        all.filter_map(|(name, row)| {
+            Some((name.to_string(), row.decision.entry.as_deref()?.clone()))
+        })
+        .collect()
     }
 
     /// Declares the pools of the program's own configuration, by name, so that the [floor](crate::lb::FloorRules)
@@ -38,10 +42,21 @@ impl Fleet {
     /// ```
     pub fn set_pools(
         &self,
-        pools: impl IntoIterator<Item = (impl Into<String>, impl IntoIterator<Item = impl Into<String>>)>,
+        pools: impl IntoIterator<
+            Item = (
+                impl Into<String>,
+                impl IntoIterator<Item = impl Into<String>>,
+            ),
+        >,
     ) {
         let pools = pools.into_iter().map(|(pool, names)| {
-            (pool.into(), names.into_iter().map(|name| (name.into(), PoolMember::Unchecked)).collect())
+            (
+                pool.into(),
+                names
+                    .into_iter()
+                    .map(|name| (name.into(), PoolMember::Unchecked))
+                    .collect(),
+            )
         });
         self.0.configure(PROGRAM, pools.collect());
     }
@@ -61,11 +76,16 @@ impl Fleet {
         taken: &[(String, Option<String>)],
         removed: &[(String, Option<String>)],
     ) -> Vec<PoolMargin> {
-        self.0.steering(|steering| steering.margins_of(taken, removed))
+        self.0
+            .steering(|steering| steering.margins_of(taken, removed))
     }
 
     /// The margins of those pools that a balancer of this node has.
-    pub(super) fn margins_at_balancers(&self, taken: &[Taken], removed: &[Taken]) -> Vec<PoolMargin> {
+    pub(super) fn margins_at_balancers(
+        &self,
+        taken: &[Taken],
+        removed: &[Taken],
+    ) -> Vec<PoolMargin> {
         if self.0.local.has_no_balancer {
             return Vec::new();
         }
@@ -82,12 +102,21 @@ impl Fleet {
         }
         let mut lacking = BTreeSet::new();
         self.0.steering(|steering| {
-            let listed = steering.pools.iter().filter(|(_, pool)| pool.unlisted == BackendCounts::default());
-            lacking.extend(listed.map(|(name, _)| name.clone()).filter(|name| !name.is_empty()));
+            let listed = steering
+                .pools
+                .iter()
+                .filter(|(_, pool)| pool.unlisted == BackendCounts::default());
+            lacking.extend(
+                listed
+                    .map(|(name, _)| name.clone())
+                    .filter(|name| !name.is_empty()),
+            );
         });
         for report in self.0.reports().values() {
             // A balancer whose pools are unknown may have any.
-            let Some(pools) = &report.pools else { return BTreeSet::new() };
+            let Some(pools) = &report.pools else {
+                return BTreeSet::new();
+            };
             lacking.retain(|pool| !pools.contains(pool));
         }
         lacking
@@ -97,8 +126,9 @@ impl Fleet {
     #[must_use]
     pub fn balancers(&self) -> BTreeMap<String, BalancerView> {
         let reports = self.0.reports().into_iter();
-        let mut all: BTreeMap<_, _> =
-            reports.map(|(name, report)| (name, Arc::unwrap_or_clone(report))).collect();
+        let mut all: BTreeMap<_, _> = reports
+            .map(|(name, report)| (name, Arc::unwrap_or_clone(report)))
+            .collect();
         if self.0.requests.program.is_counting() {
             all.insert(PROGRAM.into(), self.report_of_program());
         }
@@ -112,9 +142,15 @@ impl Fleet {
 
     pub(super) fn own_status(&self) -> Option<BalancerStatus> {
         if self.is_frozen() {
-            Some(BalancerStatus::new(BalancerCondition::Frozen, "its node is frozen, and ignores the fleet"))
+            Some(BalancerStatus::new(
+                BalancerCondition::Frozen,
+                "its node is frozen, and ignores the fleet",
+            ))
         } else if self.is_observing() {
-            Some(BalancerStatus::new(BalancerCondition::Observing, "its node only observes"))
+            Some(BalancerStatus::new(
+                BalancerCondition::Observing,
+                "its node only observes",
+            ))
         } else {
             None
         }
@@ -137,7 +173,10 @@ impl Fleet {
     pub fn empty_pools(&self) -> Vec<String> {
         self.0.steering(|steering| {
             let pools = steering.pool_sizes().map(|(pool, _)| pool);
-            pools.filter(|pool| steering.in_use(pool).next().is_none()).cloned().collect()
+            pools
+                .filter(|pool| steering.in_use(pool).next().is_none())
+                .cloned()
+                .collect()
         })
     }
 
@@ -155,23 +194,39 @@ impl Fleet {
     pub(crate) fn waive_floor(&self, name: &str) -> Result<(), Error> {
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
         let value = Value::encode(&true)?;
-        let options = Options { ttl: Some(WAIVER_LASTS), urgent: true };
+        let options = Options {
+            ttl: Some(WAIVER_LASTS),
+            urgent: true,
+        };
         let written = driver.write_record(&Steering::WAIVERS, name, value, options);
         written.ok_or(Error::NotRunning)??;
-        self.0.step(|state, now| state.steering.learn(&name.into(), Fact::Waived(true), now));
+        self.0
+            .step(|state, now| state.steering.learn(&name.into(), Fact::Waived(true), now));
         Ok(())
     }
 
     /// Takes the addresses to which a backend's host name has resolved, and returns those that lie in the
     /// [allowed networks](super::FleetRules::backend_networks). If none does, the backend's view says so.
-    pub fn allowed_addresses(&self, name: impl AsRef<str>, resolved: &[SocketAddr]) -> Vec<SocketAddr> {
+    pub fn allowed_addresses(
+        &self,
+        name: impl AsRef<str>,
+        resolved: &[SocketAddr],
+    ) -> Vec<SocketAddr> {
         let networks = &self.0.local.networks;
-        let allowed: Vec<_> =
-            resolved.iter().copied().filter(|at| network::allows(networks, at.ip())).collect();
+        let allowed: Vec<_> = resolved
+            .iter()
+            .copied()
+            .filter(|at| network::allows(networks, at.ip()))
+            .collect();
         if !networks.is_empty() {
             let name = Arc::from(name.as_ref());
-            let outside = if allowed.is_empty() { resolved.first().copied() } else { None };
-            self.0.step(|state, now| state.steering.learn(&name, Fact::Resolved(outside), now));
+            let outside = if allowed.is_empty() {
+                resolved.first().copied()
+            } else {
+                None
+            };
+            self.0
+                .step(|state, now| state.steering.learn(&name, Fact::Resolved(outside), now));
         }
         allowed
     }
@@ -224,7 +279,8 @@ impl Fleet {
     #[doc(hidden)]
     #[must_use]
     pub fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {
-        self.0.steering(|steering| steering.excluded_by_health(pool, servers))
+        self.0
+            .steering(|steering| steering.excluded_by_health(pool, servers))
     }
 }
 

@@ -15,7 +15,10 @@ pub(super) fn note(
         return;
     }
     let mut views = [old, new].map(|row| row.view(name, state.health.judge()));
-    for view in views.iter_mut().filter(|view| view.state == BackendState::Drained) {
+    for view in views
+        .iter_mut()
+        .filter(|view| view.state == BackendState::Drained)
+    {
         view.state = BackendState::Draining; // the progress of a drain has its own lines
     }
     let me = state.me.clone();
@@ -25,7 +28,12 @@ pub(super) fn note(
 
 /// A changed reason makes no line, since it has counts.
 fn log_changes(node: &NodeId, observes: bool, old: &BackendView, view: &BackendView) {
-    let BackendView { state, ref held, ref down_in, .. } = *view;
+    let BackendView {
+        state,
+        ref held,
+        ref down_in,
+        ..
+    } = *view;
     let backend = &view.name;
     let only_observes = observes.then_some(true);
     if state != old.state || *down_in != old.down_in {

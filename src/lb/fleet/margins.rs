@@ -9,7 +9,9 @@ use super::all_records::{BalancerRecords, MemberRecord};
 use super::own_record::BalancerRecord;
 use super::peer_queries::{FLOOR, MARGINS, SERVERS};
 use crate::lb::steering::{BackendCounts, StateInPool, Taken, pools_of};
-use crate::lb::{BackendState, FloorRules, HealthStatus, PoolMargin, PoolServer, backends::EntryWrite};
+use crate::lb::{
+    BackendState, FloorRules, HealthStatus, PoolMargin, PoolServer, backends::EntryWrite,
+};
 use crate::{
     Cluster, DirectFault, Error, NodeId, NodeStatus,
     util::{cold::ColdSort as _, small_map::SmallMap},
@@ -77,7 +79,11 @@ impl FloorAnswers {
         let taken = change.taken.iter().cloned().collect();
         let removed = change.removed.iter().cloned().collect();
         if self.taken != taken || self.removed != removed {
-            *self = Self { taken, removed, by_node: SmallMap::new() };
+            *self = Self {
+                taken,
+                removed,
+                by_node: SmallMap::new(),
+            };
         }
     }
 }
@@ -114,7 +120,14 @@ impl Fleet {
         for margin in &mut all {
             margin.raise_floor(change.floors.for_orders(&margin.pool));
         }
-        (tightest(all.into_iter().map(|margin| with_gains(margin, &gained)).collect()), silent)
+        (
+            tightest(
+                all.into_iter()
+                    .map(|margin| with_gains(margin, &gained))
+                    .collect(),
+            ),
+            silent,
+        )
     }
 
     /// Returns the margins that the nodes' records give. Asks the nodes whose records do not suffice, unless they are in
@@ -130,10 +143,16 @@ impl Fleet {
         let listed = self.listed_pools(change);
         let gained = self.gained(change);
         let mut by_node = SmallMap::new();
-        for (node, record) in records.current().filter(|(node, _)| **node != cluster.node_id()) {
+        for (node, record) in records
+            .current()
+            .filter(|(node, _)| **node != cluster.node_id())
+        {
             if !record.has_balancer {
                 by_node.insert(node.clone(), Vec::new());
-            } else if change.losses().all(|(name, _)| self.is_listed(name) && record.covers(name)) {
+            } else if change
+                .losses()
+                .all(|(name, _)| self.is_listed(name) && record.covers(name))
+            {
                 by_node.insert(node.clone(), record.margins(&listed));
             }
         }
@@ -148,9 +167,13 @@ impl Fleet {
         let earlier = records.waits(|peer| is_asked(peer) && peer.current().is_none());
         let question = (&change.taken, &change.removed);
         let losses: Vec<_> = change.losses().collect();
-        let (of_current, of_earlier) =
-            tokio::join!(self.ask_each(FLOOR, &question, current), self.ask_each(MARGINS, &losses, earlier));
-        answers.by_node.extend(of_current.into_iter().chain(of_earlier));
+        let (of_current, of_earlier) = tokio::join!(
+            self.ask_each(FLOOR, &question, current),
+            self.ask_each(MARGINS, &losses, earlier)
+        );
+        answers
+            .by_node
+            .extend(of_current.into_iter().chain(of_earlier));
         by_node
     }
 
@@ -169,17 +192,26 @@ impl Fleet {
         silent.retain(|node| {
             let member = &records.0[node];
             let may_differ = member.current().is_none_or(|record| record.has_own_servers);
-            !are_listed && may_differ && member.info.reached_through.is_none() && cluster.is_alive(node)
+            !are_listed
+                && may_differ
+                && member.info.reached_through.is_none()
+                && cluster.is_alive(node)
         });
         let own = self.own_servers(selectors);
         // Servers that differ only in their weight are one machine.
-        let servers = answers.into_values().flatten().chain(own).map(|it| PoolServer { weight: None, ..it });
+        let servers = answers
+            .into_values()
+            .flatten()
+            .chain(own)
+            .map(|it| PoolServer { weight: None, ..it });
         (servers.collect(), silent)
     }
 
     /// Whether the search for these selectors' servers takes a question to another node.
     pub(crate) fn must_ask_for_servers(&self, cluster: &Cluster, selectors: &[String]) -> bool {
-        !self.asked_for_servers(cluster, &BalancerRecords::of(cluster, self), selectors).is_empty()
+        !self
+            .asked_for_servers(cluster, &BalancerRecords::of(cluster, self), selectors)
+            .is_empty()
     }
 
     fn asked_for_servers(
@@ -190,14 +222,19 @@ impl Fleet {
     ) -> Vec<(NodeId, Duration)> {
         let are_listed = selectors.iter().all(|selector| self.is_listed(selector));
         let is_needless = |record: &BalancerRecord| {
-            !record.has_balancer || (are_listed && selectors.iter().all(|selector| record.covers(selector)))
+            !record.has_balancer
+                || (are_listed && selectors.iter().all(|selector| record.covers(selector)))
         };
-        records
-            .waits(|peer| peer.info.node_id != cluster.node_id() && !peer.current().is_some_and(is_needless))
+        records.waits(|peer| {
+            peer.info.node_id != cluster.node_id() && !peer.current().is_some_and(is_needless)
+        })
     }
 
     fn is_listed(&self, name: &str) -> bool {
-        self.0.backends.get(name).is_some_and(|entry| entry.address.is_some())
+        self.0
+            .backends
+            .get(name)
+            .is_some_and(|entry| entry.address.is_some())
     }
 
     /// Reads the list and the orders at this node, which has those that were just given.
@@ -205,18 +242,25 @@ impl Fleet {
         let mut losses = BTreeSet::new();
         for (name, only) in change.losses() {
             let entry = self.0.backends.get(name).unwrap_or_default();
-            let pools = pools_of(&entry).filter(|pool| only.as_ref().is_none_or(|only| only == pool));
+            let pools =
+                pools_of(&entry).filter(|pool| only.as_ref().is_none_or(|only| only == pool));
             losses.extend(pools.map(|pool| (pool.to_owned(), name.clone())));
         }
-        let mut listed: ListedPools =
-            losses.iter().map(|(pool, _)| (pool.clone(), BTreeMap::new())).collect();
+        let mut listed: ListedPools = losses
+            .iter()
+            .map(|(pool, _)| (pool.clone(), BTreeMap::new()))
+            .collect();
         self.0.look(|fleet| {
             // Without an address, no balancer has the backend.
-            for (name, listing) in
-                fleet.list.listings().filter(|(_, listing)| listing.entry.address.is_some())
+            for (name, listing) in fleet
+                .list
+                .listings()
+                .filter(|(_, listing)| listing.entry.address.is_some())
             {
                 for pool in pools_of(&listing.entry) {
-                    let Some(members) = listed.get_mut(pool) else { continue };
+                    let Some(members) = listed.get_mut(pool) else {
+                        continue;
+                    };
                     let row = fleet.row(name);
                     let state = if listing.is_off() || row.drain.is_some() {
                         StateInPool::Ordered
@@ -225,8 +269,8 @@ impl Fleet {
                     } else {
                         StateInPool::Working
                     };
-                    let is_taken =
-                        state != StateInPool::Ordered && losses.contains(&(pool.into(), name.into()));
+                    let is_taken = state != StateInPool::Ordered
+                        && losses.contains(&(pool.into(), name.into()));
                     members.insert(name.into(), (state, is_taken));
                 }
             }
@@ -236,7 +280,11 @@ impl Fleet {
 
     /// The number of backends that each pool gains and that work at once. Where somebody checks, a new one must pass first.
     fn gained<'a>(&self, change: &'a PoolChange) -> SmallMap<&'a str, usize> {
-        let removed: BTreeSet<_> = change.removed.iter().map(|(name, pool)| (name, pool.as_ref())).collect();
+        let removed: BTreeSet<_> = change
+            .removed
+            .iter()
+            .map(|(name, pool)| (name, pool.as_ref()))
+            .collect();
         let mut gained = SmallMap::new();
         for (name, pool) in &change.added {
             let view = self.look(name);
@@ -256,14 +304,20 @@ impl Fleet {
 
 impl BalancerRecord {
     fn margins(&self, listed: &ListedPools) -> Vec<PoolMargin> {
-        let Some(exceptions) = &self.exceptions else { return Vec::new() };
+        let Some(exceptions) = &self.exceptions else {
+            return Vec::new();
+        };
         let mut margins = Vec::new();
-        for (pool, members) in listed.iter().filter(|(pool, _)| !self.lacks.contains(*pool)) {
+        for (pool, members) in listed
+            .iter()
+            .filter(|(pool, _)| !self.lacks.contains(*pool))
+        {
             let idle = exceptions.idle.get(pool);
             let mut all = exceptions.unlisted.get(pool).copied().unwrap_or_default();
             let mut taken = BackendCounts::default();
             for (name, (state, is_taken)) in members {
-                let is_idle = *state == StateInPool::Working && idle.is_some_and(|idle| idle.contains(name));
+                let is_idle =
+                    *state == StateInPool::Working && idle.is_some_and(|idle| idle.contains(name));
                 let state = if is_idle { StateInPool::Idle } else { *state };
                 all.count(state, 1);
                 if *is_taken {
@@ -281,12 +335,23 @@ impl BalancerRecord {
 impl BalancerRecords {
     /// The time that each of some nodes gets for its answer.
     fn waits(&self, is_asked: impl Fn(&MemberRecord) -> bool) -> Vec<(NodeId, Duration)> {
-        let longest = self.live().filter_map(|peer| peer.info.rtt).max().unwrap_or_default();
+        let longest = self
+            .live()
+            .filter_map(|peer| peer.info.rtt)
+            .max()
+            .unwrap_or_default();
         let wait = |MemberRecord { info, .. }: &MemberRecord| {
-            let base = if info.status == NodeStatus::Alive { ALIVE_WITHIN } else { SUSPECT_WITHIN };
+            let base = if info.status == NodeStatus::Alive {
+                ALIVE_WITHIN
+            } else {
+                SUSPECT_WITHIN
+            };
             (info.node_id.clone(), base + longest * ROUND_TRIPS)
         };
-        self.live().filter(|peer| is_asked(peer)).map(wait).collect()
+        self.live()
+            .filter(|peer| is_asked(peer))
+            .map(wait)
+            .collect()
     }
 }
 
@@ -300,7 +365,10 @@ fn answered<A>(
         match result {
             Ok(answer) => _ = answers.insert(node, answer),
             // The node has no fleet, or is of a release without floors.
-            Err(Error::Direct { fault: DirectFault::NoHandler, .. }) => {}
+            Err(Error::Direct {
+                fault: DirectFault::NoHandler,
+                ..
+            }) => {}
             Err(_) => _ = silent.insert(node),
         }
     }
@@ -317,7 +385,17 @@ fn with_gains(mut margin: PoolMargin, gained: &SmallMap<&str, usize>) -> PoolMar
 }
 
 fn tightest(mut all: Vec<PoolMargin>) -> Vec<PoolMargin> {
-    all.cold_sort_by_key(|it| (it.crosses_floor, it.is_last, it.floor, std::cmp::Reverse(it.remaining)));
-    let by_pool: SmallMap<_, _> = all.into_iter().map(|margin| (margin.pool.clone(), margin)).collect();
+    all.cold_sort_by_key(|it| {
+        (
+            it.crosses_floor,
+            it.is_last,
+            it.floor,
+            std::cmp::Reverse(it.remaining),
+        )
+    });
+    let by_pool: SmallMap<_, _> = all
+        .into_iter()
+        .map(|margin| (margin.pool.clone(), margin))
+        .collect();
     by_pool.into_values().collect()
 }

@@ -23,7 +23,12 @@ pub(super) struct MemoryFile {
 pub(super) fn read(path: &Path) -> Result<Option<Memory>, Error> {
     match files::read(path).and_then(|bytes| Memory::decode(&bytes).map_err(io::Error::other)) {
         Ok(memory) => Ok(Some(memory)),
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+            ) =>
+        {
             Ok(None)
         }
         Err(error) => {
@@ -41,11 +46,20 @@ async fn keep_saving(
 ) {
     let mut has_failed = false;
     loop {
-        let changed =
-            async { revisions.wait_for(|revision| *revision != saved).await.map(|revision| *revision) };
-        let next =
-            if has_failed { timeout(RETRY, changed).await.unwrap_or(Ok(saved)) } else { changed.await };
-        let (Ok(next), Some(file)) = (next, file.upgrade()) else { return };
+        let changed = async {
+            revisions
+                .wait_for(|revision| *revision != saved)
+                .await
+                .map(|revision| *revision)
+        };
+        let next = if has_failed {
+            timeout(RETRY, changed).await.unwrap_or(Ok(saved))
+        } else {
+            changed.await
+        };
+        let (Ok(next), Some(file)) = (next, file.upgrade()) else {
+            return;
+        };
         saved = next;
         let fault = Threads::unblock(move || file.save().err()).await.flatten();
         if let Some(error) = &fault
@@ -70,17 +84,27 @@ impl MemoryFile {
         let revisions = host.look(|fleet| fleet.revisions.subscribe());
         // A restored memory has the revision 0.
         let saved = path.exists().then_some(0);
-        let file = Arc::new(Self { path, host: Arc::clone(host), saved: Mutex::default() });
+        let file = Arc::new(Self {
+            path,
+            host: Arc::clone(host),
+            saved: Mutex::default(),
+        });
         let saving = keep_saving(Arc::downgrade(&file), revisions, saved);
-        threads.run_task(Box::pin(saving)).map_err(|source| Error::NoThread { source })?;
+        threads
+            .run_task(Box::pin(saving))
+            .map_err(|source| Error::NoThread { source })?;
         Ok(file)
     }
 
     /// Writes the memory if it has changed, or removes the file if there is nothing to remember.
     pub(super) fn save(&self) -> Result<(), Error> {
         let mut saved = lock(&self.saved);
-        let (revision, memory) =
-            self.host.look(|fleet| (fleet.state.steering.revision(), fleet.state.steering.memory()));
+        let (revision, memory) = self.host.look(|fleet| {
+            (
+                fleet.state.steering.revision(),
+                fleet.state.steering.memory(),
+            )
+        });
         if revision.is_some() && revision == *saved {
             return Ok(());
         }
@@ -91,7 +115,12 @@ impl MemoryFile {
         };
         *saved = if written.is_ok() { revision } else { None };
         written.map_err(|error| {
-            Error::file("write", &self.path, error, "check the directory's rights and free space")
+            Error::file(
+                "write",
+                &self.path,
+                error,
+                "check the directory's rights and free space",
+            )
         })
     }
 

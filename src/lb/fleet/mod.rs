@@ -15,7 +15,10 @@ mod all_records;
 mod balancer;
 mod custom_rule;
 mod gate;
-#[cfg_attr(not(feature = "agent"), allow(unreachable_pub, reason = "only the agent is outside the crate"))]
+#[cfg_attr(
+    not(feature = "agent"),
+    allow(unreachable_pub, reason = "only the agent is outside the crate")
+)]
 mod host_names;
 mod local_policy;
 mod log;
@@ -66,7 +69,9 @@ pub use self::{
     requests::Open,
     view::{BackendState, BackendView},
 };
-use self::{memory_file::MemoryFile, pools::HostResolver, recount::OnDemand, running::CustomVerdicts};
+use self::{
+    memory_file::MemoryFile, pools::HostResolver, recount::OnDemand, running::CustomVerdicts,
+};
 use self::{
     state::{FleetSnapshot, FleetState},
     view::FleetRow,
@@ -75,9 +80,9 @@ use super::live_nodes::{ABSENCE, Moment, has_tables};
 use super::steering::{Steering, SteeringRules};
 use super::table::{AttachedTable, Attachment, Feed, TableHost, TableSubscribers};
 use super::{
-    Backends, BalancerView, Change, ChangeStream, CircuitBreakers, CircuitRule, DrainRules, DrainView,
-    Drains, FloorRules, HealthRule, HealthRules, HealthTable, IpNetwork, backends, circuit, drain, health,
-    validate,
+    Backends, BalancerView, Change, ChangeStream, CircuitBreakers, CircuitRule, DrainRules,
+    DrainView, Drains, FloorRules, HealthRule, HealthRules, HealthTable, IpNetwork, backends,
+    circuit, drain, health, validate,
 };
 use crate::driver::{ANY_RECORD, Driver, Threads, Transition};
 use crate::{Cluster, Error, Subscription, map::link::FeedThread, util::sync::lock};
@@ -197,7 +202,10 @@ impl Default for FleetRules {
 pub struct Fleet(Arc<Inner>);
 
 struct Inner {
-    #[cfg_attr(not(unix), expect(dead_code, reason = "a hand-over needs a Unix socket"))]
+    #[cfg_attr(
+        not(unix),
+        expect(dead_code, reason = "a hand-over needs a Unix socket")
+    )]
     threads: Arc<Threads>,
     health: HealthTable,
     circuits: CircuitBreakers,
@@ -231,7 +239,9 @@ impl Drop for Inner {
 
 impl fmt::Debug for Fleet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Fleet").field("backends", &self.names().len()).finish()
+        f.debug_struct("Fleet")
+            .field("backends", &self.names().len())
+            .finish()
     }
 }
 
@@ -317,12 +327,18 @@ impl Fleet {
     /// The names of [all](Self::all) backends, without the cost of their views.
     #[must_use]
     pub fn names(&self) -> BTreeSet<String> {
-        self.0.rows(self.0.look(FleetState::snapshot)).into_keys().collect()
+        self.0
+            .rows(self.0.look(FleetState::snapshot))
+            .into_keys()
+            .collect()
     }
 
     /// Calls `callback` with every change of a backend's view, in order, on a dedicated thread. From this call on, drains
     /// [wait for the program](Self#drains).
-    pub fn on_change(&self, callback: impl Fn(&Change<BackendView>) + Send + Sync + 'static) -> Subscription {
+    pub fn on_change(
+        &self,
+        callback: impl Fn(&Change<BackendView>) + Send + Sync + 'static,
+    ) -> Subscription {
         self.0.note_steering();
         let _kept = self.look_at_changes(); // keeps the baseline up to date meanwhile
         self.0.subscribers.subscribe(Box::new(callback))
@@ -345,7 +361,9 @@ impl Fleet {
 impl Fleet {
     pub(crate) fn look(&self, name: impl AsRef<str>) -> BackendView {
         let name = name.as_ref();
-        self.0.look(|state| state.row(name)).view(name, self.0.health.judge())
+        self.0
+            .look(|state| state.row(name))
+            .view(name, self.0.health.judge())
     }
 
     pub(crate) fn look_at_all(&self) -> BTreeMap<String, BackendView> {
@@ -403,11 +421,15 @@ impl Inner {
         let host = Arc::new(TableHost::new(driver, running));
 
         let mut feed = Feed::new(&host);
-        let health = AttachedTable::attach_in(driver, host.clone(), &mut feed, health::check_record)?;
-        let circuits = AttachedTable::attach_in(driver, host.clone(), &mut feed, circuit::check_record)?;
-        let drains = AttachedTable::attach_in(driver, host.clone(), &mut feed, drain::check_record)?;
+        let health =
+            AttachedTable::attach_in(driver, host.clone(), &mut feed, health::check_record)?;
+        let circuits =
+            AttachedTable::attach_in(driver, host.clone(), &mut feed, circuit::check_record)?;
+        let drains =
+            AttachedTable::attach_in(driver, host.clone(), &mut feed, drain::check_record)?;
         let waivers = feed.attach(driver, const { &[Steering::WAIVERS] }, ABSENCE, ANY_RECORD)?;
-        let list = AttachedTable::attach_in(driver, host.clone(), &mut feed, backends::check_record)?;
+        let list =
+            AttachedTable::attach_in(driver, host.clone(), &mut feed, backends::check_record)?;
         feed.start(FeedThread::Shared)?;
         if has_custom_rule {
             CustomVerdicts::start(driver, &host)?;
@@ -457,7 +479,8 @@ impl Inner {
 
     /// Passes a local input, as one step.
     fn step<R>(&self, input: impl FnOnce(&mut FleetState, Moment) -> R) -> R {
-        self.host.act(|fleet, now, lines| fleet.step(now, lines, |state, _| input(state, now)))
+        self.host
+            .act(|fleet, now, lines| fleet.step(now, lines, |state, _| input(state, now)))
     }
 
     fn change_locals<R>(&self, change: impl FnOnce(&mut drain::Locals) -> R) -> R {
@@ -468,14 +491,25 @@ impl Inner {
     }
 
     /// The rows of all backends that a table, the program or a balancer has.
-    fn rows(&self, FleetSnapshot { rows, reports }: FleetSnapshot) -> BTreeMap<String, Arc<FleetRow>> {
+    fn rows(
+        &self,
+        FleetSnapshot { rows, reports }: FleetSnapshot,
+    ) -> BTreeMap<String, Arc<FleetRow>> {
         let known = rows.iter().filter(|(_, row)| row.is_known());
-        let mut all: BTreeMap<_, _> = known.map(|(name, row)| (name.to_string(), Arc::clone(row))).collect();
+        let mut all: BTreeMap<_, _> = known
+            .map(|(name, row)| (name.to_string(), Arc::clone(row)))
+            .collect();
         let counted = self.requests.program.all();
         let nothing = Arc::default();
-        for name in counted.keys().chain(reports.iter().flat_map(|report| report.carried.keys())) {
+        for name in counted
+            .keys()
+            .chain(reports.iter().flat_map(|report| report.carried.keys()))
+        {
             if !all.contains_key(name) {
-                all.insert(name.clone(), Arc::clone(rows.get(name.as_str()).unwrap_or(&nothing)));
+                all.insert(
+                    name.clone(),
+                    Arc::clone(rows.get(name.as_str()).unwrap_or(&nothing)),
+                );
             }
         }
         all
@@ -483,7 +517,8 @@ impl Inner {
 
     fn views(&self, snapshot: FleetSnapshot) -> BTreeMap<String, BackendView> {
         let rows = self.rows(snapshot).into_iter();
-        rows.map(|(name, row)| (name.clone(), row.view(&name, self.health.judge()))).collect()
+        rows.map(|(name, row)| (name.clone(), row.view(&name, self.health.judge())))
+            .collect()
     }
 
     /// Notes that the program may steer by the views of all backends.
@@ -502,7 +537,9 @@ impl Inner {
             |drain: &DrainView| drain.orders.iter().all(|order| order.given_through != *me);
         if view.state == BackendState::Ready {
             program.note_seen(&view.name);
-        } else if view.drain.as_ref().is_some_and(is_ordered_elsewhere) && program.may_use(&view.name) {
+        } else if view.drain.as_ref().is_some_and(is_ordered_elsewhere)
+            && program.may_use(&view.name)
+        {
             self.drains.note_interest(&view.name);
         }
     }

@@ -87,7 +87,11 @@ impl Exceptions {
                     found.special.insert(name.to_string());
                 }
                 if pool_entry.is_listed && pool_entry.state != StateInPool::Working {
-                    found.idle.entry(pool_entry.pool.clone()).or_default().insert(name.to_string());
+                    found
+                        .idle
+                        .entry(pool_entry.pool.clone())
+                        .or_default()
+                        .insert(name.to_string());
                 }
             }
         }
@@ -112,14 +116,22 @@ impl BalancerRecord {
 
     /// Whether the record says all that the node knows of a listed backend.
     pub(super) fn covers(&self, name: &str) -> bool {
-        !self.has_balancer || self.exceptions.as_ref().is_some_and(|it| !it.special.contains(name))
+        !self.has_balancer
+            || self
+                .exceptions
+                .as_ref()
+                .is_some_and(|it| !it.special.contains(name))
     }
 }
 
 impl Fleet {
     /// Waits until the fleet has taken a step since the last call.
     pub(crate) async fn next_step(&self) {
-        self.0.host.look(|fleet| std::sync::Arc::clone(&fleet.stepped)).notified().await;
+        self.0
+            .host
+            .look(|fleet| std::sync::Arc::clone(&fleet.stepped))
+            .notified()
+            .await;
     }
 
     /// Writes this node's record, unless it is up to date. A failed write is repeated with the next call.
@@ -128,7 +140,10 @@ impl Fleet {
         let of = BuiltIn::Balancers.state_type();
         let mut own = self.record(cluster);
         let stored = cluster.get(&of, KEY);
-        if !has_tables(&cluster.local_node().tags) && own.balancers.is_empty() && own.save_fault.is_none() {
+        if !has_tables(&cluster.local_node().tags)
+            && own.balancers.is_empty()
+            && own.save_fault.is_none()
+        {
             if stored.is_some() {
                 let _ = cluster.remove(&of, KEY);
             }
@@ -142,20 +157,29 @@ impl Fleet {
         let remembered = cluster.driver().dead_node_reclaim();
         let refresh = remembered.clamp(REFRESH_MIN, REFRESH_MAX);
         let is_fresh = |record: &SyncableState| {
-            clock::wall_now().duration_since(record.timestamp).is_ok_and(|age| age < refresh)
+            clock::wall_now()
+                .duration_since(record.timestamp)
+                .is_ok_and(|age| age < refresh)
         };
-        let stored =
-            stored.filter(is_fresh).and_then(|record| record.value.decode_compact::<BalancerRecord>().ok());
+        let stored = stored
+            .filter(is_fresh)
+            .and_then(|record| record.value.decode_compact::<BalancerRecord>().ok());
         if stored.as_ref() != Some(&own) {
-            let options = Options { ttl: Some(remembered.saturating_add(2 * refresh)), urgent: false };
+            let options = Options {
+                ttl: Some(remembered.saturating_add(2 * refresh)),
+                urgent: false,
+            };
             let _ = cluster.broadcast_with(&of, KEY, &own, options);
         }
     }
 
     pub(super) fn record(&self, cluster: &Cluster) -> BalancerRecord {
         let NodeInfo { epoch, tags, .. } = cluster.local_node();
-        let mut own =
-            BalancerRecord { epoch, save_fault: cluster.driver().save_fault(), ..BalancerRecord::default() };
+        let mut own = BalancerRecord {
+            epoch,
+            save_fault: cluster.driver().save_fault(),
+            ..BalancerRecord::default()
+        };
         own.has_balancer = !self.has_no_balancer() && has_tables(&tags);
         if !own.has_balancer {
             return own;
@@ -166,12 +190,16 @@ impl Fleet {
         self.add_balancers(&mut own);
         self.0.steering(|steering| {
             own.exceptions = Exceptions::of(steering);
-            own.has_own_servers =
-                steering.pools.values().any(|pool| pool.unlisted != BackendCounts::default());
+            own.has_own_servers = steering
+                .pools
+                .values()
+                .any(|pool| pool.unlisted != BackendCounts::default());
         });
         let mut unused = Vec::from_iter(self.unused());
         unused.cold_sort_by_key(|(_, unused)| unused.cause);
-        own.omits_failing = unused.get(UNUSED_MAX).is_some_and(|(_, it)| it.cause == UnusedCause::Failing);
+        own.omits_failing = unused
+            .get(UNUSED_MAX)
+            .is_some_and(|(_, it)| it.cause == UnusedCause::Failing);
         own.unused = unused.into_iter().take(UNUSED_MAX).collect_map();
         own.kept = self.kept(&own);
         own
@@ -181,14 +209,20 @@ impl Fleet {
         let mut pools = Some(BTreeSet::new());
         for (name, report) in self.0.reports() {
             let fault = report.fault.clone().or_else(|| self.own_status());
-            own.balancers.insert(name, fault.unwrap_or_else(|| report.status()));
-            pools = pools.zip(report.pools.as_ref()).map(|(all, more)| &all | more);
+            own.balancers
+                .insert(name, fault.unwrap_or_else(|| report.status()));
+            pools = pools
+                .zip(report.pools.as_ref())
+                .map(|(all, more)| &all | more);
         }
         if own.balancers.is_empty() {
             return;
         }
         own.pools = pools.filter(|pools| pools.len() <= POOLS_MAX);
-        let empty = self.empty_pools().into_iter().filter(|pool| !own.lacks.contains(pool));
+        let empty = self
+            .empty_pools()
+            .into_iter()
+            .filter(|pool| !own.lacks.contains(pool));
         own.empty = empty.take(POOLS_MAX).collect();
     }
 
@@ -196,7 +230,12 @@ impl Fleet {
     pub(super) fn unused(&self) -> BTreeMap<String, Unused> {
         let program = &self.0.requests.program;
         let mut all = Vec::new();
-        for (name, reasons) in self.0.reports().values().flat_map(|view| view.unused.clone()) {
+        for (name, reasons) in self
+            .0
+            .reports()
+            .values()
+            .flat_map(|view| view.unused.clone())
+        {
             if let Some(unused) = reasons.into_iter().min_by_key(|unused| unused.cause) {
                 all.push((name, unused));
             }
@@ -217,8 +256,13 @@ impl Fleet {
     }
 
     fn kept(&self, own: &BalancerRecord) -> BTreeSet<String> {
-        let idle = own.exceptions.iter().flat_map(|exceptions| &exceptions.idle);
-        let names = idle.filter(|(pool, _)| !own.lacks.contains(*pool)).flat_map(|(_, names)| names);
+        let idle = own
+            .exceptions
+            .iter()
+            .flat_map(|exceptions| &exceptions.idle);
+        let names = idle
+            .filter(|(pool, _)| !own.lacks.contains(*pool))
+            .flat_map(|(_, names)| names);
         let kept = names.filter(|name| !own.unused.contains_key(*name) && self.is_kept(name));
         kept.take(UNUSED_MAX).cloned().collect()
     }
@@ -226,6 +270,9 @@ impl Fleet {
     /// Whether the floor keeps a backend in use although it fails.
     fn is_kept(&self, name: &str) -> bool {
         let row = self.0.look(|state| state.row(name));
-        row.decision.hold.as_ref().is_some_and(|hold| hold.cause == HoldCause::Health)
+        row.decision
+            .hold
+            .as_ref()
+            .is_some_and(|hold| hold.cause == HoldCause::Health)
     }
 }

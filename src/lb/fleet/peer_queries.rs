@@ -8,7 +8,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::task::JoinSet;
 
 use super::{Fleet, Inner, recount::COUNTS_WITHIN};
-use crate::lb::{BalancerView, PoolServer, external::UnusedCause, live_nodes::has_tables, steering::Taken};
+use crate::lb::{
+    BalancerView, PoolServer, external::UnusedCause, live_nodes::has_tables, steering::Taken,
+};
 use crate::{
     Cluster, DirectFault, Error, NodeId, NodeStatus, Status,
     driver::{Threads, Work},
@@ -28,8 +30,13 @@ const SERVERS_MAX: usize = 2_000;
 
 /// Encodes the reports as one message, without their details if it is too long. A [`Value`](crate::Value) would hold only a few
 /// thousand backends.
-fn encode_load(mut balancers: BTreeMap<String, BalancerView>) -> Result<Vec<u8>, rmp_serde::encode::Error> {
-    for view in balancers.values_mut().filter(|view| view.servers.len() > SERVERS_MAX) {
+fn encode_load(
+    mut balancers: BTreeMap<String, BalancerView>,
+) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+    for view in balancers
+        .values_mut()
+        .filter(|view| view.servers.len() > SERVERS_MAX)
+    {
         view.servers.clear();
     }
     let whole = rmp_serde::to_vec_named(&balancers)?;
@@ -39,41 +46,67 @@ fn encode_load(mut balancers: BTreeMap<String, BalancerView>) -> Result<Vec<u8>,
     for view in balancers.values_mut() {
         view.members.clear();
         view.servers.clear();
-        view.unused.retain(|_, all| all.iter().any(|unused| unused.cause == UnusedCause::Pending));
+        view.unused.retain(|_, all| {
+            all.iter()
+                .any(|unused| unused.cause == UnusedCause::Pending)
+        });
     }
     rmp_serde::to_vec_named(&balancers)
 }
 
 fn decode<A: DeserializeOwned>(answer: &[u8]) -> Result<A, Error> {
-    decoder::from_slice(answer).map_err(|source| Error::Decode { source: source.into() })
+    decoder::from_slice(answer).map_err(|source| Error::Decode {
+        source: source.into(),
+    })
 }
 
 impl Inner {
     /// Registers the handlers for other nodes' queries.
     pub(super) fn answer_queries(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
         self.answer_load(cluster)?;
-        self.answer(cluster, MARGINS, |fleet, taken: Vec<Taken>| fleet.margins_at_balancers(&taken, &[]))?;
-        self.answer(cluster, FLOOR, |fleet, (taken, removed): (Vec<Taken>, Vec<Taken>)| {
-            fleet.margins_at_balancers(&taken, &removed)
+        self.answer(cluster, MARGINS, |fleet, taken: Vec<Taken>| {
+            fleet.margins_at_balancers(&taken, &[])
         })?;
-        self.answer(cluster, SERVERS, |fleet, selectors: Vec<String>| fleet.own_servers(&selectors))
+        self.answer(
+            cluster,
+            FLOOR,
+            |fleet, (taken, removed): (Vec<Taken>, Vec<Taken>)| {
+                fleet.margins_at_balancers(&taken, &removed)
+            },
+        )?;
+        self.answer(cluster, SERVERS, |fleet, selectors: Vec<String>| {
+            fleet.own_servers(&selectors)
+        })
     }
 
     fn answer_load(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
         let fleet = Arc::downgrade(self);
         let handler = move |_, _| -> Work {
-            let counting = fleet.upgrade().and_then(|fleet| fleet.driver().zip(fleet.on_demand.ask()));
+            let counting = fleet
+                .upgrade()
+                .and_then(|fleet| fleet.driver().zip(fleet.on_demand.ask()));
             let fleet = fleet.clone();
             Box::pin(async move {
                 if let Some((driver, counted)) = counting {
                     let _ = driver.within(COUNTS_WITHIN, counted).await; // a late balancer has its last report
                 }
-                let encode =
-                    move || encode_load(fleet.upgrade().map(|it| Fleet(it).balancers()).unwrap_or_default());
-                Ok(Threads::unblock(encode).await.ok_or("the node is stopping")??.into())
+                let encode = move || {
+                    encode_load(
+                        fleet
+                            .upgrade()
+                            .map(|it| Fleet(it).balancers())
+                            .unwrap_or_default(),
+                    )
+                };
+                Ok(Threads::unblock(encode)
+                    .await
+                    .ok_or("the node is stopping")??
+                    .into())
             })
         };
-        let subscription = cluster.driver().handle_own_channel(LOAD, Box::new(handler))?;
+        let subscription = cluster
+            .driver()
+            .handle_own_channel(LOAD, Box::new(handler))?;
         lock(&self.subscriptions).push(subscription);
         Ok(())
     }
@@ -86,11 +119,15 @@ impl Inner {
     ) -> Result<(), Error> {
         let fleet = Arc::downgrade(self);
         let handler = move |_, query: Bytes| -> Work {
-            let answered =
-                decode(&query).map(|query| fleet.upgrade().map(|fleet| answer(Fleet(fleet), query)));
-            Box::pin(async move { Ok(rmp_serde::to_vec_named(&answered?.unwrap_or_default())?.into()) })
+            let answered = decode(&query)
+                .map(|query| fleet.upgrade().map(|fleet| answer(Fleet(fleet), query)));
+            Box::pin(
+                async move { Ok(rmp_serde::to_vec_named(&answered?.unwrap_or_default())?.into()) },
+            )
         };
-        let subscription = cluster.driver().handle_own_channel(channel, Box::new(handler))?;
+        let subscription = cluster
+            .driver()
+            .handle_own_channel(channel, Box::new(handler))?;
         lock(&self.subscriptions).push(subscription);
         Ok(())
     }
@@ -121,9 +158,16 @@ impl Fleet {
     ) -> Result<BTreeMap<NodeId, Result<BTreeMap<String, BalancerView>, Error>>, Error> {
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
         let mut nodes = driver.presences(has_tables).ok_or(Error::NotRunning)?;
-        nodes.retain(|(_, presence, _)| !matches!(presence.status, NodeStatus::Dead | NodeStatus::Left));
-        let answers =
-            self.ask_each(LOAD, &(), nodes.into_iter().map(|(node, ..)| (node, limit)).collect()).await;
+        nodes.retain(|(_, presence, _)| {
+            !matches!(presence.status, NodeStatus::Dead | NodeStatus::Left)
+        });
+        let answers = self
+            .ask_each(
+                LOAD,
+                &(),
+                nodes.into_iter().map(|(node, ..)| (node, limit)).collect(),
+            )
+            .await;
         if answers.is_empty() && driver.status() != Status::Running {
             Err(Error::NotRunning)
         } else {
@@ -143,9 +187,14 @@ impl Fleet {
         question: &impl Serialize,
         nodes: Vec<(NodeId, Duration)>,
     ) -> BTreeMap<NodeId, Result<A, Error>> {
-        let Some(longest) = nodes.iter().map(|(_, limit)| *limit).max() else { return BTreeMap::new() };
-        let Some(driver) = self.0.driver() else { return BTreeMap::new() };
-        let question = Bytes::from(rmp_serde::to_vec_named(question).expect("names can be encoded"));
+        let Some(longest) = nodes.iter().map(|(_, limit)| *limit).max() else {
+            return BTreeMap::new();
+        };
+        let Some(driver) = self.0.driver() else {
+            return BTreeMap::new();
+        };
+        let question =
+            Bytes::from(rmp_serde::to_vec_named(question).expect("names can be encoded"));
         let asked = Arc::clone(&driver);
         let asking = async move {
             let mut asking = JoinSet::new();
@@ -157,7 +206,11 @@ impl Fleet {
                         // Every order would otherwise wait the whole limit for an answer that cannot come.
                         Some(reason) => {
                             let fault = DirectFault::Unreachable { reason };
-                            Err(Error::Direct { node_id: node.clone(), channel: channel.into(), fault })
+                            Err(Error::Direct {
+                                node_id: node.clone(),
+                                channel: channel.into(),
+                                fault,
+                            })
                         }
                         None => driver.request(&node, channel, question, limit).await,
                     };
@@ -167,7 +220,12 @@ impl Fleet {
             asking.join_all().await.into_iter().collect()
         };
         // Each request has its own limit; this one is a backstop.
-        driver.within(longest.saturating_add(GRACE), asking).await.ok().flatten().unwrap_or_default()
+        driver
+            .within(longest.saturating_add(GRACE), asking)
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_default()
     }
 }
 
@@ -177,7 +235,8 @@ mod tests {
 
     #[test]
     fn a_deeply_nested_answer_is_refused() {
-        let nested = |depth| decode::<serde::de::IgnoredAny>(&[vec![0x91; depth], vec![0xc0]].concat());
+        let nested =
+            |depth| decode::<serde::de::IgnoredAny>(&[vec![0x91; depth], vec![0xc0]].concat());
         assert!(nested(31).is_ok() && nested(33).is_err() && nested(500_000).is_err());
     }
 }

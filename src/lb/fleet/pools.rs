@@ -52,12 +52,22 @@ impl Fleet {
     }
 
     /// Sets or withdraws the result of one pool's check of a backend.
-    pub(in crate::lb) fn note_pool_check(&self, pool: &str, name: &Arc<str>, found: Option<&Health>) {
-        self.0.step(|state, now| state.steering.learn(name, Fact::of_pool_check(pool, found), now));
+    pub(in crate::lb) fn note_pool_check(
+        &self,
+        pool: &str,
+        name: &Arc<str>,
+        found: Option<&Health>,
+    ) {
+        self.0.step(|state, now| {
+            state
+                .steering
+                .learn(name, Fact::of_pool_check(pool, found), now)
+        });
     }
 
     pub(in crate::lb) fn passes_other_pool(&self, pool: &str, name: &str) -> bool {
-        self.0.steering(|steering| steering.passes_other_pool(pool, name))
+        self.0
+            .steering(|steering| steering.passes_other_pool(pool, name))
     }
 
     /// Turns to another address of the backend's host name. Once all have failed, the failure counts for its circuit.
@@ -77,11 +87,19 @@ impl Fleet {
     /// Starts the resolver unless it runs: on the node's runtime, or else on the caller's.
     pub(in crate::lb) fn keep_resolving(&self) {
         let mut resolver = lock(&self.0.resolver);
-        if resolver.task.as_ref().is_some_and(|task| !task.is_finished()) {
+        if resolver
+            .task
+            .as_ref()
+            .is_some_and(|task| !task.is_finished())
+        {
             return;
         }
         // A task that has finished has lost the node's runtime.
-        let of_node = if resolver.task.is_none() { resolver.runtime.clone() } else { None };
+        let of_node = if resolver.task.is_none() {
+            resolver.runtime.clone()
+        } else {
+            None
+        };
         if let Some(runtime) = of_node.or_else(|| Handle::try_current().ok()) {
             let resolving = resolve(Arc::downgrade(&self.0), Names::new(self));
             resolver.task = Some(runtime.spawn(boxed(resolving)).abort_handle());
@@ -113,7 +131,11 @@ impl Inner {
             }));
             for name in fleet.state.steering.members_of(pool) {
                 let row = fleet.state.row(name);
-                roster.update(name, row.decision.entry.as_ref(), row.in_pool(pool, self.local.observe));
+                roster.update(
+                    name,
+                    row.decision.entry.as_ref(),
+                    row.in_pool(pool, self.local.observe),
+                );
             }
             rosters.add(&roster);
             roster
@@ -124,14 +146,19 @@ impl Inner {
         let fleet = Arc::downgrade(self);
         Arc::new(move |count, ending| match (fleet.upgrade(), ending) {
             (Some(fleet), RequestEnd::Last) => fleet.note_count(count),
-            (Some(fleet), RequestEnd::Unreachable(address)) => Fleet(fleet).note_unreachable(count, address),
+            (Some(fleet), RequestEnd::Unreachable(address)) => {
+                Fleet(fleet).note_unreachable(count, address)
+            }
             (None, _) => {}
         })
     }
 
     /// Moves the resolver to the runtime on which the node starts.
     pub(super) fn restart_resolver(self: &Arc<Self>, runtime: Option<&Handle>) {
-        *lock(&self.resolver) = HostResolver { runtime: runtime.cloned(), task: None };
+        *lock(&self.resolver) = HostResolver {
+            runtime: runtime.cloned(),
+            task: None,
+        };
         if !self.requests.rosters.all().is_empty() {
             Fleet(Arc::clone(self)).keep_resolving();
         }
@@ -139,7 +166,12 @@ impl Inner {
 }
 
 async fn resolve(fleet: Weak<Inner>, names: Names) {
-    let Some(new_host) = fleet.upgrade().map(|fleet| fleet.requests.rosters.new_host()) else { return };
+    let Some(new_host) = fleet
+        .upgrade()
+        .map(|fleet| fleet.requests.rosters.new_host())
+    else {
+        return;
+    };
     let mut lookups = names.changes();
     loop {
         // The task must not keep the fleet alive while it waits.
@@ -173,6 +205,10 @@ fn review(fleet: &Fleet, names: &Names) -> bool {
             }
         }
     }
-    names.retain(|name| fleet.0.look(|state| state.row(name).decision.entry.is_some()));
+    names.retain(|name| {
+        fleet
+            .0
+            .look(|state| state.row(name).decision.entry.is_some())
+    });
     has_hosts
 }

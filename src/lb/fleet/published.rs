@@ -16,12 +16,19 @@ pub(super) struct PublishedViews {
 
 impl PublishedViews {
     pub(super) fn new(subscribers: TableSubscribers<BackendView>) -> Self {
-        Self { subscribers, views: BTreeMap::new(), removed: BTreeSet::new() }
+        Self {
+            subscribers,
+            views: BTreeMap::new(),
+            removed: BTreeSet::new(),
+        }
     }
 
     /// Sets the views from which the changes of a first subscriber begin.
     pub(super) fn begin_with(&mut self, views: BTreeMap<String, BackendView>) {
-        self.views = views.into_iter().map(|(name, view)| (name.into(), Arc::new(view))).collect();
+        self.views = views
+            .into_iter()
+            .map(|(name, view)| (name.into(), Arc::new(view)))
+            .collect();
         self.removed.clear();
     }
 
@@ -32,12 +39,18 @@ impl PublishedViews {
         let old = self.views.remove(name);
         let had_address = old.as_ref().is_some_and(|old| old.entry.address.is_some());
         // After the last order on a balancer's own server, that server is ready, not gone.
-        let is_known = row.is_known() || (old.is_some() && !had_address && state.drains.locals.has(name));
+        let is_known =
+            row.is_known() || (old.is_some() && !had_address && state.drains.locals.has(name));
         let mut new = is_known.then(|| Arc::new(row.view(name, state.health.judge())));
         // A backend without an entry counts as ready. A reader must not take the removal of a disabled one for its return.
         let was_removed = self.removed.remove(name);
-        let was_disabled = had_address && old.as_ref().is_some_and(|old| old.state == BackendState::Disabled);
-        let is_ready = new.as_ref().is_some_and(|new| new.state == BackendState::Ready);
+        let was_disabled = had_address
+            && old
+                .as_ref()
+                .is_some_and(|old| old.state == BackendState::Disabled);
+        let is_ready = new
+            .as_ref()
+            .is_some_and(|new| new.state == BackendState::Ready);
         if (was_removed || was_disabled) && is_ready && row.decision.entry.is_none() {
             self.removed.insert(Arc::clone(name));
             new = None;
@@ -46,7 +59,11 @@ impl PublishedViews {
             self.views.insert(Arc::clone(name), Arc::clone(new));
         }
         if old != new {
-            self.subscribers.publish(Change::Changed { key: name.to_string(), old, new });
+            self.subscribers.publish(Change::Changed {
+                key: name.to_string(),
+                old,
+                new,
+            });
         }
     }
 }

@@ -15,7 +15,9 @@ impl Fleet {
     /// while the node is cut off. With `enabled = false` it is always true.
     #[must_use]
     pub fn is_synced(&self) -> bool {
-        let Some(driver) = self.0.driver() else { return false };
+        let Some(driver) = self.0.driver() else {
+            return false;
+        };
         !driver.is_enabled() || self.has_synced() || self.fallback(&driver).is_some()
     }
 
@@ -26,7 +28,9 @@ impl Fleet {
     /// all left.
     #[must_use]
     pub fn is_current(&self) -> bool {
-        let Some(driver) = self.0.driver() else { return false };
+        let Some(driver) = self.0.driver() else {
+            return false;
+        };
         if !driver.is_enabled() {
             return true;
         }
@@ -41,7 +45,9 @@ impl Fleet {
 
     /// Whether the node runs, and has had the whole state from its cluster or was frozen with it.
     pub(crate) fn has_synced(&self) -> bool {
-        let Some(driver) = self.0.driver() else { return false };
+        let Some(driver) = self.0.driver() else {
+            return false;
+        };
         driver.status() == Status::Running
             && self.0.steering(Steering::is_whole)
             && (self.is_frozen() || driver.is_synced())

@@ -70,7 +70,9 @@ fn has_ended(alive: &mpsc::Receiver<()>) -> bool {
 /// The side of the process that has the node.
 impl Inner {
     fn note_earlier(&self, load: Option<EarlierLoad>) {
-        self.drains.table().act(|drains, _, changes| drains.note_earlier(load, changes));
+        self.drains
+            .table()
+            .act(|drains, _, changes| drains.note_earlier(load, changes));
     }
 
     pub(super) fn ask_predecessors(self: &Arc<Self>, upgrade: &Path) {
@@ -83,8 +85,13 @@ impl Inner {
         }
         let (keep_alive, alive) = mpsc::channel();
         let fleet = Arc::downgrade(self);
-        *lock(&self.succession) = Succession { alive: Some(keep_alive), socket: None };
-        let started = self.threads.run("phalanx-upgrade", move || keep_asking(&fleet, sockets, &alive));
+        *lock(&self.succession) = Succession {
+            alive: Some(keep_alive),
+            socket: None,
+        };
+        let started = self.threads.run("phalanx-upgrade", move || {
+            keep_asking(&fleet, sockets, &alive)
+        });
         if let Err(error) = started {
             self.note_earlier(None);
             warn_of_uncounted_requests(&error);
@@ -101,8 +108,16 @@ fn old_sockets(upgrade: &Path) -> Vec<PathBuf> {
         let number = path.as_os_str().as_encoded_bytes().strip_prefix(&*prefix);
         number.is_some_and(|number| number.len() == 6 && number.iter().all(u8::is_ascii_digit))
     };
-    let neighbours = upgrade.parent().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
-    neighbours.map(|entry| entry.path()).filter(|path| is_old(path) && owner(path) == user).collect()
+    let neighbours = upgrade
+        .parent()
+        .and_then(|dir| fs::read_dir(dir).ok())
+        .into_iter()
+        .flatten()
+        .flatten();
+    neighbours
+        .map(|entry| entry.path())
+        .filter(|path| is_old(path) && owner(path) == user)
+        .collect()
 }
 
 /// Asks the replaced processes until all are gone.
@@ -134,11 +149,22 @@ fn keep_asking(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Rec
 
 /// Sums up the answers, and forgets the sockets whose processes are gone.
 fn ask_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> EarlierLoad {
-    let mut sum: EarlierLoad = drained.iter().map(|name| (name.to_string(), 0)).collect_map();
-    let question = Question { format: FORMAT, drained };
+    let mut sum: EarlierLoad = drained
+        .iter()
+        .map(|name| (name.to_string(), 0))
+        .collect_map();
+    let question = Question {
+        format: FORMAT,
+        drained,
+    };
     for socket in std::mem::take(sockets) {
         let open = match ask(&socket, &question) {
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::NotFound | ErrorKind::ConnectionRefused
+                ) =>
+            {
                 let _ = files::remove(&socket); // its process may have removed it
                 continue;
             }
@@ -163,7 +189,11 @@ fn ask(socket: &Path, question: &Question) -> io::Result<EarlierLoad> {
     set_timeouts(&stream)?;
     send(&stream, question)?;
     let answer: Answer = receive(&stream)?;
-    if answer.format == FORMAT { Ok(answer.open) } else { Err(ErrorKind::InvalidData.into()) }
+    if answer.format == FORMAT {
+        Ok(answer.open)
+    } else {
+        Err(ErrorKind::InvalidData.into())
+    }
 }
 
 /// The side of the replaced process.
@@ -182,14 +212,19 @@ impl Inner {
         files::check_links(path.as_ref())?;
         let listener = UnixListener::bind(&path)?;
         let (keep_alive, alive) = mpsc::channel();
-        let succession = Succession { alive: Some(keep_alive), socket: Some(path.clone().into()) };
+        let succession = Succession {
+            alive: Some(keep_alive),
+            socket: Some(path.clone().into()),
+        };
         files::set_mode(Path::new(&path), 0o600)?;
         // Until now, the umask may have let other users connect.
         listener.set_nonblocking(true)?;
         while listener.accept().is_ok() {}
         listener.set_nonblocking(false)?;
         let fleet = Arc::downgrade(self);
-        self.threads.run("phalanx-upgrade", move || keep_answering(&fleet, &listener, &alive))?;
+        self.threads.run("phalanx-upgrade", move || {
+            keep_answering(&fleet, &listener, &alive)
+        })?;
         Ok(succession)
     }
 
@@ -202,7 +237,9 @@ impl Inner {
         // The gate closes first, so that no request begins after its backend was counted.
         self.step(|state, _| state.relay(Some(question.drained.clone())));
         // A program that does not count shows by `stop` that its requests have ended.
-        let has_stopped = self.driver().is_none_or(|driver| driver.status() == crate::Status::Stopped);
+        let has_stopped = self
+            .driver()
+            .is_none_or(|driver| driver.status() == crate::Status::Stopped);
         let mut open = EarlierLoad::new();
         for name in &question.drained {
             let count = self.requests.program.open_at(name);
@@ -210,7 +247,13 @@ impl Inner {
                 open.insert(name.to_string(), count.unwrap_or(0));
             }
         }
-        send(stream, &Answer { format: FORMAT, open })
+        send(
+            stream,
+            &Answer {
+                format: FORMAT,
+                open,
+            },
+        )
     }
 }
 
@@ -267,12 +310,18 @@ mod tests {
     fn the_bytes_of_0_1_2_stay() {
         let released = b"\x82\xa6format\x01\xa7drained\x91\xa5web-1";
         let question: Question = decoder::from_slice(released).unwrap();
-        assert_eq!((question.format, &question.drained), (FORMAT, &["web-1".into()].into()));
+        assert_eq!(
+            (question.format, &question.drained),
+            (FORMAT, &["web-1".into()].into())
+        );
         assert_eq!(rmp_serde::to_vec_named(&question).unwrap(), released);
 
         let released = b"\x82\xa6format\x01\xa4open\x81\xa5web-1\x02";
         let answer: Answer = decoder::from_slice(released).unwrap();
-        assert_eq!((answer.format, &answer.open), (FORMAT, &[("web-1".into(), 2)].into()));
+        assert_eq!(
+            (answer.format, &answer.open),
+            (FORMAT, &[("web-1".into(), 2)].into())
+        );
         assert_eq!(rmp_serde::to_vec_named(&answer).unwrap(), released);
     }
 
@@ -285,10 +334,16 @@ mod tests {
         fs::write(&foreign, "").unwrap();
         let mut sockets = old_sockets(&upgrade);
         assert_eq!(sockets.len(), 1);
-        assert_eq!(ask_all(&mut sockets, ["web-1".into()].into()), EarlierLoad::new());
+        assert_eq!(
+            ask_all(&mut sockets, ["web-1".into()].into()),
+            EarlierLoad::new()
+        );
         assert_eq!(sockets, [silent]);
         let mut sockets = vec![dir.path().join("lb.old-000003")];
-        assert_eq!(ask_all(&mut sockets, ["web-1".into()].into()), [("web-1".into(), 0)].into());
+        assert_eq!(
+            ask_all(&mut sockets, ["web-1".into()].into()),
+            [("web-1".into(), 0)].into()
+        );
         assert!(sockets.is_empty());
     }
 }

@@ -15,17 +15,29 @@ impl Fleet {
         cluster.driver().on_report("fleet", move || {
             // Locked first, so that the later of two reports cannot carry older numbers.
             let mut recorded = lock(&recorded);
-            recorded
-                .replace(&node, fleet.upgrade().map(|fleet| Self(fleet).gauges(&node)).unwrap_or_default());
+            recorded.replace(
+                &node,
+                fleet
+                    .upgrade()
+                    .map(|fleet| Self(fleet).gauges(&node))
+                    .unwrap_or_default(),
+            );
         });
     }
 
     fn gauges(&self, node: &NodeId) -> Vec<FleetGauge> {
         let mut gauges = gauges::of_fleet(self);
-        gauges.push(gauges::of_set_aside(node, &self.0.requests.rosters.set_aside()));
+        gauges.push(gauges::of_set_aside(
+            node,
+            &self.0.requests.rosters.set_aside(),
+        ));
         if let Some(types) = self.0.driver().and_then(|driver| driver.record_counts()) {
             let rules = types.get(&rules::TYPE).copied().unwrap_or(0);
-            gauges.push(FleetGauge::single("phalanx_limit_rules", "Rules of rate limits", rules));
+            gauges.push(FleetGauge::single(
+                "phalanx_limit_rules",
+                "Rules of rate limits",
+                rules,
+            ));
         }
         gauges
     }

@@ -30,7 +30,10 @@ impl Fleet {
             return None;
         }
         let (count, _) = self.0.requests.program.open(name);
-        let open = Open { fleet: Arc::downgrade(&self.0), count };
+        let open = Open {
+            fleet: Arc::downgrade(&self.0),
+            count,
+        };
         self.takes_requests(name).then_some(open)
     }
 
@@ -58,7 +61,10 @@ impl Fleet {
         if was_idle {
             self.0.note_count(&count);
         }
-        Open { fleet: Arc::downgrade(&self.0), count }
+        Open {
+            fleet: Arc::downgrade(&self.0),
+            count,
+        }
     }
 }
 
@@ -80,11 +86,15 @@ impl Inner {
 
     /// Counts a failure against a backend's circuit.
     pub(super) fn note_failure(&self, count: &Count) {
-        let Some(error_rate) = count.failures.note_failure() else { return };
+        let Some(error_rate) = count.failures.note_failure() else {
+            return;
+        };
         let is_open = |breaker: Breaker| breaker.state == CircuitState::Open;
         if !self.circuits.own(&*count.target).is_some_and(is_open) {
             // A name that no record can have has no circuit.
-            let _ = self.circuits.open(&*count.target, error_rate, self.open_for);
+            let _ = self
+                .circuits
+                .open(&*count.target, error_rate, self.open_for);
         }
     }
 }
@@ -127,6 +137,8 @@ impl Drop for Open {
 
 impl fmt::Debug for Open {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Open").field("backend", &self.count.target).finish_non_exhaustive()
+        f.debug_struct("Open")
+            .field("backend", &self.count.target)
+            .finish_non_exhaustive()
     }
 }

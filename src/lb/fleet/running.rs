@@ -7,7 +7,9 @@ use tokio::sync::{Notify, watch};
 use super::state::{FleetEffects, FleetState};
 use super::{gate::RequestGate, log, published::PublishedViews};
 use crate::lb::drain::{DrainLogic, ProgramLoad};
-use crate::lb::table::{Changes, FeedInput, HasTable, HostedState, TableSubscribers, table_subscribers};
+use crate::lb::table::{
+    Changes, FeedInput, HasTable, HostedState, TableSubscribers, table_subscribers,
+};
 use crate::lb::{
     Backend, Change, CircuitView, DrainView, HealthView, circuit::Circuits, health::HealthLogic,
 };
@@ -76,10 +78,16 @@ impl RunningFleet {
         result
     }
 
-    fn finish_step(&mut self, mut effects: FleetEffects, now: Moment, lines: &mut DeferredLogs<'static>) {
+    fn finish_step(
+        &mut self,
+        mut effects: FleetEffects,
+        now: Moment,
+        lines: &mut DeferredLogs<'static>,
+    ) {
         self.state.decide(now, clock::wall_now(), &mut effects);
         self.steer_requests(&effects, lines);
-        self.state.confirm(&self.requests.program, now, &mut effects);
+        self.state
+            .confirm(&self.requests.program, now, &mut effects);
         lines.append(std::mem::take(&mut effects.drains.lines)); // the log has a cause before its effect
 
         for (name, old, new) in effects.changed_rows(&self.state) {
@@ -87,7 +95,11 @@ impl RunningFleet {
             self.views.update(&self.state, name, &new);
             let [old, new] = [old, &new].map(|row| row.decision.entry.clone());
             if old != new {
-                self.entries.publish(Change::Changed { key: name.to_string(), old, new });
+                self.entries.publish(Change::Changed {
+                    key: name.to_string(),
+                    old,
+                    new,
+                });
             }
         }
         effects.health.publish(&self.health, lines);
@@ -101,7 +113,11 @@ impl RunningFleet {
     }
 
     fn steer_requests(&self, effects: &FleetEffects, lines: &mut DeferredLogs<'static>) {
-        let RequestPath { gate, rosters, program } = &*self.requests;
+        let RequestPath {
+            gate,
+            rosters,
+            program,
+        } = &*self.requests;
         let observes = self.state.steering.rules.observe;
         for (name, old, new) in effects.changed_rows(&self.state) {
             gate.set(name, if observes { None } else { new.refusal() });
@@ -116,7 +132,9 @@ impl RunningFleet {
 
 impl HostedState for RunningFleet {
     fn handle(&mut self, input: &FeedInput<'_>, now: Moment, lines: &mut DeferredLogs<'static>) {
-        self.step(now, lines, |state, effects| state.handle(input, now, effects));
+        self.step(now, lines, |state, effects| {
+            state.handle(input, now, effects)
+        });
         if let Some(rule) = &self.custom_rule
             && !self.is_settled()
         {

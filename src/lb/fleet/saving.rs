@@ -40,9 +40,18 @@ impl Fleet {
         let _end = SavingEnd(self, Some(subscription));
         self.note_saved(Some(Ok(BTreeSet::new())));
         loop {
-            let orders = self.0.drains.all().into_values().flat_map(|view| view.orders);
+            let orders = self
+                .0
+                .drains
+                .all()
+                .into_values()
+                .flat_map(|view| view.orders);
             let ids: BTreeSet<_> = orders.map(|order| order.id).collect();
-            let saved = if ids.is_empty() { Ok(()) } else { cluster.driver().save().await };
+            let saved = if ids.is_empty() {
+                Ok(())
+            } else {
+                cluster.driver().save().await
+            };
             let has_failed = saved.is_err();
             self.note_saved(Some(saved.map(|()| ids)));
             if has_failed {
@@ -61,7 +70,11 @@ impl Fleet {
 fn has_new_order(change: &Change<DrainView>) -> bool {
     match change {
         Change::Changed { new: None, .. } => false,
-        Change::Changed { old: Some(old), new: Some(new), .. } => old.orders != new.orders,
+        Change::Changed {
+            old: Some(old),
+            new: Some(new),
+            ..
+        } => old.orders != new.orders,
         _ => true,
     }
 }

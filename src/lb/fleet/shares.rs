@@ -20,14 +20,24 @@ impl Fleet {
         for (node, balancers) in nodes {
             for (balancer, view) in balancers {
                 for share in self.shares_at(view, key) {
-                    places.entry(share).or_default().push(format!("{node}/{balancer}"));
+                    places
+                        .entry(share)
+                        .or_default()
+                        .push(format!("{node}/{balancer}"));
                 }
             }
         }
         let mut lines = Vec::new();
         for ((pool, percent), places) in places {
-            let pool = if pool.is_empty() { pool } else { format!(" of pool {pool}") };
-            lines.push(format!("it gets {percent} % of the requests{pool} at {}", shown::listed(places)));
+            let pool = if pool.is_empty() {
+                pool
+            } else {
+                format!(" of pool {pool}")
+            };
+            lines.push(format!(
+                "it gets {percent} % of the requests{pool} at {}",
+                shown::listed(places)
+            ));
         }
         lines
     }
@@ -35,7 +45,11 @@ impl Fleet {
     /// Each pool in which the weight of the entry `key` applies, with the percentage of its requests that results.
     fn shares_at(&self, view: &BalancerView, key: &str) -> Vec<(String, u64)> {
         let entry = self.0.backends.get(key).unwrap_or_default();
-        let listed = if view.servers.is_empty() { self.listed_servers_of(view) } else { Vec::new() };
+        let listed = if view.servers.is_empty() {
+            self.listed_servers_of(view)
+        } else {
+            Vec::new()
+        };
         let servers = || view.servers.iter().chain(&listed);
         let is_meant = |server: &&PoolServer| {
             let applies = entry.pool.is_none() || entry.pools().any(|pool| pool == server.pool);
@@ -45,7 +59,10 @@ impl Fleet {
         let mut shares = Vec::new();
         for own in servers().filter(is_meant) {
             let others = servers().filter(|other| other.pool == own.pool && other.name != own.name);
-            let total = weight + others.map(|other| self.weight_in_use(view, other)).sum::<u64>();
+            let total = weight
+                + others
+                    .map(|other| self.weight_in_use(view, other))
+                    .sum::<u64>();
             if let Some(percent) = (weight * 100 + total / 2).checked_div(total) {
                 shares.push((own.pool.clone(), percent));
             }
@@ -58,7 +75,9 @@ impl Fleet {
         let mut servers = Vec::new();
         for name in view.carried.keys() {
             // Nothing is known of the weight of a server of its own.
-            let Some(entry) = self.0.backends.get(name) else { return Vec::new() };
+            let Some(entry) = self.0.backends.get(name) else {
+                return Vec::new();
+            };
             servers.extend(entry.servers(name));
         }
         servers
@@ -69,7 +88,10 @@ impl Fleet {
         let mut unused = view.unused.get(&server.name).into_iter().flatten();
         let is_unused = unused.any(|it| it.pool == server.pool && it.cause != UnusedCause::Pending);
         let entry = self.0.backends.get(&server.name).unwrap_or_default();
-        if is_unused || entry.off().is_some() || !self.0.drains.status(&server.name).orders.is_empty() {
+        if is_unused
+            || entry.off().is_some()
+            || !self.0.drains.status(&server.name).orders.is_empty()
+        {
             return 0;
         }
         let applies = entry.pool.is_none() || entry.pools().any(|pool| pool == server.pool);

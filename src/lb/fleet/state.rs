@@ -14,8 +14,12 @@ use crate::lb::drain::{DrainLogic, ProgramLoad};
 use crate::lb::health::{HealthLogic, is_service};
 use crate::lb::steering::{Fact, StateInPool, Steering};
 use crate::lb::table::{Changes, FeedInput, TableLogic as _};
-use crate::lb::{Backend, BalancerView, CircuitRule, CircuitView, DrainView, HealthView, circuit::Circuits};
-use crate::lb::{list::SharedList, live_nodes::Moment, observations::Observations, registers::TableWrite};
+use crate::lb::{
+    Backend, BalancerView, CircuitRule, CircuitView, DrainView, HealthView, circuit::Circuits,
+};
+use crate::lb::{
+    list::SharedList, live_nodes::Moment, observations::Observations, registers::TableWrite,
+};
 use crate::{NodeId, StateChange, StateType};
 
 pub(crate) struct FleetState {
@@ -54,8 +58,14 @@ pub(crate) struct FleetEffects {
 impl FleetEffects {
     /// The changed backends with their old and new rows. Those that take requests come first, so that a pool is never emptier
     /// during a step than before and after it.
-    pub(super) fn changed_rows(&self, state: &FleetState) -> Vec<(&Arc<str>, &FleetRow, Arc<FleetRow>)> {
-        let all = self.backends.iter().map(|(name, old)| (name, &**old, state.row(name)));
+    pub(super) fn changed_rows(
+        &self,
+        state: &FleetState,
+    ) -> Vec<(&Arc<str>, &FleetRow, Arc<FleetRow>)> {
+        let all = self
+            .backends
+            .iter()
+            .map(|(name, old)| (name, &**old, state.row(name)));
         let (mut open, closed): (Vec<_>, Vec<_>) = all.partition(|(_, old, new)| {
             let is_removed = old.decision.entry.is_some() && new.decision.entry.is_none();
             new.refusal().is_none() && !is_removed
@@ -87,7 +97,12 @@ impl FleetState {
         }
     }
 
-    pub(crate) fn handle(&mut self, input: &FeedInput<'_>, now: Moment, effects: &mut FleetEffects) {
+    pub(crate) fn handle(
+        &mut self,
+        input: &FeedInput<'_>,
+        now: Moment,
+        effects: &mut FleetEffects,
+    ) {
         if input.is_for(HealthLogic::TYPES) {
             self.health.handle(input, now, &mut effects.health);
         }
@@ -108,7 +123,8 @@ impl FleetState {
             FeedInput::Record(change, _) if input.is_for(&[Steering::WAIVERS]) => {
                 if let Some(record) = change.record() {
                     let is_waived = matches!(change, StateChange::Put { .. });
-                    self.steering.learn(&record.key.as_str().into(), Fact::Waived(is_waived), now);
+                    self.steering
+                        .learn(&record.key.as_str().into(), Fact::Waived(is_waived), now);
                 }
             }
             _ => {}
@@ -119,23 +135,36 @@ impl FleetState {
     #[cfg(unix)]
     pub(super) fn relay(&mut self, drained: Option<BTreeSet<Arc<str>>>) {
         if drained != self.relayed {
-            self.steering.changed.extend(self.rows.keys().chain(drained.iter().flatten()).cloned());
+            self.steering
+                .changed
+                .extend(self.rows.keys().chain(drained.iter().flatten()).cloned());
             self.relayed = drained;
         }
     }
 
     pub(crate) fn decide(&mut self, now: Moment, wall: SystemTime, effects: &mut FleetEffects) {
-        for (name, view) in effects.health.new_views().filter(|(name, _)| !is_service(name)) {
-            self.steering.learn(&name, Fact::of_health(view.map(Arc::as_ref), &self.me), now);
+        for (name, view) in effects
+            .health
+            .new_views()
+            .filter(|(name, _)| !is_service(name))
+        {
+            self.steering
+                .learn(&name, Fact::of_health(view.map(Arc::as_ref), &self.me), now);
         }
         for (name, view) in effects.circuits.new_views() {
-            self.steering.learn(&name, Fact::of_circuit(view.map(Arc::as_ref), &self.me), now);
+            self.steering.learn(
+                &name,
+                Fact::of_circuit(view.map(Arc::as_ref), &self.me),
+                now,
+            );
         }
         for (name, view) in effects.drains.new_views() {
-            self.steering.learn(&name, Fact::of_drain(view.map(Arc::as_ref)), now);
+            self.steering
+                .learn(&name, Fact::of_drain(view.map(Arc::as_ref)), now);
         }
         for (name, entry) in effects.list.new_views() {
-            self.steering.learn(&name, Fact::Listed(entry.cloned(), wall), now);
+            self.steering
+                .learn(&name, Fact::Listed(entry.cloned(), wall), now);
             if entry.is_none() {
                 self.health.note_unlisted(&name, now);
             }
@@ -148,15 +177,24 @@ impl FleetState {
         for name in changed {
             let row = self.current_row(&name, wall);
             self.health.check_here(&name, row.decision.is_checked_here);
-            self.drains.set_hold(&name, row.decision.drain_hold.as_deref());
+            self.drains
+                .set_hold(&name, row.decision.drain_hold.as_deref());
             self.set_row(name, row, &mut effects.backends);
         }
     }
 
-    pub(crate) fn confirm(&mut self, program: &ProgramLoad, now: Moment, effects: &mut FleetEffects) {
+    pub(crate) fn confirm(
+        &mut self,
+        program: &ProgramLoad,
+        now: Moment,
+        effects: &mut FleetEffects,
+    ) {
         self.drains.report_loads(program, now, &mut effects.drains);
         for (name, _) in effects.drains.new_views() {
-            let row = FleetRow { drain: self.drains.views().get(&name), ..(*self.row(&name)).clone() };
+            let row = FleetRow {
+                drain: self.drains.views().get(&name),
+                ..(*self.row(&name)).clone()
+            };
             self.set_row(name, row, &mut effects.backends);
         }
     }
@@ -175,7 +213,10 @@ impl FleetState {
     fn current_row(&self, name: &str, wall: SystemTime) -> FleetRow {
         let decision = self.steering.decision(name);
         let mut row = FleetRow {
-            is_drained: self.relayed.as_ref().map_or(decision.is_drained, |relayed| relayed.contains(name)),
+            is_drained: self
+                .relayed
+                .as_ref()
+                .map_or(decision.is_drained, |relayed| relayed.contains(name)),
             fails_open: false,
             decision,
             is_listed: self.list.views().get(name).is_some(),
@@ -186,13 +227,21 @@ impl FleetState {
         };
         row.fails_open = self.fails_open && row != FleetRow::default();
         if row.grounds().contains(&true) && !self.steering.rules.observe {
-            let unchanged = self.rows.get(name).filter(|old| old.grounds() == row.grounds());
+            let unchanged = self
+                .rows
+                .get(name)
+                .filter(|old| old.grounds() == row.grounds());
             row.since = unchanged.map_or(Some(wall), |old| old.since);
         }
         row
     }
 
-    fn set_row(&mut self, name: Arc<str>, row: FleetRow, before: &mut BTreeMap<Arc<str>, Arc<FleetRow>>) {
+    fn set_row(
+        &mut self,
+        name: Arc<str>,
+        row: FleetRow,
+        before: &mut BTreeMap<Arc<str>, Arc<FleetRow>>,
+    ) {
         let old = self.row(&name);
         if row == *old {
             return;
@@ -206,8 +255,16 @@ impl FleetState {
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Moment> {
-        let tables = [self.health.next_timeout(), self.circuits.next_timeout(), self.drains.next_timeout()];
-        tables.into_iter().flatten().chain(self.steering.next_timeout()).min()
+        let tables = [
+            self.health.next_timeout(),
+            self.circuits.next_timeout(),
+            self.drains.next_timeout(),
+        ];
+        tables
+            .into_iter()
+            .flatten()
+            .chain(self.steering.next_timeout())
+            .min()
     }
 
     pub(crate) fn tables_with_writes(&self) -> usize {

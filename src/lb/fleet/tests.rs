@@ -11,13 +11,19 @@ use crate::lb::live_nodes::{Live, LiveNode, Liveness, Sight};
 use crate::lb::table::FeedInput;
 use crate::lb::{Backend, Drain, DrainState, Health, HealthStatus, MinReady};
 use crate::types::drain_key::{key_of, name_of};
-use crate::{Config, NodeId, StateChange, StateType, SyncableState, Value, util::sync::DeferredLogs};
+use crate::{
+    Config, NodeId, StateChange, StateType, SyncableState, Value, util::sync::DeferredLogs,
+};
 
 const NODES: usize = 3;
 /// The source of all orders. It has no tables.
 const OPERATOR: usize = NODES;
 const BACKENDS: [&str; 4] = ["a", "b", "c", "d"];
-const TYPES: [StateType; 3] = [StateType::HEALTH, StateType::CIRCUIT_BREAKER, StateType::DRAIN];
+const TYPES: [StateType; 3] = [
+    StateType::HEALTH,
+    StateType::CIRCUIT_BREAKER,
+    StateType::DRAIN,
+];
 
 #[derive(Clone, Copy, Debug)]
 enum Action {
@@ -63,27 +69,42 @@ struct Node {
 
 impl Node {
     fn new(number: usize, floor: MinReady) -> Self {
-        let floors =
-            FloorRules { orders: floor, pools: [("web".into(), floor)].into(), ..FloorRules::default() };
-        let steering = Steering::new(SteeringRules { floors, ..SteeringRules::default() });
+        let floors = FloorRules {
+            orders: floor,
+            pools: [("web".into(), floor)].into(),
+            ..FloorRules::default()
+        };
+        let steering = Steering::new(SteeringRules {
+            floors,
+            ..SteeringRules::default()
+        });
         let health = health::HealthLogic::new(HealthRules::default(), id(number), Box::new(drop));
         let mut drains = DrainLogic::new(id(number), DrainRules::default());
         drains.locals.is_fleet = true;
         let state = FleetState::new(id(number), health, CircuitRule::default(), drains, steering);
         let fleet = RunningFleet::new(&Driver::new(Config::default()).unwrap(), state);
         fleet.requests.program.begin_counting();
-        Self { fleet, inboxes: Default::default(), requests: Default::default(), is_dead: false }
+        Self {
+            fleet,
+            inboxes: Default::default(),
+            requests: Default::default(),
+            is_dead: false,
+        }
     }
 
     fn view(&self, name: &str) -> BackendView {
-        self.fleet.state.row(name).view(name, self.fleet.state.health.judge())
+        self.fleet
+            .state
+            .row(name)
+            .view(name, self.fleet.state.health.judge())
     }
 
     /// The backends whose drains the node has decided to obey.
     fn obeyed(&self) -> Vec<&'static str> {
         let has_synced = self.fleet.state.steering.has_synced();
-        let is_out =
-            |name: &&str| has_synced && self.fleet.requests.gate.get(name) == Some(BackendState::Draining);
+        let is_out = |name: &&str| {
+            has_synced && self.fleet.requests.gate.get(name) == Some(BackendState::Draining)
+        };
         BACKENDS.into_iter().filter(is_out).collect()
     }
 }
@@ -99,14 +120,22 @@ struct ModelFleet {
 impl ModelFleet {
     fn new(floor: MinReady) -> Self {
         let nodes = (0..NODES).map(|number| Node::new(number, floor)).collect();
-        let mut fleet = Self { nodes, orders: Default::default(), version: 0, now: Moment::ZERO };
+        let mut fleet = Self {
+            nodes,
+            orders: Default::default(),
+            version: 0,
+            now: Moment::ZERO,
+        };
         for node in 0..NODES {
             for of in &TYPES {
                 fleet.feed(node, &FeedInput::BeginReading { of, is_new: true });
             }
             fleet.tell_members(node, Sight::Joining);
         }
-        let entry = Backend { pool: Some("web".into()), ..Backend::at("10.0.0.1:80") };
+        let entry = Backend {
+            pool: Some("web".into()),
+            ..Backend::at("10.0.0.1:80")
+        };
         for name in BACKENDS {
             fleet.write(OPERATOR, backends::TYPE, name, Value::encode(&entry).ok());
         }
@@ -117,8 +146,13 @@ impl ModelFleet {
         self.version += 1;
         let record = |value| SyncableState::new(of, key, value, self.version, id(source));
         let change = match value {
-            Some(value) => StateChange::Put { new: record(value), old: None },
-            None => StateChange::Removed { old: record(Value::NIL) },
+            Some(value) => StateChange::Put {
+                new: record(value),
+                old: None,
+            },
+            None => StateChange::Removed {
+                old: record(Value::NIL),
+            },
         };
         for node in &mut self.nodes {
             node.inboxes[source].push_back(change.clone());
@@ -141,11 +175,24 @@ impl ModelFleet {
     }
 
     fn tell_members(&mut self, node: usize, sight: Sight) {
-        let mut live = Live { sight, ..Live::alone(id(node)) };
+        let mut live = Live {
+            sight,
+            ..Live::alone(id(node))
+        };
         for (number, other) in self.nodes.iter().enumerate() {
-            let liveness = if other.is_dead { Liveness::Dead } else { Liveness::Alive };
+            let liveness = if other.is_dead {
+                Liveness::Dead
+            } else {
+                Liveness::Alive
+            };
             if sight == Sight::Whole {
-                live.nodes.insert(id(number), LiveNode { liveness, ..LiveNode::alive(None) });
+                live.nodes.insert(
+                    id(number),
+                    LiveNode {
+                        liveness,
+                        ..LiveNode::alive(None)
+                    },
+                );
             }
         }
         let live = Arc::new(live);
@@ -156,22 +203,33 @@ impl ModelFleet {
 
     fn act(&mut self, action: Action, node: usize, backend: usize) {
         let name = BACKENDS[backend];
-        let Node { fleet, inboxes, requests, is_dead } = &mut self.nodes[node];
+        let Node {
+            fleet,
+            inboxes,
+            requests,
+            is_dead,
+        } = &mut self.nodes[node];
         match action {
             _ if *is_dead => {}
             Action::OrderOrCancel => self.order_or_cancel(backend),
             Action::Check(status) => self.step(node, |state, effects| {
-                state.health.report(name, Health::new(status, ""), 1, &mut effects.health);
+                state
+                    .health
+                    .report(name, Health::new(status, ""), 1, &mut effects.health);
             }),
             Action::OpenRequest if fleet.requests.gate.get(name).is_some() => {}
             Action::OpenRequest => requests[backend].push(fleet.requests.program.open(name).0),
             Action::CloseRequest => {
-                let Some(count) = requests[backend].pop() else { return };
+                let Some(count) = requests[backend].pop() else {
+                    return;
+                };
                 count.open.fetch_sub(1, SeqCst);
                 self.step(node, |state, _| state.drains.note_locals(Some(name)));
             }
             Action::Deliver(source) => {
-                let Some(change) = inboxes[source].pop_front() else { return };
+                let Some(change) = inboxes[source].pop_front() else {
+                    return;
+                };
                 self.feed(node, &FeedInput::Record(&change, 0));
             }
             Action::Die => *is_dead = true,
@@ -188,13 +246,20 @@ impl ModelFleet {
 
     fn order_or_cancel(&mut self, backend: usize) {
         let standing = self.orders[backend].take();
-        let order = standing.clone().unwrap_or_else(|| name_of((self.version, 0)));
+        let order = standing
+            .clone()
+            .unwrap_or_else(|| name_of((self.version, 0)));
         let mut value = None;
         if standing.is_none() {
             value = Value::encode(&Drain::default()).ok();
             self.orders[backend] = Some(order.clone());
         }
-        self.write(OPERATOR, StateType::DRAIN, &key_of(BACKENDS[backend], &order), value);
+        self.write(
+            OPERATOR,
+            StateType::DRAIN,
+            &key_of(BACKENDS[backend], &order),
+            value,
+        );
     }
 
     fn live(&self) -> impl Iterator<Item = &Node> {
@@ -206,10 +271,9 @@ impl ModelFleet {
         for node in 0..NODES {
             self.act(Action::Sync, node, 0);
         }
-        while self
-            .live()
-            .any(|it| it.inboxes.iter().flatten().count() + it.requests.iter().flatten().count() > 0)
-        {
+        while self.live().any(|it| {
+            it.inboxes.iter().flatten().count() + it.requests.iter().flatten().count() > 0
+        }) {
             for node in 0..NODES {
                 for number in 0..BACKENDS.len() {
                     self.act(Action::CloseRequest, node, number);

@@ -25,7 +25,13 @@ impl Inner {
 impl FleetState {
     fn note_unused(&mut self, now: Moment) {
         let mut by_backend = BTreeMap::<Arc<str>, Vec<_>>::new();
-        for (name, reasons) in self.drains.locals.balancers.values().flat_map(|view| &view.unused) {
+        for (name, reasons) in self
+            .drains
+            .locals
+            .balancers
+            .values()
+            .flat_map(|view| &view.unused)
+        {
             for Unused { pool, cause, .. } in reasons {
                 let state = match cause {
                     // The balancer follows in order, so it uses this backend before it obeys a later order.
@@ -33,14 +39,24 @@ impl FleetState {
                     UnusedCause::Backup => StateInPool::Backup,
                     UnusedCause::Failing | UnusedCause::SetAside => StateInPool::Idle,
                 };
-                by_backend.entry(name.as_str().into()).or_default().push((pool.clone(), state));
+                by_backend
+                    .entry(name.as_str().into())
+                    .or_default()
+                    .push((pool.clone(), state));
             }
         }
         // The losses first, so that no held order takes room that is gone.
-        for (name, pools) in by_backend.iter().filter(|(name, pools)| self.unused.get(*name) != Some(pools)) {
+        for (name, pools) in by_backend
+            .iter()
+            .filter(|(name, pools)| self.unused.get(*name) != Some(pools))
+        {
             self.steering.learn(name, Fact::Unused(pools.clone()), now);
         }
-        for name in self.unused.keys().filter(|name| !by_backend.contains_key(*name)) {
+        for name in self
+            .unused
+            .keys()
+            .filter(|name| !by_backend.contains_key(*name))
+        {
             self.steering.learn(name, Fact::Unused(Vec::new()), now);
         }
         self.unused = by_backend;

@@ -4,11 +4,15 @@ use std::{fmt, sync::Arc, time::SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use crate::lb::{Backend, CircuitState, CircuitView, DrainState, DrainView, HealthStatus, HealthView, Hold};
+use crate::lb::{
+    Backend, CircuitState, CircuitView, DrainState, DrainView, HealthStatus, HealthView, Hold,
+};
 use crate::lb::{health::Judge, pool::roster::PoolStanding, steering::SteeringDecision};
 
 /// Whether a backend takes new requests, and if not, why. The precedence is: disabled, drained, down, broken.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum BackendState {
@@ -89,7 +93,12 @@ pub(crate) struct FleetRow {
 
 impl FleetRow {
     pub(super) const fn grounds(&self) -> [bool; 4] {
-        [self.is_drained, self.decision.is_disabled, self.decision.is_broken, self.decision.is_down]
+        [
+            self.is_drained,
+            self.decision.is_disabled,
+            self.decision.is_broken,
+            self.decision.is_down,
+        ]
     }
 
     /// Whether a table or an obeyed order has the backend.
@@ -143,31 +152,64 @@ impl FleetRow {
             drain: self.drain.as_deref().cloned(),
             held: self.decision.hold.clone(),
             awaits_check: self.decision.awaits_check,
-            down_in: if self.fails_open { Vec::new() } else { self.decision.down_in.clone() },
+            down_in: if self.fails_open {
+                Vec::new()
+            } else {
+                self.decision.down_in.clone()
+            },
             ..BackendView::default()
         };
         let (state, why, since) = self.state(&view);
-        BackendView { state, why, since, ..view }
+        BackendView {
+            state,
+            why,
+            since,
+            ..view
+        }
     }
 
     fn state(&self, view: &BackendView) -> (BackendState, String, Option<SystemTime>) {
-        let Self { ref decision, is_drained, since, .. } = *self;
+        let Self {
+            ref decision,
+            is_drained,
+            since,
+            ..
+        } = *self;
         let held = view.held.as_ref().map(|held| held.why.clone());
         if decision.is_disabled {
-            return (BackendState::Disabled, view.entry.off().unwrap_or_default().into(), since);
+            return (
+                BackendState::Disabled,
+                view.entry.off().unwrap_or_default().into(),
+                since,
+            );
         }
         match (&view.drain, &held) {
             (Some(drain), _) if is_drained => {
-                let reasons = drain.orders.iter().map(|order| reason(&order.drain.why, &order.drain.who));
+                let reasons = drain
+                    .orders
+                    .iter()
+                    .map(|order| reason(&order.drain.why, &order.drain.who));
                 let mut reasons: Vec<_> = reasons.filter(|reason| !reason.is_empty()).collect();
                 reasons.dedup();
                 let is_complete = drain.state == DrainState::Drained;
-                let state = if is_complete { BackendState::Drained } else { BackendState::Draining };
-                return (state, reasons.join("; "), drain.orders.iter().map(|order| order.given_at).min());
+                let state = if is_complete {
+                    BackendState::Drained
+                } else {
+                    BackendState::Draining
+                };
+                return (
+                    state,
+                    reasons.join("; "),
+                    drain.orders.iter().map(|order| order.given_at).min(),
+                );
             }
             // A frozen node keeps a drain that has ended, and a replaced process has no order for a relayed one.
             (None, held) if is_drained && (held.is_some() || !decision.is_drained) => {
-                return (BackendState::Draining, held.clone().unwrap_or_default(), since);
+                return (
+                    BackendState::Draining,
+                    held.clone().unwrap_or_default(),
+                    since,
+                );
             }
             _ => {}
         }
@@ -186,11 +228,18 @@ impl FleetRow {
         if !decision.is_broken {
             return (BackendState::Ready, held.unwrap_or_default(), None);
         }
-        let who =
-            view.circuit.opinions.iter().filter(|opinion| opinion.breaker.state != CircuitState::Closed);
+        let who = view
+            .circuit
+            .opinions
+            .iter()
+            .filter(|opinion| opinion.breaker.state != CircuitState::Closed);
         let who: Vec<_> = who.map(|opinion| opinion.node.as_str()).collect();
         let rate = view.circuit.error_rate * 100.0;
-        (BackendState::Broken, format!("{rate:.0} % of requests failed at {}", who.join(", ")), since)
+        (
+            BackendState::Broken,
+            format!("{rate:.0} % of requests failed at {}", who.join(", ")),
+            since,
+        )
     }
 }
 

@@ -88,18 +88,28 @@ impl HealthLogic {
     pub(super) fn checkers(&self, target: &str) -> BTreeSet<NodeId> {
         let live = &self.observations.live;
         let rules = &self.observations.rules.rules;
-        let zones: BTreeSet<_> = live.nodes.values().map(|peer| peer.zone.as_deref()).collect();
+        let zones: BTreeSet<_> = live
+            .nodes
+            .values()
+            .map(|peer| peer.zone.as_deref())
+            .collect();
         let first = |zone| chosen(self.candidates(zone), target.as_bytes(), rules.checkers);
         zones.into_iter().flat_map(first).cloned().collect()
     }
 
     /// The alive nodes among which the checks for a zone are shared out.
     fn candidates(&self, zone: Option<&str>) -> impl Iterator<Item = &NodeId> {
-        self.observations.live.alive_where(move |other| self.observations.rules.rules.joins(zone, other))
+        self.observations
+            .live
+            .alive_where(move |other| self.observations.rules.rules.joins(zone, other))
     }
 
     pub(crate) fn reported(&self, target: &str) -> Option<&Health> {
-        Some(&self.present_report(target, &self.observations.live.me)?.value)
+        Some(
+            &self
+                .present_report(target, &self.observations.live.me)?
+                .value,
+        )
     }
 
     /// A node's report on a target, unless that node is gone or has not checked since it was away.
@@ -111,7 +121,9 @@ impl HealthLogic {
 
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn status(&self, target: &str) -> HealthView {
-        self.observations.rules.shown(self.observations.view(target).as_deref())
+        self.observations
+            .rules
+            .shown(self.observations.view(target).as_deref())
     }
 
     pub(crate) fn judge(&self) -> &Arc<Judge> {
@@ -142,7 +154,9 @@ impl HealthLogic {
         if let Some((_, checked)) = &mut self.stopped {
             checked.insert(target.into());
         }
-        let Some(found) = self.settle(target, found, wanted) else { return };
+        let Some(found) = self.settle(target, found, wanted) else {
+            return;
+        };
         if self.is_news(target, &found) {
             self.observations.report(target, found, None, changes);
         }
@@ -159,7 +173,8 @@ impl HealthLogic {
                 .look(target, |view| view.map(|view| view.verdict))
                 .unwrap_or_default(),
         };
-        let is_either_unknown = previous == HealthStatus::Unknown || found.status == HealthStatus::Unknown;
+        let is_either_unknown =
+            previous == HealthStatus::Unknown || found.status == HealthStatus::Unknown;
         if wanted <= 1 || previous == found.status || is_either_unknown {
             self.streaks.remove(target);
             return Some(found);
@@ -184,7 +199,9 @@ impl HealthLogic {
     fn is_news(&self, target: &str, found: &Health) -> bool {
         let live = &self.observations.live;
         let rule = &self.observations.rules.rules.rule;
-        let Some(own) = self.present_report(target, &live.me) else { return true };
+        let Some(own) = self.present_report(target, &live.me) else {
+            return true;
+        };
         if !own.value.has_same_result(found) {
             return true;
         }
@@ -194,8 +211,15 @@ impl HealthLogic {
         }
         // Versions order the checks, so write again to supersede a differing report. Of two live nodes that disagree,
         // only the one that finds the target healthy does: its report then still counts after it has gone.
-        for (node, report) in self.observations.registers.get(target).into_iter().flatten() {
-            let disagrees = *node != live.me && is_known(report) && report.value.status != found.status;
+        for (node, report) in self
+            .observations
+            .registers
+            .get(target)
+            .into_iter()
+            .flatten()
+        {
+            let disagrees =
+                *node != live.me && is_known(report) && report.value.status != found.status;
             if !disagrees || report.version < own.version {
                 continue;
             }
@@ -213,7 +237,8 @@ impl HealthLogic {
     /// must not overrule that checker: the fault may be in this node's own route.
     fn awaits_successor(&self, target: &str) -> bool {
         let live = &self.observations.live;
-        let is_awaited = |node: &NodeId| *node != live.me && self.present_report(target, node).is_none();
+        let is_awaited =
+            |node: &NodeId| *node != live.me && self.present_report(target, node).is_none();
         self.succession_until.is_some() && self.candidates(live.my_zone()).any(is_awaited)
     }
 
@@ -233,11 +258,21 @@ impl HealthLogic {
     }
 
     /// Implements `should_check`.
-    pub(crate) fn take_turn(&mut self, target: &str, now: Moment, changes: &mut Changes<HealthView>) -> bool {
+    pub(crate) fn take_turn(
+        &mut self,
+        target: &str,
+        now: Moment,
+        changes: &mut Changes<HealthView>,
+    ) -> bool {
         let (target, mut duty) = match self.take_duty(target) {
-            Some((target, duty)) => {
-                (target, Duty { asked: now, interval: Some(now.saturating_sub(duty.asked)), ..duty })
-            }
+            Some((target, duty)) => (
+                target,
+                Duty {
+                    asked: now,
+                    interval: Some(now.saturating_sub(duty.asked)),
+                    ..duty
+                },
+            ),
             None => (target.into(), Duty::new(now)),
         };
         let outdated = self.in_question(&target).cloned();
@@ -245,7 +280,15 @@ impl HealthLogic {
         duty.is_rechecking = outdated.is_some();
         if was_in_question && let Some(own) = outdated {
             // Many programs report only changes, so no report since the last call confirms the old one.
-            self.observations.report(&target, Health { is_outdated: false, ..own }, None, changes);
+            self.observations.report(
+                &target,
+                Health {
+                    is_outdated: false,
+                    ..own
+                },
+                None,
+                changes,
+            );
         }
         let turn = self.turn(&target, &mut duty.vacant, now);
         if turn == Turn::Rest {
@@ -278,12 +321,24 @@ impl HealthLogic {
         for duty in self.duties.values_mut() {
             duty.is_notified = false;
         }
-        let reports =
-            self.observations.registers.own_reports().map(|(target, own)| (Arc::clone(target), own.clone()));
-        let reports: Vec<_> =
-            reports.filter(|(target, own)| !own.is_outdated && !except.contains(target)).collect();
+        let reports = self
+            .observations
+            .registers
+            .own_reports()
+            .map(|(target, own)| (Arc::clone(target), own.clone()));
+        let reports: Vec<_> = reports
+            .filter(|(target, own)| !own.is_outdated && !except.contains(target))
+            .collect();
         for (target, own) in reports {
-            self.observations.report(&target, Health { is_outdated: true, ..own }, None, changes);
+            self.observations.report(
+                &target,
+                Health {
+                    is_outdated: true,
+                    ..own
+                },
+                None,
+                changes,
+            );
         }
     }
 
@@ -302,7 +357,13 @@ impl HealthLogic {
         let stands_before = |node: &NodeId| *node != live.me && rank(node, target.as_bytes()) > me;
         let mut reporters = 0;
         let mut before = 0;
-        for (node, report) in self.observations.registers.get(target).into_iter().flatten() {
+        for (node, report) in self
+            .observations
+            .registers
+            .get(target)
+            .into_iter()
+            .flatten()
+        {
             if *node == live.me || !is_known(report) {
                 continue;
             }
@@ -321,7 +382,10 @@ impl HealthLogic {
         if own.is_some() {
             return Turn::Check;
         }
-        let place = self.candidates(zone).filter(|node| stands_before(node)).count();
+        let place = self
+            .candidates(zone)
+            .filter(|node| stands_before(node))
+            .count();
         if place < count {
             return Turn::Check;
         }
@@ -334,7 +398,11 @@ impl HealthLogic {
         let since = vacant_since.unwrap_or(now);
         *vacant = Some(since);
         let at = since + PATIENCE + PATIENCE * share / 1_000;
-        if now >= at { Turn::Check } else { Turn::After(at) }
+        if now >= at {
+            Turn::Check
+        } else {
+            Turn::After(at)
+        }
     }
 
     fn take_duty(&mut self, target: &str) -> Option<(Arc<str>, Duty)> {
@@ -356,7 +424,9 @@ impl HealthLogic {
 
     /// Reassigns a target, and notifies the program if this node became a checker.
     fn revise(&mut self, target: &str, now: Moment, changes: &mut Changes<HealthView>) {
-        let Some((target, mut duty)) = self.take_duty(target) else { return };
+        let Some((target, mut duty)) = self.take_duty(target) else {
+            return;
+        };
         if duty.lapses().is_some_and(|lapses| lapses <= now) {
             self.streaks.remove(&target);
             self.observations.withdraw(&target, changes);
@@ -372,11 +442,15 @@ impl HealthLogic {
 
     fn process_page(&mut self, now: Moment, changes: &mut Changes<HealthView>) {
         for _ in 0..PAGE {
-            let Some(target) = self.outdated.pop_first() else { break };
+            let Some(target) = self.outdated.pop_first() else {
+                break;
+            };
             self.revise(&target, now, changes);
         }
         for _ in 0..PAGE {
-            let Some((_, target)) = self.due.first().filter(|(at, _)| *at <= now).cloned() else { break };
+            let Some((_, target)) = self.due.first().filter(|(at, _)| *at <= now).cloned() else {
+                break;
+            };
             self.revise(&target, now, changes);
         }
         if !self.turned.is_empty() {
@@ -421,7 +495,14 @@ fn takes_over(report: &Register<Health>, own: &Register<Health>) -> bool {
 
 impl Duty {
     const fn new(now: Moment) -> Self {
-        Self { asked: now, interval: None, vacant: None, is_notified: false, is_rechecking: false, due: now }
+        Self {
+            asked: now,
+            interval: None,
+            vacant: None,
+            is_notified: false,
+            is_rechecking: false,
+            due: now,
+        }
     }
 
     /// When the duty ends unless the program asks again.
@@ -455,8 +536,20 @@ impl TableLogic for HealthLogic {
 
     fn next_timeout(&self) -> Option<Moment> {
         let outdated = (!self.outdated.is_empty()).then_some(self.outdated_since);
-        let due = self.due.first().map(|(at, _)| *at).filter(|at| *at < Moment::MAX);
-        [outdated, due, self.succession_until, self.observations.next_timeout()].into_iter().flatten().min()
+        let due = self
+            .due
+            .first()
+            .map(|(at, _)| *at)
+            .filter(|at| *at < Moment::MAX);
+        [
+            outdated,
+            due,
+            self.succession_until,
+            self.observations.next_timeout(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     fn has_writes(&self) -> bool {

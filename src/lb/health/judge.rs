@@ -21,7 +21,10 @@ pub(crate) struct Judge {
 
 impl Judge {
     pub(crate) fn new(rules: HealthRules) -> Self {
-        Self { rules, ..Self::default() }
+        Self {
+            rules,
+            ..Self::default()
+        }
     }
 
     /// Whether the share of unhealthy targets exceeds the panic threshold.
@@ -39,8 +42,15 @@ impl Judge {
         self.shown_if(self.fails_open(), view)
     }
 
-    pub(in crate::lb) fn shown_if(&self, fails_open: bool, view: Option<&HealthView>) -> HealthView {
-        let nobody = || HealthView { reason: "nobody has an opinion".into(), ..HealthView::default() };
+    pub(in crate::lb) fn shown_if(
+        &self,
+        fails_open: bool,
+        view: Option<&HealthView>,
+    ) -> HealthView {
+        let nobody = || HealthView {
+            reason: "nobody has an opinion".into(),
+            ..HealthView::default()
+        };
         let view = view.cloned().unwrap_or_else(nobody);
         if view.verdict != HealthStatus::Unhealthy || !fails_open {
             return view;
@@ -51,7 +61,12 @@ impl Judge {
             "{unhealthy} of {targets} targets are unhealthy, more than the share of {}: the checks are doubted; {}",
             self.rules.unhealthy_max, view.reason
         );
-        HealthView { status: HealthStatus::Healthy, fails_open: true, reason, ..view }
+        HealthView {
+            status: HealthStatus::Healthy,
+            fails_open: true,
+            reason,
+            ..view
+        }
     }
 
     /// Selects the reports that decide: the current ones, plus for each missing checker the latest past report that no
@@ -63,12 +78,25 @@ impl Judge {
         is_meant: impl Fn(&&Opinion) -> bool,
     ) -> Vec<Opinion> {
         let mut deciding: Vec<_> = present.iter().filter(&is_meant).cloned().collect();
-        let known: Vec<_> = deciding.iter().filter(|opinion| is_known(opinion)).cloned().collect();
-        let stands = |past: &&Opinion| is_known(past) && !known.iter().any(|now| contradicts(now, past));
-        let mut past: Vec<_> = past.iter().filter(&is_meant).filter(stands).cloned().collect();
+        let known: Vec<_> = deciding
+            .iter()
+            .filter(|opinion| is_known(opinion))
+            .cloned()
+            .collect();
+        let stands =
+            |past: &&Opinion| is_known(past) && !known.iter().any(|now| contradicts(now, past));
+        let mut past: Vec<_> = past
+            .iter()
+            .filter(&is_meant)
+            .filter(stands)
+            .cloned()
+            .collect();
         past.cold_sort_by(|a, b| (b.version, &b.node).cmp(&(a.version, &a.node)));
-        let missing =
-            if known.is_empty() { past.len() } else { self.rules.checkers.saturating_sub(known.len()) };
+        let missing = if known.is_empty() {
+            past.len()
+        } else {
+            self.rules.checkers.saturating_sub(known.len())
+        };
         deciding.extend(past.into_iter().take(missing));
         deciding
     }
@@ -79,14 +107,22 @@ impl Judge {
         opinions: &[Opinion],
         lines: &mut DeferredLogs<'_>,
     ) -> (HealthStatus, String) {
-        let known: Vec<_> = opinions.iter().filter(|opinion| is_known(opinion)).collect();
-        let against: Vec<_> =
-            known.iter().filter(|opinion| opinion.health.status == HealthStatus::Unhealthy).collect();
+        let known: Vec<_> = opinions
+            .iter()
+            .filter(|opinion| is_known(opinion))
+            .collect();
+        let against: Vec<_> = known
+            .iter()
+            .filter(|opinion| opinion.health.status == HealthStatus::Unhealthy)
+            .collect();
         if known.is_empty() {
             return (HealthStatus::Unknown, "nobody has an opinion".into());
         }
         if names_several_services(&known) {
-            return (HealthStatus::Unknown, "the reports are about different pools or addresses".into());
+            return (
+                HealthStatus::Unknown,
+                "the reports are about different pools or addresses".into(),
+            );
         }
         let unhealthy = match &self.rules.rule {
             HealthRule::Any => !against.is_empty(),
@@ -96,9 +132,13 @@ impl Judge {
             #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 nodes")]
             HealthRule::Fraction(share) => against.len() as f64 / known.len() as f64 >= *share,
             HealthRule::Latest => {
-                let last = known.iter().max_by_key(|opinion| (opinion.version, &opinion.node));
+                let last = known
+                    .iter()
+                    .max_by_key(|opinion| (opinion.version, &opinion.node));
                 let status = last.map(|last| last.health.status).unwrap_or_default();
-                let who = last.map(|last| format!("{} spoke last", last.node)).unwrap_or_default();
+                let who = last
+                    .map(|last| format!("{} spoke last", last.node))
+                    .unwrap_or_default();
                 return (status, who);
             }
             HealthRule::Custom(rule) => {
@@ -107,7 +147,9 @@ impl Judge {
                     Err(payload) => {
                         // `guarded` logs the panic, once the table's lock is released.
                         lines.push(move || {
-                            _ = guarded::<()>("a health table's own rule", || resume_unwind(payload));
+                            _ = guarded::<()>("a health table's own rule", || {
+                                resume_unwind(payload)
+                            });
                         });
                         HealthStatus::Unknown
                     }
@@ -115,9 +157,16 @@ impl Judge {
                 return (status, "by the program's own rule".into());
             }
         };
-        let status = if unhealthy { HealthStatus::Unhealthy } else { HealthStatus::Healthy };
+        let status = if unhealthy {
+            HealthStatus::Unhealthy
+        } else {
+            HealthStatus::Healthy
+        };
         let mut reason = format!("{} of {} say it is unhealthy", against.len(), known.len());
-        if let Some(first) = against.iter().find(|opinion| !opinion.health.reason.is_empty()) {
+        if let Some(first) = against
+            .iter()
+            .find(|opinion| !opinion.health.reason.is_empty())
+        {
             reason = format!("{reason}; {}: {}", first.node, first.health.reason);
         }
         if known.iter().all(|opinion| opinion.is_past) {
@@ -129,9 +178,12 @@ impl Judge {
 
 /// Whether the reports that name a pool differ in their pools or addresses.
 fn names_several_services(opinions: &[&Opinion]) -> bool {
-    let mut services =
-        opinions.iter().filter_map(|opinion| Some((opinion.health.pool.as_ref()?, opinion.health.address)));
-    let Some(first) = services.next() else { return false };
+    let mut services = opinions
+        .iter()
+        .filter_map(|opinion| Some((opinion.health.pool.as_ref()?, opinion.health.address)));
+    let Some(first) = services.next() else {
+        return false;
+    };
     services.any(|other| other != first)
 }
 
@@ -184,7 +236,8 @@ impl ViewRule for Judge {
             if is_present(register, peer) {
                 present.push(opinion(false));
             } else if stands(register, peer) {
-                let came_back = register.value.is_outdated || (peer.is_here() && register.is_of(peer));
+                let came_back =
+                    register.value.is_outdated || (peer.is_here() && register.is_of(peer));
                 if came_back {
                     back.push(opinion(true));
                 } else {
@@ -193,23 +246,35 @@ impl ViewRule for Judge {
             }
         }
         // Marking a report as outdated gives it a new version, so versions cannot show that it is the older one.
-        let joins = |a: &Opinion, b: &Opinion| self.rules.joins(a.zone.as_deref(), b.zone.as_deref());
+        let joins =
+            |a: &Opinion, b: &Opinion| self.rules.joins(a.zone.as_deref(), b.zone.as_deref());
         if !back.is_empty() {
-            let down = back.iter().filter(|back| back.health.status == HealthStatus::Unhealthy);
-            let stronger: Vec<_> =
-                present.iter().chain(down).filter(|other| is_known(other)).cloned().collect();
+            let down = back
+                .iter()
+                .filter(|back| back.health.status == HealthStatus::Unhealthy);
+            let stronger: Vec<_> = present
+                .iter()
+                .chain(down)
+                .filter(|other| is_known(other))
+                .cloned()
+                .collect();
             back.retain(|back| {
-                stronger.iter().all(|other| !joins(other, back) || other.health.status == back.health.status)
+                stronger
+                    .iter()
+                    .all(|other| !joins(other, back) || other.health.status == back.health.status)
             });
         }
         // Until a returning node checks again, its "unhealthy" beats the earlier reports of nodes that are still gone.
         past.retain(|gone| {
             let is_later = |back: &Opinion| joins(back, gone) && contradicts(back, gone);
-            !back.iter().any(|back| back.health.status == HealthStatus::Unhealthy && is_later(back))
+            !back
+                .iter()
+                .any(|back| back.health.status == HealthStatus::Unhealthy && is_later(back))
         });
         past.append(&mut back);
         // A target that is unreachable from another zone may be reachable from this one.
-        let is_near = |opinion: &&Opinion| self.rules.joins(opinion.zone.as_deref(), live.my_zone());
+        let is_near =
+            |opinion: &&Opinion| self.rules.joins(opinion.zone.as_deref(), live.my_zone());
         let mut deciding = self.deciding(&present, &past, is_near);
         if !deciding.iter().any(is_known) {
             deciding = self.deciding(&present, &past, |_| true);
@@ -222,12 +287,19 @@ impl ViewRule for Judge {
         }
         opinions.shrink_to_fit();
         let (verdict, reason) = self.verdict(key, &deciding, lines);
-        Some(HealthView { status: verdict, verdict, fails_open: false, opinions, reason })
+        Some(HealthView {
+            status: verdict,
+            verdict,
+            fails_open: false,
+            opinions,
+            reason,
+        })
     }
 
     fn count(&self, old: Option<&HealthView>, new: Option<&HealthView>) {
-        let is_bad =
-            |view: Option<&HealthView>| view.is_some_and(|view| view.verdict == HealthStatus::Unhealthy);
+        let is_bad = |view: Option<&HealthView>| {
+            view.is_some_and(|view| view.verdict == HealthStatus::Unhealthy)
+        };
         change(&self.targets, old.is_some(), new.is_some());
         change(&self.unhealthy, is_bad(old), is_bad(new));
     }

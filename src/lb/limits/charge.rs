@@ -29,7 +29,12 @@ pub struct Charge {
 impl Charge {
     /// Creates a charge of one token.
     pub fn new(key: impl Into<String>, rate: Rate) -> Self {
-        Self { key: key.into(), rate, cost: 1, keeps_use: false }
+        Self {
+            key: key.into(),
+            rate,
+            cost: 1,
+            keeps_use: false,
+        }
     }
 
     /// Sets the cost.
@@ -40,7 +45,10 @@ impl Charge {
     /// Declares that the key has only one limit. If that limit has changed, the key then keeps what it has used, instead of
     /// starting with a full bucket.
     pub fn keeping_use(self) -> Self {
-        Self { keeps_use: true, ..self }
+        Self {
+            keeps_use: true,
+            ..self
+        }
     }
 
     pub(super) fn name(&self) -> BucketName {
@@ -63,25 +71,47 @@ pub struct LimitUsage {
 }
 
 /// Asks a bucket's keeper for its state, and has it refill the bucket afterwards if `resets`.
-pub(super) async fn inspect(cluster: &Cluster, charge: &Charge, resets: bool) -> Result<LimitUsage, Error> {
+pub(super) async fn inspect(
+    cluster: &Cluster,
+    charge: &Charge,
+    resets: bool,
+) -> Result<LimitUsage, Error> {
     let driver = cluster.driver();
     let name = charge.name();
     let mut registry = SeatRegistry::default();
     registry.read(driver);
     if registry.has_old_seats() {
-        return Err(Error::NoKeeper { reason: "a node of an earlier version shares the limits; upgrade it" });
+        return Err(Error::NoKeeper {
+            reason: "a node of an earlier version shares the limits; upgrade it",
+        });
     }
-    let keeper = Ranking::new(&registry.candidates().live).keeper(name.slot()).map(|of| of.node.clone());
-    let keeper = keeper.ok_or(Error::NoKeeper { reason: "no running node serves rate limits; start one" })?;
+    let keeper = Ranking::new(&registry.candidates().live)
+        .keeper(name.slot())
+        .map(|of| of.node.clone());
+    let keeper = keeper.ok_or(Error::NoKeeper {
+        reason: "no running node serves rate limits; start one",
+    })?;
     let message = KeeperMessage::Inspect { name, resets }.encode().into();
-    let answer = driver.request(&keeper, CHANNEL, message, INSPECT_WITHIN).await?;
-    let used = TokenReply::decode_all(&answer).and_then(|replies| replies.first().map(TokenReply::used));
-    let used = used.ok_or(Error::NoKeeper { reason: "its answer is malformed; see that node's log" })?;
+    let answer = driver
+        .request(&keeper, CHANNEL, message, INSPECT_WITHIN)
+        .await?;
+    let used =
+        TokenReply::decode_all(&answer).and_then(|replies| replies.first().map(TokenReply::used));
+    let used = used.ok_or(Error::NoKeeper {
+        reason: "its answer is malformed; see that node's log",
+    })?;
     let terms = BucketTerms::of(charge.rate.0);
     let remaining = whole(terms.size - used);
     let debt = whole((used - terms.size).round());
-    let lacking = whole(terms.size).saturating_sub(remaining).saturating_add(debt);
-    Ok(LimitUsage { used: lacking, remaining, full_in: terms.time_to_gain(used), keeper })
+    let lacking = whole(terms.size)
+        .saturating_sub(remaining)
+        .saturating_add(debt);
+    Ok(LimitUsage {
+        used: lacking,
+        remaining,
+        full_in: terms.time_to_gain(used),
+        keeper,
+    })
 }
 
 /// Replaces the end of a long key with its hash, since clients choose keys.
@@ -90,5 +120,9 @@ pub(super) fn shortened(key: &str) -> Cow<'_, str> {
     if key.len() <= KEY_LEN_MAX {
         return key.into();
     }
-    format!("{key:.100}…{:032x}", SipHasher13::new().hash(key.as_bytes()).as_u128()).into()
+    format!(
+        "{key:.100}…{:032x}",
+        SipHasher13::new().hash(key.as_bytes()).as_u128()
+    )
+    .into()
 }

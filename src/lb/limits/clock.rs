@@ -44,7 +44,10 @@ impl LimitClock {
     /// Starts a clock at zero. The first on real time calibrates the counter: for 0.6 ms, or up to 200 ms on a busy host.
     pub(super) fn new(paused: Option<Handle>) -> Self {
         match paused {
-            Some(runtime) => Self { begun: monotonic(), source: TimeSource::Paused(runtime) },
+            Some(runtime) => Self {
+                begun: monotonic(),
+                source: TimeSource::Paused(runtime),
+            },
             None => Self::with_counter(quanta::Clock::new()),
         }
     }
@@ -55,7 +58,10 @@ impl LimitClock {
         let zero = *ZERO.get_or_init(|| begun);
         // A test's runtime may have set the zero in the future.
         let offset = (begun - zero).as_secs_f64() - (zero - begun).as_secs_f64();
-        Self { begun, source: TimeSource::Counter(counter, offset) }
+        Self {
+            begun,
+            source: TimeSource::Counter(counter, offset),
+        }
     }
 
     pub(super) fn now(&self) -> Moment {
@@ -88,9 +94,12 @@ impl LimitClock {
         let seconds = self.now().as_secs_f64();
         if let TimeSource::Counter(counter, offset) = &self.source {
             // A test may pause or advance the time of a current-thread runtime at any moment, and the counter would not follow.
-            let may_pause =
-                Handle::try_current().is_ok_and(|of| of.runtime_flavor() == RuntimeFlavor::CurrentThread);
-            ANCHOR.set((!may_pause).then(|| Anchor { ticks: counter.raw(), seconds: seconds + offset }));
+            let may_pause = Handle::try_current()
+                .is_ok_and(|of| of.runtime_flavor() == RuntimeFlavor::CurrentThread);
+            ANCHOR.set((!may_pause).then(|| Anchor {
+                ticks: counter.raw(),
+                seconds: seconds + offset,
+            }));
         }
         seconds
     }
@@ -111,11 +120,18 @@ mod tests {
     #[test]
     fn the_counter_measures_short_times_and_the_system_corrects_its_jumps() {
         let (counter, ticks) = quanta::Clock::mock();
-        let (clock, day) = (LimitClock::with_counter(counter), Duration::from_secs(86_400));
+        let (clock, day) = (
+            LimitClock::with_counter(counter),
+            Duration::from_secs(86_400),
+        );
         let anchored = clock.seconds();
         ticks.increment(Duration::from_millis(9));
         assert!((clock.seconds() - anchored - 0.009).abs() < 1e-9);
-        for jump in [Duration::from_millis(1), Duration::from_nanos((1 << 32) + 9_000_000), day] {
+        for jump in [
+            Duration::from_millis(1),
+            Duration::from_nanos((1 << 32) + 9_000_000),
+            day,
+        ] {
             ticks.increment(jump);
             assert!(is_right(&clock), "{jump:?}");
         }

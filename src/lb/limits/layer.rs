@@ -96,7 +96,10 @@ impl LimitLayer {
     /// Sets how long a request may wait for its key's keeper; by default [`Limits::usual_wait`]. A wait shorter than a
     /// round trip makes decisions [less exact](Limits#bounds).
     pub fn wait(self, wait: Duration) -> Self {
-        Self { wait: Some(wait), ..self }
+        Self {
+            wait: Some(wait),
+            ..self
+        }
     }
 
     fn with(limits: Limits, rates: Rates, key: Arc<KeyFn>) -> Self {
@@ -123,10 +126,14 @@ impl LimitLayer {
             Rates::ByRules(rules) => rules.applying(&key),
         };
         let limiting = |is_dry_run| {
-            rules.iter().filter(move |(_, rule)| rule.dry_run == is_dry_run && !rule.is_unlimited())
+            rules
+                .iter()
+                .filter(move |(_, rule)| rule.dry_run == is_dry_run && !rule.is_unlimited())
         };
         let [enforced, dry_runs] = [false, true].map(|is_dry_run| {
-            limiting(is_dry_run).map(|(name, rule)| rule.charge(name, &key)).collect::<Vec<Charge>>()
+            limiting(is_dry_run)
+                .map(|(name, rule)| rule.charge(name, &key))
+                .collect::<Vec<Charge>>()
         });
         let decisions = self.limits.check_all(&enforced, wait).await;
         let is_allowed = decisions.iter().all(Decision::is_allowed);
@@ -135,11 +142,22 @@ impl LimitLayer {
             not(feature = "metrics"),
             expect(unused_variables, reason = "only metrics show a dry run")
         )]
-        let tried = self.limits.check_all(if is_allowed { &dry_runs } else { &[] }, Duration::ZERO).await;
+        let tried = self
+            .limits
+            .check_all(if is_allowed { &dry_runs } else { &[] }, Duration::ZERO)
+            .await;
         #[cfg(feature = "metrics")]
         {
-            self.count(limiting(false).map(|(name, _)| &**name), &decisions, CheckOutcome::Denied);
-            self.count(limiting(true).map(|(name, _)| &**name), &tried, CheckOutcome::WouldDeny);
+            self.count(
+                limiting(false).map(|(name, _)| &**name),
+                &decisions,
+                CheckOutcome::Denied,
+            );
+            self.count(
+                limiting(true).map(|(name, _)| &**name),
+                &tried,
+                CheckOutcome::WouldDeny,
+            );
             if rules.is_empty() {
                 self.meter().count_unmatched();
             }
@@ -162,14 +180,23 @@ impl LimitLayer {
         denial: CheckOutcome,
     ) {
         let is_allowed = decisions.iter().all(Decision::is_allowed);
-        let outcome = if is_allowed { CheckOutcome::Allowed } else { denial };
-        for (rule, _) in rules.into_iter().zip(decisions).filter(|(_, it)| it.is_allowed() == is_allowed) {
+        let outcome = if is_allowed {
+            CheckOutcome::Allowed
+        } else {
+            denial
+        };
+        for (rule, _) in rules
+            .into_iter()
+            .zip(decisions)
+            .filter(|(_, it)| it.is_allowed() == is_allowed)
+        {
             self.meter().count(rule, outcome);
         }
     }
 
     fn meter(&self) -> &LimitMeter {
-        self.meter.get_or_init(|| LimitMeter::new(self.limits.node_id()))
+        self.meter
+            .get_or_init(|| LimitMeter::new(self.limits.node_id()))
     }
 }
 
@@ -186,7 +213,10 @@ impl<S> Layer<S> for LimitLayer {
     type Service = RateLimited<S>;
 
     fn layer(&self, inner: S) -> RateLimited<S> {
-        RateLimited { inner, layer: self.clone() }
+        RateLimited {
+            inner,
+            layer: self.clone(),
+        }
     }
 }
 
@@ -220,15 +250,26 @@ where
         let key = (layer.key)(&head);
         let request = Request::from_parts(head, body);
         Box::pin(async move {
-            let Some(key) = key else { return inner.call(request).await };
-            let Some((rate, decision)) = layer.decide(key).await else { return inner.call(request).await };
+            let Some(key) = key else {
+                return inner.call(request).await;
+            };
+            let Some((rate, decision)) = layer.decide(key).await else {
+                return inner.call(request).await;
+            };
             match decision {
                 Decision::Allowed { remaining } => {
                     let mut response = inner.call(request).await?;
-                    report(&mut response, rate, remaining, seconds(rate.time_to_fill(remaining)));
+                    report(
+                        &mut response,
+                        rate,
+                        remaining,
+                        seconds(rate.time_to_fill(remaining)),
+                    );
                     Ok(response)
                 }
-                Decision::Denied { retry_after } => Ok(denial(request.headers(), rate, retry_after)),
+                Decision::Denied { retry_after } => {
+                    Ok(denial(request.headers(), rate, retry_after))
+                }
             }
         })
     }
@@ -241,12 +282,18 @@ fn denial<B: Default>(request: &HeaderMap, rate: Rate, retry_after: Duration) ->
     let headers = response.headers_mut();
     headers.insert(RETRY_AFTER, retry_after.into());
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    match request.get(CONTENT_TYPE).filter(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+    match request
+        .get(CONTENT_TYPE)
+        .filter(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    {
         // gRPC clients read 429 as UNAVAILABLE, so this is a "Trailers-Only" answer with status 200.
         Some(kind) => {
             headers.insert(CONTENT_TYPE, kind.clone());
             headers.insert("grpc-status", HeaderValue::from_static("8"));
-            headers.insert("grpc-message", HeaderValue::from_static("rate limit exceeded"));
+            headers.insert(
+                "grpc-message",
+                HeaderValue::from_static("rate limit exceeded"),
+            );
         }
         None => *response.status_mut() = StatusCode::TOO_MANY_REQUESTS,
     }
@@ -257,7 +304,9 @@ fn denial<B: Default>(request: &HeaderMap, rate: Rate, retry_after: Duration) ->
 fn report<B>(response: &mut Response<B>, rate: Rate, remaining: u64, reset: u64) {
     let may_write = match response.extensions().get() {
         Some(Reported(inner)) => remaining < *inner,
-        None => [LIMIT, REMAINING, RESET].into_iter().all(|name| !response.headers().contains_key(name)),
+        None => [LIMIT, REMAINING, RESET]
+            .into_iter()
+            .all(|name| !response.headers().contains_key(name)),
     };
     if !may_write {
         return;
@@ -270,5 +319,6 @@ fn report<B>(response: &mut Response<B>, rate: Rate, remaining: u64, reset: u64)
 }
 
 fn seconds(span: Duration) -> u64 {
-    span.as_secs().saturating_add(u64::from(span.subsec_nanos() > 0))
+    span.as_secs()
+        .saturating_add(u64::from(span.subsec_nanos() > 0))
 }

@@ -45,8 +45,13 @@ pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>
         .iter()
         .take(PER_NODE_MAX)
         .map(|(denied, key, limit)| (key.to_string(), limit.to_string(), *denied));
-    let options = Options { ttl: Some(2 * INTERVAL), urgent: false };
-    if let Ok(value) = Value::encode(&Report { keys: keys.collect() }) {
+    let options = Options {
+        ttl: Some(2 * INTERVAL),
+        urgent: false,
+    };
+    if let Ok(value) = Value::encode(&Report {
+        keys: keys.collect(),
+    }) {
         // If the core refuses the record, the next one makes up for it.
         driver.write_record(&BuiltIn::Limited.state_type(), KEY, value, options);
     }
@@ -58,7 +63,9 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
         if record.key != KEY {
             return;
         }
-        let Ok(report) = decode::<Report>(&record.value) else { return };
+        let Ok(report) = decode::<Report>(&record.value) else {
+            return;
+        };
         for (key, limit, denied) in report.keys.into_iter().take(PER_NODE_MAX) {
             let (sum, nodes) = all.entry((key, limit)).or_default();
             *sum = sum.saturating_add(denied);
@@ -69,7 +76,12 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
     });
     let mut all: Vec<_> = all
         .into_iter()
-        .map(|((key, limit), (denied, nodes))| Limited { key, limit, denied, nodes })
+        .map(|((key, limit), (denied, nodes))| Limited {
+            key,
+            limit,
+            denied,
+            nodes,
+        })
         .collect();
     all.cold_sort_by_key(|limited| Reverse(limited.denied));
     all.truncate(LISTED_MAX);

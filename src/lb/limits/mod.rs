@@ -206,8 +206,14 @@ impl Limits {
         let preview = |charge: &Charge| state.store.preview(&charge.name(), charge.cost, now);
         let mut decisions: Vec<_> = charges.iter().map(preview).collect();
         if !decisions.iter().all(Decision::is_allowed) {
-            for (charge, denial) in charges.iter().zip(&decisions).filter(|(_, of)| !of.is_allowed()) {
-                _ = state.store.count(&charge.key, &charge.name(), charge.cost, *denial, now);
+            for (charge, denial) in charges
+                .iter()
+                .zip(&decisions)
+                .filter(|(_, of)| !of.is_allowed())
+            {
+                _ = state
+                    .store
+                    .count(&charge.key, &charge.name(), charge.cost, *denial, now);
             }
             return decisions;
         }
@@ -217,7 +223,15 @@ impl Limits {
             pending.push(self.begin(&charge.key, &charge.name(), charge.cost, wait));
         }
         for ((of, pending), decision) in charges.iter().zip(pending).zip(&mut decisions) {
-            *decision = self.finish(pending, &of.key, &of.name(), of.cost, now.saturating_add(wait)).await;
+            *decision = self
+                .finish(
+                    pending,
+                    &of.key,
+                    &of.name(),
+                    of.cost,
+                    now.saturating_add(wait),
+                )
+                .await;
         }
         if !decisions.iter().all(Decision::is_allowed) {
             for (charge, decision) in charges.iter().zip(&decisions) {
@@ -244,19 +258,33 @@ impl Limits {
 
     /// Charges a cost that is known only after the response, even above what is left. The key is then denied until its
     /// bucket has repaid that debt.
-    #[expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "counts above 2^53 need not be exact"
+    )]
     pub fn spend(&self, charge: &Charge) {
-        self.state().store.draw(&charge.name(), charge.cost as f64, self.state().now());
+        self.state()
+            .store
+            .draw(&charge.name(), charge.cost as f64, self.state().now());
     }
 
     /// Puts back the tokens of a request that was allowed but not served.
-    #[expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "counts above 2^53 need not be exact"
+    )]
     pub fn refund(&self, key: impl AsRef<str>, rate: Rate, cost: u64) {
         let state = self.state();
         let key = key.as_ref();
-        state.store.draw(&BucketName::new(key, rate.0, false), -(cost as f64), state.now());
+        state.store.draw(
+            &BucketName::new(key, rate.0, false),
+            -(cost as f64),
+            state.now(),
+        );
         if self.needs_escrow(rate.0, Duration::ZERO) {
-            state.escrow.refund(self.fingerprint(key, rate.0), rate.0, cost, state.now());
+            state
+                .escrow
+                .refund(self.fingerprint(key, rate.0), rate.0, cost, state.now());
         }
     }
 
@@ -314,7 +342,15 @@ impl Limits {
     /// # Panics
     /// Outside a tokio runtime with timers.
     pub async fn wait_ready(&self, limit: Duration) -> bool {
-        timeout(limit, self.state().is_ready.subscribe().wait_for(|is_ready| *is_ready)).await.is_ok()
+        timeout(
+            limit,
+            self.state()
+                .is_ready
+                .subscribe()
+                .wait_for(|is_ready| *is_ready),
+        )
+        .await
+        .is_ok()
     }
 
     /// Returns this node's statistics.
@@ -341,7 +377,8 @@ impl Limits {
 
     #[inline]
     fn needs_escrow(&self, limit: Allowance, wait: Duration) -> bool {
-        (limit.mode == LimitMode::Strict && wait.is_zero()) || self.state().has_old_peers.load(Relaxed)
+        (limit.mode == LimitMode::Strict && wait.is_zero())
+            || self.state().has_old_peers.load(Relaxed)
     }
 
     fn check_now(&self, key: &str, limit: Allowance, keeps_use: bool, cost: u64) -> Decision {
@@ -366,12 +403,21 @@ impl Limits {
     /// Starts a request that may wait. Returns `None` if the escrow is to decide it.
     fn begin(&self, key: &str, name: &BucketName, cost: u64, wait: Duration) -> Option<Pending> {
         if wait.is_zero() {
-            return Some(Pending::Decided(self.check_now(key, name.limit, name.keeps_use, cost)));
+            return Some(Pending::Decided(self.check_now(
+                key,
+                name.limit,
+                name.keeps_use,
+                cost,
+            )));
         }
         if self.needs_escrow(name.limit, wait) {
             return self.denial_by_view(key, name, cost).map(Pending::Decided);
         }
-        Some(self.state().store.request(key, name, cost, wait, self.state().now()))
+        Some(
+            self.state()
+                .store
+                .request(key, name, cost, wait, self.state().now()),
+        )
     }
 
     async fn finish(
@@ -392,7 +438,10 @@ impl Limits {
                 return self.report(name, cost, decision);
             }
         };
-        let in_time = timeout(left().min(KEEPER_WITHIN), &mut answer).await.ok().and_then(Result::ok);
+        let in_time = timeout(left().min(KEEPER_WITHIN), &mut answer)
+            .await
+            .ok()
+            .and_then(Result::ok);
         answer.close(); // an answer after this is refunded
         let decision = match in_time.or_else(|| answer.try_recv().ok()) {
             Some(decision) => decision,
@@ -416,7 +465,10 @@ impl Limits {
     }
 
     /// Reports a request that the escrow has allowed to its keeper, which knows better how many tokens remain.
-    #[expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "counts above 2^53 need not be exact"
+    )]
     fn report(&self, name: &BucketName, cost: u64, decision: Decision) -> Decision {
         if !decision.is_allowed() {
             return decision;
@@ -429,24 +481,43 @@ impl Limits {
 
     fn decide(&self, key: &str, limit: Allowance, cost: u64) -> Decision {
         let state = self.state();
-        let decision = state.escrow.request(&shortened(key), limit, cost, false, state.now());
+        let decision = state
+            .escrow
+            .request(&shortened(key), limit, cost, false, state.now());
         decision.expect("a request that may not wait is decided")
     }
 
-    async fn decide_within(&self, key: &str, limit: Allowance, cost: u64, wait: Duration) -> Decision {
+    async fn decide_within(
+        &self,
+        key: &str,
+        limit: Allowance,
+        cost: u64,
+        wait: Duration,
+    ) -> Decision {
         let state = self.state();
         let mut progress = state.progress.notified();
         let begun = state.now();
-        if let Some(decision) = state.escrow.request(&shortened(key), limit, cost, !wait.is_zero(), begun) {
+        if let Some(decision) =
+            state
+                .escrow
+                .request(&shortened(key), limit, cost, !wait.is_zero(), begun)
+        {
             return decision;
         }
-        let waiter = Waiter { state, fingerprint: self.fingerprint(key, limit), cost };
+        let waiter = Waiter {
+            state,
+            fingerprint: self.fingerprint(key, limit),
+            cost,
+        };
         let end = begun.saturating_add(wait);
         loop {
             _ = timeout(end.saturating_sub(state.now()), progress).await;
             progress = state.progress.notified();
             let now = state.now();
-            if let Some(decision) = state.escrow.resume(waiter.fingerprint, cost, now < end, now) {
+            if let Some(decision) = state
+                .escrow
+                .resume(waiter.fingerprint, cost, now < end, now)
+            {
                 std::mem::forget(waiter); // `resume` has withdrawn the request
                 return decision;
             }
@@ -458,7 +529,11 @@ impl Limits {
     }
 
     fn lease(&self, key: &str, limit: Concurrency) -> LimitLease {
-        LimitLease { limits: self.clone(), fingerprint: self.fingerprint(key, limit.0), limit }
+        LimitLease {
+            limits: self.clone(),
+            fingerprint: self.fingerprint(key, limit.0),
+            limit,
+        }
     }
 }
 
@@ -492,7 +567,9 @@ struct Waiter<'a> {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.state.escrow.abandon(self.fingerprint, self.cost, self.state.now());
+        self.state
+            .escrow
+            .abandon(self.fingerprint, self.cost, self.state.now());
     }
 }
 
@@ -506,13 +583,17 @@ pub struct LimitLease {
 
 impl fmt::Debug for LimitLease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LimitLease").field("limit", &self.limit).finish_non_exhaustive()
+        f.debug_struct("LimitLease")
+            .field("limit", &self.limit)
+            .finish_non_exhaustive()
     }
 }
 
 impl Drop for LimitLease {
     fn drop(&mut self) {
         let state = self.limits.state();
-        state.escrow.refund(self.fingerprint, self.limit.0, 1, state.now());
+        state
+            .escrow
+            .refund(self.fingerprint, self.limit.0, 1, state.now());
     }
 }

@@ -16,7 +16,9 @@ const DAY: u64 = 24 * HOUR;
 pub(super) const PERIOD_MAX: Duration = Duration::from_millis(366 * DAY);
 
 /// Whether a limit allows or denies a request when it is in doubt. [`Limits`](super::Limits#bounds) states the bounds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum LimitMode {
@@ -40,7 +42,10 @@ impl fmt::Display for LimitMode {
 /// The answer to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use = "a request that is denied should not be served"]
-#[expect(clippy::exhaustive_enums, reason = "a caller could not act on a third answer")]
+#[expect(
+    clippy::exhaustive_enums,
+    reason = "a caller could not act on a third answer"
+)]
 pub enum Decision {
     /// The request is within the limit, and was counted.
     Allowed {
@@ -166,7 +171,12 @@ impl Rate {
     }
 
     const fn per(count: u64, period_ms: u64) -> Self {
-        Self(Allowance { count, period_ms, burst: count, mode: LimitMode::Fair })
+        Self(Allowance {
+            count,
+            period_ms,
+            burst: count,
+            mode: LimitMode::Fair,
+        })
     }
 }
 
@@ -183,15 +193,22 @@ impl FromStr for Rate {
         parse_rate(text).map_err(|fault| Error::InvalidReport {
             what: "a rate".into(),
             value: shown::quoted(text),
-            fault: format!("{fault}; write it like 100/s, 5/min, 20/10s or \"1000/h burst 50 strict\""),
+            fault: format!(
+                "{fault}; write it like 100/s, 5/min, 20/10s or \"1000/h burst 50 strict\""
+            ),
         })
     }
 }
 
 fn parse_rate(text: &str) -> Result<Rate, &'static str> {
     let mut words = text.split_whitespace();
-    let (count, period) = words.next().and_then(|word| word.split_once('/')).ok_or("it has no period")?;
-    let count = count.parse().map_err(|_| "the count is not a whole number")?;
+    let (count, period) = words
+        .next()
+        .and_then(|word| word.split_once('/'))
+        .ok_or("it has no period")?;
+    let count = count
+        .parse()
+        .map_err(|_| "the count is not a whole number")?;
     let period = parse_period(period)?;
     let mut burst = None;
     let mut mode = None;
@@ -206,7 +223,9 @@ fn parse_rate(text: &str) -> Result<Rate, &'static str> {
             _ => return Err("only one burst, and strict or fair, may follow the period"),
         }
     }
-    Ok(Rate::new(count, period).burst(burst.unwrap_or(count)).with_mode(mode.unwrap_or_default()))
+    Ok(Rate::new(count, period)
+        .burst(burst.unwrap_or(count))
+        .with_mode(mode.unwrap_or_default()))
 }
 
 fn parse_period(text: &str) -> Result<Duration, &'static str> {
@@ -230,7 +249,9 @@ impl Serialize for Rate {
 
 impl<'de> Deserialize<'de> for Rate {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(de::Error::custom)
     }
 }
 
@@ -242,7 +263,12 @@ pub struct Concurrency(pub(super) Allowance);
 impl Concurrency {
     /// A fair limit of `max` open leases.
     pub const fn new(max: u64) -> Self {
-        Self(Allowance { count: max, period_ms: 0, burst: max, mode: LimitMode::Fair })
+        Self(Allowance {
+            count: max,
+            period_ms: 0,
+            burst: max,
+            mode: LimitMode::Fair,
+        })
     }
 
     /// Makes the limit [strict](LimitMode::Strict).
@@ -273,8 +299,16 @@ impl Allowance {
 
 impl fmt::Display for Allowance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { count, period_ms, burst, mode } = *self;
-        match UNITS.iter().find(|(unit, _)| self.is_rate() && period_ms.is_multiple_of(*unit)) {
+        let Self {
+            count,
+            period_ms,
+            burst,
+            mode,
+        } = *self;
+        match UNITS
+            .iter()
+            .find(|(unit, _)| self.is_rate() && period_ms.is_multiple_of(*unit))
+        {
             Some((unit, names)) if period_ms == *unit => write!(f, "{count}/{}", names[0])?,
             Some((unit, names)) => write!(f, "{count}/{}{}", period_ms / unit, names[0])?,
             None => write!(f, "{count} at once")?,
@@ -297,20 +331,35 @@ mod tests {
     fn a_rate_is_parsed_from_the_text_that_it_displays() {
         for (rate, text, also) in [
             (Rate::per_second(100), "100/s", " 100/1000ms  fair"),
-            (Rate::per_minute(5).strict(), "5/min strict", "5/m strict burst 5"),
-            (Rate::per_hour(0).burst(7), "0/h burst 7", "0/60minutes burst 7"),
+            (
+                Rate::per_minute(5).strict(),
+                "5/min strict",
+                "5/m strict burst 5",
+            ),
+            (
+                Rate::per_hour(0).burst(7),
+                "0/h burst 7",
+                "0/60minutes burst 7",
+            ),
             (Rate::new(1, Duration::ZERO), "1/ms", "1/1ms"),
             (Rate::new(1, Duration::MAX), "1/366d", "1/8784h"),
         ] {
             assert_eq!(rate.to_string(), text);
-            assert_eq!([text, also].map(|text| text.parse::<Rate>().unwrap()), [rate; 2]);
+            assert_eq!(
+                [text, also].map(|text| text.parse::<Rate>().unwrap()),
+                [rate; 2]
+            );
         }
     }
 
     #[test]
     fn a_bucket_that_gains_nothing_takes_the_longest_time_to_fill() {
         assert_eq!(Rate::per_second(0).burst(5).time_to_fill(0), PERIOD_MAX);
-        assert_eq!(Rate::per_second(0).time_to_fill(0), Duration::ZERO, "it lacks nothing");
+        assert_eq!(
+            Rate::per_second(0).time_to_fill(0),
+            Duration::ZERO,
+            "it lacks nothing"
+        );
     }
 
     #[test]
@@ -325,7 +374,10 @@ mod tests {
             ("1/s strict fair", "only one"),
         ] {
             let error = text.parse::<Rate>().unwrap_err().to_string();
-            assert!(error.contains(reason) && error.contains("100/s"), "{text}: {error}");
+            assert!(
+                error.contains(reason) && error.contains("100/s"),
+                "{text}: {error}"
+            );
         }
     }
 }

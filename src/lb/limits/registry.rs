@@ -13,7 +13,8 @@ use crate::driver::{Driver, MemberValues};
 use crate::lb::live_nodes::{Moment, has_tables};
 use crate::lb::registers::decode;
 use crate::{
-    NodeId, NodeStatus, Options, StateType, Value, types::built_in::BuiltIn, util::small_map::SmallMap,
+    NodeId, NodeStatus, Options, StateType, Value, types::built_in::BuiltIn,
+    util::small_map::SmallMap,
 };
 
 const KEY: &str = "seat";
@@ -40,7 +41,12 @@ impl Record {
     }
 
     fn candidate(&self, node: &NodeId, zone: Option<String>) -> Option<Candidate> {
-        Some(Candidate { node: node.clone(), run: self.run(), zone, candidacy: self.candidacy? })
+        Some(Candidate {
+            node: node.clone(),
+            run: self.run(),
+            zone,
+            candidacy: self.candidacy?,
+        })
     }
 }
 
@@ -79,7 +85,12 @@ impl SeatRegistry {
 
     /// This node's candidacy, as the last reading found it.
     pub(super) fn candidacy(&self, is_seeded: bool) -> Candidacy {
-        Candidacy { is_seeded, is_remote: self.is_remote, nodes: self.roster.live.len() + 1, format: FORMAT }
+        Candidacy {
+            is_seeded,
+            is_remote: self.is_remote,
+            nodes: self.roster.live.len() + 1,
+            format: FORMAT,
+        }
     }
 
     pub(super) const fn next_timeout(&self) -> Option<Moment> {
@@ -99,30 +110,64 @@ impl SeatRegistry {
     }
 
     /// Writes the seat, unless the store has it.
-    pub(super) fn publish(&mut self, driver: &Driver, seat: Seat, candidacy: Candidacy, now: Moment) {
-        let Some((epoch, stored)) = self.own else { return };
-        let record = Record { epoch, seat, candidacy: Some(candidacy) };
+    pub(super) fn publish(
+        &mut self,
+        driver: &Driver,
+        seat: Seat,
+        candidacy: Candidacy,
+        now: Moment,
+    ) {
+        let Some((epoch, stored)) = self.own else {
+            return;
+        };
+        let record = Record {
+            epoch,
+            seat,
+            candidacy: Some(candidacy),
+        };
         if stored == Some(record) && self.due.is_some_and(|due| now < due) {
             return;
         }
         let ttl = driver.dead_node_reclaim().saturating_add(2 * REFRESH);
         let written = Value::encode(&record).and_then(|value| {
-            let options = Options { ttl: Some(ttl), urgent: true };
-            driver.write_record(&seat_type(), KEY, value, options).transpose()
+            let options = Options {
+                ttl: Some(ttl),
+                urgent: true,
+            };
+            driver
+                .write_record(&seat_type(), KEY, value, options)
+                .transpose()
         });
-        self.due = Some(now + if written.is_ok() { REFRESH } else { Duration::from_millis(100) });
+        self.due = Some(
+            now + if written.is_ok() {
+                REFRESH
+            } else {
+                Duration::from_millis(100)
+            },
+        );
     }
 
     fn read_from(&mut self, seats: MemberValues, me: &NodeId) {
-        let MemberValues { values, members, matching: balancers, indirect, is_synced } = seats;
-        self.roster = Roster { is_synced, ..Roster::default() };
+        let MemberValues {
+            values,
+            members,
+            matching: balancers,
+            indirect,
+            is_synced,
+        } = seats;
+        self.roster = Roster {
+            is_synced,
+            ..Roster::default()
+        };
         self.nodes.clear();
         self.candidates = Candidates::default();
         self.has_old_seats = false;
         self.is_remote = false;
         let mut silent = Vec::new();
         for (node, member) in members {
-            let record = values.get(&node).and_then(|value| decode::<Record>(value).ok());
+            let record = values
+                .get(&node)
+                .and_then(|value| decode::<Record>(value).ok());
             let record = record.filter(|record| record.epoch >= member.epoch);
             let is_live = member.status == NodeStatus::Alive
                 || (member.status == NodeStatus::Suspect && !member.is_doubtful);
@@ -133,14 +178,18 @@ impl SeatRegistry {
             match record {
                 _ if node == *me => self.own = Some((member.epoch, record)),
                 _ if member.status == NodeStatus::Left => {}
-                Some(Record { seat, candidacy, .. }) if is_live => {
+                Some(Record {
+                    seat, candidacy, ..
+                }) if is_live => {
                     self.has_old_seats |= candidacy.is_none();
                     self.is_remote |= indirect.contains(&node);
                     self.roster.live.push(seat);
                     self.nodes.insert(seat.node, node);
                 }
                 Some(record) => silent.push((record, candidate)),
-                None => self.roster.unseated += usize::from(is_live && balancers.contains_key(&node)),
+                None => {
+                    self.roster.unseated += usize::from(is_live && balancers.contains_key(&node))
+                }
             }
             self.roster.members += 1;
         }
@@ -152,8 +201,8 @@ impl SeatRegistry {
         let before = std::mem::take(&mut self.replaced);
         let nodes = self.roster.live.len() + 1;
         for (record, candidate) in silent {
-            let is_replaced =
-                before.contains(&record.run()) || record.candidacy.is_some_and(|of| of.nodes <= nodes);
+            let is_replaced = before.contains(&record.run())
+                || record.candidacy.is_some_and(|of| of.nodes <= nodes);
             if is_replaced && !self.has_old_seats {
                 self.replaced.insert(record.run());
             } else {

@@ -23,7 +23,9 @@ use super::keeper::placement::{Candidate, RunId};
 use super::keeper::{bucket::BUCKETS_MAX, protocol::KeeperProtocol, store::BucketStore};
 use super::registry::{self, SeatRegistry, seat_type};
 use super::{clock::LimitClock, limited_keys};
-use crate::driver::{ANY_RECORD, Driver, DutyReply, ParticipantDuties, ParticipantDuty, core_clock};
+use crate::driver::{
+    ANY_RECORD, Driver, DutyReply, ParticipantDuties, ParticipantDuty, core_clock,
+};
 use crate::lb::live_nodes::Moment;
 use crate::util::{clock, sync::lock};
 use crate::{
@@ -91,7 +93,11 @@ impl LimitService {
     pub(super) fn attach(driver: &Arc<Driver>) -> Result<Self, Error> {
         let clock = LimitClock::new(core_clock::paused());
         driver.attach(&[seat_type()], ANY_RECORD)?;
-        let read = |channel| driver.read_channel(channel).inspect_err(|_| driver.detach(&[seat_type()]));
+        let read = |channel| {
+            driver
+                .read_channel(channel)
+                .inspect_err(|_| driver.detach(&[seat_type()]))
+        };
         let inbox = [read(CHANNEL)?, read(message::CHANNEL)?];
         let wake = Arc::new(Notify::new());
         let waker = || {
@@ -100,7 +106,11 @@ impl LimitService {
         };
         let state = Arc::new(LimitState {
             store: Arc::new(BucketStore::new(BUCKETS_MAX, clock::entropy(), waker())),
-            escrow: Arc::new(Buckets::new(SHARDS, [clock::entropy(), clock::entropy()], waker())),
+            escrow: Arc::new(Buckets::new(
+                SHARDS,
+                [clock::entropy(), clock::entropy()],
+                waker(),
+            )),
             has_old_peers: AtomicBool::new(false),
             round_trip: AtomicU64::new(0),
             progress: Notify::new(),
@@ -133,8 +143,10 @@ impl LimitService {
                 );
             }
         };
-        service.job =
-            driver.threads().run("phalanx-limits", work).map_err(|source| Error::NoThread { source })?;
+        service.job = driver
+            .threads()
+            .run("phalanx-limits", work)
+            .map_err(|source| Error::NoThread { source })?;
         Ok(service)
     }
 }
@@ -250,11 +262,22 @@ impl Worker {
         if self.is_seeded() {
             self.sync = None;
         }
-        if self.leave.as_ref().is_some_and(|(_, end)| *end <= now || self.keeper.is_flushed()) {
+        if self
+            .leave
+            .as_ref()
+            .is_some_and(|(_, end)| *end <= now || self.keeper.is_flushed())
+        {
             self.leave = None;
         }
-        let timeouts = [self.reading_due(), self.broker.next_timeout(), self.keeper.next_timeout()];
-        timeouts.into_iter().flatten().fold(self.next_report, Moment::min)
+        let timeouts = [
+            self.reading_due(),
+            self.broker.next_timeout(),
+            self.keeper.next_timeout(),
+        ];
+        timeouts
+            .into_iter()
+            .flatten()
+            .fold(self.next_report, Moment::min)
     }
 
     fn begin_duty(&mut self, duty: ParticipantDuty, reply: DutyReply) {
@@ -298,7 +321,15 @@ impl Worker {
     fn reading_due(&self) -> Option<Moment> {
         let news = self.has_news.then_some(self.next_reading);
         let seeding = (!self.is_seeded()).then(|| self.next_reading + SEEDING_PAUSE);
-        [news, seeding, self.seating.next_timeout(), self.registry.next_timeout()].into_iter().flatten().min()
+        [
+            news,
+            seeding,
+            self.seating.next_timeout(),
+            self.registry.next_timeout(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     fn read_seats(&mut self, driver: &Driver) {
@@ -308,7 +339,9 @@ impl Worker {
         self.next_reading = now + READING_PAUSE * u32::try_from(roster.members).unwrap_or(u32::MAX);
         let division = self.seating.update(roster, now);
         self.broker.set_division(&division, now);
-        self.state.has_old_peers.store(self.registry.has_old_seats(), Relaxed);
+        self.state
+            .has_old_peers
+            .store(self.registry.has_old_seats(), Relaxed);
         self.update_candidates(driver, now);
         if !self.is_seeded() && self.keeper.has_buckets(now) {
             self.seeded_run = self.run_id();
@@ -322,7 +355,9 @@ impl Worker {
                 now,
             );
         }
-        self.state.is_ready.send_replace(self.seating.is_ready() && self.is_seeded());
+        self.state
+            .is_ready
+            .send_replace(self.seating.is_ready() && self.is_seeded());
         self.state.progress.notify_waiters();
     }
 
@@ -331,24 +366,48 @@ impl Worker {
         let mut candidates = self.registry.candidates().clone();
         let node = driver.node_id();
         let config = driver.config();
-        let me = if config.enabled { self.run_id() } else { Some(0) };
+        let me = if config.enabled {
+            self.run_id()
+        } else {
+            Some(0)
+        };
         let candidacy = self.registry.candidacy(self.is_seeded());
         candidates.is_complete = self.seating.knows_all_seats();
         candidates.live.retain(|candidate| candidate.node != node);
-        candidates.live.extend(me.map(|run| Candidate { node, run, zone: config.zone.clone(), candidacy }));
+        candidates.live.extend(me.map(|run| Candidate {
+            node,
+            run,
+            zone: config.zone.clone(),
+            candidacy,
+        }));
         self.keeper.set_candidates(me, candidates, now);
     }
 
-    fn call_keeper(&mut self, driver: Arc<Driver>, KeeperCall { message, timeout, pending }: KeeperCall) {
+    fn call_keeper(
+        &mut self,
+        driver: Arc<Driver>,
+        KeeperCall {
+            message,
+            timeout,
+            pending,
+        }: KeeperCall,
+    ) {
         if !message.is_ping() {
             self.state.messages.fetch_add(1, Relaxed);
         }
-        let node =
-            self.registry.candidates().live.iter().find(|of| of.run == pending.to).map(|of| of.node.clone());
+        let node = self
+            .registry
+            .candidates()
+            .live
+            .iter()
+            .find(|of| of.run == pending.to)
+            .map(|of| of.node.clone());
         self.replies.spawn(async move {
             let exchange = async {
-                let answer =
-                    driver.request(&node?, message::CHANNEL, message.encode().into(), timeout).await.ok()?;
+                let answer = driver
+                    .request(&node?, message::CHANNEL, message.encode().into(), timeout)
+                    .await
+                    .ok()?;
                 TokenReply::decode_all(&answer)
             };
             (pending, exchange.await)
@@ -363,8 +422,13 @@ impl Worker {
             message.refuse("the message is not one for a keeper of limits");
             return;
         };
-        let from =
-            self.registry.candidates().live.iter().find(|of| of.node == *message.from()).map(|of| of.run);
+        let from = self
+            .registry
+            .candidates()
+            .live
+            .iter()
+            .find(|of| of.node == *message.from())
+            .map(|of| of.run);
         if from.is_none() && matches!(decoded, KeeperMessage::Snapshots { .. }) {
             message.refuse("the sender's seat has not arrived yet"); // its seeds would not count
             return;
@@ -381,10 +445,17 @@ impl Worker {
         self.answers.spawn(async move {
             let exchange = async {
                 let message = rmp_serde::to_vec(&requests).ok()?.into();
-                let answer = driver.request(&node?, CHANNEL, message, ANSWER_TIMEOUT).await.ok()?;
+                let answer = driver
+                    .request(&node?, CHANNEL, message, ANSWER_TIMEOUT)
+                    .await
+                    .ok()?;
                 decoder::from_slice(&answer).ok()
             };
-            (requests.to, requests.sequence, exchange.await.unwrap_or_default())
+            (
+                requests.to,
+                requests.sequence,
+                exchange.await.unwrap_or_default(),
+            )
         });
     }
 
@@ -394,7 +465,9 @@ impl Worker {
         }
         match self.grant_loans(&message) {
             Some(answer) => message.answer(answer),
-            None => message.refuse("the message is not a loan request of a node that shares the limits"),
+            None => {
+                message.refuse("the message is not a loan request of a node that shares the limits")
+            }
         }
         self.state.progress.notify_waiters();
     }

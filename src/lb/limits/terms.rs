@@ -1,6 +1,9 @@
 //! A limit in tokens and seconds, and the thresholds that follow from it.
 
-#![expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
+#![expect(
+    clippy::cast_precision_loss,
+    reason = "counts above 2^53 need not be exact"
+)]
 
 use std::time::Duration;
 
@@ -26,8 +29,20 @@ pub(super) struct BucketTerms {
 
 impl BucketTerms {
     pub(super) fn of(limit: Allowance) -> Self {
-        let rate = if limit.is_rate() { limit.count as f64 * 1e3 / limit.period_ms as f64 } else { 0.0 };
-        Self { limit, rate, size: if limit.count == 0 { 0.0 } else { limit.burst as f64 } }
+        let rate = if limit.is_rate() {
+            limit.count as f64 * 1e3 / limit.period_ms as f64
+        } else {
+            0.0
+        };
+        Self {
+            limit,
+            rate,
+            size: if limit.count == 0 {
+                0.0
+            } else {
+                limit.burst as f64
+            },
+        }
     }
 
     pub(super) const fn is_rate(&self) -> bool {
@@ -36,7 +51,11 @@ impl BucketTerms {
 
     /// The time in which an empty bucket fills; zero for a concurrency limit.
     pub(super) fn fill_time(&self) -> Duration {
-        if self.is_rate() { seconds(self.size / self.rate) } else { Duration::ZERO }
+        if self.is_rate() {
+            seconds(self.size / self.rate)
+        } else {
+            Duration::ZERO
+        }
     }
 
     pub(super) fn time_to_gain(&self, tokens: f64) -> Duration {
@@ -71,25 +90,43 @@ pub(super) fn is_low(level: f64, capacity: f64, cost: f64) -> bool {
 }
 
 #[inline]
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "the cast saturates"
+)]
 pub(super) fn whole(tokens: f64) -> u64 {
     (tokens + SLACK) as u64
 }
 
 #[inline]
 pub(super) fn allowed(remaining: f64) -> Decision {
-    Decision::Allowed { remaining: whole(remaining) }
+    Decision::Allowed {
+        remaining: whole(remaining),
+    }
 }
 
 /// A denial that lasts until `missing` tokens have come at `rate`.
 #[inline]
 pub(super) fn denied(missing: f64, rate: f64) -> Decision {
-    Decision::Denied { retry_after: if rate > 0.0 { seconds((missing / rate).max(1e-3)) } else { TERM_MIN } }
+    Decision::Denied {
+        retry_after: if rate > 0.0 {
+            seconds((missing / rate).max(1e-3))
+        } else {
+            TERM_MIN
+        },
+    }
 }
 
 #[inline]
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "the cast saturates"
+)]
 fn seconds(seconds: f64) -> Duration {
     // A signed conversion takes fewer instructions, and every denial makes one.
-    Duration::from_nanos(((seconds * 1e9 + 0.999) as i64).clamp(0, PERIOD_MAX.as_nanos() as i64) as u64)
+    Duration::from_nanos(
+        ((seconds * 1e9 + 0.999) as i64).clamp(0, PERIOD_MAX.as_nanos() as i64) as u64,
+    )
 }

@@ -19,12 +19,18 @@ const INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// An `Instant` can be advanced by this much on every platform.
 const INTERVAL_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
 
-pub(super) type Probe = dyn Fn(SocketAddr) -> Pin<Box<dyn Future<Output = ProbeResult> + Send>> + Send + Sync;
+pub(super) type Probe =
+    dyn Fn(SocketAddr) -> Pin<Box<dyn Future<Output = ProbeResult> + Send>> + Send + Sync;
 
 pub(super) async fn run(fleet: Fleet, pool: Arc<str>, every: Duration, probe: Box<Probe>) {
     fleet.keep_resolving();
     let every = every.clamp(INTERVAL_MIN, INTERVAL_MAX);
-    let plan = PoolChecks { names: Names::new(&fleet), pool, every, probe };
+    let plan = PoolChecks {
+        names: Names::new(&fleet),
+        pool,
+        every,
+        probe,
+    };
     run_checks(fleet, Arc::new(plan)).await;
 }
 
@@ -58,7 +64,12 @@ impl CheckPlan for PoolChecks {
         CONCURRENT_MAX
     }
 
-    fn probe<'a>(&'a self, name: &'a str, check: &'a BackendCheck, address: SocketAddr) -> Probing<'a> {
+    fn probe<'a>(
+        &'a self,
+        name: &'a str,
+        check: &'a BackendCheck,
+        address: SocketAddr,
+    ) -> Probing<'a> {
         Box::pin(async move {
             let found = timeout(self.every, self.ask_program(address)).await;
             let mut health = found.unwrap_or_else(|_| hung(self.every));
@@ -75,11 +86,15 @@ impl CheckPlan for PoolChecks {
 
 impl PoolChecks {
     async fn ask_program(&self, address: SocketAddr) -> Health {
-        let ProbeResult { mut health, hides_cause } = (self.probe)(address).await;
+        let ProbeResult {
+            mut health,
+            hides_cause,
+        } = (self.probe)(address).await;
         // The addresses of a cluster in memory lead nowhere.
         if hides_cause && core_clock::paused().is_none() {
-            health.is_unreachable =
-                TcpStream::connect(address).await.is_err_and(|error| is_unreachable(error.kind()));
+            health.is_unreachable = TcpStream::connect(address)
+                .await
+                .is_err_and(|error| is_unreachable(error.kind()));
         }
         health
     }
@@ -98,7 +113,10 @@ impl ProbeResult {
         let hides_cause = result.is_err() && kind.is_none();
         let mut health = Health::of(result);
         health.is_unreachable = kind.is_some_and(is_unreachable);
-        Self { health, hides_cause }
+        Self {
+            health,
+            hides_cause,
+        }
     }
 }
 

@@ -6,21 +6,30 @@ use std::{error::Error, io, iter};
 pub(super) fn causes<'a>(
     error: &'a (dyn Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    iter::successors(Some(error), |error| match error.downcast_ref::<io::Error>() {
-        // The `source` of an I/O error skips the error that it wraps.
-        Some(error) => error.get_ref().map(|wrapped| wrapped as _),
-        None => (*error).source(),
+    iter::successors(Some(error), |error| {
+        match error.downcast_ref::<io::Error>() {
+            // The `source` of an I/O error skips the error that it wraps.
+            Some(error) => error.get_ref().map(|wrapped| wrapped as _),
+            None => (*error).source(),
+        }
     })
 }
 
 /// The kinds of the I/O errors among the causes.
-pub(super) fn io_kinds<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = io::ErrorKind> + 'a {
-    causes(error).filter_map(|cause| cause.downcast_ref()).map(io::Error::kind)
+pub(super) fn io_kinds<'a>(
+    error: &'a (dyn Error + 'static),
+) -> impl Iterator<Item = io::ErrorKind> + 'a {
+    causes(error)
+        .filter_map(|cause| cause.downcast_ref())
+        .map(io::Error::kind)
 }
 
 /// Whether an attempt to connect that ends so has failed for the backend's sake, and not for this host's.
 pub(super) const fn is_unreachable(kind: io::ErrorKind) -> bool {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
 
-    matches!(kind, ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut)
+    matches!(
+        kind,
+        ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut
+    )
 }

@@ -21,8 +21,17 @@ pub(super) struct KeptClients {
 
 impl KeptClients {
     /// A clone of the kept client. If two threads make one at once, only one is kept.
-    pub(super) fn get_or<S: Clone + Send + Sync + 'static>(&self, id: u64, make: impl FnOnce() -> S) -> S {
-        if let Some(kept) = self.by_id.load().get(&id).and_then(|kept| kept.downcast_ref::<S>()) {
+    pub(super) fn get_or<S: Clone + Send + Sync + 'static>(
+        &self,
+        id: u64,
+        make: impl FnOnce() -> S,
+    ) -> S {
+        if let Some(kept) = self
+            .by_id
+            .load()
+            .get(&id)
+            .and_then(|kept| kept.downcast_ref::<S>())
+        {
             return kept.clone();
         }
         let client = make();
@@ -47,7 +56,9 @@ impl KeptClients {
 
     /// Counts a request that cannot be repeated. Returns whether it should have a new connection.
     pub(super) fn take_wary_request(&self) -> bool {
-        self.wary_requests.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
+        self.wary_requests
+            .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+            .is_ok()
     }
 
     fn set(&self, id: u64, client: Option<&Arc<dyn Any + Send + Sync>>) {

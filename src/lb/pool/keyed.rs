@@ -41,7 +41,10 @@ impl KeyRings {
     pub(super) fn new<'a>(slots: impl Iterator<Item = &'a Arc<Slot>>) -> Self {
         let mut classes = SmallMap::<_, Vec<_>>::new();
         for slot in slots {
-            classes.entry(slot.weight.ilog2()).or_default().push(Arc::clone(slot));
+            classes
+                .entry(slot.weight.ilog2())
+                .or_default()
+                .push(Arc::clone(slot));
         }
         Self(classes.into_values().rev().map(WeightClass::new).collect())
     }
@@ -114,7 +117,12 @@ impl WeightClass {
     }
 
     fn sorted(&self, ring: u32) -> Box<[u32]> {
-        let mut points: Vec<_> = self.hashes.iter().map(|hash| point_of(*hash, ring)).zip(0..).collect();
+        let mut points: Vec<_> = self
+            .hashes
+            .iter()
+            .map(|hash| point_of(*hash, ring))
+            .zip(0..)
+            .collect();
         points.sort_unstable_by_key(|(point, _)| *point);
         points.iter().map(|(_, index)| *index).collect()
     }
@@ -125,7 +133,9 @@ fn search(len: usize, point: u32, point_at: impl Fn(usize) -> u32) -> usize {
     let expected = |point: u32| ((u64::from(point) * len as u64) >> 32) as usize;
     let mut place = expected(point);
     for _ in 0..JUMPS {
-        place = (place + expected(point)).saturating_sub(expected(point_at(place))).min(len - 1);
+        place = (place + expected(point))
+            .saturating_sub(expected(point_at(place)))
+            .min(len - 1);
     }
     while place < len && point_at(place) < point {
         place += 1;

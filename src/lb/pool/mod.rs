@@ -56,7 +56,11 @@ impl Fleet {
     /// program only while it has requests open.
     #[must_use]
     pub fn pool(&self, name: impl AsRef<str>) -> Pool {
-        Pool { roster: self.roster(name.as_ref()), fleet: self.clone(), scope: PickScope::AllZones }
+        Pool {
+            roster: self.roster(name.as_ref()),
+            fleet: self.clone(),
+            scope: PickScope::AllZones,
+        }
     }
 }
 
@@ -116,7 +120,10 @@ impl Pool {
     /// accepts no backend of the zone.
     #[must_use]
     pub fn prefer_zone(self) -> Self {
-        Self { scope: PickScope::OwnZoneFirst, ..self }
+        Self {
+            scope: PickScope::OwnZoneFirst,
+            ..self
+        }
     }
 
     /// Waits until the pool knows its backends and their drains: the fleet [is synced](Fleet::is_synced), and each host
@@ -166,7 +173,8 @@ impl Pool {
     /// # Errors
     /// [`NoBackend`], at once, if no backend is ready.
     pub fn pick_by(&self, key: impl AsRef<[u8]>) -> Result<Picked, NoBackend> {
-        self.roster.pick(self.scope, Some(owner_hash(key.as_ref())), &|_| true)
+        self.roster
+            .pick(self.scope, Some(owner_hash(key.as_ref())), &|_| true)
     }
 
     /// Whether the pool has a ready backend, not counting failing ones that only the floor keeps in use. If it has none, a
@@ -193,7 +201,9 @@ impl Pool {
     /// # }
     /// ```
     pub fn pick_where(&self, accept: impl Fn(&str, &Backend) -> bool) -> Result<Picked, NoBackend> {
-        self.roster.pick(self.scope, None, &|slot| accept(slot.name(), slot.upstream.entry()))
+        self.roster.pick(self.scope, None, &|slot| {
+            accept(slot.name(), slot.upstream.entry())
+        })
     }
 
     /// Returns a future that runs `check` for each backend at every `interval`, until it is dropped. The caller spawns it,
@@ -233,7 +243,12 @@ impl Pool {
             let checking = check(address);
             Box::pin(async move { checks::ProbeResult::of(checking.await) })
         });
-        checks::run(self.fleet.clone(), Arc::clone(self.roster.name()), interval, probe)
+        checks::run(
+            self.fleet.clone(),
+            Arc::clone(self.roster.name()),
+            interval,
+            probe,
+        )
     }
 }
 

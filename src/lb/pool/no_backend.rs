@@ -36,8 +36,21 @@ pub struct NoBackend {
 
 impl NoBackend {
     pub(super) fn new(pool: &Arc<str>, headcount: Headcount) -> Self {
-        let Headcount { ready, drained, disabled, down, without_address } = headcount;
-        Self { pool: Arc::clone(pool), drained, disabled, down, without_address, not_accepted: ready }
+        let Headcount {
+            ready,
+            drained,
+            disabled,
+            down,
+            without_address,
+        } = headcount;
+        Self {
+            pool: Arc::clone(pool),
+            drained,
+            disabled,
+            down,
+            without_address,
+            not_accepted: ready,
+        }
     }
 }
 
@@ -51,12 +64,21 @@ impl fmt::Display for NoBackend {
             (self.not_accepted, "not accepted"),
         ];
         let reasons = counts.iter().filter(|(count, _)| *count > 0);
-        let reasons: Vec<_> = reasons.map(|(count, reason)| format!("{count} {reason}")).collect();
+        let reasons: Vec<_> = reasons
+            .map(|(count, reason)| format!("{count} {reason}"))
+            .collect();
         let pool = shown::quoted(&self.pool);
         if reasons.is_empty() {
-            return write!(f, "pool {pool} has no backends; list one with this pool, or check its name");
+            return write!(
+                f,
+                "pool {pool} has no backends; list one with this pool, or check its name"
+            );
         }
-        write!(f, "pool {pool} has no backend for the request: {}", reasons.join(", "))
+        write!(
+            f,
+            "pool {pool} has no backend for the request: {}",
+            reasons.join(", ")
+        )
     }
 }
 

@@ -35,10 +35,13 @@ impl Outliers {
 
     #[cold]
     fn count(&self, all: &Weighted, near: &Weighted, revision: u64) {
-        let Ok(_counting) = self.counting.try_lock() else { return };
+        let Ok(_counting) = self.counting.try_lock() else {
+            return;
+        };
         self.first_kept.store(first_kept(all).unwrap_or(0), Relaxed);
         let set_aside = near.slots().filter(|slot| self.is_set_aside(slot, None));
-        self.near_weight.store(set_aside.map(|slot| slot.weight).sum(), Relaxed);
+        self.near_weight
+            .store(set_aside.map(|slot| slot.weight).sum(), Relaxed);
         self.revision.store(revision, Relaxed);
     }
 
@@ -56,8 +59,14 @@ impl Outliers {
 /// The backends that failed first stay aside, so that a visitor cannot bring a broken one back. If all fail, none is an outlier.
 fn first_kept(all: &Weighted) -> Option<u64> {
     let streaks = || all.slots().map(|slot| &slot.count.streak);
-    let ranks = || streaks().filter(|it| it.is_failing_for(None) && it.rank() > 0).map(Streak::rank);
-    let working = streaks().filter(|streak| !streak.is_failing_for(None)).count();
+    let ranks = || {
+        streaks()
+            .filter(|it| it.is_failing_for(None) && it.rank() > 0)
+            .map(Streak::rank)
+    };
+    let working = streaks()
+        .filter(|streak| !streak.is_failing_for(None))
+        .count();
     if ranks().count() <= working {
         return None;
     }

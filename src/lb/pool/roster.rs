@@ -59,8 +59,14 @@ impl Rosters {
     /// The names of the ready backends that have too many errors in a row.
     #[cfg(feature = "metrics")]
     pub(in crate::lb) fn set_aside(&self) -> BTreeSet<String> {
-        let snapshots: Vec<_> = self.all().iter().map(|roster| roster.snapshot.load_full()).collect();
-        let ready = snapshots.iter().flat_map(|snapshot| snapshot.sets[Set::Ready as usize].slots());
+        let snapshots: Vec<_> = self
+            .all()
+            .iter()
+            .map(|roster| roster.snapshot.load_full())
+            .collect();
+        let ready = snapshots
+            .iter()
+            .flat_map(|snapshot| snapshot.sets[Set::Ready as usize].slots());
         ready
             .filter(|slot| slot.count.streak.is_failing_for(None))
             .map(|slot| slot.name().to_owned())
@@ -84,8 +90,13 @@ impl Rosters {
         if !by_pool.len().is_multiple_of(ROSTERS_KEPT) {
             return Vec::new();
         }
-        let is_unused = |roster: &&Arc<PoolRoster>| Arc::strong_count(roster) == 1 && roster.is_empty();
-        let unused: Vec<_> = by_pool.values().filter(is_unused).map(|it| Arc::clone(it.name())).collect();
+        let is_unused =
+            |roster: &&Arc<PoolRoster>| Arc::strong_count(roster) == 1 && roster.is_empty();
+        let unused: Vec<_> = by_pool
+            .values()
+            .filter(is_unused)
+            .map(|it| Arc::clone(it.name()))
+            .collect();
         for pool in &unused {
             by_pool.remove(pool);
         }
@@ -101,9 +112,15 @@ impl Rosters {
         standing: impl Fn(&str) -> PoolStanding,
         after_lock: &mut DeferredLogs<'_>,
     ) {
-        let pools: BTreeSet<&str> = old.into_iter().chain(entry).flat_map(|entry| pools_of(entry)).collect();
+        let pools: BTreeSet<&str> = old
+            .into_iter()
+            .chain(entry)
+            .flat_map(|entry| pools_of(entry))
+            .collect();
         for roster in pools.into_iter().filter_map(|pool| self.get(pool)) {
-            let slot = lock(&roster.members).get(name).and_then(|member| member.slot.clone());
+            let slot = lock(&roster.members)
+                .get(name)
+                .and_then(|member| member.slot.clone());
             after_lock.push(|| drop(slot)); // it may have clients of the program
             roster.update(name, entry, standing(roster.name()));
             if roster.awaits_lookup() {
@@ -169,7 +186,11 @@ struct Snapshot {
 
 impl PoolRoster {
     pub(in crate::lb) fn new(terms: RosterTerms) -> Self {
-        Self { terms, members: Mutex::default(), snapshot: ArcSwap::default() }
+        Self {
+            terms,
+            members: Mutex::default(),
+            snapshot: ArcSwap::default(),
+        }
     }
 
     pub(super) const fn name(&self) -> &Arc<str> {
@@ -202,14 +223,22 @@ impl PoolRoster {
     /// Drops the clients that one `PoolClient` has made.
     #[cfg(feature = "tower")]
     pub(super) fn drop_clients(&self, id: u64) {
-        for slot in self.snapshot.load_full().sets.iter().flat_map(Weighted::slots) {
+        for slot in self
+            .snapshot
+            .load_full()
+            .sets
+            .iter()
+            .flat_map(Weighted::slots)
+        {
             slot.clients.remove(id);
         }
     }
 
     pub(in crate::lb) fn with_host_names(&self) -> Vec<Arc<str>> {
         let members = lock(&self.members);
-        let hosts = members.iter().filter(|(_, member)| has_host_name(&member.facts.entry));
+        let hosts = members
+            .iter()
+            .filter(|(_, member)| has_host_name(&member.facts.entry));
         hosts.map(|(name, _)| Arc::clone(name)).collect()
     }
 
@@ -235,16 +264,30 @@ impl PoolRoster {
     }
 
     /// Notes the result of a lookup, unless the backend has another address than `listed` by now.
-    pub(in crate::lb) fn resolve(&self, name: &Arc<str>, listed: Option<&str>, found: Option<SocketAddr>) {
+    pub(in crate::lb) fn resolve(
+        &self,
+        name: &Arc<str>,
+        listed: Option<&str>,
+        found: Option<SocketAddr>,
+    ) {
         let mut members = lock(&self.members);
         let old = members.get(name).map(|member| &member.facts);
         if let Some(old) = old.filter(|old| old.entry.address.as_deref() == listed) {
-            let facts = Facts { address: found.or(old.address), awaits_lookup: false, ..old.clone() };
+            let facts = Facts {
+                address: found.or(old.address),
+                awaits_lookup: false,
+                ..old.clone()
+            };
             self.replace(&mut members, name, Some(facts));
         }
     }
 
-    fn replace(&self, members: &mut BTreeMap<Arc<str>, RosterMember>, name: &Arc<str>, facts: Option<Facts>) {
+    fn replace(
+        &self,
+        members: &mut BTreeMap<Arc<str>, RosterMember>,
+        name: &Arc<str>,
+        facts: Option<Facts>,
+    ) {
         if members.get(name).map(|member| &member.facts) == facts.as_ref() {
             return;
         }
@@ -255,7 +298,10 @@ impl PoolRoster {
         }
         let is_ordered_out = facts.as_ref().is_none_or(Facts::is_ordered_out);
         if let Some(facts) = facts {
-            members.insert(Arc::clone(name), self.add_to(&mut snapshot, name, facts, old.as_ref()));
+            members.insert(
+                Arc::clone(name),
+                self.add_to(&mut snapshot, name, facts, old.as_ref()),
+            );
         }
         self.snapshot.store(Arc::new(snapshot));
         let Some(old) = old else { return };
@@ -275,13 +321,17 @@ impl PoolRoster {
         old: Option<&RosterMember>,
     ) -> RosterMember {
         let old = old.filter(|old| !old.facts.is_ordered_out());
-        let is_ordered_out = old.map(|old| old.is_ordered_out.clone()).unwrap_or_default();
+        let is_ordered_out = old
+            .map(|old| old.is_ordered_out.clone())
+            .unwrap_or_default();
         *facts.count_in(&mut snapshot.headcount) += 1;
         snapshot.awaited_lookups += usize::from(facts.awaits_lookup);
         snapshot.zone_weight += self.weight_in_zone(&facts.entry);
         let sets: &[Set] = match facts.standing {
             _ if weight_of(&facts.entry) == 0 => &[],
-            PoolStanding::Ready | PoolStanding::Doubted if self.weight_in_zone(&facts.entry) > 0 => {
+            PoolStanding::Ready | PoolStanding::Doubted
+                if self.weight_in_zone(&facts.entry) > 0 =>
+            {
                 &[Set::Ready, Set::Near]
             }
             PoolStanding::Ready | PoolStanding::Doubted | PoolStanding::Spared => &[Set::Ready],
@@ -290,7 +340,14 @@ impl PoolRoster {
         };
         let address = match facts.address {
             Some(address) if !sets.is_empty() => address,
-            _ => return RosterMember { facts, slot: None, is_ordered_out, places: Vec::new() },
+            _ => {
+                return RosterMember {
+                    facts,
+                    slot: None,
+                    is_ordered_out,
+                    places: Vec::new(),
+                };
+            }
         };
         let count = self.terms.program.counter(name);
         let reporter = Arc::clone(&self.terms.reporter);
@@ -307,7 +364,12 @@ impl PoolRoster {
         for set in sets {
             places.push((*set, snapshot.sets[*set as usize].insert(&slot)));
         }
-        RosterMember { facts, slot: Some(slot), is_ordered_out, places }
+        RosterMember {
+            facts,
+            slot: Some(slot),
+            is_ordered_out,
+            places,
+        }
     }
 
     fn remove_from(&self, snapshot: &mut Snapshot, member: &RosterMember) {
@@ -328,8 +390,12 @@ impl PoolRoster {
 
 impl Facts {
     fn new(entry: &Arc<Backend>, standing: PoolStanding, old: Option<&Self>) -> Self {
-        let mut facts =
-            Self { entry: Arc::clone(entry), standing, address: literal(entry), awaits_lookup: false };
+        let mut facts = Self {
+            entry: Arc::clone(entry),
+            standing,
+            address: literal(entry),
+            awaits_lookup: false,
+        };
         if has_host_name(entry) {
             facts.address = old.and_then(|old| old.address);
             facts.awaits_lookup =
@@ -339,7 +405,10 @@ impl Facts {
     }
 
     fn is_ordered_out(&self) -> bool {
-        matches!(self.standing, PoolStanding::Drained | PoolStanding::Disabled) || weight_of(&self.entry) == 0
+        matches!(
+            self.standing,
+            PoolStanding::Drained | PoolStanding::Disabled
+        ) || weight_of(&self.entry) == 0
     }
 
     /// Adapts a backend's errors to its new standing. `old` is `None` if it was not in the pool.
@@ -366,7 +435,9 @@ impl Facts {
             _ if weight_of(&self.entry) == 0 => &mut headcount.disabled,
             _ if self.address.is_none() => &mut headcount.without_address,
             PoolStanding::Down => &mut headcount.down,
-            PoolStanding::Ready | PoolStanding::Doubted | PoolStanding::Spared => &mut headcount.ready,
+            PoolStanding::Ready | PoolStanding::Doubted | PoolStanding::Spared => {
+                &mut headcount.ready
+            }
         }
     }
 }
@@ -385,7 +456,8 @@ impl Snapshot {
             self.outliers.renew(set, near);
             &self.outliers
         };
-        let is_set_aside = |slot: &Slot| slot.count.streak.is_failing() && outliers().is_set_aside(slot, key);
+        let is_set_aside =
+            |slot: &Slot| slot.count.streak.is_failing() && outliers().is_set_aside(slot, key);
         if scope == PickScope::OwnZoneFirst
             && (near.total() - outliers().near_weight()) * 2 >= self.zone_weight
             && let Some(slot) = near.choose_working(key, accept, is_set_aside)
@@ -397,7 +469,9 @@ impl Snapshot {
         }
         // A key draws only its own backend, so the others would get no trial.
         if key.is_some()
-            && let Some(trial) = set.slots().find(|slot| accept(slot) && slot.count.streak.take_trial(1))
+            && let Some(trial) = set
+                .slots()
+                .find(|slot| accept(slot) && slot.count.streak.take_trial(1))
         {
             return Some(trial);
         }

@@ -26,7 +26,10 @@ pub(super) struct RequestStart {
 
 impl AnswerCount {
     pub(super) fn start(&self) -> RequestStart {
-        RequestStart { time: clock::monotonic(), answers: self.answers.load(Relaxed) }
+        RequestStart {
+            time: clock::monotonic(),
+            answers: self.answers.load(Relaxed),
+        }
     }
 
     pub(super) fn note_answer(&self) {

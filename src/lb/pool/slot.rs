@@ -74,8 +74,8 @@ impl Slot {
     /// Takes over the clients of the previous slot, unless something has changed from which a client may be made.
     #[cfg(feature = "tower")]
     pub(super) fn inherit_clients(&mut self, old: &Self) {
-        let [before, now] =
-            [&old.upstream, &self.upstream].map(|it| (it.address(), &it.entry().address, &it.entry().labels));
+        let [before, now] = [&old.upstream, &self.upstream]
+            .map(|it| (it.address(), &it.entry().address, &it.entry().labels));
         if before == now {
             self.clients = Arc::clone(&old.clients);
         }
@@ -90,7 +90,10 @@ impl Slot {
     /// A drain closes the slot and then reads the count. This counts and then reads the slot. So one sees the other.
     pub(super) fn enter(self: &Arc<Self>, key: Option<u64>) -> Option<Picked> {
         self.count.open.fetch_add(1, SeqCst);
-        let picked = Picked { slot: Arc::clone(self), key: key.and_then(NonZero::new) };
+        let picked = Picked {
+            slot: Arc::clone(self),
+            key: key.and_then(NonZero::new),
+        };
         self.is_open.load(SeqCst).then_some(picked)
     }
 }
@@ -208,7 +211,10 @@ impl Picked {
     }
 
     fn log_return(&self) {
-        tracing::debug!(backend = self.name(), "a request has succeeded; the backend gets its share again");
+        tracing::debug!(
+            backend = self.name(),
+            "a request has succeeded; the backend gets its share again"
+        );
     }
 
     #[cfg(feature = "tower")]
@@ -233,6 +239,9 @@ impl Drop for Picked {
 
 impl fmt::Debug for Picked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Picked").field("name", &self.name()).field("address", &self.address()).finish()
+        f.debug_struct("Picked")
+            .field("name", &self.name())
+            .field("address", &self.address())
+            .finish()
     }
 }

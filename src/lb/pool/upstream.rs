@@ -18,7 +18,11 @@ struct Described {
 
 impl Upstream {
     pub(super) fn new(name: Arc<str>, address: SocketAddr, entry: Arc<Backend>) -> Self {
-        Self(Arc::new(Described { name, address, entry }))
+        Self(Arc::new(Described {
+            name,
+            address,
+            entry,
+        }))
     }
 
     /// The backend's name in the shared list.
@@ -42,6 +46,11 @@ impl Upstream {
 
 impl fmt::Display for Upstream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at {}", crate::util::shown::bare(self.name()), self.address())
+        write!(
+            f,
+            "{} at {}",
+            crate::util::shown::bare(self.name()),
+            self.address()
+        )
     }
 }

@@ -48,13 +48,19 @@ impl<'a> Drawn<'a> {
     ///
     /// A backend that fails at once has few open requests, and would otherwise draw more than its share.
     fn or_better(self, second: Option<Self>) -> &'a Arc<Slot> {
-        let Some(second) = second else { return self.slot };
+        let Some(second) = second else {
+            return self.slot;
+        };
         // Read first, so that in a large pool the cache misses of both slots overlap with those of the counters.
         let is_as_healthy = second.slot.is_spared <= self.slot.is_spared;
-        let has_less_load =
-            (second.open() + 1).saturating_mul(self.weight) < (self.open() + 1).saturating_mul(second.weight);
+        let has_less_load = (second.open() + 1).saturating_mul(self.weight)
+            < (self.open() + 1).saturating_mul(second.weight);
         let is_better = is_as_healthy && self.open() > 0 && has_less_load;
-        if is_better && !second.count.streak.has_erred() { second.slot } else { self.slot }
+        if is_better && !second.count.streak.has_erred() {
+            second.slot
+        } else {
+            self.slot
+        }
     }
 }
 
@@ -82,12 +88,19 @@ impl Weighted {
     }
 
     /// Chooses an accepted backend: by the hash of a key, or else by weight and load.
-    pub(super) fn choose(&self, key: Option<u64>, accept: &impl Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
+    pub(super) fn choose(
+        &self,
+        key: Option<u64>,
+        accept: &impl Fn(&Slot) -> bool,
+    ) -> Option<&Arc<Slot>> {
         if self.total() == 0 {
             return None;
         }
         match key {
-            Some(key) => self.rings.get_or_init(|| Arc::new(KeyRings::new(self.slots()))).choose(key, accept),
+            Some(key) => self
+                .rings
+                .get_or_init(|| Arc::new(KeyRings::new(self.slots())))
+                .choose(key, accept),
             None => self.draw(accept),
         }
     }
@@ -107,14 +120,20 @@ impl Weighted {
         if others < first.weight && fastrand::u64(..total) >= 2 * others {
             return Some(first.slot);
         }
-        let second = (0..DRAWS).map(|_| self.draw_other(first)).find(|drawn| accept(drawn.slot));
+        let second = (0..DRAWS)
+            .map(|_| self.draw_other(first))
+            .find(|drawn| accept(drawn.slot));
         Some(first.or_better(second))
     }
 
     /// Draws among all backends but one, by skipping its range.
     fn draw_other(&self, first: Drawn<'_>) -> Drawn<'_> {
         let point = fastrand::u64(..self.total() - first.weight);
-        self.at(if point >= first.start { point + first.weight } else { point })
+        self.at(if point >= first.start {
+            point + first.weight
+        } else {
+            point
+        })
     }
 
     /// The backend whose range has a point below the total.
@@ -123,7 +142,12 @@ impl Weighted {
         let chunk = &self.chunks[chunk];
         let (index, start) = find(&chunk.sums, point - chunk_start);
         let weight = chunk.sums[index] - start;
-        Drawn { slot: &chunk.slots[index], count: &chunk.counts[index], start: chunk_start + start, weight }
+        Drawn {
+            slot: &chunk.slots[index],
+            count: &chunk.counts[index],
+            start: chunk_start + start,
+            weight,
+        }
     }
 
     /// Draws in one pass: the two least of these keys are two draws by weight (Efraimidis and Spirakis, 2006).
@@ -132,7 +156,12 @@ impl Weighted {
         let mut second = None;
         let mut start = 0;
         for slot in self.slots() {
-            let drawn = Drawn { slot, count: &slot.count, start, weight: slot.weight };
+            let drawn = Drawn {
+                slot,
+                count: &slot.count,
+                start,
+                weight: slot.weight,
+            };
             start += slot.weight;
             if !accept(slot) {
                 continue;
@@ -150,7 +179,10 @@ impl Weighted {
 
     /// Adds a backend whose weight is not 0. Returns its chunk, for `remove`.
     pub(super) fn insert(&mut self, slot: &Arc<Slot>) -> usize {
-        let with_room = self.chunks.iter().position(|chunk| chunk.slots.len() < CHUNK_LEN);
+        let with_room = self
+            .chunks
+            .iter()
+            .position(|chunk| chunk.slots.len() < CHUNK_LEN);
         let place = with_room.unwrap_or(self.chunks.len());
         if with_room.is_none() {
             self.chunks.push(Arc::default());
@@ -160,7 +192,9 @@ impl Weighted {
     }
 
     pub(super) fn remove(&mut self, place: usize, slot: &Arc<Slot>) {
-        self.change(place, |slots| slots.retain(|other| !Arc::ptr_eq(other, slot)));
+        self.change(place, |slots| {
+            slots.retain(|other| !Arc::ptr_eq(other, slot))
+        });
     }
 
     fn change(&mut self, place: usize, change: impl FnOnce(&mut Vec<Arc<Slot>>)) {
@@ -169,10 +203,18 @@ impl Weighted {
         change(&mut slots);
         let counts = slots.iter().map(|slot| Arc::clone(&slot.count)).collect();
         let sums = running_sums(slots.iter().map(|slot| slot.weight));
-        self.chunks[place] = Arc::new(Chunk { slots, counts, sums });
+        self.chunks[place] = Arc::new(Chunk {
+            slots,
+            counts,
+            sums,
+        });
         // An empty chunk in the middle stays, so that the others keep their places.
         while self.chunks.pop_if(|chunk| chunk.slots.is_empty()).is_some() {}
-        self.sums = running_sums(self.chunks.iter().map(|chunk| chunk.sums.last().copied().unwrap_or(0)));
+        self.sums = running_sums(
+            self.chunks
+                .iter()
+                .map(|chunk| chunk.sums.last().copied().unwrap_or(0)),
+        );
     }
 }
 
@@ -180,7 +222,9 @@ impl Weighted {
 fn find(sums: &[u64], point: u64) -> (usize, u64) {
     let start_of = |index: usize| index.checked_sub(1).map_or(0, |before| sums[before]);
     // Where the weights are equal, a division spares the search.
-    let guess = point.checked_div(sums[0]).and_then(|guess| usize::try_from(guess).ok());
+    let guess = point
+        .checked_div(sums[0])
+        .and_then(|guess| usize::try_from(guess).ok());
     let index = guess
         .filter(|guess| *guess < sums.len() && (start_of(*guess)..sums[*guess]).contains(&point))
         .unwrap_or_else(|| sums.partition_point(|sum| *sum <= point));
@@ -206,10 +250,22 @@ pub(super) mod tests {
     use super::*;
     use crate::lb::{Backend, drain::ProgramLoad};
 
-    pub(in crate::lb::pool) fn slot(program: &ProgramLoad, number: usize, weight: u32) -> Arc<Slot> {
-        let entry = Arc::new(Backend { weight: Some(weight), ..Backend::default() });
+    pub(in crate::lb::pool) fn slot(
+        program: &ProgramLoad,
+        number: usize,
+        weight: u32,
+    ) -> Arc<Slot> {
+        let entry = Arc::new(Backend {
+            weight: Some(weight),
+            ..Backend::default()
+        });
         let count = program.counter(&number.to_string());
-        Arc::new(Slot::new(entry, ([127, 0, 0, 1], 80).into(), count, Arc::new(|_, _| {})))
+        Arc::new(Slot::new(
+            entry,
+            ([127, 0, 0, 1], 80).into(),
+            count,
+            Arc::new(|_, _| {}),
+        ))
     }
 
     #[test]
@@ -248,7 +304,11 @@ pub(super) mod tests {
         }
         let before = set.clone();
         set.insert(&slot(&program, 1_000, 1));
-        let copied = set.chunks.iter().zip(&before.chunks).filter(|(new, old)| !Arc::ptr_eq(new, old));
+        let copied = set
+            .chunks
+            .iter()
+            .zip(&before.chunks)
+            .filter(|(new, old)| !Arc::ptr_eq(new, old));
         assert_eq!((copied.count(), set.chunks.len()), (1, 8));
     }
 }

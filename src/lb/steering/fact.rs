@@ -55,8 +55,13 @@ pub(crate) struct DrainOrder {
 
 impl Fact {
     pub(crate) fn of_health(view: Option<&HealthView>, me: &NodeId) -> Self {
-        let Some(view) = view else { return Self::Health(Results::default()) };
-        let own = view.opinions.iter().find(|opinion| opinion.node == *me && !opinion.is_past);
+        let Some(view) = view else {
+            return Self::Health(Results::default());
+        };
+        let own = view
+            .opinions
+            .iter()
+            .find(|opinion| opinion.node == *me && !opinion.is_past);
         Self::Health(Results {
             fleet: view.verdict,
             own: own.map(|own| own.health.status).unwrap_or_default(),
@@ -65,8 +70,11 @@ impl Fact {
     }
 
     pub(crate) fn of_pool_check(pool: &str, found: Option<&Health>) -> Self {
-        let results =
-            found.map(|it| Results { fleet: it.status, own: it.status, is_unreachable: it.is_unreachable });
+        let results = found.map(|it| Results {
+            fleet: it.status,
+            own: it.status,
+            is_unreachable: it.is_unreachable,
+        });
         Self::PoolCheck(pool.into(), results)
     }
 
@@ -74,16 +82,29 @@ impl Fact {
         let Some(view) = view.filter(|view| !view.lets_pass(me)) else {
             return Self::Circuit(Results::default());
         };
-        let is_own =
-            view.opinions.iter().any(|it| it.node == *me && it.breaker.state != CircuitState::Closed);
-        let own = if is_own { HealthStatus::Unhealthy } else { HealthStatus::Unknown };
-        Self::Circuit(Results { fleet: HealthStatus::Unhealthy, own, is_unreachable: is_own })
+        let is_own = view
+            .opinions
+            .iter()
+            .any(|it| it.node == *me && it.breaker.state != CircuitState::Closed);
+        let own = if is_own {
+            HealthStatus::Unhealthy
+        } else {
+            HealthStatus::Unknown
+        };
+        Self::Circuit(Results {
+            fleet: HealthStatus::Unhealthy,
+            own,
+            is_unreachable: is_own,
+        })
     }
 
     pub(crate) fn of_drain(view: Option<&DrainView>) -> Self {
         let orders = view.map_or(&[][..], |view| &view.orders);
         let below_floor = orders.iter().any(|order| order.drain.below_floor);
         let given_at = orders.iter().map(|order| order.given_at).min();
-        Self::Drain(given_at.map(|given_at| DrainOrder { given_at, below_floor }))
+        Self::Drain(given_at.map(|given_at| DrainOrder {
+            given_at,
+            below_floor,
+        }))
     }
 }

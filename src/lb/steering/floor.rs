@@ -42,7 +42,10 @@ impl MinReady {
     /// The floor of a pool with `size` backends.
     #[must_use]
     pub fn of(self, size: usize) -> usize {
-        size.saturating_mul(self.percent.into()).div_ceil(100).max(self.count).min(size)
+        size.saturating_mul(self.percent.into())
+            .div_ceil(100)
+            .max(self.count)
+            .min(size)
     }
 
     pub(super) fn is_on(self) -> bool {
@@ -57,10 +60,17 @@ impl FromStr for MinReady {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let parsed = match text.trim().strip_suffix('%') {
-            Some(percent) => percent.trim().parse().ok().filter(|percent| *percent <= 100).map(Self::percent),
+            Some(percent) => percent
+                .trim()
+                .parse()
+                .ok()
+                .filter(|percent| *percent <= 100)
+                .map(Self::percent),
             None => text.trim().parse().ok().map(Self::count),
         };
-        parsed.ok_or_else(|| validate::refused("min-ready", shown::quoted(text), &format!("use {FORMS}")))
+        parsed.ok_or_else(|| {
+            validate::refused("min-ready", shown::quoted(text), &format!("use {FORMS}"))
+        })
     }
 }
 
@@ -137,7 +147,10 @@ impl FloorRules {
 
     /// The floor for health, if these rules set one.
     pub(super) fn for_health(&self, pool: &str) -> Option<MinReady> {
-        self.pools.get(pool).copied().or(self.health.is_on().then_some(self.health))
+        self.pools
+            .get(pool)
+            .copied()
+            .or(self.health.is_on().then_some(self.health))
     }
 
     pub(super) fn holds_orders(&self) -> bool {
@@ -272,18 +285,31 @@ impl Tally {
         let is_allowed = !evidence.is_ordered;
         count(&mut self.size, true, step);
         count(&mut self.allowed, is_allowed, step);
-        count(&mut self.ready_for_fleet, is_allowed && !evidence.fails_for_fleet, step);
-        count(&mut self.ready_here, is_allowed && !evidence.fails_here, step);
-        count(&mut self.reachable, is_allowed && !evidence.is_unreachable, step);
+        count(
+            &mut self.ready_for_fleet,
+            is_allowed && !evidence.fails_for_fleet,
+            step,
+        );
+        count(
+            &mut self.ready_here,
+            is_allowed && !evidence.fails_here,
+            step,
+        );
+        count(
+            &mut self.reachable,
+            is_allowed && !evidence.is_unreachable,
+            step,
+        );
     }
 
     /// `new` backends have never passed a check. They do not raise the floor.
     pub(super) fn trusted(self, floor: HealthFloor, new: usize, is_frozen: bool) -> Trusted {
         let needed = match floor {
             // Orders may already have left less than the floor; a verdict then may take nothing more.
-            HealthFloor::Of(floor) if floor.is_on() => {
-                floor.of(self.size.saturating_sub(new)).max(1).min(self.allowed)
-            }
+            HealthFloor::Of(floor) if floor.is_on() => floor
+                .of(self.size.saturating_sub(new))
+                .max(1)
+                .min(self.allowed),
             HealthFloor::Of(_) => 0,
             HealthFloor::NoWorseThanAlone => self.ready_here.min(1),
         };

@@ -43,11 +43,15 @@ impl Orders {
     }
 
     pub(super) fn is_off(&self) -> bool {
-        self.entry.as_ref().is_some_and(|entry| entry.off().is_some())
+        self.entry
+            .as_ref()
+            .is_some_and(|entry| entry.off().is_some())
     }
 
     fn has_address(&self) -> bool {
-        self.entry.as_ref().is_some_and(|entry| entry.address.is_some())
+        self.entry
+            .as_ref()
+            .is_some_and(|entry| entry.address.is_some())
     }
 
     fn pools(&self) -> impl Iterator<Item = &str> {
@@ -73,7 +77,9 @@ impl Orders {
 
 /// An entry's pools. An entry with an address but no pool is in the pool without a name.
 pub(in crate::lb) fn pools_of(entry: &Backend) -> impl Iterator<Item = &str> {
-    entry.pools().chain((entry.address.is_some() && entry.pools().next().is_none()).then_some(""))
+    entry
+        .pools()
+        .chain((entry.address.is_some() && entry.pools().next().is_none()).then_some(""))
 }
 
 #[derive(Debug, Default)]
@@ -114,9 +120,16 @@ impl PoolBackend {
         if let Some(entry) = &mut entry
             && self.listed_outside(networks).is_some()
         {
-            Arc::make_mut(entry).address = self.obeyed.entry.as_ref().and_then(|entry| entry.address.clone());
+            Arc::make_mut(entry).address = self
+                .obeyed
+                .entry
+                .as_ref()
+                .and_then(|entry| entry.address.clone());
         }
-        Orders { entry, is_drained: self.drain.is_some() }
+        Orders {
+            entry,
+            is_drained: self.drain.is_some(),
+        }
     }
 
     /// The part of `wanted` that takes the backend out of no pool.
@@ -136,9 +149,11 @@ impl PoolBackend {
     pub(super) fn taken_from<'a>(&'a self, wanted: &'a Orders) -> BTreeSet<&'a str> {
         match (self.obeyed.excludes(), wanted.excludes()) {
             (true, _) => BTreeSet::new(),
-            (false, true) => {
-                self.served(&self.obeyed).into_iter().filter(|pool| !self.is_ordered_in(pool)).collect()
-            }
+            (false, true) => self
+                .served(&self.obeyed)
+                .into_iter()
+                .filter(|pool| !self.is_ordered_in(pool))
+                .collect(),
             (false, false) => &self.served(&self.obeyed) - &self.served(wanted),
         }
     }
@@ -149,7 +164,9 @@ impl PoolBackend {
     }
 
     pub(super) fn is_ordered_in(&self, pool: &str) -> bool {
-        self.configured.iter().any(|((of, _), state)| of == pool && *state == PoolMember::Ordered)
+        self.configured
+            .iter()
+            .any(|((of, _), state)| of == pool && *state == PoolMember::Ordered)
     }
 
     /// Whether the floor lets the orders pass in any case.
@@ -160,12 +177,19 @@ impl PoolBackend {
     }
 
     pub(super) fn ordered_at(&self) -> SystemTime {
-        self.drain.map(|drain| drain.given_at).or(self.listed_at).unwrap_or(SystemTime::UNIX_EPOCH)
+        self.drain
+            .map(|drain| drain.given_at)
+            .or(self.listed_at)
+            .unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
     /// The pools in which a balancer can send the backend requests under these orders, if they do not exclude it.
     fn served<'a>(&'a self, orders: &'a Orders) -> BTreeSet<&'a str> {
-        let mut pools: BTreeSet<_> = self.configured.keys().map(|(pool, _)| pool.as_str()).collect();
+        let mut pools: BTreeSet<_> = self
+            .configured
+            .keys()
+            .map(|(pool, _)| pool.as_str())
+            .collect();
         // An entry that only names a pool gives no balancer a backend.
         if orders.has_address() {
             pools.extend(orders.pools());
@@ -176,7 +200,12 @@ impl PoolBackend {
     /// The pools whose floors apply to the backend's health: the listed ones, else a configured one, else the one
     /// without a name.
     pub(super) fn health_pools(&self) -> Vec<&str> {
-        let listed: Vec<_> = self.obeyed.entry.iter().flat_map(|entry| entry.pools()).collect();
+        let listed: Vec<_> = self
+            .obeyed
+            .entry
+            .iter()
+            .flat_map(|entry| entry.pools())
+            .collect();
         if !listed.is_empty() {
             return listed;
         }
@@ -184,19 +213,29 @@ impl PoolBackend {
             return vec![pool.as_str()];
         }
         let has_results = self.health != Results::default() || self.circuit != Results::default();
-        if self.obeyed.has_address() || has_results { vec![""] } else { Vec::new() }
+        if self.obeyed.has_address() || has_results {
+            vec![""]
+        } else {
+            Vec::new()
+        }
     }
 
     /// Whether only balancers with checks of their own have the backend. No floor overrules those.
     pub(super) fn is_judged_by_balancers(&self) -> bool {
         self.obeyed.pools().next().is_none()
             && !self.configured.is_empty()
-            && self.configured.values().all(|member| *member != PoolMember::Unchecked)
+            && self
+                .configured
+                .values()
+                .all(|member| *member != PoolMember::Unchecked)
     }
 
     /// The results of the checks that count in a pool.
     pub(super) fn health_in(&self, pool: &str) -> Results {
-        self.pool_checks.iter().find(|(of, _)| *of == pool).map_or(self.health, |(_, results)| *results)
+        self.pool_checks
+            .iter()
+            .find(|(of, _)| *of == pool)
+            .map_or(self.health, |(_, results)| *results)
     }
 
     pub(super) fn evidence(&self, pool: &str) -> Evidence {
@@ -220,24 +259,45 @@ impl PoolBackend {
 
     /// The result of a balancer's own checks in a pool.
     pub(super) fn passes_in(&self, pool: &str) -> Option<bool> {
-        let mut own = self.configured.iter().filter(|((of, _), _)| of == pool).map(|(_, state)| *state);
-        own.find(|state| *state != PoolMember::Unchecked).map(|state| state == PoolMember::Passing)
+        let mut own = self
+            .configured
+            .iter()
+            .filter(|((of, _), _)| of == pool)
+            .map(|(_, state)| *state);
+        own.find(|state| *state != PoolMember::Unchecked)
+            .map(|state| state == PoolMember::Passing)
     }
 
     fn state_in(&self, pool: &str) -> StateInPool {
-        if !self.served(&self.obeyed).contains(pool) || self.obeyed.excludes() || self.is_ordered_in(pool) {
+        if !self.served(&self.obeyed).contains(pool)
+            || self.obeyed.excludes()
+            || self.is_ordered_in(pool)
+        {
             return StateInPool::Ordered;
         }
         if let Some((_, state)) = self.unused.iter().find(|(of, _)| of == pool) {
             return *state;
         }
         // This node's own check is the last word. A verdict from another section's checks is about another service.
-        let Evidence { fails_for_fleet, fails_here, .. } = self.evidence(pool);
-        let fails =
-            if self.health_in(pool).own == HealthStatus::Unknown { fails_for_fleet } else { fails_here };
+        let Evidence {
+            fails_for_fleet,
+            fails_here,
+            ..
+        } = self.evidence(pool);
+        let fails = if self.health_in(pool).own == HealthStatus::Unknown {
+            fails_for_fleet
+        } else {
+            fails_here
+        };
         let is_judged_elsewhere = self.obeyed.pools().next().is_none()
-            && self.configured.values().any(|member| matches!(member, PoolMember::Failing));
-        if self.passes_in(pool).unwrap_or(!fails || is_judged_elsewhere) {
+            && self
+                .configured
+                .values()
+                .any(|member| matches!(member, PoolMember::Failing));
+        if self
+            .passes_in(pool)
+            .unwrap_or(!fails || is_judged_elsewhere)
+        {
             StateInPool::Working
         } else {
             StateInPool::Idle
@@ -250,7 +310,10 @@ impl PoolBackend {
         let health_pools = self.health_pools();
         let mut pools = &self.served(&self.obeyed) | &wanted_in;
         pools.extend(&health_pools);
-        let has_address = self.listed.as_ref().is_some_and(|entry| entry.address.is_some());
+        let has_address = self
+            .listed
+            .as_ref()
+            .is_some_and(|entry| entry.address.is_some());
         let pool_entry = |pool: &str| PoolEntry {
             pool: pool.into(),
             is_wanted: wanted_in.contains(pool),
@@ -272,7 +335,9 @@ impl PoolBackend {
                 && !(pool_entry.is_listed && pool_entry.state == StateInPool::Working)
                 && !self.obeyed.excludes()
         };
-        self.pool_entries.iter().any(|pool_entry| pool_entry.is_listed)
+        self.pool_entries
+            .iter()
+            .any(|pool_entry| pool_entry.is_listed)
             && self.pool_entries.iter().any(is_odd)
     }
 

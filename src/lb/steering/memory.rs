@@ -27,10 +27,13 @@ impl Memory {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let memory: Self = decoder::from_slice(bytes).map_err(|_| "it is damaged, or another program's")?;
+        let memory: Self =
+            decoder::from_slice(bytes).map_err(|_| "it is damaged, or another program's")?;
         match memory.format {
             FORMAT => Ok(memory),
-            other => Err(format!("it has format {other}, and this version reads format {FORMAT}")),
+            other => Err(format!(
+                "it has format {other}, and this version reads format {FORMAT}"
+            )),
         }
     }
 }
@@ -44,11 +47,16 @@ impl Steering {
 
     pub(crate) fn memory(&self) -> Option<Memory> {
         self.revision()?;
-        let obeyed = self.members.iter().filter(|(_, member)| member.obeyed != Orders::default());
+        let obeyed = self
+            .members
+            .iter()
+            .filter(|(_, member)| member.obeyed != Orders::default());
         Some(Memory {
             format: FORMAT,
             frozen: self.frozen,
-            obeyed: obeyed.map(|(name, member)| (name.to_string(), member.obeyed.clone())).collect_map(),
+            obeyed: obeyed
+                .map(|(name, member)| (name.to_string(), member.obeyed.clone()))
+                .collect_map(),
             sizes: BTreeMap::new(),
         })
     }

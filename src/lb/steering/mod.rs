@@ -92,7 +92,10 @@ impl Steering {
     pub(crate) const WAIVERS: StateType = BuiltIn::FloorWaiver.state_type();
 
     pub(crate) fn new(rules: SteeringRules) -> Self {
-        Self { rules, ..Self::default() }
+        Self {
+            rules,
+            ..Self::default()
+        }
     }
 
     /// Whether this node may do something else than the fleet's orders say.
@@ -126,7 +129,10 @@ impl Steering {
             Fact::Listed(entry, at) => {
                 if let Some(new) = &entry {
                     // A waiver is for a removal, or for a move to other pools.
-                    member.is_waived &= member.listed.as_ref().is_some_and(|old| old.pools().ne(new.pools()));
+                    member.is_waived &= member
+                        .listed
+                        .as_ref()
+                        .is_some_and(|old| old.pools().ne(new.pools()));
                 } else {
                     member.awaits_check = None;
                 }
@@ -149,16 +155,25 @@ impl Steering {
 
     /// The end of the wait for a first check, if the fact lists a new backend in a pool that somebody checks.
     fn first_check_of(&self, name: &str, fact: &Fact, now: Moment) -> Option<Moment> {
-        let Fact::Listed(Some(entry), _) = fact else { return None };
+        let Fact::Listed(Some(entry), _) = fact else {
+            return None;
+        };
         let wait = self.rules.first_check?;
-        let is_known = self.members.get(name).is_some_and(|member| member.is_known_to_balancers());
+        let is_known = self
+            .members
+            .get(name)
+            .is_some_and(|member| member.is_known_to_balancers());
         let is_new = self.has_synced && entry.address.is_some() && !is_known;
         (is_new && pools_of(entry).any(|pool| self.is_checked(pool))).then(|| now + wait)
     }
 
     /// Whether a backend passes the program's check in a pool other than this one.
     pub(crate) fn passes_other_pool(&self, pool: &str, name: &str) -> bool {
-        let mut checks = self.members.get(name).into_iter().flat_map(|member| member.pool_checks.iter());
+        let mut checks = self
+            .members
+            .get(name)
+            .into_iter()
+            .flat_map(|member| member.pool_checks.iter());
         checks.any(|(other, results)| other != pool && results.own == HealthStatus::Healthy)
     }
 
@@ -171,7 +186,9 @@ impl Steering {
         expect(dead_code, reason = "only the control socket shares them")
     )]
     pub(in crate::lb) fn exceptions(&self) -> impl Iterator<Item = (&Arc<str>, &[PoolEntry])> {
-        self.exceptions.iter().filter_map(|name| Some((name, &*self.members.get(name)?.pool_entries)))
+        self.exceptions
+            .iter()
+            .filter_map(|name| Some((name, &*self.members.get(name)?.pool_entries)))
     }
 
     /// Replaces the pools of a balancer's own configuration.
@@ -179,8 +196,10 @@ impl Steering {
         let before = self.configured.remove(balancer).unwrap_or_default();
         let find = |pools: &Pools, pool: &str, name: &str| pools.get(pool)?.get(name).copied();
         let mut affected = BTreeSet::new();
-        for (pool, name) in
-            before.iter().chain(&new).flat_map(|(pool, names)| names.keys().map(move |name| (pool, name)))
+        for (pool, name) in before
+            .iter()
+            .chain(&new)
+            .flat_map(|(pool, names)| names.keys().map(move |name| (pool, name)))
         {
             let state = find(&new, pool, name);
             if state == find(&before, pool, name) {
@@ -188,7 +207,11 @@ impl Steering {
             }
             let name = Arc::from(name.as_str());
             let key = (pool.clone(), balancer.to_owned());
-            let configured = &mut self.members.entry(Arc::clone(&name)).or_default().configured;
+            let configured = &mut self
+                .members
+                .entry(Arc::clone(&name))
+                .or_default()
+                .configured;
             match state {
                 Some(state) => configured.insert(key, state),
                 None => configured.remove(&key),
@@ -200,7 +223,9 @@ impl Steering {
     }
 
     pub(crate) fn is_configured(&self, balancer: &str, pools: &Pools) -> bool {
-        self.configured.get(balancer).map_or(pools.is_empty(), |known| known == pools)
+        self.configured
+            .get(balancer)
+            .map_or(pools.is_empty(), |known| known == pools)
     }
 
     /// Notes whether the program picks from a pool, which gives that a floor for health.
@@ -215,7 +240,10 @@ impl Steering {
     }
 
     pub(crate) fn members_of(&self, pool: &str) -> impl Iterator<Item = &Arc<str>> {
-        self.pools.get(pool).into_iter().flat_map(|pool| &pool.members)
+        self.pools
+            .get(pool)
+            .into_iter()
+            .flat_map(|pool| &pool.members)
     }
 
     /// Whether the rules let health empty a pool.
@@ -269,7 +297,9 @@ impl Steering {
         for name in &names {
             self.recount(name);
         }
-        names.cold_sort_by_cached_key(|name| self.members.get(name).map(|member| member.ordered_at()));
+        names.cold_sort_by_cached_key(|name| {
+            self.members.get(name).map(|member| member.ordered_at())
+        });
         for name in &names {
             self.revise(name, now);
         }
@@ -282,30 +312,48 @@ impl Steering {
 
     /// Brings one backend up to date with its facts. Its pools are left to [`Self::settle`].
     fn revise(&mut self, name: &Arc<str>, now: Moment) {
-        let Some(member) = self.members.get_mut(name) else { return };
-        let Results { fleet, own, is_unreachable } = member.health;
+        let Some(member) = self.members.get_mut(name) else {
+            return;
+        };
+        let Results {
+            fleet,
+            own,
+            is_unreachable,
+        } = member.health;
         let has_passed = fleet == HealthStatus::Healthy || own == HealthStatus::Healthy;
         let is_unchecked = fleet == HealthStatus::Unknown && !is_unreachable;
-        member.awaits_check.take_if(|until| has_passed || (*until <= now && is_unchecked));
+        member
+            .awaits_check
+            .take_if(|until| has_passed || (*until <= now && is_unchecked));
         self.recount(name);
         if self.follows_orders() {
             self.obey(name);
         }
         self.changed.insert(Arc::clone(name));
-        if self.members.get(name).is_some_and(|member| member.is_forgotten()) {
+        if self
+            .members
+            .get(name)
+            .is_some_and(|member| member.is_forgotten())
+        {
             self.members.remove(name);
         }
     }
 
     /// Obeys a backend's orders as far as the floors allow. An obeyed order is never held again.
     fn obey(&mut self, name: &Arc<str>) {
-        let Some(member) = self.members.get(name) else { return };
+        let Some(member) = self.members.get(name) else {
+            return;
+        };
         let wanted = member.wanted(&self.rules.networks);
         if wanted == member.obeyed && member.held_by.is_none() {
             return;
         }
         let held_by = self.holding_pool(member, &wanted).map(Box::from);
-        let obeyed = if held_by.is_some() { member.harmless_part(wanted) } else { wanted };
+        let obeyed = if held_by.is_some() {
+            member.harmless_part(wanted)
+        } else {
+            wanted
+        };
         if obeyed != member.obeyed {
             self.revision += 1;
         }
@@ -322,8 +370,10 @@ impl Steering {
             return None;
         }
         let pools = member.taken_from(wanted);
-        let mut pool_entries =
-            member.pool_entries.iter().filter(|pool_entry| pools.contains(&*pool_entry.pool));
+        let mut pool_entries = member
+            .pool_entries
+            .iter()
+            .filter(|pool_entry| pools.contains(&*pool_entry.pool));
         pool_entries
             .find(|pool_entry| self.is_at_floor(member, pool_entry))
             .map(|pool_entry| &*pool_entry.pool)
@@ -343,12 +393,15 @@ impl Steering {
         taken.count(pool_entry.state, 1);
         let margin = counts.all.margin("", floor, taken);
         // One failed check of the last backend must not turn a held order into an outage.
-        margin.crosses_floor || (margin.is_last && member.held_by.as_deref() == Some(&pool_entry.pool))
+        margin.crosses_floor
+            || (margin.is_last && member.held_by.as_deref() == Some(&pool_entry.pool))
     }
 
     /// Updates a backend's part in the counts of its pools.
     fn recount(&mut self, name: &Arc<str>) {
-        let Some(member) = self.members.get_mut(name) else { return };
+        let Some(member) = self.members.get_mut(name) else {
+            return;
+        };
         let pool_entries = member.current_pool_entries(&self.rules.networks);
         let before = std::mem::replace(&mut member.pool_entries, pool_entries);
         if member.is_exception() {
@@ -360,11 +413,17 @@ impl Steering {
             return;
         }
         for pool_entry in &before {
-            self.pools.entry(pool_entry.pool.clone()).or_default().remove(name, pool_entry);
+            self.pools
+                .entry(pool_entry.pool.clone())
+                .or_default()
+                .remove(name, pool_entry);
             self.unsettled.insert(pool_entry.pool.clone());
         }
         for pool_entry in &member.pool_entries {
-            self.pools.entry(pool_entry.pool.clone()).or_default().add(name, pool_entry);
+            self.pools
+                .entry(pool_entry.pool.clone())
+                .or_default()
+                .add(name, pool_entry);
             self.unsettled.insert(pool_entry.pool.clone());
         }
     }
@@ -373,7 +432,9 @@ impl Steering {
     fn settle_trust(&mut self, name: &str, now: Moment) {
         let floor = self.health_floor(name);
         let is_frozen = self.is_frozen();
-        let Some(pool) = self.pools.get_mut(name) else { return };
+        let Some(pool) = self.pools.get_mut(name) else {
+            return;
+        };
         let has_changed = pool.settle_trust(floor, is_frozen, now);
         if has_changed {
             self.changed.extend(pool.members.iter().cloned());
@@ -391,10 +452,18 @@ impl Steering {
                 let (_, backend) = tried.insert(order.clone());
                 self.revise(backend, now);
             }
-            if self.pools.get(&name).is_some_and(|pool| pool.members.is_empty()) {
+            if self
+                .pools
+                .get(&name)
+                .is_some_and(|pool| pool.members.is_empty())
+            {
                 self.pools.remove(&name);
             }
-            if self.pools.get(&name).is_some_and(|pool| pool.checks_until.is_some()) {
+            if self
+                .pools
+                .get(&name)
+                .is_some_and(|pool| pool.checks_until.is_some())
+            {
                 self.timed.insert(name);
             } else {
                 self.timed.remove(&name);
@@ -409,12 +478,17 @@ impl Steering {
             tally.count(*server, 1);
         }
         let trusted = tally.trusted(self.health_floor(pool), 0, self.is_frozen());
-        servers.iter().map(|server| trusted.excludes(*server)).collect()
+        servers
+            .iter()
+            .map(|server| trusted.excludes(*server))
+            .collect()
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Moment) {
         while self.awaited.first().is_some_and(|(until, _)| *until <= now) {
-            let Some((_, name)) = self.awaited.pop_first() else { break };
+            let Some((_, name)) = self.awaited.pop_first() else {
+                break;
+            };
             self.revise(&name, now);
         }
         self.unsettled.extend(self.timed.iter().cloned());
@@ -422,7 +496,12 @@ impl Steering {
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Moment> {
-        let pools = self.timed.iter().filter_map(|pool| self.pools.get(pool)?.checks_until);
-        pools.chain(self.awaited.first().map(|(until, _)| *until)).min()
+        let pools = self
+            .timed
+            .iter()
+            .filter_map(|pool| self.pools.get(pool)?.checks_until);
+        pools
+            .chain(self.awaited.first().map(|(until, _)| *until))
+            .min()
     }
 }

@@ -87,9 +87,22 @@ impl PoolMargin {
 
 impl fmt::Display for PoolMargin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { size, floor, remaining, .. } = self;
-        write!(f, "{} would have {remaining} of {size} backends ready", pool_named(&self.pool))?;
-        if *floor > 0 { write!(f, ", and its floor is {floor}") } else { Ok(()) }
+        let Self {
+            size,
+            floor,
+            remaining,
+            ..
+        } = self;
+        write!(
+            f,
+            "{} would have {remaining} of {size} backends ready",
+            pool_named(&self.pool)
+        )?;
+        if *floor > 0 {
+            write!(f, ", and its floor is {floor}")
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -98,7 +111,10 @@ pub(crate) type Taken = (String, Option<String>);
 
 /// This node's decision on a backend.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "independent grounds for an exclusion")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "independent grounds for an exclusion"
+)]
 pub(crate) struct SteeringDecision {
     pub(crate) entry: Option<Arc<Backend>>,
     pub(crate) is_drained: bool,
@@ -147,10 +163,13 @@ fn pool_named(pool: &str) -> String {
 
 impl Steering {
     pub(crate) fn decision(&self, name: &str) -> SteeringDecision {
-        let Some(member) = self.members.get(name) else { return SteeringDecision::default() };
+        let Some(member) = self.members.get(name) else {
+            return SteeringDecision::default();
+        };
         let wanted = member.wanted(&self.rules.networks);
         let pools = member.health_pools();
-        let (failed, kept): (Vec<&str>, Vec<_>) = pools.iter().partition(|pool| self.fails_in(member, pool));
+        let (failed, kept): (Vec<&str>, Vec<_>) =
+            pools.iter().partition(|pool| self.fails_in(member, pool));
         // A program that knows no pools must use the backend if any of them needs it.
         let deciding = kept.first().or(failed.first()).copied().unwrap_or_default();
         let trusted = self.trusted_in(member, deciding);
@@ -171,16 +190,25 @@ impl Steering {
                 .filter(|pool| member.is_failing_in(pool))
                 .map(|pool| (*pool).into())
                 .collect(),
-            down_in: if kept.is_empty() { Vec::new() } else { failed.into_iter().map(Into::into).collect() },
+            down_in: if kept.is_empty() {
+                Vec::new()
+            } else {
+                failed.into_iter().map(Into::into).collect()
+            },
             awaits_check,
             is_checked_here: awaits_check
-                || pools.iter().filter_map(|pool| self.pools.get(*pool)).any(PoolCounts::is_checked_here),
+                || pools
+                    .iter()
+                    .filter_map(|pool| self.pools.get(*pool))
+                    .any(PoolCounts::is_checked_here),
             hold: None,
             drain_hold: None,
         };
-        let fails =
-            [member.health_in(deciding), member.circuit].iter().any(|it| it.evidence(false).fails_for_fleet);
-        let is_spared = fails && !(decision.is_down || decision.is_broken || member.obeyed.excludes());
+        let fails = [member.health_in(deciding), member.circuit]
+            .iter()
+            .any(|it| it.evidence(false).fails_for_fleet);
+        let is_spared =
+            fails && !(decision.is_down || decision.is_broken || member.obeyed.excludes());
         decision.hold = self.hold(member, &wanted, is_spared.then_some(deciding));
         decision.drain_hold = match &decision.hold {
             _ if !wanted.is_drained => None,
@@ -201,20 +229,37 @@ impl Steering {
 
     /// Whether the results that count in a pool exclude the backend.
     fn fails_in(&self, member: &PoolBackend, pool: &str) -> bool {
-        self.trusted_in(member, pool).excludes(member.evidence(pool))
+        self.trusted_in(member, pool)
+            .excludes(member.evidence(pool))
     }
 
     fn hold(&self, member: &PoolBackend, wanted: &Orders, spared_by: Option<&str>) -> Option<Hold> {
-        let outside = member.listed_outside(&self.rules.networks).or(member.resolved_outside);
-        let (cause, why) = if self.is_frozen() && (*wanted != member.obeyed || spared_by.is_some()) {
+        let outside = member
+            .listed_outside(&self.rules.networks)
+            .or(member.resolved_outside);
+        let (cause, why) = if self.is_frozen() && (*wanted != member.obeyed || spared_by.is_some())
+        {
             (HoldCause::Frozen, FROZEN.into())
         } else if let Some(pool) = member.held_by.as_deref().map(pool_named) {
-            let cause = if member.leaves(wanted) { HoldCause::Removal } else { HoldCause::Order };
-            (cause, format!("the {cause} is held, because {pool} is at its floor"))
+            let cause = if member.leaves(wanted) {
+                HoldCause::Removal
+            } else {
+                HoldCause::Order
+            };
+            (
+                cause,
+                format!("the {cause} is held, because {pool} is at its floor"),
+            )
         } else if let Some(address) = outside {
-            (HoldCause::Address, format!("the address {address} is outside backend-networks"))
+            (
+                HoldCause::Address,
+                format!("the address {address} is outside backend-networks"),
+            )
         } else if let Some(pool) = spared_by.map(pool_named) {
-            (HoldCause::Health, format!("it fails, but is kept because too little of {pool} would remain"))
+            (
+                HoldCause::Health,
+                format!("it fails, but is kept because too little of {pool} would remain"),
+            )
         } else {
             return None;
         };
@@ -227,9 +272,18 @@ impl Steering {
         let mut pool_entries = BTreeMap::new();
         for (names, is_removal) in [(taken, false), (removed, true)] {
             for (name, only) in names {
-                let Some(member) = self.members.get(name.as_str()) else { continue };
-                let entry = if is_removal { None } else { member.obeyed.entry.clone() };
-                let after = Orders { entry, is_drained: !is_removal };
+                let Some(member) = self.members.get(name.as_str()) else {
+                    continue;
+                };
+                let entry = if is_removal {
+                    None
+                } else {
+                    member.obeyed.entry.clone()
+                };
+                let after = Orders {
+                    entry,
+                    is_drained: !is_removal,
+                };
                 let pools = member.taken_from(&after);
                 for pool_entry in &member.pool_entries {
                     let is_meant = only.as_ref().is_none_or(|only| *only == pool_entry.pool);
@@ -245,14 +299,19 @@ impl Steering {
         }
         let mut margins = Vec::new();
         for (pool, counts) in lost {
-            margins.push(self.pools[pool].all.margin(pool, self.rules.floors.for_orders(pool), counts));
+            margins.push(self.pools[pool].all.margin(
+                pool,
+                self.rules.floors.for_orders(pool),
+                counts,
+            ));
         }
         margins
     }
 
     /// The backends that get requests in a pool. One that the floor keeps does so without working.
     pub(crate) fn in_use<'a>(&'a self, pool: &'a str) -> impl Iterator<Item = &'a Arc<str>> {
-        self.members_of(pool).filter(move |name| self.is_in_use(&self.members[*name], pool))
+        self.members_of(pool)
+            .filter(move |name| self.is_in_use(&self.members[*name], pool))
     }
 
     fn is_in_use(&self, member: &PoolBackend, pool: &str) -> bool {
@@ -275,7 +334,10 @@ impl Steering {
 
     /// The number of backends in each pool that has any.
     pub(crate) fn pool_sizes(&self) -> impl Iterator<Item = (&String, usize)> {
-        let sizes = self.pools.iter().map(|(name, pool)| (name, pool.all.size + pool.all.backups));
+        let sizes = self
+            .pools
+            .iter()
+            .map(|(name, pool)| (name, pool.all.size + pool.all.backups));
         sizes.filter(|(_, size)| *size > 0)
     }
 }

@@ -78,7 +78,12 @@ impl PoolCounts {
     }
 
     /// Decides whose results count. Returns whether that, or this node's duty to check the pool, has changed.
-    pub(super) fn settle_trust(&mut self, floor: HealthFloor, is_frozen: bool, now: Moment) -> bool {
+    pub(super) fn settle_trust(
+        &mut self,
+        floor: HealthFloor,
+        is_frozen: bool,
+        now: Moment,
+    ) -> bool {
         let trusted_before = self.trusted;
         let was_checked_here = self.is_checked_here();
         self.trusted = self.tally.trusted(floor, self.new, is_frozen);

@@ -18,19 +18,36 @@ struct Node {
 }
 
 fn rules() -> SteeringRules {
-    let floors = FloorRules { health: HALF, orders: HALF, pools: BTreeMap::new() };
-    SteeringRules { floors, first_check: Some(Duration::from_secs(10)), ..SteeringRules::default() }
+    let floors = FloorRules {
+        health: HALF,
+        orders: HALF,
+        pools: BTreeMap::new(),
+    };
+    SteeringRules {
+        floors,
+        first_check: Some(Duration::from_secs(10)),
+        ..SteeringRules::default()
+    }
 }
 
 fn entry(address: &str) -> Backend {
-    Backend { pool: Some("web".into()), ..Backend::at(address) }
+    Backend {
+        pool: Some("web".into()),
+        ..Backend::at(address)
+    }
 }
 
 impl Node {
     /// A synced node whose pool `web` has a backend for each letter.
     fn with(rules: SteeringRules, names: &str) -> Self {
-        let mut node = Self { steering: Steering::new(rules), now: Moment::ZERO, decisions: BTreeMap::new() };
-        names.chars().for_each(|name| node.list(name, Some(entry("10.0.0.1:80"))));
+        let mut node = Self {
+            steering: Steering::new(rules),
+            now: Moment::ZERO,
+            decisions: BTreeMap::new(),
+        };
+        names
+            .chars()
+            .for_each(|name| node.list(name, Some(entry("10.0.0.1:80"))));
         node.act(Steering::on_synced);
         node
     }
@@ -45,7 +62,9 @@ impl Node {
         let memory = Memory::decode(&self.steering.memory().unwrap().encode()).unwrap();
         node.act(|steering, now| steering.restore(memory, now));
         drained.chars().for_each(|name| node.drain(name, false));
-        names.chars().for_each(|name| node.list(name, Some(entry("10.0.0.1:80"))));
+        names
+            .chars()
+            .for_each(|name| node.list(name, Some(entry("10.0.0.1:80"))));
         node.act(Steering::on_synced);
         node
     }
@@ -54,14 +73,19 @@ impl Node {
         self.now += Duration::from_secs(1);
         let result = act(&mut self.steering, self.now);
         for name in std::mem::take(&mut self.steering.changed) {
-            self.decisions.insert(name.to_string(), Arc::new(self.steering.decision(&name)));
+            self.decisions
+                .insert(name.to_string(), Arc::new(self.steering.decision(&name)));
         }
         result
     }
 
     fn wait(&mut self, span: Duration) {
         self.now += span;
-        assert!(self.steering.next_timeout().is_some_and(|next| next <= self.now));
+        assert!(
+            self.steering
+                .next_timeout()
+                .is_some_and(|next| next <= self.now)
+        );
         self.act(Steering::handle_timeout);
     }
 
@@ -70,22 +94,42 @@ impl Node {
     }
 
     fn list(&mut self, name: char, entry: Option<Backend>) {
-        self.learn(name, Fact::Listed(entry.map(Arc::new), std::time::UNIX_EPOCH + self.now));
+        self.learn(
+            name,
+            Fact::Listed(entry.map(Arc::new), std::time::UNIX_EPOCH + self.now),
+        );
     }
 
     fn drain(&mut self, name: char, below_floor: bool) {
         self.learn(
             name,
-            Fact::Drain(Some(DrainOrder { given_at: std::time::UNIX_EPOCH + self.now, below_floor })),
+            Fact::Drain(Some(DrainOrder {
+                given_at: std::time::UNIX_EPOCH + self.now,
+                below_floor,
+            })),
         );
     }
 
     fn check(&mut self, name: char, fleet: HealthStatus, own: HealthStatus) {
-        self.learn(name, Fact::Health(Results { fleet, own, is_unreachable: false }));
+        self.learn(
+            name,
+            Fact::Health(Results {
+                fleet,
+                own,
+                is_unreachable: false,
+            }),
+        );
     }
 
     fn refuse(&mut self, name: char) {
-        self.learn(name, Fact::Health(Results { fleet: Unhealthy, own: Unhealthy, is_unreachable: true }));
+        self.learn(
+            name,
+            Fact::Health(Results {
+                fleet: Unhealthy,
+                own: Unhealthy,
+                is_unreachable: true,
+            }),
+        );
     }
 
     fn leave_unused(&mut self, name: char, state: StateInPool) {
@@ -98,12 +142,17 @@ impl Node {
     }
 
     fn of(&self, name: char) -> Arc<SteeringDecision> {
-        self.decisions.get(&name.to_string()).cloned().unwrap_or_default()
+        self.decisions
+            .get(&name.to_string())
+            .cloned()
+            .unwrap_or_default()
     }
 
     fn pool_sizes(&self) -> BTreeMap<String, (usize, usize)> {
         let sizes = self.steering.pool_sizes();
-        sizes.map(|(pool, size)| (pool.clone(), (size, self.steering.in_use(pool).count()))).collect()
+        sizes
+            .map(|(pool, size)| (pool.clone(), (size, self.steering.in_use(pool).count())))
+            .collect()
     }
 
     fn cause(&self, name: char) -> Option<HoldCause> {
@@ -115,23 +164,41 @@ impl Node {
         let is_ready = |it: &SteeringDecision| {
             it.entry.is_some() && !(it.is_drained || it.is_disabled || it.is_down || it.is_broken)
         };
-        self.decisions.clone().into_iter().filter(|(_, it)| is_ready(it)).map(|(name, _)| name).collect()
+        self.decisions
+            .clone()
+            .into_iter()
+            .filter(|(_, it)| is_ready(it))
+            .map(|(name, _)| name)
+            .collect()
     }
 }
 
 #[test]
 fn beyond_the_floor_a_node_checks_the_pool_and_follows_only_its_own_results() {
     let mut node = Node::with(rules(), "abcd");
-    "ab".chars().for_each(|name| node.check(name, Unhealthy, Unknown));
-    assert_eq!((node.ready(), node.of('d').is_checked_here), ("cd".into(), false));
+    "ab".chars()
+        .for_each(|name| node.check(name, Unhealthy, Unknown));
+    assert_eq!(
+        (node.ready(), node.of('d').is_checked_here),
+        ("cd".into(), false)
+    );
     node.check('c', Unhealthy, Unhealthy);
-    assert_eq!((node.ready(), node.of('d').is_checked_here), ("abd".into(), true));
+    assert_eq!(
+        (node.ready(), node.of('d').is_checked_here),
+        ("abd".into(), true)
+    );
     assert_eq!(node.cause('a'), Some(HoldCause::Health));
-    "abd".chars().for_each(|name| node.check(name, Unhealthy, Unhealthy));
+    "abd"
+        .chars()
+        .for_each(|name| node.check(name, Unhealthy, Unhealthy));
     assert_eq!(node.ready(), "abcd", "its own results leave nothing");
 
-    "cd".chars().for_each(|name| node.check(name, Healthy, Healthy));
-    assert_eq!((node.ready(), node.of('d').is_checked_here), ("cd".into(), true));
+    "cd".chars()
+        .for_each(|name| node.check(name, Healthy, Healthy));
+    assert_eq!(
+        (node.ready(), node.of('d').is_checked_here),
+        ("cd".into(), true)
+    );
     node.wait(Duration::from_secs(60));
     assert!(!node.of('d').is_checked_here);
 }
@@ -139,8 +206,12 @@ fn beyond_the_floor_a_node_checks_the_pool_and_follows_only_its_own_results() {
 #[test]
 fn below_the_floor_only_a_backend_without_a_connection_stays_out_while_another_is_left() {
     let mut node = Node::with(rules(), "abc");
-    "ab".chars().for_each(|name| node.check(name, Unhealthy, Unhealthy));
-    assert_eq!((node.ready(), node.cause('a')), ("abc".into(), Some(HoldCause::Health)));
+    "ab".chars()
+        .for_each(|name| node.check(name, Unhealthy, Unhealthy));
+    assert_eq!(
+        (node.ready(), node.cause('a')),
+        ("abc".into(), Some(HoldCause::Health))
+    );
     node.refuse('c');
     assert_eq!(node.ready(), "ab");
     node.refuse('a');
@@ -155,21 +226,33 @@ fn a_backend_that_does_not_work_gives_no_room_and_needs_none() {
         |node| node.check('b', Unhealthy, Unknown),
         |node| node.check('b', Healthy, Unhealthy),
         |node| node.leave_unused('b', StateInPool::Idle),
-        |node| node.learn('b', Fact::Circuit(Results { fleet: Unhealthy, ..Results::default() })),
+        |node| {
+            node.learn(
+                'b',
+                Fact::Circuit(Results {
+                    fleet: Unhealthy,
+                    ..Results::default()
+                }),
+            )
+        },
     ];
     for cause in causes {
         let mut node = Node::with(rules(), "ab");
         cause(&mut node);
         assert!(node.margin("a").crosses_floor && !node.margin("b").crosses_floor);
         "ab".chars().for_each(|name| node.drain(name, false));
-        assert_eq!((node.ready(), node.cause('a')), ("a".into(), Some(HoldCause::Order)));
+        assert_eq!(
+            (node.ready(), node.cause('a')),
+            ("a".into(), Some(HoldCause::Order))
+        );
     }
 }
 
 #[test]
 fn the_failing_backends_that_the_floor_keeps_give_an_order_no_room() {
     let mut node = Node::with(rules(), "abc");
-    "ab".chars().for_each(|name| node.check(name, Unhealthy, Unknown));
+    "ab".chars()
+        .for_each(|name| node.check(name, Unhealthy, Unknown));
     assert_eq!(node.ready(), "abc");
     let last = node.margin("c");
     assert!(last.crosses_floor && last.is_last && last.remaining == 0);
@@ -179,14 +262,27 @@ fn the_failing_backends_that_the_floor_keeps_give_an_order_no_room() {
 fn a_backup_counts_once_no_other_backend_would_work() {
     let mut node = Node::with(rules(), "ab");
     node.leave_unused('b', StateInPool::Backup);
-    assert_eq!(["a", "b", "ab"].map(|names| node.margin(names).crosses_floor), [false, false, true]);
+    assert_eq!(
+        ["a", "b", "ab"].map(|names| node.margin(names).crosses_floor),
+        [false, false, true]
+    );
     "ab".chars().for_each(|name| node.drain(name, false));
-    assert_eq!(node.cause('b'), Some(HoldCause::Order), "before the balancer has said that it takes over");
+    assert_eq!(
+        node.cause('b'),
+        Some(HoldCause::Order),
+        "before the balancer has said that it takes over"
+    );
 }
 
 #[test]
 fn an_agent_without_a_balancer_holds_no_order() {
-    let mut node = Node::with(SteeringRules { has_no_balancer: true, ..rules() }, "ab");
+    let mut node = Node::with(
+        SteeringRules {
+            has_no_balancer: true,
+            ..rules()
+        },
+        "ab",
+    );
     "ab".chars().for_each(|name| node.drain(name, false));
     assert_eq!(node.ready(), "");
 }
@@ -194,9 +290,23 @@ fn an_agent_without_a_balancer_holds_no_order() {
 #[test]
 fn other_nodes_circuits_respect_the_floor() {
     let mut node = Node::with(rules(), "ab");
-    node.learn('a', Fact::Circuit(Results { fleet: Unhealthy, own: Unknown, is_unreachable: false }));
+    node.learn(
+        'a',
+        Fact::Circuit(Results {
+            fleet: Unhealthy,
+            own: Unknown,
+            is_unreachable: false,
+        }),
+    );
     assert_eq!(node.ready(), "b");
-    node.learn('b', Fact::Circuit(Results { fleet: Unhealthy, own: Unhealthy, is_unreachable: true }));
+    node.learn(
+        'b',
+        Fact::Circuit(Results {
+            fleet: Unhealthy,
+            own: Unhealthy,
+            is_unreachable: true,
+        }),
+    );
     assert_eq!(node.ready(), "a");
 }
 
@@ -204,11 +314,29 @@ fn other_nodes_circuits_respect_the_floor() {
 fn held_orders_are_obeyed_oldest_first_when_there_is_room() {
     let mut node = Node::with(rules(), "abcd");
     "adc".chars().for_each(|name| node.drain(name, false));
-    node.list('b', Some(Backend { weight: Some(0), ..entry("10.0.0.1:80") }));
-    assert_eq!((node.ready(), node.cause('b')), ("bc".into(), Some(HoldCause::Order)));
-    assert!(node.of('c').drain_hold.as_ref().unwrap().contains("pool web is at its floor"));
+    node.list(
+        'b',
+        Some(Backend {
+            weight: Some(0),
+            ..entry("10.0.0.1:80")
+        }),
+    );
+    assert_eq!(
+        (node.ready(), node.cause('b')),
+        ("bc".into(), Some(HoldCause::Order))
+    );
+    assert!(
+        node.of('c')
+            .drain_hold
+            .as_ref()
+            .unwrap()
+            .contains("pool web is at its floor")
+    );
     node.learn('a', Fact::Drain(None));
-    assert_eq!((node.ready(), &node.of('c').drain_hold), ("ab".into(), &None));
+    assert_eq!(
+        (node.ready(), &node.of('c').drain_hold),
+        ("ab".into(), &None)
+    );
     node.drain('a', true);
     assert_eq!(node.ready(), "b", "it was given below the floor");
 }
@@ -220,15 +348,27 @@ fn an_obeyed_order_stays_through_failures_and_a_restart() {
     node.drain('a', false);
     node.check('a', Unhealthy, Unhealthy);
     assert_eq!(node.ready(), "a");
-    assert_eq!(node.restarted("ab", "ab").ready(), "a", "although the other order turns out older");
+    assert_eq!(
+        node.restarted("ab", "ab").ready(),
+        "a",
+        "although the other order turns out older"
+    );
 }
 
 #[test]
 fn a_node_without_memory_applies_the_floor_to_the_orders_of_its_first_sync() {
-    let mut node = Node { steering: Steering::new(rules()), now: Moment::ZERO, decisions: BTreeMap::new() };
+    let mut node = Node {
+        steering: Steering::new(rules()),
+        now: Moment::ZERO,
+        decisions: BTreeMap::new(),
+    };
     "ba".chars().for_each(|name| node.drain(name, false));
-    "ab".chars().for_each(|name| node.list(name, Some(entry("10.0.0.1:80"))));
-    assert!(node.of('a').is_drained && node.of('b').drain_hold.is_some(), "it neither uses nor confirms");
+    "ab".chars()
+        .for_each(|name| node.list(name, Some(entry("10.0.0.1:80"))));
+    assert!(
+        node.of('a').is_drained && node.of('b').drain_hold.is_some(),
+        "it neither uses nor confirms"
+    );
     node.act(Steering::on_synced);
     assert_eq!(node.ready(), "a");
 }
@@ -236,24 +376,51 @@ fn a_node_without_memory_applies_the_floor_to_the_orders_of_its_first_sync() {
 #[test]
 fn an_order_on_a_backend_of_two_pools_is_held_by_the_floor_of_either() {
     let mut node = Node::with(rules(), "abcd");
-    node.list('a', Some(Backend { other_pools: vec!["api".into()], ..entry("10.0.0.1:80") }));
+    node.list(
+        'a',
+        Some(Backend {
+            other_pools: vec!["api".into()],
+            ..entry("10.0.0.1:80")
+        }),
+    );
     node.drain('a', false);
     assert_eq!(
         node.of('a').hold.as_ref().unwrap().why,
         "the order is held, because pool api is at its floor"
     );
-    node.list('e', Some(Backend { pool: Some("api".into()), ..entry("10.0.0.1:80") }));
+    node.list(
+        'e',
+        Some(Backend {
+            pool: Some("api".into()),
+            ..entry("10.0.0.1:80")
+        }),
+    );
     assert_eq!(node.ready(), "bcde");
-    assert_eq!(node.pool_sizes(), [("api".into(), (2, 1)), ("web".into(), (4, 3))].into());
+    assert_eq!(
+        node.pool_sizes(),
+        [("api".into(), (2, 1)), ("web".into(), (4, 3))].into()
+    );
 }
 
 #[test]
 fn a_failing_backend_is_kept_only_in_the_pool_that_needs_it() {
     let mut node = Node::with(rules(), "abcd");
-    node.list('a', Some(Backend { other_pools: vec!["api".into()], ..entry("10.0.0.1:80") }));
+    node.list(
+        'a',
+        Some(Backend {
+            other_pools: vec!["api".into()],
+            ..entry("10.0.0.1:80")
+        }),
+    );
     node.check('a', Unhealthy, Unhealthy);
-    assert_eq!((node.ready(), node.of('a').down_in.clone()), ("abcd".into(), vec!["web".into()]));
-    assert_eq!(node.pool_sizes(), [("api".into(), (1, 1)), ("web".into(), (4, 3))].into());
+    assert_eq!(
+        (node.ready(), node.of('a').down_in.clone()),
+        ("abcd".into(), vec!["web".into()])
+    );
+    assert_eq!(
+        node.pool_sizes(),
+        [("api".into(), (1, 1)), ("web".into(), (4, 3))].into()
+    );
 }
 
 #[test]
@@ -266,7 +433,10 @@ fn a_removal_takes_effect_at_once_unless_no_working_backend_would_remain() {
     node.list('a', None);
     node.check('x', Unhealthy, Unhealthy);
     node.wait(Duration::from_secs(3_600));
-    assert_eq!((node.ready(), node.cause('a')), ("a".into(), Some(HoldCause::Removal)));
+    assert_eq!(
+        (node.ready(), node.cause('a')),
+        ("a".into(), Some(HoldCause::Removal))
+    );
     node.check('x', Healthy, Healthy);
     assert_eq!(node.ready(), "x");
     node.list('x', None);
@@ -277,7 +447,13 @@ fn a_removal_takes_effect_at_once_unless_no_working_backend_would_remain() {
 
 #[test]
 fn without_a_floor_the_last_backend_stays_only_for_a_replacement_that_awaits_its_check() {
-    let mut node = Node::with(SteeringRules { floors: FloorRules::default(), ..rules() }, "a");
+    let mut node = Node::with(
+        SteeringRules {
+            floors: FloorRules::default(),
+            ..rules()
+        },
+        "a",
+    );
     node.check('a', Healthy, Healthy);
     node.list('x', Some(entry("10.0.0.2:80")));
     node.list('a', None);
@@ -291,7 +467,13 @@ fn a_new_backend_without_a_route_from_this_node_keeps_waiting() {
     let mut node = Node::with(rules(), "a");
     node.check('a', Healthy, Healthy);
     node.list('b', Some(entry("10.0.0.2:80")));
-    node.learn('b', Fact::Health(Results { is_unreachable: true, ..Results::default() }));
+    node.learn(
+        'b',
+        Fact::Health(Results {
+            is_unreachable: true,
+            ..Results::default()
+        }),
+    );
     node.wait(Duration::from_secs(10));
     assert_eq!(node.ready(), "a");
 }
@@ -307,21 +489,45 @@ fn an_order_is_held_by_any_pool_of_a_balancer() {
         .iter()
         .map(|it| (it.to_string(), it.crosses_floor))
         .collect();
-    assert_eq!(margins[0], ("pool api would have 0 of 1 backends ready, and its floor is 1".into(), true));
-    assert_eq!(margins[1], ("pool web would have 3 of 4 backends ready, and its floor is 2".into(), false));
+    assert_eq!(
+        margins[0],
+        (
+            "pool api would have 0 of 1 backends ready, and its floor is 1".into(),
+            true
+        )
+    );
+    assert_eq!(
+        margins[1],
+        (
+            "pool web would have 3 of 4 backends ready, and its floor is 2".into(),
+            false
+        )
+    );
     node.drain('a', false);
-    assert_eq!((node.ready(), node.pool_sizes()["api"]), ("abcd".into(), (1, 1)));
+    assert_eq!(
+        (node.ready(), node.pool_sizes()["api"]),
+        ("abcd".into(), (1, 1))
+    );
     node.drain('a', true);
     assert_eq!(node.pool_sizes()["api"], (1, 0));
 }
 
 #[test]
 fn an_address_outside_the_networks_leaves_the_previous_one() {
-    let mut node =
-        Node::with(SteeringRules { networks: vec!["10.0.0.0/8".parse().unwrap()], ..rules() }, "a");
-    "ab".chars().for_each(|name| node.list(name, Some(entry("192.0.2.1:80"))));
+    let mut node = Node::with(
+        SteeringRules {
+            networks: vec!["10.0.0.0/8".parse().unwrap()],
+            ..rules()
+        },
+        "a",
+    );
+    "ab".chars()
+        .for_each(|name| node.list(name, Some(entry("192.0.2.1:80"))));
     let addresses = ['a', 'b'].map(|name| node.of(name).entry.as_ref().unwrap().address.clone());
-    assert_eq!((addresses, node.cause('a')), ([Some("10.0.0.1:80".into()), None], Some(HoldCause::Address)));
+    assert_eq!(
+        (addresses, node.cause('a')),
+        ([Some("10.0.0.1:80".into()), None], Some(HoldCause::Address))
+    );
 }
 
 #[test]
@@ -345,8 +551,13 @@ fn a_frozen_node_keeps_its_orders_and_follows_its_own_checks_across_a_restart() 
 fn a_new_backend_of_a_checked_pool_waits_for_its_first_good_check() {
     let mut node = Node::with(rules(), "a");
     node.check('a', Healthy, Unknown);
-    "bcd".chars().for_each(|name| node.list(name, Some(entry("10.0.0.2:80"))));
-    assert_eq!((node.ready(), node.of('b').is_checked_here), ("a".into(), true));
+    "bcd"
+        .chars()
+        .for_each(|name| node.list(name, Some(entry("10.0.0.2:80"))));
+    assert_eq!(
+        (node.ready(), node.of('b').is_checked_here),
+        ("a".into(), true)
+    );
     node.check('b', Healthy, Healthy);
     node.check('c', Unhealthy, Unknown);
     assert_eq!(node.ready(), "ab");
@@ -359,7 +570,13 @@ fn a_floor_is_a_number_or_a_share() {
     let floors = ["50%", " 2 ", "0", "100 %"].map(|text| text.parse::<MinReady>().unwrap().of(5));
     assert_eq!(floors, [3, 2, 0, 5]);
     for bad in ["0.5", "101%", "-1", "half", ""] {
-        assert!(bad.parse::<MinReady>().unwrap_err().to_string().contains("\"50%\""), "{bad}");
+        assert!(
+            bad.parse::<MinReady>()
+                .unwrap_err()
+                .to_string()
+                .contains("\"50%\""),
+            "{bad}"
+        );
     }
 }
 

@@ -77,7 +77,10 @@ pub struct ChangeStream<V: Clone + Send + Sync + 'static>(pub(in crate::lb) List
 
 /// Calls a quick callback of our own with each change, on the node's background thread.
 #[cfg(all(feature = "control", unix))]
-#[cfg_attr(not(feature = "agent"), allow(unreachable_pub, reason = "only the agent is outside the crate"))]
+#[cfg_attr(
+    not(feature = "agent"),
+    allow(unreachable_pub, reason = "only the agent is outside the crate")
+)]
 pub fn follow<V: Clone + Send + Sync>(
     changes: ChangeStream<V>,
     callback: impl Fn(&Change<V>) + Send + 'static,
@@ -114,7 +117,11 @@ impl<V> Default for Changes<V> {
 
 impl<V> Changes<V> {
     pub(crate) fn new(wanted: bool) -> Self {
-        Self { wanted, all: Vec::new(), lines: DeferredLogs::default() }
+        Self {
+            wanted,
+            all: Vec::new(),
+            lines: DeferredLogs::default(),
+        }
     }
 
     pub(in crate::lb) fn wanted(&self) -> bool {
@@ -123,7 +130,11 @@ impl<V> Changes<V> {
 
     pub(in crate::lb) fn push(&mut self, key: &str, old: Option<Arc<V>>, new: Option<Arc<V>>) {
         if self.wanted {
-            self.all.push(Change::Changed { key: key.into(), old, new });
+            self.all.push(Change::Changed {
+                key: key.into(),
+                old,
+                new,
+            });
         }
     }
 
@@ -135,8 +146,11 @@ impl<V> Changes<V> {
     }
 
     /// Queues the changes for the subscribers. No callback runs here.
-    pub(in crate::lb) fn publish(self, subscribers: &TableSubscribers<V>, lines: &mut DeferredLogs<'static>)
-    where
+    pub(in crate::lb) fn publish(
+        self,
+        subscribers: &TableSubscribers<V>,
+        lines: &mut DeferredLogs<'static>,
+    ) where
         V: Clone + Send + Sync + 'static,
     {
         for change in self.all {

@@ -75,11 +75,17 @@ enum Turn {
 
 impl Feed {
     pub(in crate::lb) fn new<S: HostedState>(host: &Arc<TableHost<S>>) -> Self {
-        Self { host: Arc::<TableHost<S>>::downgrade(host), lanes: Vec::new(), retry: None }
+        Self {
+            host: Arc::<TableHost<S>>::downgrade(host),
+            lanes: Vec::new(),
+            retry: None,
+        }
     }
 
     fn host(&self) -> Arc<AnyHost> {
-        self.host.upgrade().expect("the caller has the host until the feed starts")
+        self.host
+            .upgrade()
+            .expect("the caller has the host until the feed starts")
     }
 
     /// Adds a lane for the types of one table, which waits `absence` for a vanished node and for the sync.
@@ -96,7 +102,10 @@ impl Feed {
         let feeding = Arc::default();
         let mut lane = Lane {
             types,
-            streams: types.iter().map(|of| driver.watch_for_table(of, ROOM)).collect(),
+            streams: types
+                .iter()
+                .map(|of| driver.watch_for_table(of, ROOM))
+                .collect(),
             absence,
             feeding: Arc::clone(&feeding),
             live: Arc::new(Live::alone(driver.node_id())),
@@ -105,7 +114,11 @@ impl Feed {
         };
         lane.start_reading(driver, &host, true);
         self.lanes.push(lane);
-        Ok(Attachment { host, types, feeding })
+        Ok(Attachment {
+            host,
+            types,
+            feeding,
+        })
     }
 
     /// Feeds the store's current records on the caller's thread, and then goes on in the background.
@@ -117,26 +130,38 @@ impl Feed {
 
     /// Takes a turn, and returns how long to sleep. Breaks once the tables or the cluster are gone.
     fn work(&mut self, cx: &mut Context<'_>) -> NextTurn {
-        let Some(host) = self.host.upgrade() else { return ControlFlow::Break(()) };
+        let Some(host) = self.host.upgrade() else {
+            return ControlFlow::Break(());
+        };
         if host.link.set_waker(cx) {
             host.look(HostedState::begin_callbacks);
         }
         // Checked after the waker is set, so that a later close wakes this thread.
-        let turn = if host.link.is_closed() { Turn::Over } else { self.turn(&host, cx) };
+        let turn = if host.link.is_closed() {
+            Turn::Over
+        } else {
+            self.turn(&host, cx)
+        };
         match turn {
             Turn::Over => ControlFlow::Break(()),
             Turn::Busy | Turn::Behind => ControlFlow::Continue(Some(Duration::ZERO)),
             Turn::Idle => {
-                let of_lanes = self.lanes.iter().filter_map(|lane| lane.progress.next_timeout);
-                let all =
-                    of_lanes.chain(host.look(HostedState::next_timeout)).chain(self.retry.map(|(at, _)| at));
+                let of_lanes = self
+                    .lanes
+                    .iter()
+                    .filter_map(|lane| lane.progress.next_timeout);
+                let all = of_lanes
+                    .chain(host.look(HostedState::next_timeout))
+                    .chain(self.retry.map(|(at, _)| at));
                 ControlFlow::Continue(all.min().map(|next| next.saturating_sub(host.link.now())))
             }
         }
     }
 
     fn turn(&mut self, host: &AnyHost, cx: &mut Context<'_>) -> Turn {
-        let Some(driver) = host.link.driver() else { return Turn::Over };
+        let Some(driver) = host.link.driver() else {
+            return Turn::Over;
+        };
         let mut turn = Turn::Idle;
         for lane in &mut self.lanes {
             turn = turn.max(lane.turn(&driver, host, cx));
@@ -175,12 +200,19 @@ impl Feed {
     fn write(&mut self, host: &AnyHost) -> Flush {
         let now = host.link.now();
         let writing = host.look(HostedState::tables_with_writes);
-        if self.retry.is_some_and(|(at, refused)| now < at && writing == refused) {
+        if self
+            .retry
+            .is_some_and(|(at, refused)| now < at && writing == refused)
+        {
             return Flush::Refused;
         }
-        let flush = if writing == 0 { Flush::Whole } else { host.flush() };
-        self.retry =
-            (flush == Flush::Refused).then(|| (now + RETRY, host.look(HostedState::tables_with_writes)));
+        let flush = if writing == 0 {
+            Flush::Whole
+        } else {
+            host.flush()
+        };
+        self.retry = (flush == Flush::Refused)
+            .then(|| (now + RETRY, host.look(HostedState::tables_with_writes)));
         flush
     }
 }
@@ -228,10 +260,14 @@ impl Lane {
     fn turn(&mut self, driver: &Driver, host: &AnyHost, cx: &mut Context<'_>) -> Turn {
         self.progress.next_timeout = None;
         let feeding = Arc::clone(&self.feeding);
-        let Some(_feeding) = try_lock(&feeding) else { return Turn::Idle };
+        let Some(_feeding) = try_lock(&feeding) else {
+            return Turn::Idle;
+        };
         // Asked first: the restored records are then in the streams already.
         let had_fallen_back = self.has_fallen_back(driver);
-        let Some(slice) = self.read_slice(cx) else { return Turn::Over };
+        let Some(slice) = self.read_slice(cx) else {
+            return Turn::Over;
+        };
         let is_full = slice.len() >= SLICE;
         self.apply(driver, host, slice);
         if self.streams.iter().any(StateStream::is_catching_up) {
@@ -247,8 +283,16 @@ impl Lane {
         }
         let progress = &mut self.progress;
         progress.is_restored = had_fallen_back;
-        progress.next_timeout = progress.reading_until.into_iter().chain(progress.members_until).min();
-        if !had_fallen_back && self.has_fallen_back(driver) { Turn::Busy } else { Turn::Idle }
+        progress.next_timeout = progress
+            .reading_until
+            .into_iter()
+            .chain(progress.members_until)
+            .min();
+        if !had_fallen_back && self.has_fallen_back(driver) {
+            Turn::Busy
+        } else {
+            Turn::Idle
+        }
     }
 
     fn has_fallen_back(&self, driver: &Driver) -> bool {
@@ -269,7 +313,10 @@ impl Lane {
     }
 
     fn apply(&mut self, driver: &Driver, host: &AnyHost, slice: Vec<TableInput>) {
-        let mut has_member_news = self.progress.members_until.is_some_and(|until| until <= host.link.now());
+        let mut has_member_news = self
+            .progress
+            .members_until
+            .is_some_and(|until| until <= host.link.now());
         let mut changes = Vec::new();
         let mut has_lagged = false;
         for news in slice {
@@ -301,7 +348,10 @@ impl Lane {
     /// Starts a full read, unless there is no store to read. A store that `is_new` lacks the table's writes.
     fn start_reading(&mut self, driver: &Driver, host: &AnyHost, is_new: bool) {
         let of = &self.types[0];
-        self.progress = LaneProgress { run: driver.run_id().unwrap_or(0), ..LaneProgress::default() };
+        self.progress = LaneProgress {
+            run: driver.run_id().unwrap_or(0),
+            ..LaneProgress::default()
+        };
         if self.is_switched_off(driver) {
             // Other nodes' records get no more updates, so drop them.
             host.handle(&FeedInput::BeginReading { of, is_new: false });
@@ -310,7 +360,11 @@ impl Lane {
         } else if self.progress.run == 0 {
             self.set_live(host, self.live.stopped());
         } else {
-            self.progress.unsynced = if driver.is_synced() { 0 } else { self.streams.len() };
+            self.progress.unsynced = if driver.is_synced() {
+                0
+            } else {
+                self.streams.len()
+            };
             self.progress.reading_until = Some(host.link.now() + self.absence);
             for stream in &mut self.streams {
                 stream.read_again();
@@ -326,13 +380,23 @@ impl Lane {
 
     fn update_members(&mut self, driver: &Driver, host: &AnyHost) {
         self.progress.members_until = None;
-        let Some(members) = driver.presences(has_tables) else { return };
+        let Some(members) = driver.presences(has_tables) else {
+            return;
+        };
         let now = host.link.now();
-        let members =
-            members.into_iter().map(|(id, it, since)| (id, it, host.link.moment_of(since + self.absence)));
+        let members = members
+            .into_iter()
+            .map(|(id, it, since)| (id, it, host.link.moment_of(since + self.absence)));
         let (live, until) = Live::of(driver.node_id(), members, now);
         self.progress.members_until = until;
-        self.set_live(host, if self.progress.is_joining(now) { live.joining(&self.live) } else { live });
+        self.set_live(
+            host,
+            if self.progress.is_joining(now) {
+                live.joining(&self.live)
+            } else {
+                live
+            },
+        );
     }
 
     fn set_live(&mut self, host: &AnyHost, live: Live) {

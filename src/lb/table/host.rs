@@ -74,12 +74,17 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         let before = state.next_timeout();
         let writing = state.tables_with_writes();
         let result = act(&mut state, self.link.now(), &mut lines);
-        let is_due_sooner =
-            state.next_timeout().is_some_and(|next| before.is_none_or(|before| next < before));
+        let is_due_sooner = state
+            .next_timeout()
+            .is_some_and(|next| before.is_none_or(|before| next < before));
         // If a table's writes were already pending, their flush takes these along.
         let must_flush = state.tables_with_writes() > writing;
         drop(state);
-        let flush = if must_flush { self.flush() } else { Flush::Whole };
+        let flush = if must_flush {
+            self.flush()
+        } else {
+            Flush::Whole
+        };
         if flush != Flush::Whole || is_due_sooner {
             self.link.wake();
         }
@@ -95,7 +100,11 @@ impl<S: HostedState + ?Sized> TableHost<S> {
     /// Runs due timers while the feed has no thread yet.
     #[inline]
     pub(in crate::lb) fn catch_up(&self) {
-        if !self.link.has_begun() && self.look(S::next_timeout).is_some_and(|next| next <= self.link.now()) {
+        if !self.link.has_begun()
+            && self
+                .look(S::next_timeout)
+                .is_some_and(|next| next <= self.link.now())
+        {
             self.handle(&FeedInput::Timeout);
         }
     }
@@ -135,7 +144,9 @@ impl<H: TableLogic> HasTable<H> for LoneTable<H> {
 
 impl<H: TableLogic> HostedState for LoneTable<H> {
     fn handle(&mut self, input: &FeedInput<'_>, now: Moment, lines: &mut DeferredLogs<'static>) {
-        self.act(now, lines, &mut |logic, changes| logic.handle(input, now, changes));
+        self.act(now, lines, &mut |logic, changes| {
+            logic.handle(input, now, changes)
+        });
     }
 
     fn next_timeout(&self) -> Option<Moment> {

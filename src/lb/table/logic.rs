@@ -34,16 +34,22 @@ pub(crate) enum FeedInput<'a> {
 
 impl FeedInput<'_> {
     pub(in crate::lb) fn record(&self) -> Option<&SyncableState> {
-        if let Self::Record(change, _) = self { change.record() } else { None }
+        if let Self::Record(change, _) = self {
+            change.record()
+        } else {
+            None
+        }
     }
 
     /// Whether the input concerns the table that has these types.
     pub(crate) fn is_for(&self, types: &[StateType]) -> bool {
         match self {
-            Self::Record(change, _) => {
-                change.record().is_some_and(|record| types.contains(&record.state_type))
+            Self::Record(change, _) => change
+                .record()
+                .is_some_and(|record| types.contains(&record.state_type)),
+            Self::Members(of, _) | Self::BeginReading { of, .. } | Self::EndReading(of) => {
+                types.contains(of)
             }
-            Self::Members(of, _) | Self::BeginReading { of, .. } | Self::EndReading(of) => types.contains(of),
             Self::Timeout | Self::Synced | Self::Restored => true,
         }
     }

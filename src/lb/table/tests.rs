@@ -37,15 +37,26 @@ async fn fleet(size: u8) -> Vec<Cluster> {
             enabled: true,
             bind_address: address(number).ip(),
             bind_port: PORT,
-            seeds: (1..number.min(2)).map(|seed| address(seed).to_string()).collect(),
-            identity: Some(authority.issue(&NodeId::new(format!("n{number}")).unwrap()).unwrap()),
+            seeds: (1..number.min(2))
+                .map(|seed| address(seed).to_string())
+                .collect(),
+            identity: Some(
+                authority
+                    .issue(&NodeId::new(format!("n{number}")).unwrap())
+                    .unwrap(),
+            ),
             ..Config::default()
         };
         let cluster = Cluster::new(config).unwrap();
         cluster.start().await.unwrap();
         fleet.push(cluster);
     }
-    until("all see all", || fleet.iter().all(|node| node.cluster_size() == usize::from(size))).await;
+    until("all see all", || {
+        fleet
+            .iter()
+            .all(|node| node.cluster_size() == usize::from(size))
+    })
+    .await;
     fleet
 }
 
@@ -62,12 +73,23 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
 #[tokio::test(start_paused = true)]
 async fn a_circuit_that_nobody_tries_does_not_stay_half_open() {
     let fleet = fleet(2).await;
-    let tables: Vec<_> = fleet.iter().map(|node| CircuitBreakers::attach(node).unwrap()).collect();
+    let tables: Vec<_> = fleet
+        .iter()
+        .map(|node| CircuitBreakers::attach(node).unwrap())
+        .collect();
     tables[0].half_open("b").unwrap();
     sleep(Duration::from_secs(29)).await;
-    assert!(tables.iter().all(|table| table.state("b") == CircuitState::HalfOpen));
+    assert!(
+        tables
+            .iter()
+            .all(|table| table.state("b") == CircuitState::HalfOpen)
+    );
     sleep(Duration::from_secs(2)).await;
-    assert!(tables.iter().all(|table| table.state("b") == CircuitState::Closed));
+    assert!(
+        tables
+            .iter()
+            .all(|table| table.state("b") == CircuitState::Closed)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -80,7 +102,10 @@ async fn a_query_of_all_nodes_accepts_the_longest_time_limit() {
 #[tokio::test(start_paused = true)]
 async fn a_type_that_is_off_for_a_moment_only_loses_nothing_of_its_node() {
     let fleet = fleet(2).await;
-    let tables: Vec<_> = fleet.iter().map(|node| HealthTable::attach(node).unwrap()).collect();
+    let tables: Vec<_> = fleet
+        .iter()
+        .map(|node| HealthTable::attach(node).unwrap())
+        .collect();
     tables[0].report("b", Health::unhealthy("down")).unwrap();
     let is_down = || tables[1].status("b").status == HealthStatus::Unhealthy;
     until("shared", is_down).await;
@@ -88,7 +113,10 @@ async fn a_type_that_is_off_for_a_moment_only_loses_nothing_of_its_node() {
     fleet[0].set_sync(&StateType::HEALTH, false).unwrap();
     fleet[0].set_sync(&StateType::HEALTH, true).unwrap();
     assert!(fleet[0].states(&StateType::HEALTH).is_empty());
-    until("written again", || !fleet[0].states(&StateType::HEALTH).is_empty()).await;
+    until("written again", || {
+        !fleet[0].states(&StateType::HEALTH).is_empty()
+    })
+    .await;
     until("shared again", is_down).await;
 }
 
@@ -118,7 +146,10 @@ struct Asks(Arc<AttachedTable<HealthLogic>>, Arc<Mutex<Vec<bool>>>);
 
 impl<S: Subscriber> Layer<S> for Asks {
     fn on_event(&self, _: &Event<'_>, _: Context<'_, S>) {
-        self.1.lock().unwrap().push(self.0.host.state.try_read().is_ok());
+        self.1
+            .lock()
+            .unwrap()
+            .push(self.0.host.state.try_read().is_ok());
     }
 }
 
@@ -126,8 +157,14 @@ impl<S: Subscriber> Layer<S> for Asks {
 async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
     let cluster = fleet(1).await.remove(0);
     let rule = HealthRule::Custom(Arc::new(|_, _| panic!("a rule with a fault")));
-    let checks =
-        HealthLogic::new(HealthRules { rule, ..HealthRules::default() }, cluster.node_id(), Box::new(drop));
+    let checks = HealthLogic::new(
+        HealthRules {
+            rule,
+            ..HealthRules::default()
+        },
+        cluster.node_id(),
+        Box::new(drop),
+    );
     let table = Arc::new(AttachedTable::attach(&cluster, checks, ANY_RECORD).unwrap());
     let lines = Arc::default();
     let layer = Asks(Arc::clone(&table), Arc::clone(&lines));
@@ -137,8 +174,15 @@ async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
     lines.lock().unwrap().clear();
     // As a node of another version may.
     let odd = Value::encode(&5).unwrap();
-    cluster.driver().write_record(&StateType::HEALTH, "c", odd, Options::default()).unwrap().unwrap();
-    until("it is told that the value cannot be read", || !lines.lock().unwrap().is_empty()).await;
+    cluster
+        .driver()
+        .write_record(&StateType::HEALTH, "c", odd, Options::default())
+        .unwrap()
+        .unwrap();
+    until("it is told that the value cannot be read", || {
+        !lines.lock().unwrap().is_empty()
+    })
+    .await;
     assert!(lines.lock().unwrap().iter().all(|could_ask| *could_ask));
 }
 
@@ -148,7 +192,10 @@ struct AsksDrains(Drains, Arc<Mutex<Vec<(&'static str, bool)>>>);
 impl<S: Subscriber> Layer<S> for AsksDrains {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let is_unlocked = self.0.table().host.state.try_read().is_ok();
-        self.1.lock().unwrap().push((event.metadata().target(), is_unlocked));
+        self.1
+            .lock()
+            .unwrap()
+            .push((event.metadata().target(), is_unlocked));
     }
 }
 
@@ -161,10 +208,16 @@ async fn a_decision_of_the_fleet_is_logged_after_all_locks() {
     // With only one subscriber, `tracing` would cache the lack of interest of another test's thread.
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let _kept = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
-    attached.drains().start("b", Drain::new("web", "alice", "")).unwrap();
+    attached
+        .drains()
+        .start("b", Drain::new("web", "alice", ""))
+        .unwrap();
     let lines = lines.lock().unwrap().clone();
     assert!(lines.contains(&("phalanx::lb::fleet", true)), "{lines:?}");
-    assert!(lines.iter().all(|(_, is_unlocked)| *is_unlocked), "{lines:?}");
+    assert!(
+        lines.iter().all(|(_, is_unlocked)| *is_unlocked),
+        "{lines:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -174,7 +227,9 @@ async fn a_withdrawn_report_does_not_return_during_a_full_read() {
     for is_read_again in [false, true] {
         let mut changes = circuits.changes();
         if is_read_again {
-            cluster.set_sync(&StateType::CIRCUIT_BREAKER, false).unwrap();
+            cluster
+                .set_sync(&StateType::CIRCUIT_BREAKER, false)
+                .unwrap();
             cluster.set_sync(&StateType::CIRCUIT_BREAKER, true).unwrap();
         }
         // The feed is a task of this runtime, so it reads all echoes afterwards.
@@ -183,7 +238,10 @@ async fn a_withdrawn_report_does_not_return_during_a_full_read() {
             circuits.close("b");
         }
         let mut count = 0;
-        while tokio::time::timeout(Duration::from_secs(1), changes.0.recv()).await.is_ok() {
+        while tokio::time::timeout(Duration::from_secs(1), changes.0.recv())
+            .await
+            .is_ok()
+        {
             count += 1;
         }
         assert_eq!(count, 200, "read again: {is_read_again}");
@@ -196,15 +254,29 @@ mod slow {
     #[tokio::test(start_paused = true)]
     async fn reports_expire_on_paused_time() {
         let fleet = fleet(2).await;
-        let circuits: Vec<_> = fleet.iter().map(|node| CircuitBreakers::attach(node).unwrap()).collect();
-        let counters: Vec<_> = fleet.iter().map(|node| Counters::attach(node).unwrap()).collect();
+        let circuits: Vec<_> = fleet
+            .iter()
+            .map(|node| CircuitBreakers::attach(node).unwrap())
+            .collect();
+        let counters: Vec<_> = fleet
+            .iter()
+            .map(|node| Counters::attach(node).unwrap())
+            .collect();
         circuits[0].open("b", 0.5, Duration::from_secs(30)).unwrap();
         counters[0].add("c", 3, Duration::from_secs(30)).unwrap();
         sleep(Duration::from_secs(29)).await;
-        assert!(circuits.iter().all(|table| table.state("b") == CircuitState::Open));
+        assert!(
+            circuits
+                .iter()
+                .all(|table| table.state("b") == CircuitState::Open)
+        );
         assert!(counters.iter().all(|table| table.sum("c") == 3));
         sleep(Duration::from_secs(2)).await;
-        assert!(circuits.iter().all(|table| table.state("b") == CircuitState::Closed));
+        assert!(
+            circuits
+                .iter()
+                .all(|table| table.state("b") == CircuitState::Closed)
+        );
         sleep(Duration::from_secs(15)).await; // the others hear of it as of a window that ends
         assert!(counters.iter().all(|table| table.sum("c") == 0));
     }

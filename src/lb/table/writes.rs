@@ -31,9 +31,16 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         let attached = lock(&self.attached);
         let mut writes = write(&self.state).take_writes(self.link.now());
         writes.retain(|write| attached.contains(&write.state_type)); // another table may have the type by now
-        let refused = driver.as_ref().map(|driver| perform(driver, &writes)).unwrap_or_default();
+        let refused = driver
+            .as_ref()
+            .map(|driver| perform(driver, &writes))
+            .unwrap_or_default();
         if refused.is_empty() {
-            return if self.look(S::tables_with_writes) > 0 { Flush::More } else { Flush::Whole };
+            return if self.look(S::tables_with_writes) > 0 {
+                Flush::More
+            } else {
+                Flush::Whole
+            };
         }
         let mut state = write(&self.state);
         for write in refused {
@@ -47,7 +54,10 @@ impl<S: HostedState + ?Sized> TableHost<S> {
 fn perform<'a>(driver: &Driver, writes: &'a [TableWrite]) -> Vec<&'a TableWrite> {
     let mut refused = Vec::new();
     driver.edit_records(|editor| {
-        for write in writes.iter().filter(|write| driver.switch_off(&write.state_type).is_none()) {
+        for write in writes
+            .iter()
+            .filter(|write| driver.switch_off(&write.state_type).is_none())
+        {
             let of = &write.state_type;
             let key = write.key.as_str();
             let written = match write.value.clone() {

@@ -93,7 +93,13 @@ fn agreed<H: TableLogic, V: PartialEq + Debug>(
 ) -> Result<V, TestCaseError> {
     let first = view(&cluster.nodes[0].logic);
     for node in &cluster.nodes[1..] {
-        prop_assert_eq!(&view(&node.logic), &first, "{} and {} differ", &node.id, &cluster.nodes[0].id);
+        prop_assert_eq!(
+            &view(&node.logic),
+            &first,
+            "{} and {} differ",
+            &node.id,
+            &cluster.nodes[0].id
+        );
     }
     Ok(first)
 }
@@ -116,8 +122,14 @@ fn health(what: u8) -> Option<Health> {
 }
 
 fn health_ends_the_same(rule: &HealthRule, steps: &[Step]) -> Result<(), TestCaseError> {
-    let rules = HealthRules { rule: rule.clone(), unhealthy_max: 0.5, ..HealthRules::default() };
-    let mut cluster = ModelCluster::new(NODES, move |me| HealthLogic::new(rules.clone(), me, Box::new(drop)));
+    let rules = HealthRules {
+        rule: rule.clone(),
+        unhealthy_max: 0.5,
+        ..HealthRules::default()
+    };
+    let mut cluster = ModelCluster::new(NODES, move |me| {
+        HealthLogic::new(rules.clone(), me, Box::new(drop))
+    });
     play(&mut cluster, steps, |node, what, key, _| {
         let target = format!("t{key}");
         match health(what) {
@@ -125,7 +137,11 @@ fn health_ends_the_same(rule: &HealthRule, steps: &[Step]) -> Result<(), TestCas
             None => _ = node.logic.withdraw(&target, &mut quiet()),
         }
     });
-    agreed(&cluster, |logic| (0..3).map(|key| logic.status(&format!("t{key}"))).collect::<Vec<_>>())?;
+    agreed(&cluster, |logic| {
+        (0..3)
+            .map(|key| logic.status(&format!("t{key}")))
+            .collect::<Vec<_>>()
+    })?;
     Ok(())
 }
 
@@ -136,7 +152,11 @@ fn every_flow_ends_with_one_owner(steps: &[Step]) -> Result<(), TestCaseError> {
         let key = flow_key(key);
         match what % 4 {
             0 | 1 => _ = node.logic.insert(key, flow(), now, &mut quiet()),
-            2 => _ = node.logic.update(&key, now, &mut quiet(), |flow| flow.packets += 1),
+            2 => {
+                _ = node
+                    .logic
+                    .update(&key, now, &mut quiet(), |flow| flow.packets += 1)
+            }
             _ => _ = node.logic.remove(&key, now, &mut quiet()),
         }
     });
@@ -146,13 +166,23 @@ fn every_flow_ends_with_one_owner(steps: &[Step]) -> Result<(), TestCaseError> {
             .iter()
             .map(|node| {
                 let view = node.logic.view(&key);
-                (node.id.clone(), view.map(|view| (view.owner, view.generation, view.is_orphaned)))
+                (
+                    node.id.clone(),
+                    view.map(|view| (view.owner, view.generation, view.is_orphaned)),
+                )
             })
             .collect();
         let first = &owners[&cluster.nodes[0].id];
         prop_assert!(owners.values().all(|owner| owner == first), "{:?}", owners);
-        prop_assert!(first.as_ref().is_none_or(|(_, _, orphaned)| !orphaned), "{:?}", first);
-        let own = cluster.nodes.iter().filter(|node| node.logic.view(&key).is_some_and(|view| view.is_own));
+        prop_assert!(
+            first.as_ref().is_none_or(|(_, _, orphaned)| !orphaned),
+            "{:?}",
+            first
+        );
+        let own = cluster
+            .nodes
+            .iter()
+            .filter(|node| node.logic.view(&key).is_some_and(|view| view.is_own));
         prop_assert_eq!(own.count(), usize::from(first.is_some()));
     }
     Ok(())
@@ -162,12 +192,36 @@ fn every_flow_ends_with_one_owner(steps: &[Step]) -> Result<(), TestCaseError> {
 fn a_restarted_node_resumes_its_latest_claim_in_any_arrival_order() {
     use Step::*;
     let steps = [
-        Act { node: 1, what: 192, key: 0 },
-        Deliver { from: 1, to: 0, which: 0 },
-        Act { node: 0, what: 92, key: 0 },
-        Act { node: 0, what: 51, key: 0 },
-        Deliver { from: 0, to: 4, which: 1 },
-        Deliver { from: 0, to: 1, which: 0 },
+        Act {
+            node: 1,
+            what: 192,
+            key: 0,
+        },
+        Deliver {
+            from: 1,
+            to: 0,
+            which: 0,
+        },
+        Act {
+            node: 0,
+            what: 92,
+            key: 0,
+        },
+        Act {
+            node: 0,
+            what: 51,
+            key: 0,
+        },
+        Deliver {
+            from: 0,
+            to: 4,
+            which: 1,
+        },
+        Deliver {
+            from: 0,
+            to: 1,
+            which: 0,
+        },
         Restart(0),
     ];
     every_flow_ends_with_one_owner(&steps).unwrap();
@@ -278,12 +332,19 @@ proptest! {
 }
 
 fn flow_key(number: u8) -> FlowKey {
-    FlowKey::tcp(([192, 0, 2, number], 4_000).into(), ([203, 0, 113, 1], 443).into())
+    FlowKey::tcp(
+        ([192, 0, 2, number], 4_000).into(),
+        ([203, 0, 113, 1], 443).into(),
+    )
 }
 
 fn sharing_at_once() -> ConntrackRules {
     let ttl = Duration::from_secs(100_000);
-    ConntrackRules { ttl, min_age: Duration::ZERO, ..ConntrackRules::default() }
+    ConntrackRules {
+        ttl,
+        min_age: Duration::ZERO,
+        ..ConntrackRules::default()
+    }
 }
 
 fn flow() -> Flow {

@@ -43,7 +43,13 @@ fn done(number: usize, node: usize, version: u64) -> StateChange {
         apart: bool,
     }
     let order = Some(name_of((number as u64, 0)));
-    let value = Value::encode(&Progress { order, open: 0, done: true, apart: false }).unwrap();
+    let value = Value::encode(&Progress {
+        order,
+        open: 0,
+        done: true,
+        apart: false,
+    })
+    .unwrap();
     put(StateType::DRAIN_PROGRESS, "b", value, version, node)
 }
 
@@ -69,12 +75,24 @@ fn drained_is_only_what_all_live_nodes_have_said_of_an_order_in_force() {
         (Liveness::Unreachable, true, DrainState::Draining),
         (Liveness::Unreachable, false, DrainState::Drained),
     ] {
-        table.set_live(but(&all, &[3], liveness, is_recent), Moment::ZERO, &mut quiet());
+        table.set_live(
+            but(&all, &[3], liveness, is_recent),
+            Moment::ZERO,
+            &mut quiet(),
+        );
         assert_eq!(state(&table), then, "{liveness:?} {is_recent}");
-        let missing = table.view("b").unwrap().nodes.get(&id(3)).is_some_and(|node| node.is_missing);
+        let missing = table
+            .view("b")
+            .unwrap()
+            .nodes
+            .get(&id(3))
+            .is_some_and(|node| node.is_missing);
         assert_eq!(missing, then == DrainState::Draining);
     }
-    let joining = Live { sight: Sight::Joining, ..Live::clone(&live(0, 1)) };
+    let joining = Live {
+        sight: Sight::Joining,
+        ..Live::clone(&live(0, 1))
+    };
     table.set_live(Arc::new(joining), Moment::ZERO, &mut quiet());
     assert_eq!(state(&table), DrainState::Draining, "others may be there");
 }
@@ -90,7 +108,11 @@ fn a_node_that_does_not_have_a_target_says_so_after_a_minute() {
         }
         table.view("b").unwrap().nodes[&id(0)].serves
     };
-    let ask = |table: &DrainLogic| table.asked().look("b", |asked| asked.unwrap().store(true, SeqCst));
+    let ask = |table: &DrainLogic| {
+        table
+            .asked()
+            .look("b", |asked| asked.unwrap().store(true, SeqCst))
+    };
     assert!(!answer(&|_, _| ()), "its program has never asked for it");
     assert!(
         !answer(&|table, now| if now == 1 {
@@ -109,7 +131,10 @@ fn a_node_that_does_not_have_a_target_says_so_after_a_minute() {
     late.on_change(&given(1, 1), 0, Moment::ZERO, &mut quiet());
     (0..=60).for_each(|now| late.handle_timeout(secs(now), &mut quiet()));
     assert!(late.advance("b", 7, false, &mut quiet()));
-    assert!(late.view("b").unwrap().waiting_for.contains(&id(0)), "it has it after all");
+    assert!(
+        late.view("b").unwrap().waiting_for.contains(&id(0)),
+        "it has it after all"
+    );
 }
 
 #[test]
@@ -119,12 +144,18 @@ fn completion_stays_valid_while_the_target_drains_without_a_break() {
     table.on_change(&given(1, 1), 0, Moment::ZERO, &mut quiet());
     assert!(table.advance("b", 0, true, &mut quiet()));
     let gone = |number| {
-        let StateChange::Put { new, .. } = given(number, 1) else { panic!("it is one") };
+        let StateChange::Put { new, .. } = given(number, 1) else {
+            panic!("it is one")
+        };
         StateChange::Removed { old: new }
     };
     table.on_change(&given(2, 2), 0, Moment::ZERO, &mut quiet());
     table.on_change(&gone(1), 0, Moment::ZERO, &mut quiet());
-    assert_eq!(state(&table), DrainState::Drained, "another order took its place");
+    assert_eq!(
+        state(&table),
+        DrainState::Drained,
+        "another order took its place"
+    );
     table.on_change(&gone(2), 0, Moment::ZERO, &mut quiet());
     assert_eq!(state(&table), DrainState::Active);
     table.on_change(&given(3, 3), 0, Moment::ZERO, &mut quiet());
@@ -134,7 +165,11 @@ fn completion_stays_valid_while_the_target_drains_without_a_break() {
 #[test]
 fn a_report_on_balancers_that_a_full_read_lacks_no_longer_counts() {
     let mut table = drains();
-    table.set_live(but(&live(0, 2), &[1], Liveness::Left, true), Moment::ZERO, &mut quiet());
+    table.set_live(
+        but(&live(0, 2), &[1], Liveness::Left, true),
+        Moment::ZERO,
+        &mut quiet(),
+    );
     let outlasts = Value::encode(&serde_json::json!({ "outlasts": true })).unwrap();
     let report = put(StateType::DRAIN_PROGRESS, "#balancers", outlasts, 2, 1);
     table.on_change(&given(1, 1), 0, Moment::ZERO, &mut quiet());

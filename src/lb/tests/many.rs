@@ -22,22 +22,44 @@ const FLOWS: u16 = 5_000;
 const STEP_MAX: u64 = 512;
 
 fn told(number: u16, node: usize) -> StateChange {
-    let claim = Claim { generation: 0, closed: false, flow: Flow::new(None) };
-    put(StateType::CONNTRACK, &key(number).to_key(), claim.to_value().unwrap(), 1, node)
+    let claim = Claim {
+        generation: 0,
+        closed: false,
+        flow: Flow::new(None),
+    };
+    put(
+        StateType::CONNTRACK,
+        &key(number).to_key(),
+        claim.to_value().unwrap(),
+        1,
+        node,
+    )
 }
 
 /// A table at `n0` of three nodes, which knows flows of `n1` (even ones) and of `n2`.
 fn filled() -> Flows {
     let mut table = flows(ConntrackRules::default());
     for number in 0..FLOWS {
-        table.on_change(&told(number, 1 + usize::from(number % 2)), 0, Moment::ZERO, &mut quiet());
+        table.on_change(
+            &told(number, 1 + usize::from(number % 2)),
+            0,
+            Moment::ZERO,
+            &mut quiet(),
+        );
     }
     table
 }
 
 fn only(names: &[usize]) -> Arc<Live> {
-    let nodes = names.iter().map(|number| (id(*number), LiveNode::alive(None))).collect();
-    Arc::new(Live { me: id(0), nodes, sight: Sight::Whole })
+    let nodes = names
+        .iter()
+        .map(|number| (id(*number), LiveNode::alive(None)))
+        .collect();
+    Arc::new(Live {
+        me: id(0),
+        nodes,
+        sight: Sight::Whole,
+    })
 }
 
 /// Does all that is due up to `end`, one call after the other; the most that one call has done.
@@ -55,7 +77,10 @@ fn settle(table: &mut Flows, end: Moment) -> u64 {
 }
 
 fn owners(table: &Flows) -> BTreeSet<NodeId> {
-    (0..FLOWS).filter_map(|number| table.view(&key(number))).map(|view| view.owner).collect()
+    (0..FLOWS)
+        .filter_map(|number| table.view(&key(number)))
+        .map(|view| view.owner)
+        .collect()
 }
 
 #[test]
@@ -67,7 +92,11 @@ fn the_second_successor_waits_while_the_first_takes_flows_over() {
     table.set_live(only(&[0, 2]), secs(1), &mut quiet());
     let orphans = |table: &mut Flows, now| {
         settle(table, now);
-        let is_orphaned = |number: &u16| table.view(&key(*number)).is_some_and(|view| view.is_orphaned);
+        let is_orphaned = |number: &u16| {
+            table
+                .view(&key(*number))
+                .is_some_and(|view| view.is_orphaned)
+        };
         (0..100).filter(is_orphaned).collect::<Vec<_>>()
     };
     // These flows rank n2 first. Its claims arrive slowly, as a million would.
@@ -75,14 +104,27 @@ fn the_second_successor_waits_while_the_first_takes_flows_over() {
     assert!((20..80).contains(&waiting.len()));
     let mut left = waiting.len();
     for (second, number) in (3..11).zip(&waiting) {
-        let claim = Claim { generation: 1, closed: false, flow: Flow::new(None) };
-        let change = put(StateType::CONNTRACK, &key(*number).to_key(), claim.to_value().unwrap(), 2, 2);
+        let claim = Claim {
+            generation: 1,
+            closed: false,
+            flow: Flow::new(None),
+        };
+        let change = put(
+            StateType::CONNTRACK,
+            &key(*number).to_key(),
+            claim.to_value().unwrap(),
+            2,
+            2,
+        );
         table.on_change(&change, 0, secs(second), &mut quiet());
         left -= 1;
         assert_eq!(orphans(&mut table, secs(second)).len(), left);
     }
     assert_eq!(orphans(&mut table, secs(11)).len(), left);
-    assert!(orphans(&mut table, secs(13)).is_empty(), "nothing more came of n2");
+    assert!(
+        orphans(&mut table, secs(13)).is_empty(),
+        "nothing more came of n2"
+    );
 }
 
 #[test]
@@ -91,7 +133,12 @@ fn claims_missing_from_a_full_read_are_dropped_page_by_page() {
     let again = |table: &mut Flows, kept: fn(u16) -> bool| {
         table.begin_reading(true, Moment::ZERO);
         for number in (0..FLOWS).filter(|number| kept(*number)) {
-            table.on_change(&told(number, 1 + usize::from(number % 2)), 0, secs(1), &mut quiet());
+            table.on_change(
+                &told(number, 1 + usize::from(number % 2)),
+                0,
+                secs(1),
+                &mut quiet(),
+            );
         }
         table.end_reading(secs(1), &mut quiet());
     };
@@ -100,7 +147,9 @@ fn claims_missing_from_a_full_read_are_dropped_page_by_page() {
     // A second full read starts before the scan ends: only the last read counts.
     again(&mut table, |number| number % 5 != 0);
     settle(&mut table, secs(1));
-    let left: Vec<_> = (0..FLOWS).filter(|number| table.view(&key(*number)).is_some()).collect();
+    let left: Vec<_> = (0..FLOWS)
+        .filter(|number| table.view(&key(*number)).is_some())
+        .collect();
     assert!(left.iter().all(|number| number % 5 != 0));
     assert_eq!(left.len(), usize::from(FLOWS) / 5 * 4);
 }
@@ -130,9 +179,15 @@ mod slow {
     fn a_death_is_followed_page_by_page_and_no_flow_is_left_behind() {
         let mut table = filled();
         table.set_live(only(&[0]), secs(1), &mut quiet());
-        assert!(table.next_timeout() <= Some(secs(1)), "there is more to do at once");
+        assert!(
+            table.next_timeout() <= Some(secs(1)),
+            "there is more to do at once"
+        );
         let most = settle(&mut table, secs(30));
-        assert_eq!((table.counts.promoted, owners(&table)), (FLOWS.into(), [id(0)].into()));
+        assert_eq!(
+            (table.counts.promoted, owners(&table)),
+            (FLOWS.into(), [id(0)].into())
+        );
         assert!((1..=STEP_MAX).contains(&most), "{most} at once");
     }
 

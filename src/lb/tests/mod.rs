@@ -51,7 +51,14 @@ pub(super) trait TableInputs: TableLogic {
     }
 
     fn begin_reading(&mut self, is_new: bool, now: Moment) {
-        self.handle(&FeedInput::BeginReading { of: &Self::TYPES[0], is_new }, now, &mut Changes::default());
+        self.handle(
+            &FeedInput::BeginReading {
+                of: &Self::TYPES[0],
+                is_new,
+            },
+            now,
+            &mut Changes::default(),
+        );
     }
 
     fn end_reading(&mut self, now: Moment, changes: &mut Changes<Self::View>) {

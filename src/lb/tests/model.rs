@@ -37,7 +37,12 @@ impl ModelWrite {
         }
         let rank = |record: &Self| {
             let value = record.value.clone().unwrap_or_default();
-            (record.version, record.source.clone(), record.value.is_none(), value)
+            (
+                record.version,
+                record.source.clone(),
+                record.value.is_none(),
+                value,
+            )
         };
         rank(self) > rank(stored)
     }
@@ -47,7 +52,10 @@ impl ModelWrite {
         let value = self.value.clone().unwrap_or_default();
         let at = std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(self.version);
         let source = self.source.clone();
-        SyncableState { timestamp: at, ..SyncableState::new(state_type, key, value, self.version, source) }
+        SyncableState {
+            timestamp: at,
+            ..SyncableState::new(state_type, key, value, self.version, source)
+        }
     }
 }
 
@@ -80,17 +88,25 @@ pub(super) fn id(number: usize) -> NodeId {
 impl<H: TableLogic> ModelNode<H> {
     fn merge(&mut self, record: &ModelWrite, now: Moment) {
         self.clock = self.clock.max(record.version);
-        if self.stored.get(&record.name).is_some_and(|stored| !record.wins(stored)) {
+        if self
+            .stored
+            .get(&record.name)
+            .is_some_and(|stored| !record.wins(stored))
+        {
             return;
         }
         let old = self.stored.insert(record.name.clone(), record.clone());
         let old = old.filter(|old| old.value.is_some()).map(|old| old.state());
         let change = match (record.value.is_some(), old) {
-            (true, old) => StateChange::Put { new: record.state(), old },
+            (true, old) => StateChange::Put {
+                new: record.state(),
+                old,
+            },
             (false, Some(old)) => StateChange::Removed { old },
             (false, None) => return,
         };
-        self.logic.on_change(&change, record.epoch, now, &mut Changes::new(true));
+        self.logic
+            .on_change(&change, record.epoch, now, &mut Changes::new(true));
     }
 
     /// Sees these nodes live, each in that epoch, and all others dead for long.
@@ -99,10 +115,21 @@ impl<H: TableLogic> ModelNode<H> {
             peer.liveness = Liveness::Dead;
         }
         for (node, epoch) in live {
-            self.peers.insert(node.clone(), LiveNode { epoch: *epoch, ..LiveNode::alive(None) });
+            self.peers.insert(
+                node.clone(),
+                LiveNode {
+                    epoch: *epoch,
+                    ..LiveNode::alive(None)
+                },
+            );
         }
-        let live = Live { me: self.id.clone(), nodes: self.peers.clone(), sight: Sight::Whole };
-        self.logic.set_live(Arc::new(live), now, &mut Changes::new(true));
+        let live = Live {
+            me: self.id.clone(),
+            nodes: self.peers.clone(),
+            sight: Sight::Whole,
+        };
+        self.logic
+            .set_live(Arc::new(live), now, &mut Changes::new(true));
     }
 
     /// Lets the table do what is due, and writes what it wants written.
@@ -124,8 +151,13 @@ impl<H: TableLogic> ModelNode<H> {
     ) -> ModelWrite {
         self.clock += 1;
         let name = (of, key, per_node.then(|| self.id.clone()));
-        let record =
-            ModelWrite { name, source: self.id.clone(), epoch: self.epoch, version: self.clock, value };
+        let record = ModelWrite {
+            name,
+            source: self.id.clone(),
+            epoch: self.epoch,
+            version: self.clock,
+            value,
+        };
         self.merge(&record, now);
         self.sent.push(record.clone());
         record
@@ -156,11 +188,22 @@ impl<H: TableLogic> ModelCluster<H> {
             sent: Vec::new(),
         };
         let nodes = (0..count).map(node).collect();
-        let mut cluster =
-            Self { nodes, make: Box::new(make), now: Moment::ZERO, away: BTreeSet::new(), isolates: false };
+        let mut cluster = Self {
+            nodes,
+            make: Box::new(make),
+            now: Moment::ZERO,
+            away: BTreeSet::new(),
+            isolates: false,
+        };
         let now = cluster.now;
-        cluster.nodes.iter_mut().for_each(|node| node.logic.begin_reading(true, now));
-        cluster.nodes.iter_mut().for_each(|node| node.logic.end_reading(now, &mut Changes::new(true)));
+        cluster
+            .nodes
+            .iter_mut()
+            .for_each(|node| node.logic.begin_reading(true, now));
+        cluster
+            .nodes
+            .iter_mut()
+            .for_each(|node| node.logic.end_reading(now, &mut Changes::new(true)));
         cluster.update_members();
         cluster
     }

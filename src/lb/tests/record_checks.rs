@@ -16,7 +16,9 @@ fn check(of: &StateType, key: &str, value: &Value) -> Result<(), Error> {
 }
 
 fn refusal(of: &StateType, key: &str, value: &impl serde::Serialize) -> Option<String> {
-    check(of, key, &Value::encode(value).unwrap()).err().map(|error| error.to_string())
+    check(of, key, &Value::encode(value).unwrap())
+        .err()
+        .map(|error| error.to_string())
 }
 
 #[test]
@@ -25,11 +27,20 @@ fn readable_values_are_accepted_even_with_unknown_fields() {
     health.check = CheckKind::Passive;
     assert_eq!(refusal(&StateType::HEALTH, "b", &health), None);
     for (of, value) in [
-        (StateType::HEALTH, json!({ "status": "unknown", "weight": 7 })),
+        (
+            StateType::HEALTH,
+            json!({ "status": "unknown", "weight": 7 }),
+        ),
         (StateType::CIRCUIT_BREAKER, json!({ "state": "half-open" })),
-        (StateType::DRAIN, json!({ "proxy_name": "web", "deadline_ms": 60_000 })),
+        (
+            StateType::DRAIN,
+            json!({ "proxy_name": "web", "deadline_ms": 60_000 }),
+        ),
         (StateType::DRAIN_PROGRESS, json!({ "open": 3 })),
-        (StateType::COUNTER, json!({ "value": 3, "window_ms": 1_000 })),
+        (
+            StateType::COUNTER,
+            json!({ "value": 3, "window_ms": 1_000 }),
+        ),
         ("backend".into(), json!("[2001:db8::7]:443")),
         ("backend".into(), json!({ "weight": 50, "colour": "blue" })),
         ("routes".into(), json!("anything")),
@@ -38,30 +49,77 @@ fn readable_values_are_accepted_even_with_unknown_fields() {
     }
     let (key, claim) = (
         FlowKey::tcp(([192, 0, 2, 1], 1).into(), ([192, 0, 2, 2], 2).into()),
-        Claim { generation: 1, closed: false, flow: Flow::new(None) },
+        Claim {
+            generation: 1,
+            closed: false,
+            flow: Flow::new(None),
+        },
     );
-    assert!(check(&StateType::CONNTRACK, &key.to_key(), &claim.to_value().unwrap()).is_ok());
+    assert!(
+        check(
+            &StateType::CONNTRACK,
+            &key.to_key(),
+            &claim.to_value().unwrap()
+        )
+        .is_ok()
+    );
 }
 
 #[test]
 fn unreadable_values_are_refused_with_the_expected_format() {
     for (of, value, says) in [
         (StateType::DRAIN, json!("draining"), "proxy_name"),
-        (StateType::DRAIN, json!({ "proxy": "web" }), "missing field `proxy_name`"),
+        (
+            StateType::DRAIN,
+            json!({ "proxy": "web" }),
+            "missing field `proxy_name`",
+        ),
         (StateType::HEALTH, json!("up"), r#"{"status":"healthy"}"#),
-        (StateType::HEALTH, json!({ "status": "up" }), "there is no status \"up\""),
-        (StateType::HEALTH, json!({ "status": "healthy", "reason": 7 }), "invalid type"),
-        (StateType::CIRCUIT_BREAKER, json!({ "state": "ajar" }), "unknown variant `ajar`"),
-        (StateType::CIRCUIT_BREAKER, json!({ "state": "open", "error_rate": 7.0 }), "from 0 to 1"),
+        (
+            StateType::HEALTH,
+            json!({ "status": "up" }),
+            "there is no status \"up\"",
+        ),
+        (
+            StateType::HEALTH,
+            json!({ "status": "healthy", "reason": 7 }),
+            "invalid type",
+        ),
+        (
+            StateType::CIRCUIT_BREAKER,
+            json!({ "state": "ajar" }),
+            "unknown variant `ajar`",
+        ),
+        (
+            StateType::CIRCUIT_BREAKER,
+            json!({ "state": "open", "error_rate": 7.0 }),
+            "from 0 to 1",
+        ),
         (StateType::COUNTER, json!(7), r#"{"value":12}"#),
         ("backend".into(), json!("10.0.0.4"), "use ip:port"),
-        ("backend".into(), json!({ "address": "10.0.0.4:80", "weight": "high" }), "invalid type"),
-        (rules::TYPE, json!({ "keys": "*", "rate": "100" }), "it has no period"),
-        (rules::TYPE, json!({ "keys": "", "rate": "100/s" }), "1 to 256 bytes"),
+        (
+            "backend".into(),
+            json!({ "address": "10.0.0.4:80", "weight": "high" }),
+            "invalid type",
+        ),
+        (
+            rules::TYPE,
+            json!({ "keys": "*", "rate": "100" }),
+            "it has no period",
+        ),
+        (
+            rules::TYPE,
+            json!({ "keys": "", "rate": "100/s" }),
+            "1 to 256 bytes",
+        ),
         (StateType::DRAIN_PROGRESS, json!([7]), "lb::Drains"),
         (StateType::CONNTRACK, json!({}), "its key is not a flow key"),
     ] {
-        let told = refusal(&of, "web-1", &value).unwrap_or_else(|| panic!("{of}: {value} is taken"));
-        assert!(told.starts_with(&format!("record {of}/\"web-1\"")) && told.contains(says), "{told}");
+        let told =
+            refusal(&of, "web-1", &value).unwrap_or_else(|| panic!("{of}: {value} is taken"));
+        assert!(
+            told.starts_with(&format!("record {of}/\"web-1\"")) && told.contains(says),
+            "{told}"
+        );
     }
 }

@@ -36,15 +36,27 @@ pub(super) fn quiet<V>() -> Changes<V> {
 
 /// Nodes `n0` to that number, all alive and of no zone.
 pub(super) fn live(me: usize, count: usize) -> Arc<Live> {
-    let nodes = (0..count).map(|number| (id(number), LiveNode::alive(None))).collect();
-    Arc::new(Live { me: id(me), nodes, sight: Sight::Whole })
+    let nodes = (0..count)
+        .map(|number| (id(number), LiveNode::alive(None)))
+        .collect();
+    Arc::new(Live {
+        me: id(me),
+        nodes,
+        sight: Sight::Whole,
+    })
 }
 
 /// Like `live`, spread over three zones.
 fn zoned(me: usize, count: usize) -> Arc<Live> {
     let zone = |number: usize| Some(format!("z{}", number % 3));
-    let nodes = (0..count).map(|number| (id(number), LiveNode::alive(zone(number)))).collect();
-    Arc::new(Live { me: id(me), nodes, sight: Sight::Whole })
+    let nodes = (0..count)
+        .map(|number| (id(number), LiveNode::alive(zone(number))))
+        .collect();
+    Arc::new(Live {
+        me: id(me),
+        nodes,
+        sight: Sight::Whole,
+    })
 }
 
 /// A copy with a different liveness for some nodes.
@@ -58,19 +70,40 @@ pub(super) fn but(live: &Live, nodes: &[usize], liveness: Liveness, is_recent: b
     Arc::new(live)
 }
 
-pub(super) fn put(of: StateType, key: &str, value: Value, version: u64, source: usize) -> StateChange {
-    StateChange::Put { new: SyncableState::new(of, key, value, version, id(source)), old: None }
+pub(super) fn put(
+    of: StateType,
+    key: &str,
+    value: Value,
+    version: u64,
+    source: usize,
+) -> StateChange {
+    StateChange::Put {
+        new: SyncableState::new(of, key, value, version, id(source)),
+        old: None,
+    }
 }
 
 pub(super) fn breaker(state: CircuitState) -> Value {
-    Value::encode(&Breaker { state, error_rate: 0.5, period: secs(1), recovered: false }).unwrap()
+    Value::encode(&Breaker {
+        state,
+        error_rate: 0.5,
+        period: secs(1),
+        recovered: false,
+    })
+    .unwrap()
 }
 
 fn circuits(rule: CircuitRule, said: &[(usize, CircuitState)]) -> CircuitState {
     let mut table = Observations::new(Circuits(rule), id(0));
     table.set_live(live(0, 4), Moment::ZERO, &mut quiet());
     for (version, (node, state)) in said.iter().enumerate() {
-        let change = put(StateType::CIRCUIT_BREAKER, "b", breaker(*state), version as u64, *node);
+        let change = put(
+            StateType::CIRCUIT_BREAKER,
+            "b",
+            breaker(*state),
+            version as u64,
+            *node,
+        );
         table.on_change(&change, 0, Moment::ZERO, &mut quiet());
     }
     table.view("b").map(|view| view.state).unwrap_or_default()
@@ -91,26 +124,61 @@ fn found(rules: HealthRules, said: &[(usize, HealthStatus)], live: Arc<Live>) ->
 #[test]
 fn the_last_verdict_stands_until_others_have_checked_and_for_a_minute_at_most() {
     use HealthStatus::{Healthy, Unhealthy, Unknown};
-    let rules = |rule, checkers| HealthRules { rule, checkers, ..HealthRules::default() };
+    let rules = |rule, checkers| HealthRules {
+        rule,
+        checkers,
+        ..HealthRules::default()
+    };
     let two = || rules(HealthRule::AtLeast(2), 2);
     let all = live(0, 5);
     for liveness in [Liveness::Left, Liveness::Dead] {
         let gone = |nodes: &[usize]| but(&all, nodes, liveness, true);
-        assert_eq!(found(rules(HealthRule::Any, 1), &[(1, Unhealthy)], gone(&[1])), Unhealthy);
+        assert_eq!(
+            found(rules(HealthRule::Any, 1), &[(1, Unhealthy)], gone(&[1])),
+            Unhealthy
+        );
         let said = [(1, Unhealthy), (2, Unhealthy)];
-        assert_eq!(found(two(), &said, gone(&[1])), Unhealthy, "one of two restarts");
+        assert_eq!(
+            found(two(), &said, gone(&[1])),
+            Unhealthy,
+            "one of two restarts"
+        );
         assert_eq!(found(two(), &said, gone(&[1, 2])), Unhealthy, "both do");
         // As soon as enough others have checked it counts no more, nor if one has found otherwise since.
         let replaced = [(1, Unhealthy), (2, Healthy), (3, Healthy)];
-        assert_eq!(found(rules(HealthRule::Any, 2), &replaced, gone(&[1])), Healthy);
-        assert_eq!(found(rules(HealthRule::Any, 3), &[(1, Unhealthy), (2, Healthy)], gone(&[1])), Healthy);
-        assert_eq!(found(rules(HealthRule::Any, 2), &[(2, Healthy), (1, Unhealthy)], gone(&[1])), Unhealthy);
         assert_eq!(
-            found(rules(HealthRule::Majority, 2), &[(1, Healthy), (2, Unhealthy)], gone(&[1])),
+            found(rules(HealthRule::Any, 2), &replaced, gone(&[1])),
+            Healthy
+        );
+        assert_eq!(
+            found(
+                rules(HealthRule::Any, 3),
+                &[(1, Unhealthy), (2, Healthy)],
+                gone(&[1])
+            ),
+            Healthy
+        );
+        assert_eq!(
+            found(
+                rules(HealthRule::Any, 2),
+                &[(2, Healthy), (1, Unhealthy)],
+                gone(&[1])
+            ),
+            Unhealthy
+        );
+        assert_eq!(
+            found(
+                rules(HealthRule::Majority, 2),
+                &[(1, Healthy), (2, Unhealthy)],
+                gone(&[1])
+            ),
             Unhealthy
         );
         let for_long = but(&all, &[1], liveness, false);
-        assert_eq!(found(rules(HealthRule::Any, 1), &[(1, Unhealthy)], for_long), Unknown);
+        assert_eq!(
+            found(rules(HealthRule::Any, 1), &[(1, Unhealthy)], for_long),
+            Unknown
+        );
     }
     let stopped = but(&all, &[1], Liveness::Unreachable, false);
     assert_eq!(
@@ -123,29 +191,56 @@ fn the_last_verdict_stands_until_others_have_checked_and_for_a_minute_at_most() 
 #[test]
 fn a_report_from_before_an_absence_does_not_outvote_a_later_check() {
     use HealthStatus::{Healthy, Unhealthy};
-    let mut table =
-        HealthLogic::new(HealthRules { checkers: 1, ..HealthRules::default() }, id(0), Box::new(drop));
+    let mut table = HealthLogic::new(
+        HealthRules {
+            checkers: 1,
+            ..HealthRules::default()
+        },
+        id(0),
+        Box::new(drop),
+    );
     let all = live(0, 3);
     let say = |table: &mut HealthLogic, node, version, health: Health| {
-        let change = put(StateType::HEALTH, "b", Value::encode(&health).unwrap(), version, node);
+        let change = put(
+            StateType::HEALTH,
+            "b",
+            Value::encode(&health).unwrap(),
+            version,
+            node,
+        );
         table.on_change(&change, 0, Moment::ZERO, &mut quiet());
         table.status("b").status
     };
     table.set_live(Arc::clone(&all), Moment::ZERO, &mut quiet());
     assert_eq!(say(&mut table, 1, 1, Health::healthy()), Healthy);
-    table.set_live(but(&all, &[1], Liveness::Dead, true), Moment::ZERO, &mut quiet());
+    table.set_live(
+        but(&all, &[1], Liveness::Dead, true),
+        Moment::ZERO,
+        &mut quiet(),
+    );
     assert_eq!(say(&mut table, 2, 2, Health::unhealthy("down")), Unhealthy);
     let mut back = Live::clone(&all);
     let peer = back.nodes.get_mut(&id(1)).unwrap();
     peer.returns = 1;
     peer.is_recent = true;
     table.set_live(Arc::new(back), Moment::ZERO, &mut quiet());
-    assert_eq!(table.status("b").status, Unhealthy, "it has not checked since");
+    assert_eq!(
+        table.status("b").status,
+        Unhealthy,
+        "it has not checked since"
+    );
     // The node that was away says so itself: nobody need have seen that.
     let mut outdated = serde_json::to_value(Health::healthy()).unwrap();
     outdated["is_outdated"] = true.into();
-    assert_eq!(say(&mut table, 1, 3, serde_json::from_value(outdated).unwrap()), Unhealthy);
-    assert_eq!(say(&mut table, 1, 4, Health::healthy()), Healthy, "one of two");
+    assert_eq!(
+        say(&mut table, 1, 3, serde_json::from_value(outdated).unwrap()),
+        Unhealthy
+    );
+    assert_eq!(
+        say(&mut table, 1, 4, Health::healthy()),
+        Healthy,
+        "one of two"
+    );
 }
 
 #[test]
@@ -154,7 +249,12 @@ fn a_node_that_was_cut_off_keeps_out_of_use_what_it_found_dead_until_it_has_chec
     let all = live(0, 2);
     table.set_live(Arc::clone(&all), Moment::ZERO, &mut quiet());
     let healthy = Value::encode(&Health::healthy()).unwrap();
-    table.on_change(&put(StateType::HEALTH, "b", healthy, 1, 1), 0, Moment::ZERO, &mut quiet());
+    table.on_change(
+        &put(StateType::HEALTH, "b", healthy, 1, 1),
+        0,
+        Moment::ZERO,
+        &mut quiet(),
+    );
     let cut = but(&all, &[1], Liveness::Dead, true);
     table.set_live(Arc::clone(&cut), Moment::ZERO, &mut quiet());
     table.report("b", Health::unhealthy("down"), 1, &mut quiet());
@@ -172,7 +272,11 @@ fn a_node_that_was_cut_off_keeps_out_of_use_what_it_found_dead_until_it_has_chec
 #[test]
 fn the_more_severe_of_two_breakers_counts_whichever_came_first() {
     use CircuitState::{Closed, HalfOpen, Open};
-    for (a, b, both) in [(Open, Closed, Open), (HalfOpen, Closed, HalfOpen), (Open, HalfOpen, Open)] {
+    for (a, b, both) in [
+        (Open, Closed, Open),
+        (HalfOpen, Closed, HalfOpen),
+        (Open, HalfOpen, Open),
+    ] {
         assert_eq!(circuits(CircuitRule::MostSevere, &[(1, a), (2, b)]), both);
         assert_eq!(circuits(CircuitRule::MostSevere, &[(2, b), (1, a)]), both);
     }
@@ -185,31 +289,69 @@ fn so_many_or_such_a_share_must_say_that_a_circuit_is_open() {
     assert_eq!(circuits(two, &[(1, Open)]), Closed);
     assert_eq!(circuits(two, &[(1, Open), (2, HalfOpen)]), HalfOpen);
     assert_eq!(circuits(two, &[(1, Open), (2, Open)]), Open);
-    assert_eq!(circuits(CircuitRule::Fraction(0.5), &[(1, Open)]), Closed, "one of four");
-    assert_eq!(circuits(CircuitRule::Fraction(0.5), &[(1, Open), (3, Open)]), Open, "two of four");
+    assert_eq!(
+        circuits(CircuitRule::Fraction(0.5), &[(1, Open)]),
+        Closed,
+        "one of four"
+    );
+    assert_eq!(
+        circuits(CircuitRule::Fraction(0.5), &[(1, Open), (3, Open)]),
+        Open,
+        "two of four"
+    );
 }
 
 #[test]
 fn a_late_record_does_not_reopen_an_expired_breaker() {
     let mut table = Observations::new(Circuits(CircuitRule::MostSevere), id(0));
     table.begin_reading(true, Moment::ZERO);
-    let open = Breaker { state: CircuitState::Open, error_rate: 0.5, period: secs(5), recovered: false };
+    let open = Breaker {
+        state: CircuitState::Open,
+        error_rate: 0.5,
+        period: secs(5),
+        recovered: false,
+    };
     table.report("b", open.clone(), Some(secs(5)), &mut quiet());
     let writes = table.take_writes(secs(1));
-    assert_eq!((writes.len(), writes[0].options.ttl, writes[0].options.urgent), (1, Some(secs(4)), true));
+    assert_eq!(
+        (
+            writes.len(),
+            writes[0].options.ttl,
+            writes[0].options.urgent
+        ),
+        (1, Some(secs(4)), true)
+    );
     table.handle_timeout(secs(5), &mut quiet());
     assert!(table.view("b").is_none());
-    let late = put(StateType::CIRCUIT_BREAKER, "b", breaker(CircuitState::Open), 1, 0);
+    let late = put(
+        StateType::CIRCUIT_BREAKER,
+        "b",
+        breaker(CircuitState::Open),
+        1,
+        0,
+    );
     table.on_change(&late, 0, secs(5), &mut quiet());
-    assert!(table.view("b").is_none(), "its store tells late of what has ended");
+    assert!(
+        table.view("b").is_none(),
+        "its store tells late of what has ended"
+    );
     // The same after a close.
     table.report("c", open, Some(secs(9)), &mut quiet());
     table.withdraw("c", &mut quiet());
-    let late = put(StateType::CIRCUIT_BREAKER, "c", breaker(CircuitState::Open), 2, 0);
+    let late = put(
+        StateType::CIRCUIT_BREAKER,
+        "c",
+        breaker(CircuitState::Open),
+        2,
+        0,
+    );
     table.on_change(&late, 0, secs(6), &mut quiet());
     assert!(table.view("c").is_none());
     let writes = table.take_writes(secs(6));
-    assert!(writes.iter().all(|write| write.value.is_none()), "nothing but removals: {writes:?}");
+    assert!(
+        writes.iter().all(|write| write.value.is_none()),
+        "nothing but removals: {writes:?}"
+    );
 }
 
 #[test]
@@ -217,31 +359,58 @@ fn in_half_open_one_may_try_and_all_agree_who() {
     let mut chosen = Vec::new();
     for me in 0..9 {
         let mut table = Observations::new(Circuits(CircuitRule::MostSevere), id(me));
-        let half = put(StateType::CIRCUIT_BREAKER, "b", breaker(CircuitState::HalfOpen), 1, 5);
+        let half = put(
+            StateType::CIRCUIT_BREAKER,
+            "b",
+            breaker(CircuitState::HalfOpen),
+            1,
+            5,
+        );
         table.set_live(live(me, 9), Moment::ZERO, &mut quiet());
         table.on_change(&half, 0, Moment::ZERO, &mut quiet());
         chosen.push(table.view("b").unwrap().probers.clone());
     }
-    assert!(chosen.iter().all(|probers| *probers == [id(5)]), "{chosen:?}");
+    assert!(
+        chosen.iter().all(|probers| *probers == [id(5)]),
+        "{chosen:?}"
+    );
 }
 
 #[test]
 fn a_circuit_is_open_in_the_zone_whose_nodes_opened_it_whatever_becomes_of_them() {
     let state = |me, live: Arc<Live>| {
         let mut table = Observations::new(Circuits(CircuitRule::MostSevere), id(me));
-        let open = put(StateType::CIRCUIT_BREAKER, "b", breaker(CircuitState::Open), 1, 5);
+        let open = put(
+            StateType::CIRCUIT_BREAKER,
+            "b",
+            breaker(CircuitState::Open),
+            1,
+            5,
+        );
         table.on_change(&open, 0, Moment::ZERO, &mut quiet());
         table.set_live(live, Moment::ZERO, &mut quiet());
         table.view("b").map(|view| view.state).unwrap_or_default()
     };
     assert_eq!(
         [0, 1, 2].map(|me| state(me, zoned(me, 9))),
-        [CircuitState::Closed, CircuitState::Closed, CircuitState::Open]
+        [
+            CircuitState::Closed,
+            CircuitState::Closed,
+            CircuitState::Open
+        ]
     );
     for liveness in [Liveness::Left, Liveness::Dead, Liveness::Unreachable] {
-        assert_eq!(state(2, but(&zoned(2, 9), &[5], liveness, false)), CircuitState::Open, "{liveness:?}");
+        assert_eq!(
+            state(2, but(&zoned(2, 9), &[5], liveness, false)),
+            CircuitState::Open,
+            "{liveness:?}"
+        );
     }
-    assert_eq!(state(2, zoned(2, 5)), CircuitState::Closed, "it was forgotten");
+    assert_eq!(
+        state(2, zoned(2, 5)),
+        CircuitState::Closed,
+        "it was forgotten"
+    );
 }
 
 #[test]
@@ -250,9 +419,18 @@ fn the_node_that_half_opened_a_circuit_sends_the_trial() {
     for node in 0..9 {
         let mut table = Observations::new(Circuits(CircuitRule::MostSevere), id(0));
         table.set_live(live(0, 9), Moment::ZERO, &mut quiet());
-        let half = put(StateType::CIRCUIT_BREAKER, "b", breaker(CircuitState::HalfOpen), 1, node);
+        let half = put(
+            StateType::CIRCUIT_BREAKER,
+            "b",
+            breaker(CircuitState::HalfOpen),
+            1,
+            node,
+        );
         table.on_change(&half, 0, Moment::ZERO, &mut quiet());
-        assert!(table.view("b").unwrap().probers.contains(&id(node)), "n{node}");
+        assert!(
+            table.view("b").unwrap().probers.contains(&id(node)),
+            "n{node}"
+        );
     }
 }
 
@@ -264,28 +442,61 @@ fn a_successful_trial_closes_only_earlier_half_open_breakers() {
         table.on_change(&change, 0, Moment::ZERO, &mut quiet());
         table.view("b").map(|view| view.state).unwrap_or_default()
     };
-    let word = Breaker { state: Closed, error_rate: 0.0, period: secs(0), recovered: true };
+    let word = Breaker {
+        state: Closed,
+        error_rate: 0.0,
+        period: secs(0),
+        recovered: true,
+    };
     let word = Value::encode(&word).unwrap();
     let mut table = Observations::new(Circuits(CircuitRule::MostSevere), id(0));
     table.set_live(live(0, 4), Moment::ZERO, &mut quiet());
     table.begin_reading(true, Moment::ZERO);
-    let own = Breaker { state: HalfOpen, error_rate: 0.0, period: secs(0), recovered: false };
+    let own = Breaker {
+        state: HalfOpen,
+        error_rate: 0.0,
+        period: secs(0),
+        recovered: false,
+    };
     table.report("b", own, None, &mut quiet());
     assert_eq!(table.take_writes(Moment::ZERO).len(), 1);
-    assert_eq!(say(&mut table, breaker(HalfOpen), 3, 0), HalfOpen, "its own, with its version");
+    assert_eq!(
+        say(&mut table, breaker(HalfOpen), 3, 0),
+        HalfOpen,
+        "its own, with its version"
+    );
     assert_eq!(say(&mut table, breaker(HalfOpen), 4, 1), HalfOpen);
     assert_eq!(say(&mut table, word, 5, 2), Closed);
     assert!(table.own("b").is_none(), "it has nothing to say any more");
-    assert!(table.take_writes(Moment::ZERO).iter().all(|write| write.value.is_none()));
-    assert_eq!(say(&mut table, breaker(HalfOpen), 6, 3), HalfOpen, "a later one is another matter");
-    assert_eq!(say(&mut table, breaker(Open), 2, 3), Open, "an open one was not tried");
+    assert!(
+        table
+            .take_writes(Moment::ZERO)
+            .iter()
+            .all(|write| write.value.is_none())
+    );
+    assert_eq!(
+        say(&mut table, breaker(HalfOpen), 6, 3),
+        HalfOpen,
+        "a later one is another matter"
+    );
+    assert_eq!(
+        say(&mut table, breaker(Open), 2, 3),
+        Open,
+        "an open one was not tried"
+    );
 }
 
 #[test]
 fn a_rate_that_is_none_makes_a_peers_value_unreadable() {
     let mut table = Observations::new(Circuits(CircuitRule::MostSevere), id(0));
     table.set_live(live(0, 3), Moment::ZERO, &mut quiet());
-    let good = put(StateType::CIRCUIT_BREAKER, "b", breaker(CircuitState::Open), 1, 1);
+    let good = put(
+        StateType::CIRCUIT_BREAKER,
+        "b",
+        breaker(CircuitState::Open),
+        1,
+        1,
+    );
     table.on_change(&good, 0, Moment::ZERO, &mut quiet());
     for (version, rate) in [(2, f64::NAN), (3, 7.0)] {
         let bad = BTreeMap::from([("error_rate", rate)]);
@@ -297,8 +508,19 @@ fn a_rate_that_is_none_makes_a_peers_value_unreadable() {
             &mut quiet(),
         );
     }
-    let bad = Breaker { state: CircuitState::Open, error_rate: f64::NAN, period: secs(1), recovered: false };
-    let bad = put(StateType::CIRCUIT_BREAKER, "b", Value::encode(&bad).unwrap(), 4, 1);
+    let bad = Breaker {
+        state: CircuitState::Open,
+        error_rate: f64::NAN,
+        period: secs(1),
+        recovered: false,
+    };
+    let bad = put(
+        StateType::CIRCUIT_BREAKER,
+        "b",
+        Value::encode(&bad).unwrap(),
+        4,
+        1,
+    );
     table.on_change(&bad, 0, Moment::ZERO, &mut quiet());
     assert_eq!((table.view("b").is_none(), table.unreadable()), (true, 3));
 }
@@ -310,15 +532,23 @@ fn judged(rules: HealthRules, said: &[(usize, HealthStatus)]) -> HealthStatus {
 #[test]
 fn exactly_the_share_of_reports_makes_a_target_unhealthy() {
     use HealthStatus::{Healthy, Unhealthy};
-    let rules = HealthRules { rule: HealthRule::Fraction(0.28), ..HealthRules::default() };
-    let said: Vec<_> = (1..=25).map(|node| (node, if node <= 7 { Unhealthy } else { Healthy })).collect();
+    let rules = HealthRules {
+        rule: HealthRule::Fraction(0.28),
+        ..HealthRules::default()
+    };
+    let said: Vec<_> = (1..=25)
+        .map(|node| (node, if node <= 7 { Unhealthy } else { Healthy }))
+        .collect();
     assert_eq!(found(rules, &said, live(0, 26)), Unhealthy);
 }
 
 #[test]
 fn each_rule_judges_the_same_opinions_in_its_own_way() {
     use HealthStatus::{Healthy, Unhealthy, Unknown};
-    let rules = |rule| HealthRules { rule, ..HealthRules::default() };
+    let rules = |rule| HealthRules {
+        rule,
+        ..HealthRules::default()
+    };
     let said = [(1, Unhealthy), (2, Healthy), (3, Unknown), (4, Healthy)];
     assert_eq!(judged(rules(HealthRule::Any), &said), Unhealthy);
     assert_eq!(judged(rules(HealthRule::Majority), &said), Healthy);
@@ -331,15 +561,29 @@ fn each_rule_judges_the_same_opinions_in_its_own_way() {
     );
     assert_eq!(judged(rules(HealthRule::Fraction(0.34)), &said), Healthy);
     assert_eq!(judged(rules(HealthRule::Latest), &said), Healthy);
-    assert_eq!(judged(rules(HealthRule::Latest), &[(4, Healthy), (1, Unhealthy)]), Unhealthy);
-    assert_eq!(judged(rules(HealthRule::Majority), &[(3, Unknown)]), Unknown);
-    assert_eq!(judged(rules(HealthRule::Majority), &[(1, Unhealthy), (2, Healthy)]), Healthy, "a draw");
+    assert_eq!(
+        judged(rules(HealthRule::Latest), &[(4, Healthy), (1, Unhealthy)]),
+        Unhealthy
+    );
+    assert_eq!(
+        judged(rules(HealthRule::Majority), &[(3, Unknown)]),
+        Unknown
+    );
+    assert_eq!(
+        judged(rules(HealthRule::Majority), &[(1, Unhealthy), (2, Healthy)]),
+        Healthy,
+        "a draw"
+    );
     let custom = HealthRule::Custom(Arc::new(|_, opinions| match opinions.len() {
         4 => Unhealthy,
         _ => panic!("on purpose"),
     }));
     assert_eq!(judged(rules(custom.clone()), &said), Unhealthy);
-    assert_eq!(judged(rules(custom), &said[..2]), Unknown, "a rule that panics");
+    assert_eq!(
+        judged(rules(custom), &said[..2]),
+        Unknown,
+        "a rule that panics"
+    );
 }
 
 #[test]
@@ -347,28 +591,51 @@ fn a_zone_judges_for_itself_if_anybody_in_it_has_an_opinion() {
     use HealthStatus::{Healthy, Unhealthy};
     let judged = |said: &[_]| found(HealthRules::default(), said, zoned(0, 6));
     // n0 and n3 are in one zone; n1, n4 and n2 are not.
-    assert_eq!(judged(&[(3, Healthy), (1, Unhealthy), (4, Unhealthy)]), Healthy);
+    assert_eq!(
+        judged(&[(3, Healthy), (1, Unhealthy), (4, Unhealthy)]),
+        Healthy
+    );
     assert_eq!(judged(&[(1, Unhealthy), (2, Unhealthy)]), Unhealthy);
 }
 
 #[test]
 fn without_per_zone_all_zones_reach_one_verdict() {
     use HealthStatus::{Healthy, Unhealthy};
-    let rules = HealthRules { per_zone: false, ..HealthRules::default() };
+    let rules = HealthRules {
+        per_zone: false,
+        ..HealthRules::default()
+    };
     let judged = |said: &[_]| found(rules.clone(), said, zoned(0, 6));
-    assert_eq!(judged(&[(3, Healthy), (1, Unhealthy), (4, Unhealthy)]), Unhealthy);
-    assert_eq!(judged(&[(3, Unhealthy), (1, Healthy), (2, Healthy)]), Healthy);
+    assert_eq!(
+        judged(&[(3, Healthy), (1, Unhealthy), (4, Unhealthy)]),
+        Unhealthy
+    );
+    assert_eq!(
+        judged(&[(3, Unhealthy), (1, Healthy), (2, Healthy)]),
+        Healthy
+    );
 }
 
 #[test]
 fn beyond_its_share_of_unhealthy_targets_a_table_fails_open_and_says_so() {
-    let rules = HealthRules { unhealthy_max: 0.5, ..HealthRules::default() };
+    let rules = HealthRules {
+        unhealthy_max: 0.5,
+        ..HealthRules::default()
+    };
     let mut table = HealthLogic::new(rules, id(0), Box::new(drop));
     for (number, target) in ["a", "b", "c", "d"].into_iter().enumerate() {
-        let health = if number < 2 { Health::unhealthy("down") } else { Health::healthy() };
+        let health = if number < 2 {
+            Health::unhealthy("down")
+        } else {
+            Health::healthy()
+        };
         table.report(target, health, 1, &mut quiet());
     }
-    assert_eq!(table.status("a").status, HealthStatus::Unhealthy, "half of them is allowed");
+    assert_eq!(
+        table.status("a").status,
+        HealthStatus::Unhealthy,
+        "half of them is allowed"
+    );
     table.report("c", Health::unhealthy("down"), 1, &mut quiet());
     let view = table.status("a");
     assert_eq!(
@@ -376,7 +643,8 @@ fn beyond_its_share_of_unhealthy_targets_a_table_fails_open_and_says_so() {
         (HealthStatus::Healthy, HealthStatus::Unhealthy, true)
     );
     assert!(
-        view.reason.starts_with("3 of 4 targets are unhealthy, more than the share of 0.5"),
+        view.reason
+            .starts_with("3 of 4 targets are unhealthy, more than the share of 0.5"),
         "{}",
         view.reason
     );
@@ -389,9 +657,15 @@ fn beyond_its_share_of_unhealthy_targets_a_table_fails_open_and_says_so() {
 fn checking(checkers: usize, nodes: usize) -> (HealthLogic, Arc<Mutex<Vec<String>>>) {
     let told: Arc<Mutex<Vec<String>>> = Arc::default();
     let sink = Arc::clone(&told);
-    let sink =
-        move |targets: Vec<Arc<str>>| sink.lock().unwrap().extend(targets.iter().map(ToString::to_string));
-    let rules = HealthRules { checkers, ..HealthRules::default() };
+    let sink = move |targets: Vec<Arc<str>>| {
+        sink.lock()
+            .unwrap()
+            .extend(targets.iter().map(ToString::to_string))
+    };
+    let rules = HealthRules {
+        checkers,
+        ..HealthRules::default()
+    };
     let mut table = HealthLogic::new(rules, id(0), Box::new(sink));
     table.set_live(live(0, nodes), Moment::ZERO, &mut quiet());
     (table, told)
@@ -402,13 +676,29 @@ fn target_of(places: &[usize], nodes: usize) -> String {
     let live = live(0, nodes);
     let wanted: Vec<_> = places.iter().map(|node| id(*node)).collect();
     let names = (0..).map(|number| format!("b{number}"));
-    let is_it =
-        |name: &String| chosen(live.alive_in(None), name.as_bytes(), places.len()).into_iter().eq(&wanted);
+    let is_it = |name: &String| {
+        chosen(live.alive_in(None), name.as_bytes(), places.len())
+            .into_iter()
+            .eq(&wanted)
+    };
     names.into_iter().find(is_it).unwrap()
 }
 
-fn hear(table: &mut HealthLogic, target: &str, node: usize, version: u64, health: &Health, now: Moment) {
-    let change = put(StateType::HEALTH, target, Value::encode(health).unwrap(), version, node);
+fn hear(
+    table: &mut HealthLogic,
+    target: &str,
+    node: usize,
+    version: u64,
+    health: &Health,
+    now: Moment,
+) {
+    let change = put(
+        StateType::HEALTH,
+        target,
+        Value::encode(health).unwrap(),
+        version,
+        node,
+    );
     table.on_change(&change, 0, now, &mut quiet());
 }
 
@@ -422,11 +712,35 @@ fn a_checker_withdraws_its_report_only_once_others_check() {
     let asks = |table: &mut HealthLogic, now| table.take_turn(&target, secs(now), &mut quiet());
     assert!(asks(&mut table, 2), "nobody else has spoken");
     hear(&mut table, &target, 1, 1, &Health::healthy(), secs(3));
-    hear(&mut table, &target, 2, 2, &Health::new(HealthStatus::Unknown, "not checked yet"), secs(3));
+    hear(
+        &mut table,
+        &target,
+        2,
+        2,
+        &Health::new(HealthStatus::Unknown, "not checked yet"),
+        secs(3),
+    );
     assert!(asks(&mut table, 4), "one of two has");
-    hear(&mut table, &target, 2, 3, &Health::unhealthy("down"), secs(5));
-    assert!(asks(&mut table, 6), "that was found before, and something else: this node's own is news");
-    hear(&mut table, &target, 2, u64::MAX, &Health::healthy(), secs(7));
+    hear(
+        &mut table,
+        &target,
+        2,
+        3,
+        &Health::unhealthy("down"),
+        secs(5),
+    );
+    assert!(
+        asks(&mut table, 6),
+        "that was found before, and something else: this node's own is news"
+    );
+    hear(
+        &mut table,
+        &target,
+        2,
+        u64::MAX,
+        &Health::healthy(),
+        secs(7),
+    );
     assert!(!asks(&mut table, 8));
     assert!(table.reported(&target).is_none());
 }
@@ -467,7 +781,11 @@ fn a_target_that_others_do_not_have_is_checked_by_who_does_and_by_as_many_as_are
         assert!(checkers.len() <= 2, "{checkers:?} at {now} s");
         assert!(now < 10 || checkers.len() == 2, "{checkers:?} at {now} s");
     }
-    assert!(tables.iter().all(|table| table.status(&target).status == HealthStatus::Unhealthy));
+    assert!(
+        tables
+            .iter()
+            .all(|table| table.status(&target).status == HealthStatus::Unhealthy)
+    );
 }
 
 #[test]
@@ -477,7 +795,11 @@ fn a_new_checker_is_notified() {
     assert!(!table.take_turn(&target, secs(0), &mut quiet()));
     hear(&mut table, &target, 1, 1, &Health::healthy(), secs(1));
     assert!(told.lock().unwrap().is_empty());
-    table.set_live(but(&live(0, 3), &[1], Liveness::Left, true), secs(2), &mut quiet());
+    table.set_live(
+        but(&live(0, 3), &[1], Liveness::Left, true),
+        secs(2),
+        &mut quiet(),
+    );
     assert_eq!(*told.lock().unwrap(), [target.as_str()]);
     table.report(&target, Health::healthy(), 1, &mut quiet());
     // And again after it was away itself.
@@ -526,12 +848,18 @@ fn a_window_slides_and_a_steady_rate_stays_in_sight() {
     }
     let sum = table.view("c").unwrap().sum;
     assert!((9..=11).contains(&sum), "{sum} in a second");
-    assert!((15..=110).contains(&written), "{written} writes in ten seconds");
+    assert!(
+        (15..=110).contains(&written),
+        "{written} writes in ten seconds"
+    );
     for _ in 0..20 {
         now += Duration::from_millis(100);
         table.handle_timeout(now, &mut quiet());
     }
-    assert!(table.view("c").is_none(), "nothing was counted for two windows");
+    assert!(
+        table.view("c").is_none(),
+        "nothing was counted for two windows"
+    );
     assert_eq!(table.next_timeout(), None, "and nothing is planned");
 }
 
@@ -544,7 +872,10 @@ pub(super) fn flows(rules: ConntrackRules) -> Flows {
 }
 
 pub(super) fn key(number: u16) -> FlowKey {
-    FlowKey::tcp(([192, 0, 2, 1], number).into(), ([203, 0, 113, 1], 443).into())
+    FlowKey::tcp(
+        ([192, 0, 2, 1], number).into(),
+        ([203, 0, 113, 1], 443).into(),
+    )
 }
 
 /// The writes up to `end`, with all timers run.
@@ -559,8 +890,12 @@ fn written(table: &mut Flows, end: Moment) -> usize {
 
 #[test]
 fn a_flow_is_shared_once_old_or_busy_and_then_refreshed_rarely() {
-    let rules =
-        ConntrackRules { ttl: secs(60), min_age: secs(2), min_packets: 8, ..ConntrackRules::default() };
+    let rules = ConntrackRules {
+        ttl: secs(60),
+        min_age: secs(2),
+        min_packets: 8,
+        ..ConntrackRules::default()
+    };
     let mut table = flows(rules);
     for number in 0..100 {
         table.insert(key(number), Flow::new(None), Moment::ZERO, &mut quiet());
@@ -569,8 +904,16 @@ fn a_flow_is_shared_once_old_or_busy_and_then_refreshed_rarely() {
         table.remove(&key(number), Duration::from_millis(500), &mut quiet());
     }
     table.update(&key(97), secs(1), &mut quiet(), |flow| flow.packets = 8);
-    assert_eq!(written(&mut table, Duration::from_millis(1_500)), 1, "the busy one");
-    assert_eq!(written(&mut table, secs(3)), 2, "those that live on; not a word of the 97 that did not");
+    assert_eq!(
+        written(&mut table, Duration::from_millis(1_500)),
+        1,
+        "the busy one"
+    );
+    assert_eq!(
+        written(&mut table, secs(3)),
+        2,
+        "those that live on; not a word of the 97 that did not"
+    );
     // A thousand packets in one time to live cost a few writes.
     let mut words = 0;
     for packet in 0..1_000_u64 {
@@ -585,10 +928,15 @@ fn a_flow_is_shared_once_old_or_busy_and_then_refreshed_rarely() {
 
 #[test]
 fn a_flow_that_ended_at_its_new_owner_does_not_come_back_through_the_old_one() {
-    let rules = ConntrackRules { min_age: Duration::ZERO, ..ConntrackRules::default() };
+    let rules = ConntrackRules {
+        min_age: Duration::ZERO,
+        ..ConntrackRules::default()
+    };
     let mut cluster = ModelCluster::new(3, move |me| Flows::new(rules, me, Box::new(drop)));
     cluster.isolates = true;
-    cluster.nodes[2].logic.insert(key(1), Flow::new(None), Moment::ZERO, &mut quiet());
+    cluster.nodes[2]
+        .logic
+        .insert(key(1), Flow::new(None), Moment::ZERO, &mut quiet());
     cluster.repair();
     cluster.cut(2);
     cluster.repair();
@@ -627,10 +975,24 @@ fn a_node_that_yields_a_flow_is_notified() {
     table.set_live(live(0, 3), Moment::ZERO, &mut quiet());
     table.insert(key(1), Flow::new(None), Moment::ZERO, &mut quiet());
     // n2 took it over at the same time, or has its packets now.
-    let claim = Claim { generation: 1, closed: false, flow: Flow::new(None) }.to_value().unwrap();
-    table.on_change(&put(StateType::CONNTRACK, &key(1).to_key(), claim, 1, 2), 0, secs(1), &mut quiet());
+    let claim = Claim {
+        generation: 1,
+        closed: false,
+        flow: Flow::new(None),
+    }
+    .to_value()
+    .unwrap();
+    table.on_change(
+        &put(StateType::CONNTRACK, &key(1).to_key(), claim, 1, 2),
+        0,
+        secs(1),
+        &mut quiet(),
+    );
     table.handle_timeout(secs(1), &mut quiet());
-    assert_eq!(*told.lock().unwrap(), [(key(1), Handover::Yielded { to: id(2) })]);
+    assert_eq!(
+        *told.lock().unwrap(),
+        [(key(1), Handover::Yielded { to: id(2) })]
+    );
 }
 
 #[test]
@@ -641,22 +1003,45 @@ fn a_restarted_process_is_told_which_flows_are_its_own() {
     let mut table = Flows::new(ConntrackRules::default(), id(0), sink);
     table.begin_reading(true, Moment::ZERO);
     table.set_live(live(0, 3), Moment::ZERO, &mut quiet());
-    let claim = |closed| Claim { generation: 1, closed, flow: Flow::new(None) }.to_value().unwrap();
+    let claim = |closed| {
+        Claim {
+            generation: 1,
+            closed,
+            flow: Flow::new(None),
+        }
+        .to_value()
+        .unwrap()
+    };
     for (number, closed) in [(1, false), (2, true)] {
-        let change = put(StateType::CONNTRACK, &key(number).to_key(), claim(closed), 1, 0);
+        let change = put(
+            StateType::CONNTRACK,
+            &key(number).to_key(),
+            claim(closed),
+            1,
+            0,
+        );
         table.on_change(&change, 0, secs(1), &mut quiet());
         table.on_change(&change, 0, secs(1), &mut quiet()); // once is enough
     }
     table.handle_timeout(secs(1), &mut quiet());
     let told = told.lock().unwrap();
-    assert!(matches!(&told[..], [(own, Handover::Taken { .. })] if *own == key(1)), "{told:?}");
+    assert!(
+        matches!(&told[..], [(own, Handover::Taken { .. })] if *own == key(1)),
+        "{told:?}"
+    );
 }
 
 #[test]
 fn a_source_has_so_many_flows_and_no_more() {
-    let mut table = flows(ConntrackRules { max_per_source: 10, ..ConntrackRules::default() });
+    let mut table = flows(ConntrackRules {
+        max_per_source: 10,
+        ..ConntrackRules::default()
+    });
     let claim = |number: u16| {
-        let mut theirs = flows(ConntrackRules { min_age: Duration::ZERO, ..ConntrackRules::default() });
+        let mut theirs = flows(ConntrackRules {
+            min_age: Duration::ZERO,
+            ..ConntrackRules::default()
+        });
         theirs.insert(key(number), Flow::new(None), Moment::ZERO, &mut quiet());
         theirs.handle_timeout(secs(1), &mut quiet());
         theirs.handle_timeout(secs(2), &mut quiet());
@@ -664,7 +1049,13 @@ fn a_source_has_so_many_flows_and_no_more() {
     };
     let tell = |table: &mut Flows, number, source| {
         let write = claim(number);
-        let change = put(StateType::CONNTRACK, &write.key, write.value.unwrap(), 1, source);
+        let change = put(
+            StateType::CONNTRACK,
+            &write.key,
+            write.value.unwrap(),
+            1,
+            source,
+        );
         table.on_change(&change, 0, Moment::ZERO, &mut quiet());
     };
     for number in 0..15 {
@@ -686,10 +1077,21 @@ fn an_invalid_flow_is_skipped_and_counted() {
         (good.as_str(), bytes(&[0xff, 0, 0, 0, 0, 0])),
         (good.as_str(), bytes(&[0; 6 + 65])),
     ] {
-        table.on_change(&put(StateType::CONNTRACK, name, value, 1, 1), 0, Moment::ZERO, &mut quiet());
+        table.on_change(
+            &put(StateType::CONNTRACK, name, value, 1, 1),
+            0,
+            Moment::ZERO,
+            &mut quiet(),
+        );
     }
     assert_eq!((table.len(), table.unreadable()), (0, 5));
-    let more = put(StateType::CONNTRACK, &good, bytes(&[0, 0, 0, 0, 0, 0, 7, 7]), 1, 1);
+    let more = put(
+        StateType::CONNTRACK,
+        &good,
+        bytes(&[0, 0, 0, 0, 0, 0, 7, 7]),
+        1,
+        1,
+    );
     table.on_change(&more, 0, Moment::ZERO, &mut quiet());
     assert_eq!(table.len(), 1, "what a later version adds is no harm");
     let owner: Option<NodeId> = table.view(&key(1)).map(|view| view.owner);

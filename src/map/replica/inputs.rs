@@ -48,7 +48,8 @@ impl MapReader for Replica {
     }
 
     fn catch_up(&self) {
-        let is_small = |input: &MapInput| matches!(input, MapInput::Changes(batch) if weight(batch) == 1);
+        let is_small =
+            |input: &MapInput| matches!(input, MapInput::Changes(batch) if weight(batch) == 1);
         let mut has_other_work = false;
         if let Some(mut progress) = try_lock(&self.progress) {
             if progress.probation == Some(0)
@@ -87,11 +88,15 @@ impl Replica {
     /// Does a slice of the map's background work. Returns the time at which more is due.
     pub(in crate::map) fn work(&self, driver: &Driver) -> Option<Moment> {
         let own_work = self.tend_own_entries(driver);
-        let Some(mut progress) = try_lock(&self.progress) else { return own_work };
+        let Some(mut progress) = try_lock(&self.progress) else {
+            return own_work;
+        };
         if self.take_input(driver, &mut progress) {
             return Some(Moment::ZERO);
         }
-        let Some((number, Some(end))) = progress.earlier_run else { return own_work };
+        let Some((number, Some(end))) = progress.earlier_run else {
+            return own_work;
+        };
         if self.link.now() < end {
             return Some(own_work.map_or(end, |due| due.min(end)));
         }
@@ -104,7 +109,9 @@ impl Replica {
 
     /// Returns whether there was an input.
     fn take_input(&self, driver: &Driver, progress: &mut QueueProgress) -> bool {
-        let Some((number, input)) = self.queue.pop_if(|_| true) else { return false };
+        let Some((number, input)) = self.queue.pop_if(|_| true) else {
+            return false;
+        };
         match input {
             MapInput::Changes(batch) => self.apply(progress, number, &batch),
             MapInput::Lagged => progress.has_lagged = true,
@@ -120,7 +127,9 @@ impl Replica {
                 self.end_read(progress);
             }
             MapInput::NewStore if self.of.is_per_node() => self.entries.drop_rows_below(number),
-            MapInput::NewStore => progress.earlier_run = Some((number, Some(self.link.now() + PATIENCE))),
+            MapInput::NewStore => {
+                progress.earlier_run = Some((number, Some(self.link.now() + PATIENCE)))
+            }
             MapInput::Synced => self.end_earlier_run(progress),
             MapInput::Members => self.entries.follow_members(),
             MapInput::Mark(mark) if progress.has_lagged => progress.later_marks.push(mark),
@@ -151,7 +160,9 @@ impl Replica {
 
     /// Drops the entries of the last run that this one lacks. During a read of the store, the end of that read does it.
     fn end_earlier_run(&self, progress: &mut QueueProgress) {
-        let Some((below, _)) = progress.earlier_run.take() else { return };
+        let Some((below, _)) = progress.earlier_run.take() else {
+            return;
+        };
         match progress.reading_since {
             Some(since) => progress.reading_since = Some(since.max(below)),
             None => self.entries.drop_rows_below(below),
@@ -160,14 +171,31 @@ impl Replica {
 
     fn apply(&self, progress: &mut QueueProgress, number: u64, batch: &MapBatch) {
         let begun = clock::monotonic();
-        let decode = |value| guarded("the decoder of a map's values", || self.entries.decode(value).ok())?;
+        let decode = |value| {
+            guarded("the decoder of a map's values", || {
+                self.entries.decode(value).ok()
+            })?
+        };
         let changes = batch.records.borrowed().map(|(key, version, value)| {
             let hash = value.map(|value| self.hash_of(version, value));
-            let row = MapRow { number, hash, value: value.and_then(decode) };
-            RowChange { key, node: batch.records.source(), epoch: batch.epoch, source: RowSource::Queue, row }
+            let row = MapRow {
+                number,
+                hash,
+                value: value.and_then(decode),
+            };
+            RowChange {
+                key,
+                node: batch.records.source(),
+                epoch: batch.epoch,
+                source: RowSource::Queue,
+                row,
+            }
         });
         let changes: Vec<_> = changes.collect();
-        let unreadable = changes.iter().find(|change| change.row.is_unreadable()).map(|change| change.key);
+        let unreadable = changes
+            .iter()
+            .find(|change| change.row.is_unreadable())
+            .map(|change| change.key);
         let mut replaced = Vec::new();
         let mut own = lock(&self.own);
         for change in changes {
@@ -201,5 +229,9 @@ impl Replica {
 
 /// The size of a batch, in small batches. No batch is empty.
 fn weight(batch: &MapBatch) -> u128 {
-    batch.records.len().div_ceil(SMALL_LEN).max(batch.records.bytes().div_ceil(SMALL_BYTES)) as u128
+    batch
+        .records
+        .len()
+        .div_ceil(SMALL_LEN)
+        .max(batch.records.bytes().div_ceil(SMALL_BYTES)) as u128
 }

@@ -69,7 +69,10 @@ impl Replica {
     pub(super) fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.entries) > 1
             || self.of.is_per_node()
-            || self.link.driver().is_some_and(|driver| !driver.is_enabled())
+            || self
+                .link
+                .driver()
+                .is_some_and(|driver| !driver.is_enabled())
     }
 
     fn hash_of(&self, version: u64, value: &[u8]) -> NonZeroU64 {
@@ -81,5 +84,6 @@ impl Replica {
 
 /// Refuses a name whose records in the store are all of the other kind.
 pub(super) fn check_kind(core: &Core, of: &StateType) -> Result<(), Error> {
-    core.other_kind(of).map_or(Ok(()), |other| Err(other.missed()))
+    core.other_kind(of)
+        .map_or(Ok(()), |other| Err(other.missed()))
 }

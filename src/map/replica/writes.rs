@@ -46,7 +46,12 @@ struct OwnWrite {
 }
 
 impl Replica {
-    pub(in crate::map) fn insert(&self, key: &str, value: Value, options: Options) -> Result<(), Error> {
+    pub(in crate::map) fn insert(
+        &self,
+        key: &str,
+        value: Value,
+        options: Options,
+    ) -> Result<(), Error> {
         limits::check_key(key)?;
         let entry = self.entries.decode(value.as_bytes())?;
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
@@ -54,10 +59,22 @@ impl Replica {
         let mut lease = None;
         let (write, number) = if driver.is_enabled() {
             lease = (self.of.is_per_node() && options.ttl.is_none()).then(|| lease_of(&driver));
-            self.store(&driver, key, value, Options { ttl: options.ttl.or(lease), ..options })?
+            self.store(
+                &driver,
+                key,
+                value,
+                Options {
+                    ttl: options.ttl.or(lease),
+                    ..options
+                },
+            )?
         } else {
             (
-                OwnWrite { value, epoch: LOCAL_EPOCH, version: 0 },
+                OwnWrite {
+                    value,
+                    epoch: LOCAL_EPOCH,
+                    version: 0,
+                },
                 self.write_locally(&mut own, key, options.ttl),
             )
         };
@@ -75,7 +92,9 @@ impl Replica {
         });
         own.renewals.clear(key);
         if let Some(lease) = lease {
-            let is_first = own.renewals.set(key, self.link.now() + lease / RENEWALS_PER_LEASE, write);
+            let is_first =
+                own.renewals
+                    .set(key, self.link.now() + lease / RENEWALS_PER_LEASE, write);
             if is_first {
                 self.link.wake();
             }
@@ -117,18 +136,36 @@ impl Replica {
             return Ok(());
         }
         let touched = driver.command(|core, now| {
-            let Some(write) = core.as_store().prolongation(&self.of, key, ttl, now) else { return Ok(()) };
+            let Some(write) = core.as_store().prolongation(&self.of, key, ttl, now) else {
+                return Ok(());
+            };
             core.as_store().check_backlog(SendLane::State)?;
-            core.write_at((&self.of, key), write, Options { ttl: Some(ttl), urgent: false }, now).map(drop)
+            core.write_at(
+                (&self.of, key),
+                write,
+                Options {
+                    ttl: Some(ttl),
+                    urgent: false,
+                },
+                now,
+            )
+            .map(drop)
         });
         touched.ok_or(Error::NotRunning)?
     }
 
     /// Waits until the other nodes have the last write to a key.
-    pub(in crate::map) async fn confirm(&self, key: &str, limit: Duration) -> Result<Spread, Error> {
+    pub(in crate::map) async fn confirm(
+        &self,
+        key: &str,
+        limit: Duration,
+    ) -> Result<Spread, Error> {
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
         if !driver.is_enabled() {
-            return Ok(Spread { reached: [self.me.clone()].into(), ..Spread::default() });
+            return Ok(Spread {
+                reached: [self.me.clone()].into(),
+                ..Spread::default()
+            });
         }
         let (holders, _) = driver.holders_of_last_write(&self.of, key, limit).await?;
         Ok(holders.into())
@@ -144,22 +181,42 @@ impl Replica {
     ) -> Result<(OwnWrite, u64), Error> {
         let written = driver.command(|core, now| {
             check_kind(core, &self.of)?;
-            let (record, number) =
-                self.queue.without_echo(|| core.broadcast(&self.of, key, value, options, now));
+            let (record, number) = self
+                .queue
+                .without_echo(|| core.broadcast(&self.of, key, value, options, now));
             let SyncableState { value, version, .. } = record?;
-            Ok((OwnWrite { value, epoch: core.as_store().epoch(), version }, number))
+            Ok((
+                OwnWrite {
+                    value,
+                    epoch: core.as_store().epoch(),
+                    version,
+                },
+                number,
+            ))
         });
         written.ok_or(Error::NotRunning)?
     }
 
     fn clear_row(&self, key: &str, number: u64, source: RowSource) -> Option<AnyEntry> {
-        self.entries.apply(RowChange { key, node: &self.me, epoch: 0, source, row: MapRow::empty(number) })
+        self.entries.apply(RowChange {
+            key,
+            node: &self.me,
+            epoch: 0,
+            source,
+            row: MapRow::empty(number),
+        })
     }
 
     /// Drops the rows of removals that the queue has passed, given the number of the batch that was just applied.
     pub(super) fn drop_empty_rows(&self, own: &mut OwnWrites, applied: u64) {
-        let passed = if self.queue.has_unapplied() { applied } else { u64::MAX };
-        let count = own.empty_rows.partition_point(|(number, _)| *number < passed);
+        let passed = if self.queue.has_unapplied() {
+            applied
+        } else {
+            u64::MAX
+        };
+        let count = own
+            .empty_rows
+            .partition_point(|(number, _)| *number < passed);
         for (number, key) in own.empty_rows.drain(..count) {
             self.clear_row(&key, number, RowSource::Queue);
         }
@@ -170,29 +227,42 @@ impl Replica {
         self.expire_local();
         let mut own = lock(&self.own);
         self.renew_leases(driver, &mut own.renewals);
-        own.expiries.next().into_iter().chain(own.renewals.next()).min()
+        own.expiries
+            .next()
+            .into_iter()
+            .chain(own.renewals.next())
+            .min()
     }
 
     fn renew_leases(&self, driver: &Driver, renewals: &mut Deadlines<OwnWrite>) {
         let moment = self.link.now();
-        let due: Vec<_> = std::iter::from_fn(|| renewals.pop_due(moment)).take(RENEWED_AT_ONCE).collect();
+        let due: Vec<_> = std::iter::from_fn(|| renewals.pop_due(moment))
+            .take(RENEWED_AT_ONCE)
+            .collect();
         if due.is_empty() {
             return;
         }
         let lease = lease_of(driver);
-        let options = Options { ttl: Some(lease), urgent: false };
+        let options = Options {
+            ttl: Some(lease),
+            urgent: false,
+        };
         driver.command(|core, now| {
             for (key, mut own) in due {
                 // An expiry keeps the version. Any other write or removal ends the lease, and so does a restart.
                 let store = core.as_store();
-                let is_of_this_run = store.register_epoch(&self.of, &key, &self.me) == Some(store.epoch());
+                let is_of_this_run =
+                    store.register_epoch(&self.of, &key, &self.me) == Some(store.epoch());
                 if !is_of_this_run
-                    || store.last_write(&self.of, &key).is_none_or(|last| last.version != own.version)
+                    || store
+                        .last_write(&self.of, &key)
+                        .is_none_or(|last| last.version != own.version)
                 {
                     continue;
                 }
                 let mut pause = RETRY;
-                if let Ok(record) = core.broadcast(&self.of, &key, own.value.clone(), options, now) {
+                if let Ok(record) = core.broadcast(&self.of, &key, own.value.clone(), options, now)
+                {
                     own.version = record.version;
                     pause = lease / RENEWALS_PER_LEASE;
                 }
@@ -232,7 +302,9 @@ impl Replica {
         let number = self.queue.next_number();
         own.expiries.clear(key);
         if let Some(ttl) = ttl {
-            let is_first = own.expiries.set(key, self.link.now().saturating_add(ttl), number);
+            let is_first = own
+                .expiries
+                .set(key, self.link.now().saturating_add(ttl), number);
             if is_first {
                 self.link.wake();
             }
@@ -244,7 +316,10 @@ impl Replica {
     fn touch_locally(&self, key: &str, ttl: Duration) {
         let now = self.link.now();
         let mut own = lock(&self.own);
-        let left = own.expiries.get(key).map_or(Duration::ZERO, |end| end.saturating_sub(now));
+        let left = own
+            .expiries
+            .get(key)
+            .map_or(Duration::ZERO, |end| end.saturating_sub(now));
         if !left.is_zero()
             && is_worth_prolonging(left, ttl)
             && let Some(number) = own.expiries.clear(key)
@@ -255,7 +330,8 @@ impl Replica {
     }
 
     fn publish_next_expiry(&self, own: &OwnWrites) {
-        self.next_expiry.store(own.expiries.next().map_or(NEVER, micros), Relaxed);
+        self.next_expiry
+            .store(own.expiries.next().map_or(NEVER, micros), Relaxed);
     }
 }
 

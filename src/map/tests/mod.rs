@@ -14,7 +14,11 @@ use crate::testing::TestCluster;
 use crate::{Authority, Cluster, Config, NodeId, Options, StateType, Value};
 
 fn on_paused_time() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap()
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .build()
+        .unwrap()
 }
 
 /// Starts a cluster on real sockets, whose maps have real threads.
@@ -26,13 +30,23 @@ async fn real_nodes(count: usize) -> Vec<Cluster> {
             enabled: true,
             bind_address: [127, 0, 0, 1].into(),
             bind_port: 0,
-            seeds: nodes.iter().map(|seed| seed.local_node().address.to_string()).collect(),
-            identity: Some(authority.issue(&NodeId::new(format!("n{number}")).unwrap()).unwrap()),
+            seeds: nodes
+                .iter()
+                .map(|seed| seed.local_node().address.to_string())
+                .collect(),
+            identity: Some(
+                authority
+                    .issue(&NodeId::new(format!("n{number}")).unwrap())
+                    .unwrap(),
+            ),
             ..Config::default()
         };
         nodes.push(Cluster::new(config).unwrap());
         nodes[number].start().await.unwrap();
-        nodes[number].wait_synced(Duration::from_secs(60)).await.unwrap();
+        nodes[number]
+            .wait_synced(Duration::from_secs(60))
+            .await
+            .unwrap();
     }
     nodes
 }
@@ -49,9 +63,15 @@ async fn maps_and_members_are_read_while_the_core_is_locked() {
     std::thread::scope(|scope| {
         let answer = node.driver().read_core(|_| {
             scope.spawn(|| {
-                let sizes = [routes.entries().len(), online.get("alice").len(), node.cluster_size()];
+                let sizes = [
+                    routes.entries().len(),
+                    online.get("alice").len(),
+                    node.cluster_size(),
+                ];
                 let has_all = routes.get("/").is_some() && node.is_alive(&node.node_id());
-                sender.send((sizes, node.alive_nodes().len(), has_all)).unwrap();
+                sender
+                    .send((sizes, node.alive_nodes().len(), has_all))
+                    .unwrap();
             });
             answers.recv_timeout(Duration::from_secs(60))
         });
@@ -77,7 +97,9 @@ async fn a_record_that_is_being_decoded_does_not_replace_a_later_write_of_the_pr
     let nodes = TestCluster::start(1).await.unwrap();
     let driver = nodes[0].driver();
     let maps = OpenMaps::default();
-    let (replica, entries) = maps.open(driver, "slow".into(), MapEntries::<Slow>::default).unwrap();
+    let (replica, entries) = maps
+        .open(driver, "slow".into(), MapEntries::<Slow>::default)
+        .unwrap();
     for is_removal in [false, true] {
         nodes[0].broadcast("slow", "k", &1).unwrap();
         std::thread::scope(|scope| {
@@ -86,14 +108,22 @@ async fn a_record_that_is_being_decoded_does_not_replace_a_later_write_of_the_pr
             if is_removal {
                 replica.remove("k").unwrap();
             } else {
-                replica.insert("k", Value::encode(&2).unwrap(), Options::default()).unwrap();
+                replica
+                    .insert("k", Value::encode(&2).unwrap(), Options::default())
+                    .unwrap();
             }
             DECODING.wait();
         });
-        assert_eq!(entries.rows().get("k").map(|slow| slow.0), (!is_removal).then_some(2));
+        assert_eq!(
+            entries.rows().get("k").map(|slow| slow.0),
+            (!is_removal).then_some(2)
+        );
     }
     assert!(
-        entries.rows().keys_in(entries.rows().shard_of("k"), u64::MAX).is_empty(),
+        entries
+            .rows()
+            .keys_in(entries.rows().shard_of("k"), u64::MAX)
+            .is_empty(),
         "the empty row has gone"
     );
 }
@@ -102,13 +132,20 @@ async fn a_record_that_is_being_decoded_does_not_replace_a_later_write_of_the_pr
 #[tokio::test(start_paused = true)]
 async fn a_node_that_changes_its_epoch_keeps_its_entries() {
     let nodes = TestCluster::start(2).await.unwrap();
-    let maps: Vec<_> = nodes.iter().map(|node| node.node_map("online").unwrap()).collect();
+    let maps: Vec<_> = nodes
+        .iter()
+        .map(|node| node.node_map("online").unwrap())
+        .collect();
     for user in 0..3_000 {
         maps[0].insert(&user.to_string(), &()).unwrap();
     }
-    nodes.until("they are spread", |_| maps[1].len() == 3_000).await;
+    nodes
+        .until("they are spread", |_| maps[1].len() == 3_000)
+        .await;
     let epoch = nodes[0].local_node().epoch;
-    nodes[0].driver().command(|core, _| core.raise_epoch_for_records(&nodes[1].node_id(), epoch));
+    nodes[0]
+        .driver()
+        .command(|core, _| core.raise_epoch_for_records(&nodes[1].node_id(), epoch));
     sleep(Duration::from_secs(10)).await;
     assert!(nodes[1].members().get(&nodes[0].node_id()).unwrap().epoch > epoch);
     assert_eq!(nodes[1].states(&StateType::per_node("online")).len(), 3_000);

@@ -9,7 +9,8 @@ use tokio::time::sleep;
 use super::{on_paused_time, real_nodes};
 use crate::testing::TestCluster;
 use crate::{
-    Cluster, Error, Map, MapChanges, NodeId, NodeMap, StateChange, StateStream, StateType, WriteOptions,
+    Cluster, Error, Map, MapChanges, NodeId, NodeMap, StateChange, StateStream, StateType,
+    WriteOptions,
 };
 
 const NODES: usize = 3;
@@ -62,21 +63,29 @@ struct Folded<V> {
 
 impl<V> Folded<V> {
     fn new(changes: MapChanges<V>) -> Self {
-        Self { changes, entries: BTreeMap::new() }
+        Self {
+            changes,
+            entries: BTreeMap::new(),
+        }
     }
 
     fn read(&mut self, items: usize) {
         for (key, value) in ready(&mut self.changes, items) {
             match value {
                 Some(value) => _ = self.entries.insert(key, value),
-                None => assert!(self.entries.remove(&key).is_some(), "the reader never had {key}"),
+                None => assert!(
+                    self.entries.remove(&key).is_some(),
+                    "the reader never had {key}"
+                ),
             }
         }
     }
 }
 
 fn ready<S: Stream + Unpin>(stream: &mut S, items: usize) -> Vec<S::Item> {
-    std::iter::from_fn(|| stream.next().now_or_never().flatten()).take(items).collect()
+    std::iter::from_fn(|| stream.next().now_or_never().flatten())
+        .take(items)
+        .collect()
 }
 
 /// The maps and readers of one node.
@@ -104,9 +113,12 @@ impl Program {
     }
 
     fn insert(&self, node: &Cluster, key: &str, session: Session, ttl: Option<u64>) {
-        let options =
-            ttl.map_or_else(WriteOptions::new, |ttl| WriteOptions::new().with_ttl(Duration::from_secs(ttl)));
-        self.prices.insert_with(key, &session.1, options.clone()).unwrap();
+        let options = ttl.map_or_else(WriteOptions::new, |ttl| {
+            WriteOptions::new().with_ttl(Duration::from_secs(ttl))
+        });
+        self.prices
+            .insert_with(key, &session.1, options.clone())
+            .unwrap();
         self.online.insert_with(key, &session, options).unwrap();
         assert_eq!(self.prices.get(key).as_deref(), Some(&session.1));
         assert_eq!(*self.online.get(key)[&node.node_id()], session);
@@ -115,7 +127,9 @@ impl Program {
     fn remove(&self, node: &Cluster, key: &str) {
         self.prices.remove(key).unwrap();
         self.online.remove(key).unwrap();
-        assert!(!self.prices.contains_key(key) && !self.online.get(key).contains_key(&node.node_id()));
+        assert!(
+            !self.prices.contains_key(key) && !self.online.get(key).contains_key(&node.node_id())
+        );
     }
 
     fn read(&mut self, items: usize) {
@@ -136,28 +150,46 @@ impl Program {
     fn difference(&mut self, node: &Cluster, runs: &BTreeMap<NodeId, u32>) -> Option<&'static str> {
         self.read(usize::MAX);
         let stored = node.states(&"prices".into());
-        let prices =
-            stored.iter().filter_map(|record| Some((record.key.clone(), record.value.decode().ok()?)));
+        let prices = stored
+            .iter()
+            .filter_map(|record| Some((record.key.clone(), record.value.decode().ok()?)));
         let prices: BTreeMap<_, _> = prices.collect();
         let unreadable = stored.len() - prices.len();
-        let versions = stored.into_iter().map(|record| (record.key, record.version));
+        let versions = stored
+            .into_iter()
+            .map(|record| (record.key, record.version));
 
         let mut online = BTreeMap::<String, Arc<Sessions>>::new();
         for record in node.states(&StateType::per_node("online")) {
             let session: Arc<Session> = record.value.decode().unwrap();
-            if node.members().get(&record.source_node).is_some() && session.0 == runs[&record.source_node] {
-                Arc::make_mut(online.entry(record.key).or_default()).insert(record.source_node, session);
+            if node.members().get(&record.source_node).is_some()
+                && session.0 == runs[&record.source_node]
+            {
+                Arc::make_mut(online.entry(record.key).or_default())
+                    .insert(record.source_node, session);
             }
         }
         let copies = [
-            ("the map", self.prices.entries() == prices && self.prices.len() == prices.len()),
+            (
+                "the map",
+                self.prices.entries() == prices && self.prices.len() == prices.len(),
+            ),
             ("the copy of the map", self.prices_copy.entries == prices),
-            ("the unreadable entries", self.prices.unreadable() == unreadable),
+            (
+                "the unreadable entries",
+                self.prices.unreadable() == unreadable,
+            ),
             ("the watch", self.watched == versions.collect()),
             ("the node map", self.online.entries() == online),
-            ("the copy of the node map", self.online_copy.entries == online),
+            (
+                "the copy of the node map",
+                self.online_copy.entries == online,
+            ),
         ];
-        copies.into_iter().find(|(_, is_equal)| !is_equal).map(|(name, _)| name)
+        copies
+            .into_iter()
+            .find(|(_, is_equal)| !is_equal)
+            .map(|(name, _)| name)
     }
 }
 
@@ -171,7 +203,10 @@ fn write_at_random(node: &Cluster, seed: u64) {
         let ttl = Duration::from_millis(rng.u64(..50));
         match rng.u8(..10) {
             0 => program.prices.insert(&key, &number).unwrap(),
-            1 => program.prices.insert_with(&key, &number, WriteOptions::new().with_ttl(ttl)).unwrap(),
+            1 => program
+                .prices
+                .insert_with(&key, &number, WriteOptions::new().with_ttl(ttl))
+                .unwrap(),
             2 => program.prices.remove(&key).unwrap(),
             3 => _ = program.prices.touch(&key, ttl).unwrap(),
             4 => _ = node.broadcast("prices", key, "text").unwrap(),
@@ -194,14 +229,22 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
     for (number, (at, first, step)) in (1..).zip(steps) {
         let node = nodes[at].clone();
         if !node.is_running() {
-            assert!(matches!(programs[at].prices.insert("0", &0), Err(Error::NotRunning)));
+            assert!(matches!(
+                programs[at].prices.insert("0", &0),
+                Err(Error::NotRunning)
+            ));
             runs.insert(node.node_id(), number);
             nodes.restart(at).await.unwrap();
         }
         match step {
             Step::Insert { keys, ttl } => {
                 for key in first..first + keys {
-                    programs[at].insert(&node, &key.to_string(), (runs[&node.node_id()], number), ttl);
+                    programs[at].insert(
+                        &node,
+                        &key.to_string(),
+                        (runs[&node.node_id()], number),
+                        ttl,
+                    );
                 }
             }
             Step::Remove { keys } => {
@@ -210,9 +253,14 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
                 }
             }
             Step::Touch { ttl } => {
-                _ = programs[at].prices.touch(&first.to_string(), Duration::from_secs(ttl)).unwrap();
+                _ = programs[at]
+                    .prices
+                    .touch(&first.to_string(), Duration::from_secs(ttl))
+                    .unwrap();
             }
-            Step::WriteUnreadable => _ = node.broadcast("prices", first.to_string(), "text").unwrap(),
+            Step::WriteUnreadable => {
+                _ = node.broadcast("prices", first.to_string(), "text").unwrap()
+            }
             Step::Read { items } => programs[at].read(items),
             Step::Reopen => {
                 drop(programs.remove(at));
@@ -232,12 +280,20 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
             nodes.restart(at).await.unwrap();
         }
     }
-    nodes.until("all see all", |nodes| nodes.iter().all(|node| node.cluster_size() == NODES)).await;
+    nodes
+        .until("all see all", |nodes| {
+            nodes.iter().all(|node| node.cluster_size() == NODES)
+        })
+        .await;
     sleep(Duration::from_secs(60)).await;
     for (program, node) in programs.iter_mut().zip(nodes.iter()) {
         assert_eq!(program.difference(node, &runs), None, "{node:?}");
     }
-    assert!(programs.iter().all(|program| program.prices.entries() == programs[0].prices.entries()));
+    assert!(
+        programs
+            .iter()
+            .all(|program| program.prices.entries() == programs[0].prices.entries())
+    );
 }
 
 mod slow {
@@ -245,7 +301,10 @@ mod slow {
 
     #[test]
     fn maps_and_their_copies_equal_the_store_after_bursts_partitions_expiry_and_restarts() {
-        let config = ProptestConfig { max_shrink_iters: 50, ..crate::dev::cases::proptest(80) };
+        let config = ProptestConfig {
+            max_shrink_iters: 50,
+            ..crate::dev::cases::proptest(80)
+        };
         proptest!(config, |(steps in steps())| {
             on_paused_time().block_on(run(steps));
         });
@@ -265,7 +324,10 @@ mod slow {
             let begun = crate::util::clock::monotonic();
             for (program, node) in programs.iter_mut().zip(&nodes) {
                 while let Some(copy) = program.difference(node, &runs) {
-                    assert!(begun.elapsed() < Duration::from_secs(60), "{copy} of {node:?} in round {round}");
+                    assert!(
+                        begun.elapsed() < Duration::from_secs(60),
+                        "{copy} of {node:?} in round {round}"
+                    );
                     sleep(Duration::from_millis(10)).await;
                 }
             }

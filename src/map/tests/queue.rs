@@ -20,8 +20,14 @@ fn allocations(has_map: bool) -> [u64; 2] {
     let _entered = runtime.enter();
     let mut nodes = runtime.block_on(TestCluster::start(2)).unwrap();
     runtime.block_on(nodes[1].stop()).unwrap();
-    let maps: Vec<Map<u32>> =
-        if has_map { nodes.iter().map(|node| node.map("users").unwrap()).collect() } else { Vec::new() };
+    let maps: Vec<Map<u32>> = if has_map {
+        nodes
+            .iter()
+            .map(|node| node.map("users").unwrap())
+            .collect()
+    } else {
+        Vec::new()
+    };
     let writing = allocation_counter::measure(|| {
         for key in 0..KEYS {
             match maps.first() {
@@ -65,7 +71,10 @@ async fn a_map_that_falls_far_behind_has_a_bounded_queue_and_reads_the_store_aga
     pages.remove("2").unwrap();
     pages.insert("own", &String::new()).unwrap();
     sleep(Duration::from_secs(1)).await;
-    assert_eq!((pages.len(), pages.get("0").unwrap().len()), (1_999, 200_100));
+    assert_eq!(
+        (pages.len(), pages.get("0").unwrap().len()),
+        (1_999, 200_100)
+    );
     assert!(!pages.contains_key("1") && !pages.contains_key("2"));
 }
 
@@ -73,7 +82,9 @@ async fn a_map_that_falls_far_behind_has_a_bounded_queue_and_reads_the_store_aga
 async fn only_the_tombstones_of_permanent_and_absent_keys_last_for_a_day() {
     let nodes = TestCluster::start(2).await.unwrap();
     let sessions = nodes[0].map("sessions").unwrap();
-    sessions.insert_with("brief", &1, WriteOptions::new().with_ttl(LIMIT)).unwrap();
+    sessions
+        .insert_with("brief", &1, WriteOptions::new().with_ttl(LIMIT))
+        .unwrap();
     sessions.insert("permanent", &1).unwrap();
     let keys = ["brief", "permanent", "absent"];
     for key in keys {
@@ -81,8 +92,12 @@ async fn only_the_tombstones_of_permanent_and_absent_keys_last_for_a_day() {
     }
     sleep(LIMIT * 13).await;
     for node in nodes.iter() {
-        let has =
-            |key| node.driver().read_core(|core| core.last_write(&"sessions".into(), key)).unwrap().is_some();
+        let has = |key| {
+            node.driver()
+                .read_core(|core| core.last_write(&"sessions".into(), key))
+                .unwrap()
+                .is_some()
+        };
         assert_eq!(keys.map(has), [false, true, true]);
     }
 }
@@ -99,7 +114,10 @@ async fn the_task_that_answers_pings_decodes_only_small_values_with_a_quick_deco
                 let (_silent, answers) = std::sync::mpsc::channel::<()>();
                 answers.recv_timeout(Duration::from_millis(20)).unwrap_err();
             }
-            ON_THREAD.lock().unwrap().push(std::thread::current().name() == Some("phalanx-map"));
+            ON_THREAD
+                .lock()
+                .unwrap()
+                .push(std::thread::current().name() == Some("phalanx-map"));
             Self
         }
     }

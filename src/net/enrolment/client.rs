@@ -72,7 +72,10 @@ impl Round {
     /// Whether an issuer says that the client is revoked, and no other contradicts it. A proof outweighs all other answers,
     /// since their issuers may lack the list. A bare claim does not, since its issuer may be stolen.
     pub(crate) fn says_revoked(&self) -> bool {
-        let is_claimed = self.misses.iter().any(|(_, miss)| matches!(miss, Miss::Revoked(_)));
+        let is_claimed = self
+            .misses
+            .iter()
+            .any(|(_, miss)| matches!(miss, Miss::Revoked(_)));
         self.proof.is_some() || is_claimed && self.granted.is_empty()
     }
 }
@@ -153,10 +156,17 @@ async fn ask_once(
     let answer = timeout(REQUEST, exchange(&connection, request)).await;
     connection.close(0_u32.into(), b"");
     let _ = timeout(CLOSING, endpoint.wait_idle()).await; // draining takes longer, and helps nobody
-    answer.unwrap_or_else(|_| Err(Miss::Lost(format!("no answer to the request within {REQUEST:?}"))))
+    answer.unwrap_or_else(|_| {
+        Err(Miss::Lost(format!(
+            "no answer to the request within {REQUEST:?}"
+        )))
+    })
 }
 
-async fn dial_in_time(applicant: Arc<Applicant>, address: &str) -> Result<(Endpoint, Connection), Miss> {
+async fn dial_in_time(
+    applicant: Arc<Applicant>,
+    address: &str,
+) -> Result<(Endpoint, Connection), Miss> {
     let dialled = timeout(HANDSHAKE, dial(applicant, address)).await;
     dialled.unwrap_or_else(|_| Err(Miss::Unavailable(format!("no answer within {HANDSHAKE:?}"))))
 }
@@ -166,8 +176,10 @@ async fn dial(applicant: Arc<Applicant>, address: &str) -> Result<(Endpoint, Con
     let found = lookup_host(address)
         .await
         .map_err(|error| Miss::Unavailable(format!("its name cannot be resolved ({error})")))?;
-    let mut dials: JoinSet<_> =
-        found.take(ADDRESSES_MAX).map(|ip| dial_one(Arc::clone(&applicant), ip)).collect();
+    let mut dials: JoinSet<_> = found
+        .take(ADDRESSES_MAX)
+        .map(|ip| dial_one(Arc::clone(&applicant), ip))
+        .collect();
     let mut miss = Miss::Unavailable("its name has no address".into());
     while let Some(Ok(dialled)) = dials.join_next().await {
         match dialled {
@@ -179,19 +191,34 @@ async fn dial(applicant: Arc<Applicant>, address: &str) -> Result<(Endpoint, Con
     Err(miss)
 }
 
-async fn dial_one(applicant: Arc<Applicant>, address: SocketAddr) -> Result<(Endpoint, Connection), Miss> {
-    let side = Arc::new(ClientSide { applicant, refusal: Mutex::default() });
+async fn dial_one(
+    applicant: Arc<Applicant>,
+    address: SocketAddr,
+) -> Result<(Endpoint, Connection), Miss> {
+    let side = Arc::new(ClientSide {
+        applicant,
+        refusal: Mutex::default(),
+    });
     let tls = tls::client_of(Arc::clone(&side) as _, &[ALPN]).map_err(unavailable)?;
-    let mut config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).map_err(unavailable)?));
+    let mut config = ClientConfig::new(Arc::new(
+        QuicClientConfig::try_from(tls).map_err(unavailable)?,
+    ));
     config.transport_config(super::transport(0, 1 << 20));
-    let any: SocketAddr =
-        if address.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
+    let any: SocketAddr = if address.is_ipv4() {
+        (Ipv4Addr::UNSPECIFIED, 0).into()
+    } else {
+        (Ipv6Addr::UNSPECIFIED, 0).into()
+    };
     let socket = std::net::UdpSocket::bind(any).map_err(unavailable)?;
     let endpoint = super::endpoint(socket, None).map_err(unavailable)?;
-    let connecting = endpoint.connect_with(config, address, "phalanx.issuer").map_err(unavailable)?;
+    let connecting = endpoint
+        .connect_with(config, address, "phalanx.issuer")
+        .map_err(unavailable)?;
     match connecting.await {
         Ok(connection) => Ok((endpoint, connection)),
-        Err(error) => Err(lock(&side.refusal).take().map_or_else(|| unavailable(error), Miss::Stranger)),
+        Err(error) => Err(lock(&side.refusal)
+            .take()
+            .map_or_else(|| unavailable(error), Miss::Stranger)),
     }
 }
 
@@ -204,12 +231,17 @@ async fn exchange(connection: &Connection, request: &EnrolRequest) -> Result<Enr
     };
     let bytes = bytes.await.ok_or_else(|| match connection.close_reason() {
         // A client's handshake ends before the server has checked its certificate. TLS alerts have these codes.
-        Some(quinn::ConnectionError::ConnectionClosed(close)) if u64::from(close.error_code) >> 8 == 1 => {
-            Miss::Refused(IssuerRefusal::Other("the issuer does not trust its root".into()))
+        Some(quinn::ConnectionError::ConnectionClosed(close))
+            if u64::from(close.error_code) >> 8 == 1 =>
+        {
+            Miss::Refused(IssuerRefusal::Other(
+                "the issuer does not trust its root".into(),
+            ))
         }
-        reason => {
-            Miss::Lost(reason.map_or_else(|| "the answer was cut off".into(), |it| one_line(&it.to_string())))
-        }
+        reason => Miss::Lost(reason.map_or_else(
+            || "the answer was cut off".into(),
+            |it| one_line(&it.to_string()),
+        )),
     })?;
     let answer: EnrolAnswer =
         codec::decode(&bytes).map_err(|_| Miss::Lost("its answer cannot be read".into()))?;
@@ -239,7 +271,12 @@ impl HandshakeSide for ClientSide {
         Arc::clone(&self.applicant.certified)
     }
 
-    fn check(&self, chain: &[CertificateDer<'_>], _: Role, now: UnixTime) -> Result<(), rustls::Error> {
+    fn check(
+        &self,
+        chain: &[CertificateDer<'_>],
+        _: Role,
+        now: UnixTime,
+    ) -> Result<(), rustls::Error> {
         if let Err(reason) = self.applicant.check_issuer(chain, now) {
             *lock(&self.refusal) = Some(reason);
             return Err(CertificateError::UnknownIssuer.into());

@@ -29,5 +29,10 @@ fn transport(streams: u32, window: u32) -> Arc<TransportConfig> {
 /// Opens an endpoint on the kind of socket that the cluster uses, so that both work on the same paths.
 fn endpoint(socket: UdpSocket, server: Option<ServerConfig>) -> io::Result<Endpoint> {
     let socket = Arc::new(ClosableSocket::adopt(socket)?);
-    Endpoint::new_with_abstract_socket(EndpointConfig::default(), server, socket, Arc::new(TokioRuntime))
+    Endpoint::new_with_abstract_socket(
+        EndpointConfig::default(),
+        server,
+        socket,
+        Arc::new(TokioRuntime),
+    )
 }

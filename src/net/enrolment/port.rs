@@ -35,7 +35,10 @@ use crate::{
 };
 
 /// The requests of one token or node. The burst admits a group that starts at once, and each costs a write to disk.
-const REQUESTS: RateBudget = RateBudget { per_second: 10, burst: 100 };
+const REQUESTS: RateBudget = RateBudget {
+    per_second: 10,
+    burst: 100,
+};
 /// The most clients tracked. At the limit, those with a full bucket are forgotten.
 const CLIENTS_MAX: usize = 4_096;
 /// Twice the longest request, so that a longer one is refused at once instead of stalling.
@@ -49,7 +52,11 @@ pub(crate) struct IssuerPort(Endpoint);
 
 impl IssuerPort {
     /// Must be called inside a tokio runtime. Clients are checked against the node's current roots.
-    pub(crate) fn new(socket: UdpSocket, key: Arc<CertifiedKey>, in_force: InForce) -> Result<Self, Error> {
+    pub(crate) fn new(
+        socket: UdpSocket,
+        key: Arc<CertifiedKey>,
+        in_force: InForce,
+    ) -> Result<Self, Error> {
         let tls = tls::server_of(Arc::new(IssuerSide { key, in_force }), ALPN)?;
         let tls = Arc::new(QuicServerConfig::try_from(tls).map_err(tls::unusable)?);
         let mut config = ServerConfig::with_crypto(Arc::new(InitialFilter(tls)));
@@ -60,7 +67,10 @@ impl IssuerPort {
             .incoming_buffer_size(INCOMING_BYTES)
             .incoming_buffer_size_total(INCOMING_BYTES_ALL);
         let endpoint = super::endpoint(socket, Some(config));
-        endpoint.map(Self).map_err(|source| Error::System { action: "serve on the issuer's socket", source })
+        endpoint.map(Self).map_err(|source| Error::System {
+            action: "serve on the issuer's socket",
+            source,
+        })
     }
 
     /// Serves until it is dropped, within the budgets of the cluster's port.
@@ -76,7 +86,11 @@ impl IssuerPort {
             } else if tasks.len() < UNWELCOMED_MAX
                 && gate.take(incoming.remote_address().ip(), clock::monotonic())
             {
-                tasks.spawn(serve_one(incoming, Arc::clone(&clients), Arc::clone(&decide)));
+                tasks.spawn(serve_one(
+                    incoming,
+                    Arc::clone(&clients),
+                    Arc::clone(&decide),
+                ));
             } else {
                 incoming.ignore(); // an honest client retransmits
             }
@@ -95,10 +109,13 @@ async fn serve_one(
     let chain = peer_chain(&connection)?;
     let exchange = async {
         let (mut send, mut recv) = connection.accept_bi().await.ok()?;
-        let request: EnrolRequest = codec::decode(&recv.read_to_end(REQUEST_LEN_MAX).await.ok()?).ok()?;
+        let request: EnrolRequest =
+            codec::decode(&recv.read_to_end(REQUEST_LEN_MAX).await.ok()?).ok()?;
         let may_ask = lock(&clients).take(decision::client_name(&chain), clock::monotonic());
         let answer = if may_ask {
-            spawn_blocking(move || decide(remote, &chain, &request)).await.ok()?
+            spawn_blocking(move || decide(remote, &chain, &request))
+                .await
+                .ok()?
         } else {
             EnrolAnswer {
                 reason: "it gets too many requests with this certificate".into(),
@@ -138,8 +155,14 @@ impl HandshakeSide for IssuerSide {
         Arc::clone(&self.key)
     }
 
-    fn check(&self, chain: &[CertificateDer<'_>], _: Role, now: UnixTime) -> Result<(), rustls::Error> {
-        decision::check_client(&self.in_force.get().trust, chain, now).map_err(|rejection| rejection.error)
+    fn check(
+        &self,
+        chain: &[CertificateDer<'_>],
+        _: Role,
+        now: UnixTime,
+    ) -> Result<(), rustls::Error> {
+        decision::check_client(&self.in_force.get().trust, chain, now)
+            .map_err(|rejection| rejection.error)
     }
 }
 
@@ -150,7 +173,12 @@ mod tests {
     #[test]
     fn one_certificate_cannot_use_up_the_requests_of_another() {
         let (mut clients, now) = (ClientBudgets::default(), clock::monotonic());
-        assert_eq!((0..999).filter(|_| clients.take("flood".into(), now)).count(), 100);
+        assert_eq!(
+            (0..999)
+                .filter(|_| clients.take("flood".into(), now))
+                .count(),
+            100
+        );
         assert!(clients.take("lb-1".into(), now));
         assert!(clients.take("flood".into(), now + std::time::Duration::from_millis(101)));
     }

@@ -30,7 +30,11 @@ struct RouterQueue {
 }
 
 impl Bottleneck {
-    pub(crate) fn new(zones: BTreeMap<SocketAddr, usize>, bits_per_second: u64, queue_max: usize) -> Self {
+    pub(crate) fn new(
+        zones: BTreeMap<SocketAddr, usize>,
+        bits_per_second: u64,
+        queue_max: usize,
+    ) -> Self {
         Self {
             zones,
             bits_per_second,
@@ -69,7 +73,8 @@ impl Bottleneck {
         if queue.packets.len() >= self.queue_max {
             return None;
         }
-        let work = Duration::from_nanos((len as u64 * 8_000_000_000).checked_div(self.bits_per_second)?);
+        let work =
+            Duration::from_nanos((len as u64 * 8_000_000_000).checked_div(self.bits_per_second)?);
         let mut begins = queue.packets.back().map_or(now, |(leaves, _)| *leaves);
         if !self.foreign.is_zero() {
             begins = begins.max(now + self.foreign + queue.work);
@@ -97,8 +102,11 @@ mod tests {
         let [a, b, far] = [1, 2, 3].map(|host| SocketAddr::from(([10, 0, 0, host], 1)));
         let mut links = Bottleneck::new(BTreeMap::from([(far, 0)]), 8_000, 2);
         let now = clock::monotonic();
-        let waits = [(a, far), (b, far), (a, far), (far, a), (a, b)]
-            .map(|(from, to)| links.pass(from, to, 100, now).map(|leaves| (leaves - now).as_millis()));
+        let waits = [(a, far), (b, far), (a, far), (far, a), (a, b)].map(|(from, to)| {
+            links
+                .pass(from, to, 100, now)
+                .map(|leaves| (leaves - now).as_millis())
+        });
         assert_eq!(waits, [Some(100), Some(200), None, Some(100), Some(0)]);
         assert_eq!(links.bytes_into(0), 200);
     }

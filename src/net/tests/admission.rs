@@ -8,7 +8,11 @@ fn knock(bad: &Node, server: &Node) -> quinn::Connecting {
     let shared = &bad.transport.shared;
     let endpoint = shared.endpoint().unwrap();
     endpoint
-        .connect_with(shared.sessions.configs().client.clone(), server.address(), tls::SERVER_NAME)
+        .connect_with(
+            shared.sessions.configs().client.clone(),
+            server.address(),
+            tls::SERVER_NAME,
+        )
         .unwrap()
 }
 
@@ -30,37 +34,78 @@ async fn say(bad: &Node, server: &Node, hello: &[u8]) -> Closed {
 async fn a_certificate_of_another_ca_is_refused() {
     let world = world(Weather::default());
     let server = world.node("server");
-    let stranger = Authority::generate("edge").unwrap().issue(&id("bad")).unwrap();
+    let stranger = Authority::generate("edge")
+        .unwrap()
+        .issue(&id("bad"))
+        .unwrap();
     let bad = world.node_as(introduction("bad", 1), config("bad", "edge"), &stranger);
     // The side that verifies first refuses: here the dialler, which does not know the server's CA either.
     let error = bad.transport.dial_seed(server.address()).await.unwrap_err();
     // Two CAs of one name show as a bad signature.
-    assert!(matches!(error, Error::Refused { code: 0x130 | 0x133, .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            Error::Refused {
+                code: 0x130 | 0x133,
+                ..
+            }
+        ),
+        "{error}"
+    );
     let error = server.transport.dial_seed(bad.address()).await.unwrap_err();
     // Two CAs of one name show as a bad signature.
-    assert!(matches!(error, Error::Refused { code: 0x130 | 0x133, .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            Error::Refused {
+                code: 0x130 | 0x133,
+                ..
+            }
+        ),
+        "{error}"
+    );
     let refused = server.transport.counters().refused;
-    assert!(refused.contains_key("unknown_ca") || refused.contains_key("decrypt_error"), "{refused:?}");
+    assert!(
+        refused.contains_key("unknown_ca") || refused.contains_key("decrypt_error"),
+        "{refused:?}"
+    );
     world.serves(&server).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_session_is_resumed_until_a_reload_and_never_for_a_revoked_peer() {
     let world = world(Weather::default());
-    let (server, identity) = (world.node("server"), world.authority.issue(&id("bad")).unwrap());
+    let (server, identity) = (
+        world.node("server"),
+        world.authority.issue(&id("bad")).unwrap(),
+    );
     let bad = world.node_as(introduction("bad", 1), config("bad", "edge"), &identity);
     for times in 1..=2 {
         bad.transport.dial_seed(server.address()).await.unwrap();
         server.transport.release(&bad.id());
-        assert!(lock(&server.transport.shared.pool).open(&bad.id()).is_some(), "only the dialler releases");
+        assert!(
+            lock(&server.transport.shared.pool)
+                .open(&bad.id())
+                .is_some(),
+            "only the dialler releases"
+        );
         bad.transport.release(&server.id());
         until(|| server.host.said("disconnected") == times).await;
     }
     assert_eq!(server.transport.shared.tls.full_handshakes.load(Relaxed), 1);
     world.authority.revoke(&identity).unwrap();
-    let warned = world.authority.issue(&server.id()).unwrap().with_crl_pem(&world.authority.crl_pem());
+    let warned = world
+        .authority
+        .issue(&server.id())
+        .unwrap()
+        .with_crl_pem(&world.authority.crl_pem());
     reload(&server.transport, &warned.unwrap());
-    let error = bad.transport.dial_seed(server.address()).await.unwrap_err().to_string();
+    let error = bad
+        .transport
+        .dial_seed(server.address())
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("certificate_revoked"), "{error}");
 }
 
@@ -69,12 +114,17 @@ async fn an_expired_certificate_is_refused() {
     let world = world(Weather::default());
     let server = world.node("server");
     let now = clock::wall_now();
-    let validity =
-        Validity { not_before: now - Duration::from_secs(7_200), not_after: now - Duration::from_secs(60) };
+    let validity = Validity {
+        not_before: now - Duration::from_secs(7_200),
+        not_after: now - Duration::from_secs(60),
+    };
     let expired = world.authority.issue_for(&id("bad"), validity).unwrap();
     let bad = world.node_as(introduction("bad", 1), config("bad", "edge"), &expired);
     world.refused(&server, &bad, "certificate_expired").await;
-    assert_eq!(server.transport.counters().refused["certificate_expired"], 1);
+    assert_eq!(
+        server.transport.counters().refused["certificate_expired"],
+        1
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -82,18 +132,48 @@ async fn a_second_cluster_of_the_same_ca_is_refused() {
     let world = world(Weather::default());
     let server = world.node("server");
     let now = clock::wall_now();
-    let validity =
-        Validity { not_before: now - Duration::from_secs(60), not_after: now + Duration::from_secs(3_600) };
+    let validity = Validity {
+        not_before: now - Duration::from_secs(60),
+        not_after: now + Duration::from_secs(3_600),
+    };
     let other = world
         .authority
-        .issue_as(&SpiffeName { cluster: "core".into(), zone: None, node: Some(id("bad")) }, validity)
+        .issue_as(
+            &SpiffeName {
+                cluster: "core".into(),
+                zone: None,
+                node: Some(id("bad")),
+            },
+            validity,
+        )
         .unwrap();
     let bad = world.node_as(introduction("bad", 1), config("bad", "core"), &other);
     // Both certificates pass the handshake, and each side refuses the other's cluster with the same code.
-    world.refused(&server, &bad, "it is of cluster \"edge\", this node of \"core\" (code 0x10)").await;
-    until(|| server.transport.counters().refused.contains_key("wrong-cluster")).await;
-    let error = server.transport.dial_seed(bad.address()).await.unwrap_err().to_string();
-    assert!(error.contains("it is of cluster \"core\", this node of \"edge\" (code 0x10)"), "{error}");
+    world
+        .refused(
+            &server,
+            &bad,
+            "it is of cluster \"edge\", this node of \"core\" (code 0x10)",
+        )
+        .await;
+    until(|| {
+        server
+            .transport
+            .counters()
+            .refused
+            .contains_key("wrong-cluster")
+    })
+    .await;
+    let error = server
+        .transport
+        .dial_seed(bad.address())
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("it is of cluster \"core\", this node of \"edge\" (code 0x10)"),
+        "{error}"
+    );
     assert_eq!(bad.host.said("connected server"), 0);
     world.serves(&server).await;
 }
@@ -104,7 +184,13 @@ async fn a_hello_of_another_cluster_is_refused() {
     let server = world.node("server");
     let bad = world.node("bad");
     lock(&bad.host.introduction).cluster = "core".into();
-    world.refused(&server, &bad, "said to be of cluster core, the certificate is of edge (code 0x10)").await;
+    world
+        .refused(
+            &server,
+            &bad,
+            "said to be of cluster core, the certificate is of edge (code 0x10)",
+        )
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,7 +199,13 @@ async fn a_hello_of_another_node_is_refused() {
     let server = world.node("server");
     let bad = world.node("bad");
     lock(&bad.host.introduction).node_id = id("someone");
-    world.refused(&server, &bad, "said to be someone, the certificate is of bad (code 0x11)").await;
+    world
+        .refused(
+            &server,
+            &bad,
+            "said to be someone, the certificate is of bad (code 0x11)",
+        )
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -125,7 +217,10 @@ async fn a_hello_of_another_zone_than_the_certificate_pins_is_refused() {
     let says = "bad is said to be in zone none, its certificate is for fra (code 0x11)";
     world.refused(&server, &bad, says).await;
     lock(&bad.host.introduction).zone = Some("fra".into());
-    assert_eq!(bad.transport.dial_seed(server.address()).await.unwrap(), id("server"));
+    assert_eq!(
+        bad.transport.dial_seed(server.address()).await.unwrap(),
+        id("server")
+    );
 }
 
 /// Versions differ during a rolling upgrade.
@@ -134,10 +229,17 @@ async fn overlapping_wire_versions_are_admitted_by_either_side() {
     let world = world(Weather::default());
     let (old, new) = (world.node("old"), world.node("new"));
     lock(&new.host.introduction).versions = (1, 2);
-    assert_eq!(new.transport.dial_seed(old.address()).await.unwrap(), id("old"));
-    old.transport.close(&id("new"), CloseCode::UNSPECIFIED, "test");
+    assert_eq!(
+        new.transport.dial_seed(old.address()).await.unwrap(),
+        id("old")
+    );
+    old.transport
+        .close(&id("new"), CloseCode::UNSPECIFIED, "test");
     until(|| new.host.said("disconnected old") == 1).await;
-    assert_eq!(old.transport.dial_seed(new.address()).await.unwrap(), id("new"));
+    assert_eq!(
+        old.transport.dial_seed(new.address()).await.unwrap(),
+        id("new")
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -146,7 +248,13 @@ async fn versions_without_overlap_are_refused() {
     let server = world.node("server");
     let bad = world.node("bad");
     lock(&bad.host.introduction).versions = (2, 3);
-    world.refused(&server, &bad, "wire versions 2 to 3 of the one, 1 to 1 of the other (code 0x21)").await;
+    world
+        .refused(
+            &server,
+            &bad,
+            "wire versions 2 to 3 of the one, 1 to 1 of the other (code 0x21)",
+        )
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -155,8 +263,16 @@ async fn what_the_host_refuses_is_told() {
     let server = world.node("server");
     let bad = world.node("bad");
     *lock(&server.host.judgement) = Judgement::Refuse(CloseCode::RATE_LIMITED, "not\nnow".into());
-    let error = bad.transport.dial_seed(server.address()).await.unwrap_err().to_string();
-    assert!(error.contains("not\\nnow (code 0x23)") || error.contains("not\\\\nnow (code 0x23)"), "{error}");
+    let error = bad
+        .transport
+        .dial_seed(server.address())
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("not\\nnow (code 0x23)") || error.contains("not\\\\nnow (code 0x23)"),
+        "{error}"
+    );
     *lock(&server.host.judgement) = Judgement::Admit;
     world.serves(&server).await;
 }
@@ -165,8 +281,14 @@ async fn what_the_host_refuses_is_told() {
 async fn a_node_does_not_connect_to_itself() {
     let world = world(Weather::default());
     let server = world.node("server");
-    assert_eq!(server.transport.dial_seed(server.address()).await.unwrap(), id("server"));
-    assert_eq!(server.host.said("connected") + server.host.said("conflict"), 0);
+    assert_eq!(
+        server.transport.dial_seed(server.address()).await.unwrap(),
+        id("server")
+    );
+    assert_eq!(
+        server.host.said("connected") + server.host.said("conflict"),
+        0
+    );
     assert!(server.transport.counters().refused.is_empty());
     world.serves(&server).await;
 }
@@ -179,7 +301,10 @@ async fn a_peer_that_says_this_node_has_dialled_itself_has_refused_it() {
     for code in [CloseCode::DUPLICATE_ID, CloseCode::DUPLICATE_CONNECTION] {
         *lock(&bad.host.judgement) = Judgement::Refuse(code, "node has dialled itself".into());
         let error = node.transport.dial_seed(bad.address()).await.unwrap_err();
-        assert!(matches!(error, Error::Refused { code: told, .. } if told == code.0), "{error}");
+        assert!(
+            matches!(error, Error::Refused { code: told, .. } if told == code.0),
+            "{error}"
+        );
     }
 }
 
@@ -202,7 +327,12 @@ async fn bad_hellos_are_refused() {
     let bad = world.node("bad");
     let mut hello = rmp_serde::to_vec(&introduction("bad", 1)).unwrap();
     hello.push(0xc0);
-    let framed = [&b"\0"[..], &u32::try_from(hello.len()).unwrap().to_be_bytes(), &hello].concat();
+    let framed = [
+        &b"\0"[..],
+        &u32::try_from(hello.len()).unwrap().to_be_bytes(),
+        &hello,
+    ]
+    .concat();
     let closed = say(&bad, &server, &framed).await;
     assert!(closed.reason.contains("more bytes follow"), "{closed:?}");
     assert_eq!(server.host.said("connected"), 0);
@@ -219,11 +349,17 @@ async fn another_protocol_is_refused() {
         let tls = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
         let client = quinn::ClientConfig::new(Arc::new(tls));
         let endpoint = bad.transport.shared.endpoint().unwrap();
-        let error =
-            endpoint.connect_with(client, server.address(), tls::SERVER_NAME).unwrap().await.unwrap_err();
+        let error = endpoint
+            .connect_with(client, server.address(), tls::SERVER_NAME)
+            .unwrap()
+            .await
+            .unwrap_err();
         assert_eq!(Closed::from_quinn(&error).cause, CloseCause::Tls(120));
     }
-    assert_eq!(server.transport.counters().refused["no_application_protocol"], 3);
+    assert_eq!(
+        server.transport.counters().refused["no_application_protocol"],
+        3
+    );
     world.serves(&server).await;
 }
 
@@ -241,7 +377,12 @@ async fn another_node_than_the_dialled_one_is_refused() {
 async fn under_load_an_address_is_proved_first() {
     let world = world(Weather::default());
     let server = world.node("server");
-    let load = server.transport.shared.unvalidated.try_acquire_many(64).unwrap();
+    let load = server
+        .transport
+        .shared
+        .unvalidated
+        .try_acquire_many(64)
+        .unwrap();
     world.serves(&server).await;
     assert!(server.transport.counters().handshakes_retried > 0);
     while lock(&server.transport.shared.gate).take(address(1).ip(), clock::monotonic()) {}
@@ -252,16 +393,24 @@ async fn under_load_an_address_is_proved_first() {
 
 #[tokio::test(start_paused = true)]
 async fn packets_that_bear_an_address_take_nothing_from_its_owner() {
-    let world = world(Weather { latency: Duration::from_millis(10), ..Weather::default() });
+    let world = world(Weather {
+        latency: Duration::from_millis(10),
+        ..Weather::default()
+    });
     let (server, forger) = (world.node("server"), world.node("forger"));
     let knocks: Vec<_> = (0..100).map(|_| knock(&forger, &server)).collect();
     sleep(Duration::from_millis(5)).await;
     world.network.group(forger.address(), 1); // replies never reach the spoofed sources
     until(|| server.transport.counters().handshakes_seen >= 100).await;
     let left = |gate: &mut HandshakeGate| {
-        (0..999).filter(|_| gate.take(address(1).ip(), clock::monotonic())).count()
+        (0..999)
+            .filter(|_| gate.take(address(1).ip(), clock::monotonic()))
+            .count()
     };
-    assert_eq!(left(&mut lock(&server.transport.shared.gate)), limits::HANDSHAKES.burst as usize);
+    assert_eq!(
+        left(&mut lock(&server.transport.shared.gate)),
+        limits::HANDSHAKES.burst as usize
+    );
     drop(knocks);
 }
 

@@ -9,20 +9,39 @@ async fn a_live_incumbent_stays() {
     old.transport.dial_seed(server.address()).await.unwrap();
     let newer = world.node("x");
     lock(&newer.host.introduction).epoch = 2;
-    let incumbent = Judgement::Incumbent { epoch: 1, address: old.address() };
+    let incumbent = Judgement::Incumbent {
+        epoch: 1,
+        address: old.address(),
+    };
     *lock(&server.host.judgement) = incumbent;
-    let error = newer.transport.dial_seed(server.address()).await.unwrap_err().to_string();
+    let error = newer
+        .transport
+        .dial_seed(server.address())
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(
         error.contains("x is in use by a live process at 10.0.0.1:2") && error.contains("0x13"),
         "{error}"
     );
     assert_eq!(server.host.said("conflict x"), 1);
     // Without a connection to it, its address is asked.
-    server.transport.close(&id("x"), CloseCode::RATE_LIMITED, "test");
+    server
+        .transport
+        .close(&id("x"), CloseCode::RATE_LIMITED, "test");
     until(|| server.host.said("disconnected x") == 1).await;
-    let error = newer.transport.dial_seed(server.address()).await.unwrap_err().to_string();
+    let error = newer
+        .transport
+        .dial_seed(server.address())
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("live process at 10.0.0.1:2"), "{error}");
-    assert_eq!(old.host.said("connected"), 2, "connected, disconnected; asking is neither");
+    assert_eq!(
+        old.host.said("connected"),
+        2,
+        "connected, disconnected; asking is neither"
+    );
     *lock(&server.host.judgement) = Judgement::Admit;
     world.serves(&server).await;
 }
@@ -35,11 +54,16 @@ async fn a_dead_incumbent_gives_way() {
     world.network.group(old.address(), 9);
     let newer = world.node("x");
     lock(&newer.host.introduction).epoch = 2;
-    *lock(&server.host.judgement) = Judgement::Incumbent { epoch: 1, address: old.address() };
+    *lock(&server.host.judgement) = Judgement::Incumbent {
+        epoch: 1,
+        address: old.address(),
+    };
     newer.transport.dial_seed(server.address()).await.unwrap();
     let told = lock(&server.host.log).clone();
     assert!(
-        told[0] == "connected x 1" && told[1].starts_with("disconnected x 0x2") && told[2] == "connected x 2",
+        told[0] == "connected x 1"
+            && told[1].starts_with("disconnected x 0x2")
+            && told[2] == "connected x 2",
         "{told:?}"
     );
     *lock(&server.host.judgement) = Judgement::Admit;
@@ -55,10 +79,17 @@ async fn a_newcomer_at_the_incumbents_address_is_admitted_at_once() {
     world.next.set(old.address().port());
     let newer = world.node("x");
     lock(&newer.host.introduction).epoch = 2;
-    *lock(&server.host.judgement) = Judgement::Incumbent { epoch: 1, address: address(99) };
+    *lock(&server.host.judgement) = Judgement::Incumbent {
+        epoch: 1,
+        address: address(99),
+    };
     let begun = clock::monotonic();
     newer.transport.dial_seed(server.address()).await.unwrap();
-    assert!(begun.elapsed() < Duration::from_millis(100), "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_millis(100),
+        "{:?}",
+        begun.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -68,8 +99,16 @@ async fn an_incumbent_that_has_begun_another_epoch_is_found_though_its_address_l
     old.transport.dial_seed(server.address()).await.unwrap();
     lock(&old.host.introduction).epoch = 2;
     lock(&newer.host.introduction).epoch = 3;
-    *lock(&server.host.judgement) = Judgement::Incumbent { epoch: 2, address: address(99) };
-    let error = newer.transport.dial_seed(server.address()).await.unwrap_err().to_string();
+    *lock(&server.host.judgement) = Judgement::Incumbent {
+        epoch: 2,
+        address: address(99),
+    };
+    let error = newer
+        .transport
+        .dial_seed(server.address())
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("live process at 10.0.0.1:2"), "{error}");
 }
 
@@ -82,12 +121,19 @@ async fn a_silent_connection_is_closed_and_an_idle_one_stays() {
     assert_eq!((a.admitted(), b.admitted()), (1, 1), "keep-alive keeps it");
     world.network.group(a.address(), 1);
     sleep(Duration::from_secs(40)).await;
-    assert_eq!((a.admitted(), b.admitted()), (1, 1), "nobody has asked anything");
+    assert_eq!(
+        (a.admitted(), b.admitted()),
+        (1, 1),
+        "nobody has asked anything"
+    );
     for (from, to) in [(&a, "b"), (&b, "a")] {
         assert!(from.transport.send(&id(to), Bytes::from_static(b"x")));
     }
     sleep(Duration::from_secs(40)).await;
-    assert_eq!(a.host.said("no answer for 25 s") + b.host.said("no answer for 25 s"), 2);
+    assert_eq!(
+        a.host.said("no answer for 25 s") + b.host.said("no answer for 25 s"),
+        2
+    );
     a.transport.dial(&id("b"), b.address());
     until(|| a.host.said("dial-failed b 10.0.0.1:2 did not answer") == 1).await;
     world.network.group(a.address(), 0);
@@ -100,14 +146,21 @@ async fn the_least_recently_used_connection_goes() {
     let world = world(Weather::default());
     let mut small = config("server", "edge");
     small.max_connections = 2;
-    let server =
-        world.node_as(introduction("server", 1), small, &world.authority.issue(&id("server")).unwrap());
+    let server = world.node_as(
+        introduction("server", 1),
+        small,
+        &world.authority.issue(&id("server")).unwrap(),
+    );
     let peers = ["a", "b", "c"].map(|name| world.node(name));
     for peer in &peers[..2] {
         peer.transport.dial_seed(server.address()).await.unwrap();
     }
     assert!(server.transport.send(&id("a"), Bytes::from_static(b"used")));
-    peers[2].transport.dial_seed(server.address()).await.unwrap();
+    peers[2]
+        .transport
+        .dial_seed(server.address())
+        .await
+        .unwrap();
     until(|| peers[1].host.said("disconnected server 0x25") == 1).await;
     until(|| server.host.said("disconnected b 0x25") == 1).await;
     assert_eq!(server.admitted(), 2);
@@ -119,7 +172,9 @@ async fn a_peer_that_connects_over_and_over_holds_two_connections_at_most() {
     let (server, greedy) = (world.node("server"), world.node("greedy"));
     let mut most = 0;
     for dials in 1..=8 {
-        greedy.transport.dial_missing(&id("server"), server.address());
+        greedy
+            .transport
+            .dial_missing(&id("server"), server.address());
         until(|| {
             most = most.max(server.admitted());
             server.transport.counters().accepted == dials
@@ -127,9 +182,17 @@ async fn a_peer_that_connects_over_and_over_holds_two_connections_at_most() {
         .await;
     }
     assert_eq!(most, 2);
-    assert!(greedy.transport.send(&id("server"), Bytes::from_static(b"x")));
+    assert!(
+        greedy
+            .transport
+            .send(&id("server"), Bytes::from_static(b"x"))
+    );
     until(|| lock(&server.host.messages).len() == 1).await;
-    assert_eq!(*lock(&server.host.log), ["connected greedy 1"], "it was there all the time");
+    assert_eq!(
+        *lock(&server.host.log),
+        ["connected greedy 1"],
+        "it was there all the time"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,12 +200,20 @@ async fn a_reload_closes_whom_it_no_longer_trusts() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.transport.dial_seed(b.address()).await.unwrap();
-    assert_eq!(reload(&a.transport, &world.authority.issue(&id("a")).unwrap()), 0);
+    assert_eq!(
+        reload(&a.transport, &world.authority.issue(&id("a")).unwrap()),
+        0
+    );
     let other = Authority::generate("edge").unwrap();
     assert_eq!(reload(&a.transport, &other.issue(&id("a")).unwrap()), 1);
-    until(|| a.host.said("disconnected b 0x12") == 1 && b.host.said("disconnected a 0x12") == 1).await;
+    until(|| a.host.said("disconnected b 0x12") == 1 && b.host.said("disconnected a 0x12") == 1)
+        .await;
     assert!(a.transport.dial_seed(b.address()).await.is_err());
-    let c = world.node_as(introduction("c", 1), config("c", "edge"), &other.issue(&id("c")).unwrap());
+    let c = world.node_as(
+        introduction("c", 1),
+        config("c", "edge"),
+        &other.issue(&id("c")).unwrap(),
+    );
     c.transport.dial_seed(a.address()).await.unwrap();
 }
 
@@ -152,7 +223,8 @@ async fn a_peer_that_reconnects_in_the_same_epoch_stays_connected() {
     let (a, b) = (world.node("a"), world.node("b"));
     a.transport.dial_seed(b.address()).await.unwrap();
     world.network.group(a.address(), 1);
-    a.transport.close(&id("b"), CloseCode::RATE_LIMITED, "unheard");
+    a.transport
+        .close(&id("b"), CloseCode::RATE_LIMITED, "unheard");
     sleep(Duration::from_secs(5)).await;
     world.network.group(a.address(), 0);
     a.transport.dial_seed(b.address()).await.unwrap();
@@ -188,12 +260,19 @@ async fn an_abandoned_handshake_is_soon_forgotten() {
                 client.transport.shared.endpoint().unwrap(),
                 client.transport.shared.sessions.configs().client.clone(),
             );
-            let connecting = endpoint.connect_with(config, server.address(), "phalanx.cluster").unwrap();
+            let connecting = endpoint
+                .connect_with(config, server.address(), "phalanx.cluster")
+                .unwrap();
             let _ = timeout(Duration::from_millis(patience), connecting).await;
         }
         // Long before the idle time-out.
         sleep(Duration::from_secs(8)).await;
-        let kept = server.transport.shared.endpoint().unwrap().open_connections();
+        let kept = server
+            .transport
+            .shared
+            .endpoint()
+            .unwrap()
+            .open_connections();
         assert_eq!(kept, 0, "after {patience} ms");
     }
     world.serves(&server).await;
@@ -208,17 +287,32 @@ async fn either_side_can_replace_a_silent_connection() {
             first.transport.dial_seed(second.address()).await.unwrap();
             sleep(Duration::from_secs(10)).await;
             // The moved node has a new socket; the old one stays silent.
-            let (from, to) = if noticed_by_dialler { (&first, &second) } else { (&second, &first) };
-            let before = lock(&to.transport.shared.pool).current(&from.id()).unwrap().id;
+            let (from, to) = if noticed_by_dialler {
+                (&first, &second)
+            } else {
+                (&second, &first)
+            };
+            let before = lock(&to.transport.shared.pool)
+                .current(&from.id())
+                .unwrap()
+                .id;
             from.transport.redial(&to.id(), to.address());
-            until(|| from.transport.counters().dials_admitted > u64::from(noticed_by_dialler)).await;
+            until(|| from.transport.counters().dials_admitted > u64::from(noticed_by_dialler))
+                .await;
             sleep(Duration::from_secs(10)).await;
-            let after = lock(&to.transport.shared.pool).current(&from.id()).unwrap().id;
+            let after = lock(&to.transport.shared.pool)
+                .current(&from.id())
+                .unwrap()
+                .id;
             assert_ne!(before, after, "{dialler} had dialled");
             assert_eq!((first.admitted(), second.admitted()), (1, 1));
             assert!(from.transport.send(&to.id(), Bytes::from_static(b"x")));
             until(|| lock(&to.host.messages).len() == 1).await;
-            assert_eq!((lock(&first.host.log).len(), lock(&second.host.log).len()), (1, 1), "none was lost");
+            assert_eq!(
+                (lock(&first.host.log).len(), lock(&second.host.log).len()),
+                (1, 1),
+                "none was lost"
+            );
         }
     }
 }
@@ -229,7 +323,9 @@ async fn a_dialler_whose_address_changes_stays_connected() {
     let (a, b) = (world.node("a"), world.node("b"));
     a.transport.dial_seed(b.address()).await.unwrap();
     let endpoint = a.transport.shared.endpoint().unwrap();
-    endpoint.rebind_abstract(world.network.socket(address(99))).unwrap();
+    endpoint
+        .rebind_abstract(world.network.socket(address(99)))
+        .unwrap();
     assert!(a.transport.send(&id("b"), Bytes::from_static(b"x")));
     until(|| lock(&b.host.messages).len() == 1).await;
     until(|| b.transport.link(&id("a")).unwrap().remote == address(99)).await;
@@ -252,10 +348,22 @@ async fn a_restart_with_the_clock_set_back_replaces_the_old_connection() {
     assert_eq!(server.admitted(), 1, "it has not noticed");
     world.network.group(old.address(), 0);
     // From elsewhere it may be another process.
-    let elsewhere = its_epoch(3).transport.dial_seed(server.address()).await.unwrap_err().to_string();
-    assert!(elsewhere.contains("x lives on with epoch 5, this is 3 (code 0x13)"), "{elsewhere}");
+    let elsewhere = its_epoch(3)
+        .transport
+        .dial_seed(server.address())
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        elsewhere.contains("x lives on with epoch 5, this is 3 (code 0x13)"),
+        "{elsewhere}"
+    );
     world.next.set(old.address().port());
-    its_epoch(3).transport.dial_seed(server.address()).await.unwrap();
+    its_epoch(3)
+        .transport
+        .dial_seed(server.address())
+        .await
+        .unwrap();
     until(|| server.host.said("connected x 3") == 1).await;
 }
 
@@ -272,7 +380,10 @@ async fn a_new_connection_has_packets_both_ways_once_firewalls_count_them_and_th
     let early = sent();
     sleep(Duration::from_secs(8)).await; // well before a NAT drops a new flow
     let kept = sent();
-    assert!(kept[0] > early[0] && kept[1] > early[1], "{early:?} {kept:?}");
+    assert!(
+        kept[0] > early[0] && kept[1] > early[1],
+        "{early:?} {kept:?}"
+    );
     sleep(Duration::from_secs(60)).await;
     assert_eq!(sent(), kept);
 }
@@ -294,7 +405,11 @@ async fn a_peer_that_is_called_is_found_as_soon_as_it_serves_and_its_absence_is_
     assert_eq!(back.address(), at);
     let begun = clock::monotonic();
     until(|| caller.host.said("connected x") == 1).await;
-    assert!(begun.elapsed() < Duration::from_millis(400), "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_millis(400),
+        "{:?}",
+        begun.elapsed()
+    );
     assert_eq!(caller.host.said("dial-failed"), 0);
 }
 
@@ -321,7 +436,11 @@ mod slow {
     async fn two_that_dial_at_once_end_with_one_connection() {
         for round in 0..50 {
             let latency = Duration::from_millis(round % 7);
-            let world = world(Weather { latency, jitter: latency / 2, ..Weather::default() });
+            let world = world(Weather {
+                latency,
+                jitter: latency / 2,
+                ..Weather::default()
+            });
             let (a, b) = (world.node("a"), world.node("b"));
             a.transport.dial(&id("b"), b.address());
             sleep(Duration::from_millis(round / 7)).await;
@@ -355,9 +474,15 @@ async fn an_ack_from_before_an_outage_does_not_silence_a_full_window() {
     let world = world(Weather::default());
     let sender = world.node("sender");
     let receiver = world.node("receiver");
-    sender.transport.dial_seed(receiver.address()).await.unwrap();
+    sender
+        .transport
+        .dial_seed(receiver.address())
+        .await
+        .unwrap();
     tokio::time::sleep(Duration::from_secs(21)).await;
-    sender.transport.send(&receiver.id(), Bytes::from_static(b"its ack is lost"));
+    sender
+        .transport
+        .send(&receiver.id(), Bytes::from_static(b"its ack is lost"));
     tokio::time::sleep(Duration::from_millis(10)).await;
     world.network.group(receiver.address(), 9);
     for _ in 0..50 {
@@ -365,10 +490,14 @@ async fn an_ack_from_before_an_outage_does_not_silence_a_full_window() {
     }
     tokio::time::sleep(Duration::from_secs(10)).await;
     world.network.group(receiver.address(), 0);
-    receiver.transport.send(&sender.id(), Bytes::from_static(b"it carries that ack"));
+    receiver
+        .transport
+        .send(&sender.id(), Bytes::from_static(b"it carries that ack"));
     for _ in 0..5 {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        sender.transport.send(&receiver.id(), Bytes::from_static(b"ping"));
+        sender
+            .transport
+            .send(&receiver.id(), Bytes::from_static(b"ping"));
     }
     assert!(receiver.transport.counters().datagrams_received > 1);
 }

@@ -3,22 +3,44 @@
 use super::*;
 use crate::wire::limits::DIRECT_OPEN_MAX;
 
-async fn ask(from: &Node, to: &Node, head: &'static str, body: Vec<u8>) -> Result<Reply, DirectFault> {
+async fn ask(
+    from: &Node,
+    to: &Node,
+    head: &'static str,
+    body: Vec<u8>,
+) -> Result<Reply, DirectFault> {
     let sent = Arc::new(AtomicBool::new(false));
     let message = (Bytes::from_static(head.as_bytes()), body.into());
-    from.transport.direct(to.transport.shared.config.node_id.clone(), to.address(), message, sent).await
+    from.transport
+        .direct(
+            to.transport.shared.config.node_id.clone(),
+            to.address(),
+            message,
+            sent,
+        )
+        .await
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_message_dials_if_it_must_and_is_answered_once() {
-    let world = world(Weather { loss: 0.05, duplication: 0.1, ..Weather::default() });
+    let world = world(Weather {
+        loss: 0.05,
+        duplication: 0.1,
+        ..Weather::default()
+    });
     let (a, b) = (world.node("a"), world.node("b"));
     let both = tokio::join!(ask(&a, &b, "x", vec![1; 100_000]), ask(&a, &b, "y", vec![]));
     assert_eq!(both.0.unwrap().1.len(), 100_001);
     assert_eq!(both.1, Ok((1, Bytes::from_static(b"y"))));
-    assert_eq!((b.host.said("direct a x 100000"), b.host.said("direct a")), (1, 2));
+    assert_eq!(
+        (b.host.said("direct a x 100000"), b.host.said("direct a")),
+        (1, 2)
+    );
     assert_eq!(a.transport.counters().dials, 1);
-    assert_eq!(ask(&a, &b, "no", vec![0; 1 << 20]).await, Ok((3, Bytes::new())));
+    assert_eq!(
+        ask(&a, &b, "no", vec![0; 1 << 20]).await,
+        Ok((3, Bytes::new()))
+    );
     assert_eq!(b.transport.counters().directs_refused, 1);
 }
 
@@ -48,7 +70,8 @@ async fn messages_that_nobody_answers_hold_up_no_exchange() {
         for number in 0..20 {
             let stream = StreamId(1 + 2 * number);
             a.transport.open_stream(&id("b"), stream);
-            a.transport.send_frame(stream, Bytes::from(vec![0; 500_000]));
+            a.transport
+                .send_frame(stream, Bytes::from(vec![0; 500_000]));
             a.transport.finish(stream);
             let theirs = StreamId(2 + 2 * number);
             until(|| lock(&b.host.events).contains(&(theirs, StreamEvent::Finished))).await;
@@ -59,7 +82,11 @@ async fn messages_that_nobody_answers_hold_up_no_exchange() {
         _ = asks => panic!("nobody answers"),
         () = exchanges => {}
     }
-    assert_eq!(b.host.said("direct a"), DIRECT_OPEN_MAX as usize, "the others wait for their turn");
+    assert_eq!(
+        b.host.said("direct a"),
+        DIRECT_OPEN_MAX as usize,
+        "the others wait for their turn"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -72,7 +99,10 @@ async fn a_cancelled_message_frees_its_slot() {
         assert!(asks.await.is_err());
         assert_eq!(b.host.said("direct a"), round * DIRECT_OPEN_MAX as usize);
     }
-    assert_eq!(ask(&a, &b, "x", vec![]).await, Ok((1, Bytes::from_static(b"x"))));
+    assert_eq!(
+        ask(&a, &b, "x", vec![]).await,
+        Ok((1, Bytes::from_static(b"x")))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -85,7 +115,10 @@ async fn a_peer_that_knows_no_such_streams_is_asked_once() {
     let theirs = lock(&b.transport.shared.pool).current(&id("a")).unwrap();
     let (mut send, mut recv) = conn.connection.open_bi().await.unwrap();
     send.write_all(&[99]).await.unwrap();
-    assert_eq!(crate::net::direct::read_reply(&mut recv).await, Err(DirectFault::Unsupported));
+    assert_eq!(
+        crate::net::direct::read_reply(&mut recv).await,
+        Err(DirectFault::Unsupported)
+    );
     assert!(theirs.directs.is_idle() && conn.directs.is_idle());
     assert_eq!(a.admitted(), 1, "only the stream is lost");
 }

@@ -27,7 +27,9 @@ async fn a_flood_is_sent_or_counted_as_dropped() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.transport.dial_seed(b.address()).await.unwrap();
-    let sent = (0..5_000).filter(|_| a.transport.send(&id("b"), Bytes::from(vec![0; 1_000]))).count();
+    let sent = (0..5_000)
+        .filter(|_| a.transport.send(&id("b"), Bytes::from(vec![0; 1_000])))
+        .count();
     assert!(sent < 5_000 && sent > 60, "{sent}");
     assert_eq!(a.transport.counters().messages_dropped, 5_000 - sent as u64);
     until(|| lock(&b.host.messages).len() == sent).await;
@@ -35,7 +37,11 @@ async fn a_flood_is_sent_or_counted_as_dropped() {
 
 #[tokio::test(start_paused = true)]
 async fn exchanges_run_both_ways_to_their_end() {
-    let world = world(Weather { loss: 0.05, duplication: 0.05, ..Weather::default() });
+    let world = world(Weather {
+        loss: 0.05,
+        duplication: 0.05,
+        ..Weather::default()
+    });
     let (a, b) = (world.node("a"), world.node("b"));
     a.transport.dial_seed(b.address()).await.unwrap();
     let (ours, theirs) = (StreamId(1), StreamId(2));
@@ -45,15 +51,22 @@ async fn exchanges_run_both_ways_to_their_end() {
     }
     a.transport.finish(ours);
     until(|| lock(&b.host.events).contains(&(theirs, StreamEvent::Finished))).await;
-    b.transport.send_frame(theirs, Bytes::from_static(b"answer"));
+    b.transport
+        .send_frame(theirs, Bytes::from_static(b"answer"));
     b.transport.finish(theirs);
     until(|| lock(&a.host.events).contains(&(ours, StreamEvent::Finished))).await;
     let seen = lock(&b.host.events).clone();
     assert_eq!(seen[0], (theirs, StreamEvent::Opened));
     for n in 0..5 {
-        assert_eq!(seen[1 + usize::from(n)], (theirs, StreamEvent::Frame(Bytes::from(vec![n; 100_000]))));
+        assert_eq!(
+            seen[1 + usize::from(n)],
+            (theirs, StreamEvent::Frame(Bytes::from(vec![n; 100_000])))
+        );
     }
-    let sent = lock(&a.host.events).iter().filter(|(_, event)| *event == StreamEvent::Sent).count();
+    let sent = lock(&a.host.events)
+        .iter()
+        .filter(|(_, event)| *event == StreamEvent::Sent)
+        .count();
     assert_eq!(sent, 5);
     assert!(world.network.lost() > 0);
     sleep(Duration::from_secs(60)).await;
@@ -76,7 +89,11 @@ async fn a_stream_that_cannot_go_on_is_lost_once() {
     b.transport.close(&id("a"), CloseCode::LEFT, "bye");
     until(|| lock(&a.host.events).contains(&(StreamId(5), StreamEvent::Lost))).await;
     until(|| a.host.said("disconnected b 0x1 bye") == 1).await;
-    assert_eq!(lock(&a.host.events).len(), 2, "a reset of one's own is not told");
+    assert_eq!(
+        lock(&a.host.events).len(),
+        2,
+        "a reset of one's own is not told"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,7 +104,10 @@ async fn slow_and_oversized_frames_are_refused() {
     let conn = lock(&a.transport.shared.pool).current(&id("b")).unwrap();
     let (mut send, mut recv) = conn.connection.open_bi().await.unwrap();
     send.write_all(b"\x02\0\0").await.unwrap();
-    let stopped = timeout(Duration::from_secs(3), send.stopped()).await.unwrap().unwrap();
+    let stopped = timeout(Duration::from_secs(3), send.stopped())
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(stopped, Some(close::varint(CloseCode::TOO_SLOW)));
     assert!(recv.read(&mut [0]).await.is_err());
     assert!(b.admitted() == 1, "only the stream is lost");
@@ -119,7 +139,12 @@ async fn the_ninth_stream_waits() {
     for n in 0..20 {
         a.transport.open_stream(&id("b"), StreamId(1 + 2 * n));
     }
-    let opened = || lock(&b.host.events).iter().filter(|(_, event)| *event == StreamEvent::Opened).count();
+    let opened = || {
+        lock(&b.host.events)
+            .iter()
+            .filter(|(_, event)| *event == StreamEvent::Opened)
+            .count()
+    };
     // The hello's own credit comes back with the next ones.
     until(|| opened() >= 7).await;
     sleep(Duration::from_secs(5)).await;
@@ -143,7 +168,10 @@ async fn loss_and_a_small_path_stop_nobody() {
     let (a, b) = (world.node("a"), world.node("b"));
     a.transport.dial_seed(b.address()).await.unwrap();
     for n in 0..20 {
-        assert!(a.transport.send(&id("b"), Bytes::from(vec![n; 1_400 + usize::from(n) * 1_000])));
+        assert!(a.transport.send(
+            &id("b"),
+            Bytes::from(vec![n; 1_400 + usize::from(n) * 1_000])
+        ));
     }
     until(|| lock(&b.host.messages).len() == 20).await;
 }
@@ -153,18 +181,29 @@ async fn an_exchange_that_drips_is_ended() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("server"));
     a.transport.dial_seed(b.address()).await.unwrap();
-    let conn = lock(&a.transport.shared.pool).current(&id("server")).unwrap();
+    let conn = lock(&a.transport.shared.pool)
+        .current(&id("server"))
+        .unwrap();
     let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
     send.write_all(&[frame::EXCHANGE]).await.unwrap();
     let begun = clock::monotonic();
     // Each frame is whole and in time, and all of them bring nothing.
     while send.write_all(b"\0\0\0\x01x").await.is_ok() {
         sleep(Duration::from_secs(5)).await;
-        assert!(begun.elapsed() < Duration::from_secs(120), "it goes on for ever");
+        assert!(
+            begun.elapsed() < Duration::from_secs(120),
+            "it goes on for ever"
+        );
     }
     assert!(begun.elapsed() >= crate::wire::limits::EXCHANGE_AGE);
-    assert_eq!(send.stopped().await.unwrap(), Some(close::varint(CloseCode::TOO_SLOW)));
-    assert_eq!((b.transport.counters().streams_too_slow, b.admitted()), (1, 1));
+    assert_eq!(
+        send.stopped().await.unwrap(),
+        Some(close::varint(CloseCode::TOO_SLOW))
+    );
+    assert_eq!(
+        (b.transport.counters().streams_too_slow, b.admitted()),
+        (1, 1)
+    );
     world.serves(&b).await;
 }
 
@@ -181,27 +220,40 @@ async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
         a.transport.dial_seed(b.address()).await.unwrap();
         let conn = lock(&a.transport.shared.pool).current(&id("b")).unwrap();
         let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
-        send.write_all(&[&[kind][..], &200_000_u32.to_be_bytes()].concat()).await.unwrap();
+        send.write_all(&[&[kind][..], &200_000_u32.to_be_bytes()].concat())
+            .await
+            .unwrap();
         for _ in 0..100 {
             let _ = send.write_all(&vec![0; step]).await;
             sleep(Duration::from_secs(1)).await;
         }
         let counters = b.transport.counters();
         let whole = counters.frames_received + counters.stream_messages_received;
-        assert_eq!((whole, counters.streams_too_slow), (arrives.into(), (!arrives).into()), "{kind}, {step}");
-        let is_reported = lock(&b.host.events).iter().any(|(_, it)| matches!(it, StreamEvent::Receiving(_)));
+        assert_eq!(
+            (whole, counters.streams_too_slow),
+            (arrives.into(), (!arrives).into()),
+            "{kind}, {step}"
+        );
+        let is_reported = lock(&b.host.events)
+            .iter()
+            .any(|(_, it)| matches!(it, StreamEvent::Receiving(_)));
         assert_eq!(is_reported, kind == frame::EXCHANGE);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_finished_exchange_reports_its_progress_and_ends_when_the_peer_resets_it() {
-    let world = world(Weather { latency: Duration::from_millis(150), loss: 0.08, ..Weather::default() });
+    let world = world(Weather {
+        latency: Duration::from_millis(150),
+        loss: 0.08,
+        ..Weather::default()
+    });
     let (a, b) = (world.node("a"), world.node("b"));
     while a.transport.dial_seed(b.address()).await.is_err() {}
     let (ours, theirs) = (StreamId(1), StreamId(2));
     a.transport.open_stream(&id("b"), ours);
-    a.transport.send_frame(ours, Bytes::from(vec![0; 1_000_000]));
+    a.transport
+        .send_frame(ours, Bytes::from(vec![0; 1_000_000]));
     a.transport.finish(ours);
     until(|| !lock(&b.host.events).is_empty()).await;
     b.transport.finish(theirs);
@@ -218,20 +270,38 @@ async fn a_peer_over_its_datagram_budget_is_paused_closed_and_banned() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("server"));
     a.transport.dial_seed(b.address()).await.unwrap();
-    let conn = lock(&a.transport.shared.pool).current(&id("server")).unwrap();
+    let conn = lock(&a.transport.shared.pool)
+        .current(&id("server"))
+        .unwrap();
     while conn.connection.close_reason().is_none() {
         for _ in 0..200 {
             let _ = conn.connection.send_datagram(Bytes::from_static(b"x"));
         }
         sleep(Duration::from_millis(10)).await;
     }
-    until(|| a.host.said("disconnected server 0x23 over 5000 datagrams a second") == 1).await;
+    until(|| {
+        a.host
+            .said("disconnected server 0x23 over 5000 datagrams a second")
+            == 1
+    })
+    .await;
     let counters = b.transport.counters();
-    assert!(counters.reads_paused > 0 && counters.datagrams_received >= 10_000, "{counters:?}");
+    assert!(
+        counters.reads_paused > 0 && counters.datagrams_received >= 10_000,
+        "{counters:?}"
+    );
     assert_eq!(counters.records_paused, 0);
     assert_eq!(counters.closed["rate-limited"], 1);
-    let error = a.transport.dial_seed(b.address()).await.unwrap_err().to_string();
-    assert!(error.contains("it may come back in") && error.contains("0x23"), "{error}");
+    let error = a
+        .transport
+        .dial_seed(b.address())
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("it may come back in") && error.contains("0x23"),
+        "{error}"
+    );
     // Nor is it dialled from here.
     b.transport.dial(&id("a"), a.address());
     until(|| b.host.said("dial-failed a") == 1).await;
@@ -256,7 +326,10 @@ async fn a_burst_that_the_peer_would_not_read_goes_on_the_stream() {
     assert!(a.transport.counters().datagrams_held_back > 0);
     assert_eq!((b.transport.counters().reads_paused, a.admitted()), (0, 1));
     #[cfg(feature = "metrics")]
-    assert!(a.transport.queues()[0].2 > 1, "it is over, and yet to be seen");
+    assert!(
+        a.transport.queues()[0].2 > 1,
+        "it is over, and yet to be seen"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -271,9 +344,18 @@ async fn a_peer_over_its_record_budget_is_only_paused() {
     }
     let read = lock(&b.host.messages).len();
     assert!((30..=45).contains(&read), "{read} in 20 s");
-    let paused = || (b.transport.counters().reads_paused, b.transport.counters().records_paused);
+    let paused = || {
+        (
+            b.transport.counters().reads_paused,
+            b.transport.counters().records_paused,
+        )
+    };
     assert!(paused().0 == 0 && paused().1 > 0, "{:?}", paused());
-    assert_eq!((a.admitted(), b.admitted()), (1, 1), "nobody is closed for it");
+    assert_eq!(
+        (a.admitted(), b.admitted()),
+        (1, 1),
+        "nobody is closed for it"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -289,12 +371,19 @@ async fn reconnecting_does_not_refill_a_budget() {
         }
         until(|| read() > 2 * connection).await;
         sleep(Duration::from_millis(100)).await;
-        assert_eq!(read(), 2 + connection, "the second connection waits after its first");
+        assert_eq!(
+            read(),
+            2 + connection,
+            "the second connection waits after its first"
+        );
         a.transport.close(&id("b"), CloseCode::UNSPECIFIED, "again");
         until(|| a.admitted() + b.admitted() == 0).await;
     }
     let counters = b.transport.counters();
-    assert!(counters.reads_paused == 0 && counters.records_paused > 0, "{counters:?}");
+    assert!(
+        counters.reads_paused == 0 && counters.records_paused > 0,
+        "{counters:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -34,7 +34,10 @@ struct TestHost {
 
 impl TestHost {
     fn said(&self, what: &str) -> usize {
-        lock(&self.log).iter().filter(|line| line.contains(what)).count()
+        lock(&self.log)
+            .iter()
+            .filter(|line| line.contains(what))
+            .count()
     }
 
     fn note(&self, line: String) {
@@ -56,19 +59,33 @@ impl TransportHost for TestHost {
     }
 
     fn disconnected(&self, peer: &NodeId, closed: &Closed) {
-        self.note(format!("disconnected {peer} {:#x} {}", closed.cause.number(), closed.reason));
+        self.note(format!(
+            "disconnected {peer} {:#x} {}",
+            closed.cause.number(),
+            closed.reason
+        ));
     }
 
     fn dial_failed(&self, peer: &NodeId, _address: SocketAddr, why: &Error) {
         self.note(format!("dial-failed {peer} {why}"));
     }
 
-    fn message<'a>(&'a self, from: &'a NodeId, bytes: Bytes, _way: Way) -> super::HostWork<'a, usize> {
+    fn message<'a>(
+        &'a self,
+        from: &'a NodeId,
+        bytes: Bytes,
+        _way: Way,
+    ) -> super::HostWork<'a, usize> {
         lock(&self.messages).push((from.clone(), bytes));
         Box::pin(async { self.records.load(Relaxed) })
     }
 
-    fn frame<'a>(&'a self, peer: &'a NodeId, stream: StreamId, bytes: Bytes) -> super::HostWork<'a, ()> {
+    fn frame<'a>(
+        &'a self,
+        peer: &'a NodeId,
+        stream: StreamId,
+        bytes: Bytes,
+    ) -> super::HostWork<'a, ()> {
         Box::pin(async move { self.stream(peer, stream, StreamEvent::Frame(bytes)) })
     }
 
@@ -148,7 +165,11 @@ struct World {
 
 fn world(weather: Weather) -> World {
     let authority = Authority::generate("edge").unwrap();
-    World { network: Network::new(7, weather), authority, next: std::cell::Cell::new(1) }
+    World {
+        network: Network::new(7, weather),
+        authority,
+        next: std::cell::Cell::new(1),
+    }
 }
 
 fn address(port: u16) -> SocketAddr {
@@ -174,7 +195,9 @@ fn in_force(identity: &Identity) -> InForce {
 /// Reloads the identity as the driver does. Returns the number of connections closed.
 fn reload(transport: &Transport, identity: &Identity) -> usize {
     let in_force = transport.shared.tls.in_force();
-    let successor = in_force.successor(identity, Policy::default(), clock::wall_now()).unwrap();
+    let successor = in_force
+        .successor(identity, Policy::default(), clock::wall_now())
+        .unwrap();
     in_force.replace(successor);
     transport.judge_again()
 }
@@ -191,7 +214,11 @@ fn config(name: &str, cluster: &str) -> NetConfig {
 
 impl World {
     fn node(&self, name: &str) -> Node {
-        self.node_as(introduction(name, 1), config(name, "edge"), &self.authority.issue(&id(name)).unwrap())
+        self.node_as(
+            introduction(name, 1),
+            config(name, "edge"),
+            &self.authority.issue(&id(name)).unwrap(),
+        )
     }
 
     fn node_as(&self, says: Introduction, config: NetConfig, identity: &Identity) -> Node {
@@ -205,17 +232,39 @@ impl World {
 
     /// The refused peer's view, and proof that the refusing node goes on serving others.
     async fn refused(&self, server: &Node, bad: &Node, says: &str) {
-        let error = bad.transport.dial_seed(server.address()).await.unwrap_err().to_string();
+        let error = bad
+            .transport
+            .dial_seed(server.address())
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(says), "{error:?} does not say {says:?}");
-        assert_eq!(server.host.said(&format!("connected {}", bad.transport.shared.config.node_id)), 0);
+        assert_eq!(
+            server.host.said(&format!(
+                "connected {}",
+                bad.transport.shared.config.node_id
+            )),
+            0
+        );
         self.serves(server).await;
     }
 
     async fn serves(&self, server: &Node) {
         let good = self.node("good");
-        assert_eq!(good.transport.dial_seed(server.address()).await.unwrap(), id("server"));
-        assert!(good.transport.send(&id("server"), Bytes::from_static(b"hi")));
-        until(|| lock(&server.host.messages).iter().any(|(from, _)| *from == id("good"))).await;
+        assert_eq!(
+            good.transport.dial_seed(server.address()).await.unwrap(),
+            id("server")
+        );
+        assert!(
+            good.transport
+                .send(&id("server"), Bytes::from_static(b"hi"))
+        );
+        until(|| {
+            lock(&server.host.messages)
+                .iter()
+                .any(|(from, _)| *from == id("good"))
+        })
+        .await;
     }
 }
 

@@ -4,10 +4,16 @@ use super::*;
 
 fn real(name: &str, authority: &Authority, bind: SocketAddr) -> Node {
     let host = host(introduction(name, 1));
-    let config = NetConfig { bind, ..config(name, "edge") };
-    let transport =
-        Transport::bind(config, in_force(&authority.issue(&id(name)).unwrap()), Arc::clone(&host) as _)
-            .unwrap();
+    let config = NetConfig {
+        bind,
+        ..config(name, "edge")
+    };
+    let transport = Transport::bind(
+        config,
+        in_force(&authority.issue(&id(name)).unwrap()),
+        Arc::clone(&host) as _,
+    )
+    .unwrap();
     Node { host, transport }
 }
 
@@ -21,7 +27,10 @@ async fn real_sockets_carry_it_and_are_freed() {
     assert!(a.transport.send(&id("b"), Bytes::from(vec![0; 500_000])));
     until(|| lock(&b.host.messages).len() == 2).await;
     let taken = Transport::bind(
-        NetConfig { bind: b.address(), ..config("c", "edge") },
+        NetConfig {
+            bind: b.address(),
+            ..config("c", "edge")
+        },
         in_force(&authority.issue(&id("c")).unwrap()),
         host(introduction("c", 1)),
     );
@@ -51,10 +60,17 @@ async fn a_crash_is_known_as_soon_as_the_next_process_has_the_port() {
     let a = real("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
     let identity = authority.issue(&id("b")).unwrap();
     let begin = |bind| {
-        let config = NetConfig { bind, ..config("b", "edge") };
+        let config = NetConfig {
+            bind,
+            ..config("b", "edge")
+        };
         Transport::bind(config, in_force(&identity), host(introduction("b", 1)))
     };
-    let process = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let process = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     let b = {
         let _inside = process.enter();
         begin((Ipv4Addr::LOCALHOST, 0).into()).unwrap()
@@ -71,11 +87,17 @@ async fn a_crash_is_known_as_soon_as_the_next_process_has_the_port() {
     })
     .await;
     until(|| {
-        a.transport.send(&id("b"), Bytes::from_static(b"are you there"));
+        a.transport
+            .send(&id("b"), Bytes::from_static(b"are you there"));
         a.host.said("disconnected b") == 1
     })
     .await;
-    assert_eq!(a.host.said("reset by peer"), 1, "not for its silence: {:?}", lock(&a.host.log));
+    assert_eq!(
+        a.host.said("reset by peer"),
+        1,
+        "not for its silence: {:?}",
+        lock(&a.host.log)
+    );
 }
 
 mod slow {
@@ -86,14 +108,25 @@ mod slow {
         let authority = Authority::generate("edge").unwrap();
         let a = real("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
         let now = clock::wall_now();
-        let validity =
-            Validity { not_before: now - Duration::from_secs(60), not_after: now + Duration::from_secs(5) };
+        let validity = Validity {
+            not_before: now - Duration::from_secs(60),
+            not_after: now + Duration::from_secs(5),
+        };
         let short = authority.issue_for(&id("b"), validity).unwrap();
         let host = host(introduction("b", 1));
-        let transport =
-            Transport::bind(config("b", "edge"), in_force(&short), Arc::clone(&host) as _).unwrap();
+        let transport = Transport::bind(
+            config("b", "edge"),
+            in_force(&short),
+            Arc::clone(&host) as _,
+        )
+        .unwrap();
         transport.dial_seed(a.address()).await.unwrap();
-        until(|| a.host.said("disconnected b 0x12 the certificate of b has expired") == 1).await;
+        until(|| {
+            a.host
+                .said("disconnected b 0x12 the certificate of b has expired")
+                == 1
+        })
+        .await;
         until(|| host.said("disconnected a 0x12") == 1).await;
         assert_eq!(reload(&transport, &authority.issue(&id("b")).unwrap()), 0);
         transport.dial_seed(a.address()).await.unwrap();

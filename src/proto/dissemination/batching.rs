@@ -45,7 +45,8 @@ impl Batcher {
 
     /// Takes a batch out of the bulk window, so that a far or silent relay does not hold up the others.
     pub(super) fn release(&mut self, batch: &Arc<Batch>) {
-        self.bulk.retain(|other| !std::ptr::eq(other.as_ptr(), Arc::as_ptr(batch)));
+        self.bulk
+            .retain(|other| !std::ptr::eq(other.as_ptr(), Arc::as_ptr(batch)));
     }
 
     /// Whether there is something to send, and room for it beside `pending` unacknowledged hand-offs.
@@ -63,7 +64,9 @@ impl Batcher {
     /// An opened circuit would otherwise wait behind a flood of tracked flows.
     fn may_flush_urgent(&self, store: &Store, pending: usize, now: Time) -> bool {
         store.next_lane() == Some(SendLane::Urgent)
-            && self.flushed_urgent.is_none_or(|flushed| now.since(flushed) >= BATCH_TIME)
+            && self
+                .flushed_urgent
+                .is_none_or(|flushed| now.since(flushed) >= BATCH_TIME)
             && pending <= PENDING_MAX * 2
     }
 
@@ -73,7 +76,11 @@ impl Batcher {
     }
 
     fn is_bulk_window_full(&self) -> bool {
-        let ahead = self.bulk.iter().filter_map(Weak::upgrade).map(|batch| batch.payload.len());
+        let ahead = self
+            .bulk
+            .iter()
+            .filter_map(Weak::upgrade)
+            .map(|batch| batch.payload.len());
         ahead.sum::<usize>() > BULK_AHEAD - BULK_LEN
     }
 
@@ -103,7 +110,10 @@ impl Protocol {
     pub(in crate::proto) fn plan_flush(&mut self) {
         let now = self.cx.now;
         let batcher = &self.spreader.batcher;
-        let Some(flushed) = batcher.flushed.filter(|flushed| now.time.since(*flushed) < BATCH_TIME) else {
+        let Some(flushed) = batcher
+            .flushed
+            .filter(|flushed| now.time.since(*flushed) < BATCH_TIME)
+        else {
             self.flush();
             return;
         };
@@ -124,11 +134,16 @@ impl Protocol {
         let spread_before = self.cx.io.counters.records_spread;
         for _ in 0..FLUSH_MAX {
             let counters = &self.cx.io.counters;
-            let signed = usize::try_from(counters.records_signed - signed_before).unwrap_or(usize::MAX);
+            let signed =
+                usize::try_from(counters.records_signed - signed_before).unwrap_or(usize::MAX);
             if signed >= SIGNED_MAX || counters.records_spread - spread_before >= RECORDS_MAX {
                 break;
             }
-            if !self.spreader.batcher.may_flush(&self.store, self.spreader.pending()) {
+            if !self
+                .spreader
+                .batcher
+                .may_flush(&self.store, self.spreader.pending())
+            {
                 return; // the next ack flushes again
             }
             // Shorter batches would be simpler, but only long ones may run ahead of a far relay's acks.
@@ -140,11 +155,16 @@ impl Protocol {
                 break;
             }
             // Peers' records may have superseded all that waited.
-            let Some(batch) = self.next_batch() else { continue };
+            let Some(batch) = self.next_batch() else {
+                continue;
+            };
             self.spreader.batcher.flushed = Some(self.cx.now.time);
             self.delegate(&batch, None, None);
         }
-        self.cx.io.timers.set_by(Timer::Flush, self.cx.now.time + BATCH_TIME);
+        self.cx
+            .io
+            .timers
+            .set_by(Timer::Flush, self.cx.now.time + BATCH_TIME);
     }
 
     /// Builds the next batch: membership updates first, then as many records as fit.
@@ -169,10 +189,16 @@ impl Protocol {
             if !is_bulk && self.store.is_next_bulk() {
                 break;
             }
-            let take = if is_bulk { Store::take_backlog } else { Store::take_unspread };
-            let Some((mut batch, is_urgent)) =
-                take(&mut self.store, limit.saturating_sub(payload.len()), self.cx.now)
-            else {
+            let take = if is_bulk {
+                Store::take_backlog
+            } else {
+                Store::take_unspread
+            };
+            let Some((mut batch, is_urgent)) = take(
+                &mut self.store,
+                limit.saturating_sub(payload.len()),
+                self.cx.now,
+            ) else {
                 break;
             };
             if !self.sign_unspread(&mut batch, is_urgent) {

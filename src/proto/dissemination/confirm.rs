@@ -45,7 +45,9 @@ struct Confirm {
 impl Confirm {
     /// Whether a node recently reported the record missing. An older report may be stale.
     fn is_lacking(&self, node: &NodeId) -> bool {
-        self.lacking.get(node).is_some_and(|poll| poll + 1 >= self.asked)
+        self.lacking
+            .get(node)
+            .is_some_and(|poll| poll + 1 >= self.asked)
     }
 
     /// The members that may be alive, replicate the type and have not confirmed.
@@ -63,13 +65,19 @@ impl Confirm {
     }
 
     fn plan_poll(&self, cx: &mut Context) {
-        cx.io.timers.set(Timer::Confirm(self.ask.ticket), (cx.now.time + self.wait).min(self.ends));
+        cx.io.timers.set(
+            Timer::Confirm(self.ask.ticket),
+            (cx.now.time + self.wait).min(self.ends),
+        );
     }
 }
 
 impl Confirms {
     fn ask_through(&mut self, cx: &mut Context, helper: NodeId, target: NodeId, ask: &AskHeld) {
-        let request = AskHeldOf { target, ask: ask.clone() };
+        let request = AskHeldOf {
+            target,
+            ask: ask.clone(),
+        };
         cx.send_part(&helper, kind::ASK_HELD_OF, &request);
         if let Some(confirm) = self.0.get_mut(&ask.ticket) {
             confirm.forwarded.insert((request.target, helper));
@@ -89,11 +97,23 @@ impl Protocol {
     ) {
         self.enter(now);
         let Some((source, epoch, seq)) = self.store.last_dot(state_type, key) else {
-            let holders = Holders { lacking: self.alive(), ..Holders::default() };
-            self.cx.io.outputs.push_back(Output::Confirmed { ticket, holders });
+            let holders = Holders {
+                lacking: self.alive(),
+                ..Holders::default()
+            };
+            self.cx
+                .io
+                .outputs
+                .push_back(Output::Confirmed { ticket, holders });
             return;
         };
-        let ask = AskHeld { ticket, state_type: state_type.into(), source: source.clone(), epoch, seq };
+        let ask = AskHeld {
+            ticket,
+            state_type: state_type.into(),
+            source: source.clone(),
+            epoch,
+            seq,
+        };
         let confirm = Confirm {
             ask,
             of: state_type.clone(),
@@ -119,7 +139,9 @@ impl Protocol {
 
     /// Polls the unconfirmed members, or ends the confirmation at its deadline.
     pub(in crate::proto) fn ask_again(&mut self, ticket: u64) {
-        let Some(confirm) = self.confirms.0.get_mut(&ticket) else { return };
+        let Some(confirm) = self.confirms.0.get_mut(&ticket) else {
+            return;
+        };
         if self.cx.now.time >= confirm.ends {
             self.end_confirm(ticket);
             return;
@@ -129,11 +151,16 @@ impl Protocol {
         confirm.plan_poll(&mut self.cx);
         let ask = confirm.ask.clone();
         let poll = confirm.asked;
-        let unconfirmed = self.confirms.0[&ticket]
-            .unconfirmed(&self.cx.members, |member| self.swim.isolation.is_doubted(member));
+        let unconfirmed = self.confirms.0[&ticket].unconfirmed(&self.cx.members, |member| {
+            self.swim.isolation.is_doubted(member)
+        });
         for node in unconfirmed.cloned().collect::<Vec<_>>() {
             if !self.cx.is_meshed()
-                && self.cx.members.get(&node).is_some_and(|m| !m.linked && m.status == NodeStatus::Alive)
+                && self
+                    .cx
+                    .members
+                    .get(&node)
+                    .is_some_and(|m| !m.linked && m.status == NodeStatus::Alive)
             {
                 self.cx.dial(&node);
             }
@@ -149,9 +176,16 @@ impl Protocol {
 
     /// The helper for a member that is out of reach. Helpers take turns, so a lost one costs one poll.
     fn helper_to_ask(&mut self, id: &NodeId, poll: u32) -> Option<NodeId> {
-        let member = self.cx.members.get(id).filter(|member| member.is_live() && !member.is_direct())?;
+        let member = self
+            .cx
+            .members
+            .get(id)
+            .filter(|member| member.is_live() && !member.is_direct())?;
         let place = RingPlace::of(member);
-        let mut helpers = self.swim.indirect.helpers_into(&self.cx, std::slice::from_ref(&place));
+        let mut helpers = self
+            .swim
+            .indirect
+            .helpers_into(&self.cx, std::slice::from_ref(&place));
         if helpers.is_empty() && self.zone_helper(id).is_some() {
             // In the overlay, only some members of a zone have paths.
             let part = self.cx.members.part_of(&place.zone);
@@ -167,9 +201,13 @@ impl Protocol {
     }
 
     fn end_confirm_if_all(&mut self, ticket: u64) {
-        let Some(confirm) = self.confirms.0.get(&ticket) else { return };
-        let has_all =
-            confirm.unconfirmed(&self.cx.members, |m| self.swim.isolation.is_doubted(m)).next().is_none();
+        let Some(confirm) = self.confirms.0.get(&ticket) else {
+            return;
+        };
+        let has_all = confirm
+            .unconfirmed(&self.cx.members, |m| self.swim.isolation.is_doubted(m))
+            .next()
+            .is_none();
         if has_all && self.sync_state.knows_members() {
             self.end_confirm(ticket);
         }
@@ -177,23 +215,44 @@ impl Protocol {
 
     fn end_confirm(&mut self, ticket: u64) {
         self.cx.io.timers.clear(&Timer::Confirm(ticket));
-        let Some(mut confirm) = self.confirms.0.remove(&ticket) else { return };
-        let missing =
-            confirm.unconfirmed(&self.cx.members, |member| self.swim.isolation.is_doubted(member)).cloned();
+        let Some(mut confirm) = self.confirms.0.remove(&ticket) else {
+            return;
+        };
+        let missing = confirm
+            .unconfirmed(&self.cx.members, |member| {
+                self.swim.isolation.is_doubted(member)
+            })
+            .cloned();
         let (lacking, mut silent): (BTreeSet<_>, BTreeSet<_>) =
             missing.partition(|node| confirm.is_lacking(node));
         if !self.sync_state.knows_members() {
             silent.extend(confirm.reached.take(&self.me)); // its own copy may be the only one
         }
-        let holders =
-            Holders { confirmed: confirm.reached, lacking, silent, second_hand: confirm.second_hand };
-        self.cx.io.outputs.push_back(Output::Confirmed { ticket, holders });
+        let holders = Holders {
+            confirmed: confirm.reached,
+            lacking,
+            silent,
+            second_hand: confirm.second_hand,
+        };
+        self.cx
+            .io
+            .outputs
+            .push_back(Output::Confirmed { ticket, holders });
     }
 
     /// Takes a member's own answer to a poll.
-    pub(in crate::proto) fn on_poll_answer(&mut self, from: &NodeId, Held { ticket }: Held, holds: bool) {
+    pub(in crate::proto) fn on_poll_answer(
+        &mut self,
+        from: &NodeId,
+        Held { ticket }: Held,
+        holds: bool,
+    ) {
         let Some(confirm) = self.confirms.0.get_mut(&ticket) else {
-            let answer = HeldBy { ticket, node_id: from.clone(), holds };
+            let answer = HeldBy {
+                ticket,
+                node_id: from.clone(),
+                holds,
+            };
             self.spreader.polls.pass_back(&mut self.cx, from, answer);
             return;
         };
@@ -212,7 +271,11 @@ impl Protocol {
             self.spreader.polls.pass_back(&mut self.cx, from, answer);
             return;
         };
-        let HeldBy { ticket, node_id, holds } = answer;
+        let HeldBy {
+            ticket,
+            node_id,
+            holds,
+        } = answer;
         if !confirm.forwarded.contains(&(node_id.clone(), from.clone())) {
             self.cx.io.counters.answers_ignored += 1;
         } else if !holds {

@@ -19,16 +19,26 @@ const SLOW_START: u32 = 5;
 
 /// Gives a zone the time to acknowledge its first long batch. The least round trip counts: a slow relay's includes its queue.
 pub(super) fn plan(cx: &mut Context, span: &Span) {
-    let relays = cx.members.others().filter(|(_, member)| member.can_relay() && member.is_within(span));
-    let rtt = relays.filter_map(|(_, member)| Some(member.rtt()?.smooth)).min().unwrap_or_default();
+    let relays = cx
+        .members
+        .others()
+        .filter(|(_, member)| member.can_relay() && member.is_within(span));
+    let rtt = relays
+        .filter_map(|(_, member)| Some(member.rtt()?.smooth))
+        .min()
+        .unwrap_or_default();
     let wait = PAUSE_MAX.max(rtt.min(PAUSE_MAX) * (SLOW_START + 1));
-    cx.io.timers.set(Timer::FollowUp(span.zone.clone()), cx.now.time + wait);
+    cx.io
+        .timers
+        .set(Timer::FollowUp(span.zone.clone()), cx.now.time + wait);
 }
 
 /// Postpones a zone's follow-up by the time that an acknowledged batch has earned.
 pub(super) fn note_ack(io: &mut Io, handoff: &Handoff) {
     let timer = Timer::FollowUp(handoff.span.zone.clone());
-    let Some(due) = io.timers.at(&timer) else { return };
+    let Some(due) = io.timers.at(&timer) else {
+        return;
+    };
     let earned = Duration::from_millis((handoff.batch.payload.len() / ORDINARY_RATE) as u64);
     let latest = due.max(io.entered + PAUSE_MAX);
     io.timers.set(timer, latest.min(due + earned));
@@ -40,11 +50,21 @@ pub(super) fn keeps_pace(io: &Io, span: &Span) -> bool {
 
 impl Spreader {
     /// Returns the peer for a follow-up that is due: a relay that has all that was sent to it. Without one, it waits again.
-    pub(in crate::proto) fn follow_up(&self, cx: &mut Context, zone: Option<String>) -> Option<NodeId> {
-        let span = Span { zone, lo: 0, hi: u64::MAX };
+    pub(in crate::proto) fn follow_up(
+        &self,
+        cx: &mut Context,
+        zone: Option<String>,
+    ) -> Option<NodeId> {
+        let span = Span {
+            zone,
+            lo: 0,
+            hi: u64::MAX,
+        };
         let relay = self.streams.quickest(&mut cx.members, &span)?;
         if self.streams.is_long(&relay) {
-            cx.io.timers.set(Timer::FollowUp(span.zone), cx.now.time + PAUSE_MAX);
+            cx.io
+                .timers
+                .set(Timer::FollowUp(span.zone), cx.now.time + PAUSE_MAX);
             return None;
         }
         Some(relay)

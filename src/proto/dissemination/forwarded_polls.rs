@@ -36,7 +36,8 @@ struct ForwardedPoll {
 
 impl ForwardedPolls {
     pub(super) fn sweep(&mut self, now: Time) {
-        self.open.retain(|_, poll| now.since(poll.sent) < POLL_AGE_MAX);
+        self.open
+            .retain(|_, poll| now.since(poll.sent) < POLL_AGE_MAX);
     }
 
     /// Remembers a poll, and returns this node's ticket for it.
@@ -53,9 +54,23 @@ impl ForwardedPolls {
 
     /// Passes an answer back if it belongs to a forwarded poll.
     pub(super) fn pass_back(&mut self, cx: &mut Context, from: &NodeId, answer: HeldBy) {
-        let is_awaited = |poll: &ForwardedPoll| poll.next_hop == *from && poll.target == answer.node_id;
-        let Some(poll) = self.open.get(&answer.ticket).filter(|poll| is_awaited(poll)) else { return };
-        cx.send_part(&poll.asker, kind::HELD_BY, &HeldBy { ticket: poll.ticket, ..answer });
+        let is_awaited =
+            |poll: &ForwardedPoll| poll.next_hop == *from && poll.target == answer.node_id;
+        let Some(poll) = self
+            .open
+            .get(&answer.ticket)
+            .filter(|poll| is_awaited(poll))
+        else {
+            return;
+        };
+        cx.send_part(
+            &poll.asker,
+            kind::HELD_BY,
+            &HeldBy {
+                ticket: poll.ticket,
+                ..answer
+            },
+        );
         // A member that lacks the record answers again when that arrives.
         if answer.holds {
             self.open.remove(&answer.ticket);
@@ -66,8 +81,13 @@ impl ForwardedPolls {
 /// A connected member of the remote zone of an unconnected member, which may be behind NAT. That neighbour forwards
 /// only to the member itself, so a poll cannot loop.
 pub(super) fn neighbour_to_ask(cx: &mut Context, id: &NodeId) -> Option<NodeId> {
-    let member = cx.members.get(id).filter(|m| !m.is_direct() && m.body.zone != cx.members.me().body.zone)?;
-    let neighbours = cx.members.ids_where(|other| other.body.zone == member.body.zone && other.can_relay());
+    let member = cx
+        .members
+        .get(id)
+        .filter(|m| !m.is_direct() && m.body.zone != cx.members.me().body.zone)?;
+    let neighbours = cx
+        .members
+        .ids_where(|other| other.body.zone == member.body.zone && other.can_relay());
     cx.io.rng.choice(neighbours)
 }
 
@@ -87,7 +107,10 @@ impl Protocol {
             next_hop: next_hop.clone(),
             sent: self.cx.now.time,
         };
-        let ask = AskHeld { ticket: self.spreader.polls.insert(&mut self.cx.io, poll), ..ask };
+        let ask = AskHeld {
+            ticket: self.spreader.polls.insert(&mut self.cx.io, poll),
+            ..ask
+        };
         if next_hop != target {
             let request = AskHeldOf { target, ask };
             self.cx.send_part(&next_hop, kind::ASK_HELD_OF, &request);

@@ -62,7 +62,10 @@ impl Gossip {
         if self.news.is_empty() {
             cx.plan_gossip();
         }
-        let entry = self.news.entry(key).or_insert(ChangedEntry { since: cx.now.time, was_repaired: false });
+        let entry = self.news.entry(key).or_insert(ChangedEntry {
+            since: cx.now.time,
+            was_repaired: false,
+        });
         entry.was_repaired |= path != RecordPath::Spread;
     }
 
@@ -70,12 +73,19 @@ impl Gossip {
     fn defer_pull(&mut self, peer: &NodeId, missing: DotList, now: Time) {
         let ranges: usize = missing.dots.iter().map(|dots| dots.ranges.len()).sum();
         if self.far_pulls.len() < FAR_PULLS_MAX && ranges <= FAR_RANGES_MAX {
-            self.far_pulls.entry(peer.clone()).or_insert((now + FAR_PULL_WAIT, missing));
+            self.far_pulls
+                .entry(peer.clone())
+                .or_insert((now + FAR_PULL_WAIT, missing));
         }
     }
 
     fn take_due_pull(&mut self, now: Time) -> Option<(NodeId, DotList)> {
-        let peer = self.far_pulls.iter().find(|(_, (due, _))| *due <= now)?.0.clone();
+        let peer = self
+            .far_pulls
+            .iter()
+            .find(|(_, (due, _))| *due <= now)?
+            .0
+            .clone();
         let (_, missing) = self.far_pulls.remove(&peer)?;
         Some((peer, missing))
     }
@@ -106,9 +116,15 @@ impl Gossip {
         if opposite.is_some() && !crosses && !has_repairs {
             count = count.saturating_sub(OPPOSITE_COUNTS_AS);
         }
-        let part = if crosses { 0..cx.members.ring().len() } else { own };
+        let part = if crosses {
+            0..cx.members.ring().len()
+        } else {
+            own
+        };
         let chosen = BTreeSet::from_iter(opposite);
-        let mut peers = cx.members.some_alive_within(&mut cx.io.rng, part, count, &chosen);
+        let mut peers = cx
+            .members
+            .some_alive_within(&mut cx.io.rng, part, count, &chosen);
         peers.extend(chosen);
         peers
     }
@@ -119,7 +135,10 @@ impl Gossip {
         let mut size = 0;
         let mut sent = Vec::new();
         // Oldest first, so that busy sources cannot starve the others.
-        let aged = self.news.iter().filter(|(_, entry)| now.time.since(entry.since) >= NEWS_AGE);
+        let aged = self
+            .news
+            .iter()
+            .filter(|(_, entry)| now.time.since(entry.since) >= NEWS_AGE);
         let mut aged: Vec<_> = aged.map(|(key, entry)| (entry.since, key)).collect();
         aged.cold_sort();
         for (_, key) in aged {
@@ -152,7 +171,9 @@ fn opposite_member(cx: &mut Context, zone: Range<usize>) -> Option<NodeId> {
     let mine = cx.members.me().place;
     let others = &cx.members.ring()[zone];
     let next = others.partition_point(|other| other.hash < mine);
-    let opposite = others[(next + others.len() / 2) % others.len()].node_id.clone();
+    let opposite = others[(next + others.len() / 2) % others.len()]
+        .node_id
+        .clone();
     cx.members.can_relay(&opposite).then_some(opposite)
 }
 
@@ -189,23 +210,39 @@ impl Protocol {
         let mut missing = Vec::new();
         let mut count = 0_u64;
         for dots in &list.dots {
-            let kept = self.store.kept_type(&dots.state_type).filter(|of| self.cx.signs_alike(of, from));
+            let kept = self
+                .store
+                .kept_type(&dots.state_type)
+                .filter(|of| self.cx.signs_alike(of, from));
             let Some(state_type) = kept else { continue };
             let Some(theirs) = Ranges::from_wire(&dots.ranges) else {
                 self.cx.io.counters.malformed += 1;
                 continue;
             };
-            if self.cx.members.is_impersonated(&self.store, &dots.source, dots.epoch, &state_type, &theirs) {
+            if self.cx.members.is_impersonated(
+                &self.store,
+                &dots.source,
+                dots.epoch,
+                &state_type,
+                &theirs,
+            ) {
                 self.raise_epoch_for_records(from, dots.epoch);
                 continue;
             }
-            if self.spreader.in_transit.may_bring(&self.cx, &state_type, from) {
+            if self
+                .spreader
+                .in_transit
+                .may_bring(&self.cx, &state_type, from)
+            {
                 continue;
             }
             let lacking = theirs.minus(self.store.ranges(&state_type, &dots.source, dots.epoch));
             count = count.saturating_add(lacking.count());
             if !lacking.is_empty() {
-                missing.push(Dots { ranges: lacking.to_wire(), ..dots.clone() });
+                missing.push(Dots {
+                    ranges: lacking.to_wire(),
+                    ..dots.clone()
+                });
             }
         }
         (DotList { dots: missing }, count)
@@ -229,19 +266,31 @@ impl Protocol {
         let mut gone = false;
         let mut count = 0_u64;
         for dots in &list.dots {
-            let kept = self.store.kept_type(&dots.state_type).filter(|of| !self.sync_state.is_purging(of));
-            let Some(state_type) = kept.filter(|of| !self.spreader.in_transit.may_bring(&self.cx, of, from))
+            let kept = self
+                .store
+                .kept_type(&dots.state_type)
+                .filter(|of| !self.sync_state.is_purging(of));
+            let Some(state_type) =
+                kept.filter(|of| !self.spreader.in_transit.may_bring(&self.cx, of, from))
             else {
                 continue;
             };
-            let Some(wanted) = Ranges::from_wire(&dots.ranges) else { continue };
+            let Some(wanted) = Ranges::from_wire(&dots.ranges) else {
+                continue;
+            };
             count = count.saturating_add(wanted.count());
             if count > limits::PULL_MAX || packet.len() > REPLY_LEN {
                 gone = true;
                 break;
             }
-            let (batch, absent) =
-                self.store.records_at(&state_type, &dots.source, dots.epoch, &wanted, REPLY_LEN, self.cx.now);
+            let (batch, absent) = self.store.records_at(
+                &state_type,
+                &dots.source,
+                dots.epoch,
+                &wanted,
+                REPLY_LEN,
+                self.cx.now,
+            );
             gone |= absent;
             if let Some(mut batch) = batch
                 && self.sign_batch(&mut batch)

@@ -24,7 +24,9 @@ pub(in crate::proto) struct HelpRequests {
 impl HelpRequests {
     pub(in crate::proto) fn note(&mut self, cx: &mut Context, from: &NodeId) {
         self.until = cx.now.time + NEEDS_HELP_FOR;
-        cx.members.note(from, |member| member.notes_mut().needs_help_until = self.until);
+        cx.members.note(from, |member| {
+            member.notes_mut().needs_help_until = self.until
+        });
     }
 
     pub(super) fn is_any_recent(self, now: Now) -> bool {
@@ -33,7 +35,10 @@ impl HelpRequests {
 
     pub(super) fn needs_help(self, cx: &Context, id: &NodeId) -> bool {
         self.is_any_recent(cx.now)
-            && cx.members.get(id).is_some_and(|member| cx.now.time < member.notes().needs_help_until)
+            && cx
+                .members
+                .get(id)
+                .is_some_and(|member| cx.now.time < member.notes().needs_help_until)
     }
 
     /// Whether a range comes from a relay that cannot reach it, so that an earlier hand-off of it was in vain.
@@ -52,14 +57,22 @@ pub(super) fn route_through_helpers(
 ) -> u64 {
     let mut detours = 0;
     for route in std::mem::take(routes) {
-        let mut helpers = if members.is_direct(&route.to) { Vec::new() } else { helpers_into(&route.span) };
+        let mut helpers = if members.is_direct(&route.to) {
+            Vec::new()
+        } else {
+            helpers_into(&route.span)
+        };
         if helpers.is_empty() {
             routes.push(route);
             continue;
         }
         helpers.cold_sort_by_key(|helper| *helper == batch.origin); // an older origin takes nothing back
         for helper in helpers.into_iter().take(1 + usize::from(batch.urgent)) {
-            let detour = Route { to: helper, span: route.span.clone(), leaf: false };
+            let detour = Route {
+                to: helper,
+                span: route.span.clone(),
+                leaf: false,
+            };
             if !routes.contains(&detour) {
                 detours += 1;
                 routes.push(detour);
@@ -80,11 +93,16 @@ impl Handoff {
         if members.is_direct(relay) && !self.tried.contains(relay) {
             return None;
         }
-        helpers_into(&self.span).into_iter().min_by_key(|helper| self.last_attempt_at(helper))
+        helpers_into(&self.span)
+            .into_iter()
+            .min_by_key(|helper| self.last_attempt_at(helper))
     }
 }
 
 /// Whether a hand-off gives a part of this node's own zone to a member outside that part.
 pub(super) fn is_handing_back(members: &Members, to: &NodeId, span: &Span) -> bool {
-    span.zone == members.me().body.zone && members.get(to).is_some_and(|member| !member.is_within(span))
+    span.zone == members.me().body.zone
+        && members
+            .get(to)
+            .is_some_and(|member| !member.is_within(span))
 }

@@ -33,10 +33,16 @@ impl InTransit {
     /// Takes a notice, and returns whether there was room for it.
     pub(in crate::proto) fn note(&mut self, cx: &Context, span: Span, sender: &NodeId) -> bool {
         let now = cx.now.time;
-        let Some(sender) = cx.members.get(sender) else { return false };
-        let is_valid = span.zone.as_ref().is_none_or(|zone| zone.len() <= limits::ZONE_LEN_MAX);
+        let Some(sender) = cx.members.get(sender) else {
+            return false;
+        };
+        let is_valid = span
+            .zone
+            .as_ref()
+            .is_none_or(|zone| zone.len() <= limits::ZONE_LEN_MAX);
         let link = (span, sender.body.zone.clone());
-        self.spans.retain(|other, at| *other != link && now.since(*at) < HOLDS);
+        self.spans
+            .retain(|other, at| *other != link && now.since(*at) < HOLDS);
         if self.spans.len() >= SPANS_MAX || !is_valid {
             return false;
         }
@@ -58,25 +64,35 @@ impl InTransit {
     /// Whether the notices began so recently that a far peer may have opened its exchange without knowing of them.
     /// Only the sender's side counts, since the other must accept a `follow_up`.
     pub(in crate::proto) fn has_just_separated(&self, cx: &Context, peer: &NodeId) -> bool {
-        let is_new = self.series.is_some_and(|(first, _)| cx.now.time.since(first) < HOLDS);
+        let is_new = self
+            .series
+            .is_some_and(|(first, _)| cx.now.time.since(first) < HOLDS);
         is_new
             && cx.members.is_far(peer)
-            && cx.members.get(peer).is_some_and(|peer| self.leads(cx.members.me(), peer, cx.now.time))
+            && cx
+                .members
+                .get(peer)
+                .is_some_and(|peer| self.leads(cx.members.me(), peer, cx.now.time))
     }
 
     /// Whether records are on their way to only one of this node and a peer.
     pub(in crate::proto) fn separates(&self, cx: &Context, peer: &NodeId) -> bool {
         let me = cx.members.me();
         let now = cx.now.time;
-        self.series.is_some_and(|(first, _)| now.since(first) < OBEYED)
-            && cx.members.get(peer).is_some_and(|peer| self.leads(me, peer, now) || self.leads(peer, me, now))
+        self.series
+            .is_some_and(|(first, _)| now.since(first) < OBEYED)
+            && cx
+                .members
+                .get(peer)
+                .is_some_and(|peer| self.leads(me, peer, now) || self.leads(peer, me, now))
     }
 
     /// Whether a backlog is on its way from the zone of one member to another member.
     fn leads(&self, from: &Member, to: &Member, now: Time) -> bool {
         let mut current = self.spans.iter().filter(|(_, at)| now.since(**at) < HOLDS);
-        current
-            .any(|((span, zone), _)| to.is_within(span) && !from.is_within(span) && from.body.zone == *zone)
+        current.any(|((span, zone), _)| {
+            to.is_within(span) && !from.is_within(span) && from.body.zone == *zone
+        })
     }
 }
 
@@ -84,11 +100,19 @@ impl Spreader {
     /// Spreads a notice for a range, unless a neighbour has just done so, or the backlog may be one slow relay's.
     pub(super) fn announce_transit(&mut self, cx: &mut Context, span: &Span) {
         let link = (span.clone(), cx.members.my_zone().clone());
-        if self.in_transit.spans.get(&link).is_some_and(|at| cx.now.time.since(*at) < EVERY) {
+        if self
+            .in_transit
+            .spans
+            .get(&link)
+            .is_some_and(|at| cx.now.time.since(*at) < EVERY)
+        {
             return;
         }
         let is_link_full = follow_up::keeps_pace(&cx.io, span)
-            || self.streams.quickest(&mut cx.members, span).is_some_and(|relay| self.streams.is_long(&relay));
+            || self
+                .streams
+                .quickest(&mut cx.members, span)
+                .is_some_and(|relay| self.streams.is_long(&relay));
         if is_link_full && self.in_transit.note(cx, span.clone(), cx.members.my_id()) {
             self.queue(Packet::of(kind::IN_TRANSIT, span), false);
         }

@@ -15,8 +15,15 @@ const AGE_MAX: Duration = Duration::from_secs(1);
 pub(in crate::proto) struct KeptPolls(VecDeque<(NodeId, AskHeld, Time)>);
 
 impl KeptPolls {
-    pub(in crate::proto) fn on_poll(&mut self, cx: &mut Context, store: &Store, from: &NodeId, ask: AskHeld) {
-        self.0.retain(|(asker, kept, _)| kept.ticket != ask.ticket || asker != from);
+    pub(in crate::proto) fn on_poll(
+        &mut self,
+        cx: &mut Context,
+        store: &Store,
+        from: &NodeId,
+        ask: AskHeld,
+    ) {
+        self.0
+            .retain(|(asker, kept, _)| kept.ticket != ask.ticket || asker != from);
         let answer = Held { ticket: ask.ticket };
         if holds(store, &ask) {
             cx.send_part(from, kind::HELD, &answer);
@@ -33,7 +40,10 @@ impl KeptPolls {
     pub(in crate::proto) fn answer(&mut self, cx: &mut Context, store: &Store, source: &NodeId) {
         for (asker, ask, since) in std::mem::take(&mut self.0) {
             // A later process of the asker uses the same tickets for other records.
-            let is_same_process = cx.members.get(&asker).is_some_and(|member| member.since <= since);
+            let is_same_process = cx
+                .members
+                .get(&asker)
+                .is_some_and(|member| member.since <= since);
             if cx.now.time.since(since) > AGE_MAX || !is_same_process {
                 continue;
             }
@@ -47,5 +57,7 @@ impl KeptPolls {
 }
 
 fn holds(store: &Store, ask: &AskHeld) -> bool {
-    store.kept_type(&ask.state_type).is_some_and(|of| store.holds(&of, &ask.source, ask.epoch, ask.seq))
+    store
+        .kept_type(&ask.state_type)
+        .is_some_and(|of| store.holds(&of, &ask.source, ask.epoch, ask.seq))
 }

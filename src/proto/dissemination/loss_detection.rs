@@ -24,7 +24,9 @@ impl Protocol {
     /// Handles the timer of a hand-off: it waits longer, or goes to another relay.
     pub(in crate::proto) fn review_handoff(&mut self, number: u64, paths: PathReports<'_>) {
         let now = self.cx.now.time;
-        let Some(mut handoff) = self.spreader.take_handoff(number) else { return };
+        let Some(mut handoff) = self.spreader.take_handoff(number) else {
+            return;
+        };
         let late = now.since(handoff.due);
         let busy = self.swim.timeouts.before_retry(&self.cx).busy;
         if (late > handoff.wait / 2 || busy > handoff.wait) && !handoff.excused {
@@ -47,7 +49,12 @@ impl Protocol {
     }
 
     /// Returns the time of the next review, or `None` if the hand-off has timed out.
-    fn extend_wait(&mut self, number: u64, handoff: &mut Handoff, path: Option<PathReport>) -> Option<Time> {
+    fn extend_wait(
+        &mut self,
+        number: u64,
+        handoff: &mut Handoff,
+        path: Option<PathReport>,
+    ) -> Option<Time> {
         let now = self.cx.now.time;
         if !self.cx.members.is_linked(&handoff.to) {
             return None;
@@ -110,7 +117,12 @@ fn stream_deadline(
     if spreader.backlogged >= BACKLOG_MAX {
         return None;
     }
-    let heard = cx.members.get(&handoff.to)?.heard.unwrap_or(stream.moved).max(stream.moved);
+    let heard = cx
+        .members
+        .get(&handoff.to)?
+        .heard
+        .unwrap_or(stream.moved)
+        .max(stream.moved);
     let delivered = path.map_or(stream.moved, |path| cx.now.time - path.since_delivery);
     let mut stalls = delivered.max(stream.moved) + wait;
     if !is_cheap_to_replace(cx, handoff) {
@@ -118,8 +130,10 @@ fn stream_deadline(
     }
     let hangs = heard + wait + STANDSTILL_MAX;
     // The delivered packets may be another stream's.
-    let trickles =
-        stream.moved + wait + STANDSTILL_MAX + time_of(stream.backlog().min(VALUE_LEN_MAX), LEAST_RATE);
+    let trickles = stream.moved
+        + wait
+        + STANDSTILL_MAX
+        + time_of(stream.backlog().min(VALUE_LEN_MAX), LEAST_RATE);
     Some(stalls.min(hangs).min(trickles))
 }
 
@@ -128,5 +142,7 @@ fn is_cheap_to_replace(cx: &mut Context, handoff: &Handoff) -> bool {
     if handoff.batch.payload.len() > LARGE || cx.members.is_far(&handoff.to) {
         return false;
     }
-    members::within(cx.members.ring(), &handoff.span).iter().any(|at| at.node_id != handoff.to)
+    members::within(cx.members.ring(), &handoff.span)
+        .iter()
+        .any(|at| at.node_id != handoff.to)
 }

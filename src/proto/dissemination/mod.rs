@@ -32,7 +32,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use self::helpers::{HelpRequests, is_handing_back};
-use self::{batching::Batcher, forwarded_polls::ForwardedPolls, relaying::SeenBatches, retries::Retries};
+use self::{
+    batching::Batcher, forwarded_polls::ForwardedPolls, relaying::SeenBatches, retries::Retries,
+};
 use self::{
     in_transit::InTransit,
     second_copies::SecondCopies,
@@ -73,7 +75,9 @@ struct Batch {
 impl Batch {
     /// Whether it is one datagram of ordinary records. An urgent batch needs ranges that have two relays.
     fn is_light(&self) -> bool {
-        !self.urgent && self.payload.len() <= BATCH_LEN && self.payload.first() == Some(&kind::RECORDS)
+        !self.urgent
+            && self.payload.len() <= BATCH_LEN
+            && self.payload.first() == Some(&kind::RECORDS)
     }
 
     fn needs_stream(&self) -> bool {
@@ -137,14 +141,23 @@ impl Spreader {
     /// Acknowledges the hand-offs of the message that has just been handled.
     pub(super) fn acknowledge(&mut self, cx: &mut Context, to: &NodeId) {
         if !self.taken.is_empty() {
-            cx.send_part(to, kind::TOOK, &Took { handoffs: std::mem::take(&mut self.taken) });
+            cx.send_part(
+                to,
+                kind::TOOK,
+                &Took {
+                    handoffs: std::mem::take(&mut self.taken),
+                },
+            );
         }
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
         debug_assert_eq!(
             self.backlogged,
-            self.handoffs.values().filter(|handoff| handoff.is_backlog).count()
+            self.handoffs
+                .values()
+                .filter(|handoff| handoff.is_backlog)
+                .count()
         );
         self.polls.sweep(now);
         self.retries.sweep(now);
@@ -218,8 +231,15 @@ impl Protocol {
             &to,
             batch.payload.len(),
         );
-        let stream_end =
-            send_handoff(&mut self.spreader, &self.swim, &mut self.cx, number, batch, &to, &span);
+        let stream_end = send_handoff(
+            &mut self.spreader,
+            &self.swim,
+            &mut self.cx,
+            number,
+            batch,
+            &to,
+            &span,
+        );
         let sent = self.cx.now.time;
         let mut due = sent + wait;
         if batch.payload.len() >= LONG && self.cx.members.is_far(&to) {
@@ -265,7 +285,11 @@ fn send_handoff(
         span: span.clone(),
     });
     let is_old = cx.members.get(to).is_some_and(|member| !member.speaks_v2());
-    let payload = if is_old { &version_1::without_unknown_fields(&batch.payload) } else { &batch.payload };
+    let payload = if is_old {
+        &version_1::without_unknown_fields(&batch.payload)
+    } else {
+        &batch.payload
+    };
     if swim.indirect.has_paths()
         && is_handing_back(&cx.members, to, span)
         && swim.indirect.has_paths_into_own_zone(&cx.members)

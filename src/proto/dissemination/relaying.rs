@@ -50,8 +50,21 @@ impl Spreader {
     /// relaying that would get it blamed.
     pub(super) fn remember_own(&mut self, cx: &Context, batch: &Batch) {
         if self.help_requests.is_any_recent(cx.now) {
-            let key = (batch.origin.clone(), batch.epoch, batch.number, cx.members.hash_of(&batch.payload));
-            self.remember(key, Span { zone: None, lo: 1, hi: 0 }, cx.now);
+            let key = (
+                batch.origin.clone(),
+                batch.epoch,
+                batch.number,
+                cx.members.hash_of(&batch.payload),
+            );
+            self.remember(
+                key,
+                Span {
+                    zone: None,
+                    lo: 1,
+                    hi: 0,
+                },
+                cx.now,
+            );
         }
     }
 
@@ -70,7 +83,8 @@ impl Spreader {
 fn is_served(span: &Span, before: &[Span]) -> bool {
     // A part of an earlier range may return on a detour, so the first few are served again.
     // Later ones come from retries upstream, and would multiply the copies in an overloaded overlay.
-    let covers = |other: &Span| other.zone == span.zone && other.lo <= span.lo && span.hi <= other.hi;
+    let covers =
+        |other: &Span| other.zone == span.zone && other.lo <= span.lo && span.hi <= other.hi;
     is_repeated(span, before) || before.len() >= SPANS_RETRIED && before.iter().any(covers)
 }
 
@@ -81,25 +95,47 @@ fn is_repeated(span: &Span, before: &[Span]) -> bool {
 
 impl Protocol {
     /// Handles a hand-off: serves the range, applies the batch, and queues the ack.
-    pub(in crate::proto) fn on_spread(&mut self, from: &NodeId, body: &Bytes) -> Result<(), Malformed> {
+    pub(in crate::proto) fn on_spread(
+        &mut self,
+        from: &NodeId,
+        body: &Bytes,
+    ) -> Result<(), Malformed> {
         let (head, payload) = codec::head_and_rest(body)?;
         let head: SpreadHead = codec::decode(&head)?;
         let mut parts = inbox::spread_parts(&payload)?;
-        let is_foreign = |part: &Part| matches!(part, Part::Records(batch) if batch.source != *from);
+        let is_foreign =
+            |part: &Part| matches!(part, Part::Records(batch) if batch.source != *from);
         if head.origin == *from && parts.iter().any(is_foreign) {
             // A node originates only its own records.
-            self.cx.io.on_violation(from, "a record of another node in a batch of its own");
+            self.cx
+                .io
+                .on_violation(from, "a record of another node in a batch of its own");
             return Ok(());
         }
         if self.spreader.handoffs.len() > HANDOFFS_MAX {
             self.cx.io.counters.handoffs_refused += 1;
             return Ok(()); // without an ack, another relay gets the range
         }
-        let key = (head.origin.clone(), head.epoch, head.number, self.cx.members.hash_of(&payload));
-        let spans = self.spreader.seen.spans.get(&key).map_or(&[][..], Vec::as_slice);
+        let key = (
+            head.origin.clone(),
+            head.epoch,
+            head.number,
+            self.cx.members.hash_of(&payload),
+        );
+        let spans = self
+            .spreader
+            .seen
+            .spans
+            .get(&key)
+            .map_or(&[][..], Vec::as_slice);
         let known = !spans.is_empty();
         let repetitions = if self.cx.is_meshed() { 0 } else { spans.len() };
-        let is_needless = if known && self.spreader.help_requests.is_handed_back(&self.cx, from, &head.span) {
+        let is_needless = if known
+            && self
+                .spreader
+                .help_requests
+                .is_handed_back(&self.cx, from, &head.span)
+        {
             is_repeated(&head.span, spans)
         } else {
             is_served(&head.span, spans) || head.origin == self.me

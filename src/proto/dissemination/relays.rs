@@ -32,14 +32,23 @@ struct Routing<'a> {
 
 impl Protocol {
     /// Splits `span` among relays; without a span, the whole ring, zone by zone.
-    pub(super) fn delegate(&mut self, batch: &Arc<Batch>, span: Option<&Span>, from: Option<&NodeId>) {
+    pub(super) fn delegate(
+        &mut self,
+        batch: &Arc<Batch>,
+        span: Option<&Span>,
+        from: Option<&NodeId>,
+    ) {
         let ring = self.cx.members.take_ring();
         let is_meshed = self.cx.is_meshed();
         if span.is_none() {
             self.spreader.remember_own(&self.cx, batch);
         }
         let has_second_copies = self.spreader.second_copies.grant(batch, self.cx.now.time);
-        let fanout = if batch.is_light() && self.spreader.handoffs.is_empty() { FAN_WIDE } else { FAN };
+        let fanout = if batch.is_light() && self.spreader.handoffs.is_empty() {
+            FAN_WIDE
+        } else {
+            FAN
+        };
         let mut routing = Routing {
             batch,
             spreader: &self.spreader,
@@ -63,7 +72,11 @@ impl Protocol {
                 if self.swim.lost.contains(&zone[0].zone) {
                     continue; // push-pull catches the zone up when it returns
                 }
-                let whole = Span { zone: zone[0].zone.clone(), lo: 0, hi: u64::MAX };
+                let whole = Span {
+                    zone: zone[0].zone.clone(),
+                    lo: 0,
+                    hi: u64::MAX,
+                };
                 if whole.zone == my_zone {
                     routing.split(&mut self.cx, zone, &whole, from);
                 } else {
@@ -73,25 +86,43 @@ impl Protocol {
                 }
             }
         }
-        let Routing { mut routes, repeated, .. } = routing;
+        let Routing {
+            mut routes,
+            repeated,
+            ..
+        } = routing;
         for route in repeated {
-            self.spreader.second_copies.waiting.push((Arc::clone(batch), route));
-            self.cx.io.timers.set_by(Timer::Flush, self.cx.now.time + BATCH_TIME);
+            self.spreader
+                .second_copies
+                .waiting
+                .push((Arc::clone(batch), route));
+            self.cx
+                .io
+                .timers
+                .set_by(Timer::Flush, self.cx.now.time + BATCH_TIME);
         }
         if self.swim.indirect.has_paths() {
-            let helpers_into =
-                |span: &Span| self.swim.indirect.helpers_into(&self.cx, members::within(&ring, span));
+            let helpers_into = |span: &Span| {
+                self.swim
+                    .indirect
+                    .helpers_into(&self.cx, members::within(&ring, span))
+            };
             let detours = route_through_helpers(&self.cx.members, batch, &mut routes, helpers_into);
             self.cx.io.counters.detours += detours;
         }
         let may_detour = span.is_none_or(|span| self.cx.members.me().is_within(span));
-        let except: Vec<_> = [Some(&batch.origin), from].into_iter().flatten().cloned().collect();
+        let except: Vec<_> = [Some(&batch.origin), from]
+            .into_iter()
+            .flatten()
+            .cloned()
+            .collect();
         for Route { to, span, .. } in routes.iter_mut().filter(|route| !route.leaf) {
             avoid_dial(&mut self.cx, &ring, span, &except, to, may_detour);
         }
         // Members that still await their first dial catch up by push-pull. But in a small cluster, a few handshakes
         // cost less than a write that stays at its writer for a second. A node that leaves has no later chance.
-        let dials_now = batch.has_local_writes && ring.len() <= FAN || self.cx.members.me().body.left;
+        let dials_now =
+            batch.has_local_writes && ring.len() <= FAN || self.cx.members.me().body.left;
         self.cx.members.put_ring(ring);
         if !dials_now && is_meshed {
             routes.retain(|route| !self.swim.is_awaited(&self.cx, &self.sync_state, &route.to));
@@ -104,7 +135,11 @@ impl Protocol {
 
 impl Routing<'_> {
     fn add(&mut self, to: NodeId, span: Span) {
-        self.routes.push(Route { to, span, leaf: false });
+        self.routes.push(Route {
+            to,
+            span,
+            leaf: false,
+        });
     }
 
     /// Cuts a range of one zone into about `fanout` ranges, and finds a relay for each.
@@ -133,12 +168,21 @@ impl Routing<'_> {
                 lo = lo.max(hole.saturating_add(1));
             }
             let hole = holes.iter().find(|hole| **hole > first).copied();
-            let stretch = &nodes[at..nodes.partition_point(|node| hole.is_none_or(|hole| node.hash < hole))];
+            let stretch =
+                &nodes[at..nodes.partition_point(|node| hole.is_none_or(|hole| node.hash < hole))];
             let end = at + self.first_range_len(&cx.members, stretch, size);
             // Extend to the next range, to cover members that this node does not know.
-            let next = nodes.get(end).map_or(span.hi, |next| next.hash.saturating_sub(1).min(span.hi));
-            let hi = hole.map_or(next, |hole| next.min(hole - 1)).max(nodes[end - 1].hash);
-            let range = Span { zone: span.zone.clone(), lo, hi };
+            let next = nodes
+                .get(end)
+                .map_or(span.hi, |next| next.hash.saturating_sub(1).min(span.hi));
+            let hi = hole
+                .map_or(next, |hole| next.min(hole - 1))
+                .max(nodes[end - 1].hash);
+            let range = Span {
+                zone: span.zone.clone(),
+                lo,
+                hi,
+            };
             self.assign(cx, &nodes[at..end], range);
             lo = hi.saturating_add(1);
             at = end;
@@ -152,7 +196,9 @@ impl Routing<'_> {
             return size.min(stretch.len());
         }
         let mut relays = (0..stretch.len()).filter(|at| members.can_relay(&stretch[*at].node_id));
-        let Some(mut last) = relays.next() else { return stretch.len() };
+        let Some(mut last) = relays.next() else {
+            return stretch.len();
+        };
         for next in relays {
             if next >= size {
                 return last.midpoint(next) + 1;
@@ -177,15 +223,29 @@ impl Routing<'_> {
             Some(relay) => self.add(relay, span),
             None => {
                 for node in nodes {
-                    let span = Span { zone: span.zone.clone(), lo: node.hash, hi: node.hash };
-                    self.routes.push(Route { to: node.node_id.clone(), span, leaf: true });
+                    let span = Span {
+                        zone: span.zone.clone(),
+                        lo: node.hash,
+                        hi: node.hash,
+                    };
+                    self.routes.push(Route {
+                        to: node.node_id.clone(),
+                        span,
+                        leaf: true,
+                    });
                 }
             }
         }
     }
 
     /// Uses the quicker of two relays, so that a slow node relays little. The other gets any second copy.
-    fn assign_among(&mut self, members: &Members, mut relay: NodeId, mut other: Option<NodeId>, span: Span) {
+    fn assign_among(
+        &mut self,
+        members: &Members,
+        mut relay: NodeId,
+        mut other: Option<NodeId>,
+        span: Span,
+    ) {
         let streams = &self.spreader.streams;
         if let Some(other) = &mut other
             && streams.delay(members, other) < streams.delay(members, &relay)
@@ -194,11 +254,18 @@ impl Routing<'_> {
         }
         let crosses_twice = self.has_second_copies
             && span.zone != *members.my_zone()
-            && [&relay].into_iter().chain(&other).any(|it| self.spreader.has_room_for_copy(it));
+            && [&relay]
+                .into_iter()
+                .chain(&other)
+                .any(|it| self.spreader.has_room_for_copy(it));
         match other {
             Some(other) if self.batch.urgent || crosses_twice => self.add(other, span.clone()),
             None if crosses_twice && members.can_relay(&relay) => {
-                self.repeated.push(Route { to: relay.clone(), span: span.clone(), leaf: false });
+                self.repeated.push(Route {
+                    to: relay.clone(),
+                    span: span.clone(),
+                    leaf: false,
+                });
             }
             _ => {}
         }
@@ -218,20 +285,30 @@ impl Routing<'_> {
             let last = part[part.len() - 1];
             let next = nodes.iter().find(|node| node.hash > last.hash);
             let hi = next.map_or(span.hi, |next| next.hash - 1);
-            self.add(part[0].node_id.clone(), Span { zone: span.zone.clone(), lo, hi });
+            self.add(
+                part[0].node_id.clone(),
+                Span {
+                    zone: span.zone.clone(),
+                    lo,
+                    hi,
+                },
+            );
             lo = hi.saturating_add(1);
         }
     }
 }
 
 /// Chooses a random alive member, preferring connected ones.
-pub(super) fn choose_relay(cx: &mut Context, nodes: &[&RingPlace], except: &[NodeId]) -> Option<NodeId> {
+pub(super) fn choose_relay(
+    cx: &mut Context,
+    nodes: &[&RingPlace],
+    except: &[NodeId],
+) -> Option<NodeId> {
     let fits = |place: &RingPlace, linked: bool| {
         !except.contains(&place.node_id)
-            && cx
-                .members
-                .get(&place.node_id)
-                .is_some_and(|member| member.status == NodeStatus::Alive && member.is_direct() == linked)
+            && cx.members.get(&place.node_id).is_some_and(|member| {
+                member.status == NodeStatus::Alive && member.is_direct() == linked
+            })
     };
     // A few draws usually suffice and avoid a full scan.
     for _ in 0..nodes.len().min(DRAWS) {
@@ -256,18 +333,36 @@ fn approach(cx: &mut Context, ring: &[RingPlace], span: &Span, except: &[NodeId]
     if span.zone != me.body.zone {
         return;
     }
-    let distance = |hash: u64| span.lo.saturating_sub(hash).max(hash.saturating_sub(span.hi));
+    let distance = |hash: u64| {
+        span.lo
+            .saturating_sub(hash)
+            .max(hash.saturating_sub(span.hi))
+    };
     let mine = distance(me.place);
-    let around =
-        Span { zone: span.zone.clone(), lo: span.lo.saturating_sub(mine), hi: span.hi.saturating_add(mine) };
-    let untried = |span| members::within(ring, span).iter().filter(|at| !except.contains(&at.node_id));
-    let nearer = untried(&around).filter(|at| distance(at.hash) < mine && cx.members.can_relay(&at.node_id));
-    let is_alive =
-        |at: &&RingPlace| cx.members.get(&at.node_id).is_some_and(|m| m.status == NodeStatus::Alive);
+    let around = Span {
+        zone: span.zone.clone(),
+        lo: span.lo.saturating_sub(mine),
+        hi: span.hi.saturating_add(mine),
+    };
+    let untried = |span| {
+        members::within(ring, span)
+            .iter()
+            .filter(|at| !except.contains(&at.node_id))
+    };
+    let nearer =
+        untried(&around).filter(|at| distance(at.hash) < mine && cx.members.can_relay(&at.node_id));
+    let is_alive = |at: &&RingPlace| {
+        cx.members
+            .get(&at.node_id)
+            .is_some_and(|m| m.status == NodeStatus::Alive)
+    };
     if let Some(nearest) = nearer.min_by_key(|at| distance(at.hash)) {
         *to = nearest.node_id.clone();
         cx.io.counters.detours += 1;
-    } else if let Some(first) = untried(span).filter(is_alive).min_by_key(|at| at.hash.abs_diff(me.place)) {
+    } else if let Some(first) = untried(span)
+        .filter(is_alive)
+        .min_by_key(|at| at.hash.abs_diff(me.place))
+    {
         *to = first.node_id.clone();
     }
 }
@@ -282,7 +377,10 @@ fn relays_outside<'a>(
     let part = members::part_within(ring, span);
     let outside = ring[..part.start].iter().chain(&ring[part.end..]);
     let untried = outside.filter(|at| at.zone == span.zone && !except.contains(&at.node_id));
-    untried.filter_map(|at| members.get(&at.node_id)).filter(|member| member.can_relay()).collect()
+    untried
+        .filter_map(|at| members.get(&at.node_id))
+        .filter(|member| member.can_relay())
+        .collect()
 }
 
 /// Replaces an unconnected relay with a connected member outside the range, since a lost handshake costs a second.
@@ -302,7 +400,12 @@ pub(super) fn avoid_dial(
         return;
     }
     // Only a node inside its own range may detour, which prevents loops.
-    if may_detour && let Some(member) = cx.io.rng.choice(relays_outside(&cx.members, ring, span, except)) {
+    if may_detour
+        && let Some(member) = cx
+            .io
+            .rng
+            .choice(relays_outside(&cx.members, ring, span, except))
+    {
         cx.io.counters.detours += 1;
         *to = member.body.node_id.clone();
     }

@@ -37,7 +37,10 @@ pub(super) struct Retries {
 
 impl Default for Retries {
     fn default() -> Self {
-        Self { budget: REPEATS_SAVED * 1_000, late: SmallMap::new() }
+        Self {
+            budget: REPEATS_SAVED * 1_000,
+            late: SmallMap::new(),
+        }
     }
 }
 
@@ -48,18 +51,24 @@ impl Retries {
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
-        self.late.retain(|_, (sent, _)| now.since(*sent) < LATE_KEPT);
+        self.late
+            .retain(|_, (sent, _)| now.since(*sent) < LATE_KEPT);
     }
 
     /// Takes a retry from the budget, and returns whether there was one.
     fn spend(&mut self) -> bool {
-        let Some(left) = self.budget.checked_sub(1_000) else { return false };
+        let Some(left) = self.budget.checked_sub(1_000) else {
+            return false;
+        };
         self.budget = left;
         true
     }
 
     pub(super) fn note_timeout(&mut self, number: u64, handoff: &Handoff) {
-        self.late.insert((number, handoff.to.clone()), (handoff.sent, handoff.stream_end.is_some()));
+        self.late.insert(
+            (number, handoff.to.clone()),
+            (handoff.sent, handoff.stream_end.is_some()),
+        );
         if self.late.len() > LATE_MAX {
             self.late.pop_first(); // the oldest has the lowest number
         }
@@ -90,15 +99,22 @@ impl Spreader {
 
     /// Since when timed-out batches may have been waiting in the stream to a peer, as in an outage.
     pub(in crate::proto) fn backlog_since(&self, peer: &NodeId) -> Option<Time> {
-        let streamed =
-            self.retries.late.iter().filter(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer);
+        let streamed = self
+            .retries
+            .late
+            .iter()
+            .filter(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer);
         streamed.map(|(_, (sent, _))| *sent).min()
     }
 
     /// Times out the hand-offs to a disconnected peer at once, or a restarted relay would delay its range.
     pub(in crate::proto) fn hurry_handoffs_to(&mut self, cx: &mut Context, peer: &NodeId) {
         self.streams.clear(peer);
-        for (number, _) in self.handoffs.iter().filter(|(_, handoff)| handoff.to == *peer) {
+        for (number, _) in self
+            .handoffs
+            .iter()
+            .filter(|(_, handoff)| handoff.to == *peer)
+        {
             cx.io.timers.set(Timer::Handoff(*number), cx.now.time);
         }
     }
@@ -141,9 +157,16 @@ impl Handoff {
 
     /// Cycles through relays already tried: the last may be dead, while the first only lost a packet.
     fn tried_longest_ago(&self, members: &Members) -> Option<NodeId> {
-        let is_alive =
-            |id: &&NodeId| members.get(id).is_some_and(|member| member.status == NodeStatus::Alive);
-        self.tried.iter().filter(is_alive).min_by_key(|id| self.last_attempt_at(id)).cloned()
+        let is_alive = |id: &&NodeId| {
+            members
+                .get(id)
+                .is_some_and(|member| member.status == NodeStatus::Alive)
+        };
+        self.tried
+            .iter()
+            .filter(is_alive)
+            .min_by_key(|id| self.last_attempt_at(id))
+            .cloned()
     }
 }
 
@@ -156,7 +179,11 @@ impl Protocol {
         let now = self.cx.now.time;
         let ping_timeout = self.cx.config.ping_timeout;
         for number in &took.handoffs {
-            if let Some(took) = self.spreader.retries.on_late_ack(from, *number, ping_timeout, now) {
+            if let Some(took) = self
+                .spreader
+                .retries
+                .on_late_ack(from, *number, ping_timeout, now)
+            {
                 self.swim.timeouts.note_ack(&mut self.cx, from, took);
             }
             if let Some(handoff) = self.spreader.end_handoff(&mut self.cx.io, from, *number)
@@ -184,11 +211,16 @@ impl Protocol {
         self.cx.io.counters.handoffs_lost += 1;
         self.check_port(&silent, PortCue::MissedHandoff);
         match self.spreader.time_out(number, &mut handoff) {
-            Ok(()) if self.cx.members.is_linked(&silent) => self.retry(number, handoff, "the ack is overdue"),
+            Ok(()) if self.cx.members.is_linked(&silent) => {
+                self.retry(number, handoff, "the ack is overdue")
+            }
             Ok(()) => self.retry(number, handoff, "the relay is not connected"),
             Err(why) => {
                 self.cx.io.counters.handoffs_given_up += 1;
-                self.cx.io.explain(CoreDecision::HandoffGivenUp { relay: silent.clone(), why });
+                self.cx.io.explain(CoreDecision::HandoffGivenUp {
+                    relay: silent.clone(),
+                    why,
+                });
                 self.spreader.streams.release(&handoff);
             }
         }
@@ -197,18 +229,26 @@ impl Protocol {
 
     /// Sends a copy of a hand-off to the next relay if that can help, and waits again.
     fn retry(&mut self, number: u64, mut handoff: Handoff, why: &'static str) {
-        let next =
-            if handoff.leaf { handoff.to.clone() } else { next_relay(&self.swim, &mut self.cx, &handoff) };
+        let next = if handoff.leaf {
+            handoff.to.clone()
+        } else {
+            next_relay(&self.swim, &mut self.cx, &handoff)
+        };
         if !self.cx.members.is_live(&next) {
             self.spreader.streams.release(&handoff);
             let why = "the relay is gone, and its range has no other member";
-            self.cx.io.explain(CoreDecision::HandoffGivenUp { relay: handoff.to, why });
+            self.cx.io.explain(CoreDecision::HandoffGivenUp {
+                relay: handoff.to,
+                why,
+            });
             return;
         }
         if is_copy_useful(&mut self.spreader, &self.cx, &handoff, &next) {
             self.spreader.streams.release(&handoff);
             let relay = std::mem::replace(&mut handoff.to, next.clone());
-            self.cx.io.explain(CoreDecision::HandoffRepeated { relay, next, why });
+            self.cx
+                .io
+                .explain(CoreDecision::HandoffRepeated { relay, next, why });
             handoff.stream_end = send_handoff(
                 &mut self.spreader,
                 &self.swim,
@@ -222,7 +262,8 @@ impl Protocol {
             self.probe_silent(&next);
         }
         let retry = self.swim.timeouts.before_retry(&self.cx);
-        handoff.wait = retry.until_review(&self.cx.members, &handoff.to, handoff.batch.payload.len());
+        handoff.wait =
+            retry.until_review(&self.cx.members, &handoff.to, handoff.batch.payload.len());
         handoff.sent = self.cx.now.time;
         handoff.due = handoff.sent + handoff.wait;
         self.spreader.await_ack(&mut self.cx.io, number, handoff);
@@ -231,8 +272,10 @@ impl Protocol {
     /// Probes a silent relay ahead of its turn, which finds a path that a NAT has dropped or that works only one way.
     pub(super) fn probe_silent(&mut self, id: &NodeId) {
         let cx = &self.cx;
-        let heard =
-            cx.members.get(id).is_some_and(|m| m.is_heard_within(cx.config.ping_interval, cx.now.time));
+        let heard = cx
+            .members
+            .get(id)
+            .is_some_and(|m| m.is_heard_within(cx.config.ping_interval, cx.now.time));
         if !heard {
             self.probe_now(id);
         }
@@ -242,8 +285,12 @@ impl Protocol {
 /// Whether a copy may arrive before the batch that is still in a stream. One for the same relay would queue behind it.
 /// If a far relay's neighbours are silent too, their link is cut, and would carry every copy when it returns.
 fn is_copy_useful(spreader: &mut Spreader, cx: &Context, handoff: &Handoff, next: &NodeId) -> bool {
-    let Some(stream) = spreader.streams.holding(handoff) else { return true };
-    let Some(member) = cx.members.get(next) else { return false };
+    let Some(stream) = spreader.streams.holding(handoff) else {
+        return true;
+    };
+    let Some(member) = cx.members.get(next) else {
+        return false;
+    };
     let is_long = stream.backlog() >= LONG;
     if handoff.tried.contains(next) {
         return !member.linked || !is_long && member.heard > Some(handoff.sent); // it may have refused the batch
@@ -264,7 +311,14 @@ fn next_relay(swim: &Swim, cx: &mut Context, handoff: &Handoff) -> NodeId {
     if let Some(helper) = handoff.next_helper(&cx.members, &next, helpers_into) {
         next = helper;
     }
-    avoid_dial(cx, &ring, &handoff.span, &except, &mut next, handoff.may_detour);
+    avoid_dial(
+        cx,
+        &ring,
+        &handoff.span,
+        &except,
+        &mut next,
+        handoff.may_detour,
+    );
     cx.members.put_ring(ring);
     next
 }

@@ -50,12 +50,16 @@ impl RelayStreams {
     /// The stream in which a hand-off still waits, as far as this node knows.
     pub(super) fn holding(&mut self, handoff: &Handoff) -> Option<&mut RelayStream> {
         let end = handoff.stream_end?;
-        self.0.get_mut(&handoff.to).filter(|stream| stream.passed < end && end <= stream.sent)
+        self.0
+            .get_mut(&handoff.to)
+            .filter(|stream| stream.passed < end && end <= stream.sent)
     }
 
     /// Notes a ping to a hand-off's relay, unless there was one or an ack within `quiet`. Returns whether it did.
     pub(super) fn take_ping(&mut self, handoff: &Handoff, quiet: Duration, now: Time) -> bool {
-        let Some(stream) = self.holding(handoff) else { return false };
+        let Some(stream) = self.holding(handoff) else {
+            return false;
+        };
         let is_due = now.since(stream.pinged.max(stream.moved)) >= quiet;
         if is_due {
             stream.pinged = now;
@@ -105,7 +109,10 @@ impl RelayStreams {
     /// The relay of a range with the shortest `delay`.
     pub(super) fn quickest(&self, members: &mut Members, span: &Span) -> Option<NodeId> {
         let ring = members.take_ring();
-        let relays = within(&ring, span).iter().map(|at| &at.node_id).filter(|id| members.can_relay(id));
+        let relays = within(&ring, span)
+            .iter()
+            .map(|at| &at.node_id)
+            .filter(|id| members.can_relay(id));
         let quickest = relays.min_by_key(|id| self.delay(members, id)).cloned();
         members.put_ring(ring);
         quickest
@@ -113,7 +120,10 @@ impl RelayStreams {
 
     /// Estimates how long a relay would take to acknowledge a batch, by its round trip and its backlog.
     pub(super) fn delay(&self, members: &Members, relay: &NodeId) -> Duration {
-        let rtt = members.get(relay).and_then(Member::rtt).map_or(Duration::ZERO, |rtt| rtt.smooth);
+        let rtt = members
+            .get(relay)
+            .and_then(Member::rtt)
+            .map_or(Duration::ZERO, |rtt| rtt.smooth);
         rtt + Duration::from_micros(self.backlog(relay) as u64) // at 8 Mbit/s
     }
 }

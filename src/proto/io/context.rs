@@ -23,12 +23,18 @@ pub(in crate::proto) struct Context {
 impl Context {
     pub(in crate::proto) fn send(&mut self, to: &NodeId, packet: Packet) {
         let bytes = self.seal(to, packet);
-        self.io.outputs.push_back(Output::Send { to: to.clone(), bytes });
+        self.io.outputs.push_back(Output::Send {
+            to: to.clone(),
+            bytes,
+        });
     }
 
     pub(in crate::proto) fn send_on_stream(&mut self, to: &NodeId, packet: Packet) {
         let bytes = self.seal(to, packet);
-        self.io.outputs.push_back(Output::SendOnStream { to: to.clone(), bytes });
+        self.io.outputs.push_back(Output::SendOnStream {
+            to: to.clone(),
+            bytes,
+        });
     }
 
     /// Finishes a packet for its receiver, and counts it as sent.
@@ -55,21 +61,34 @@ impl Context {
     pub(in crate::proto) fn version_with(&self, peer: &NodeId) -> u8 {
         let (oldest, newest) = self.io.versions;
         let linked = self.members.get(peer).filter(|member| member.linked);
-        u8::try_from(linked.map_or(oldest, |member| member.speaks.clamp(oldest, newest))).unwrap_or(u8::MAX)
+        u8::try_from(linked.map_or(oldest, |member| member.speaks.clamp(oldest, newest)))
+            .unwrap_or(u8::MAX)
     }
 
     /// Asks for the next gossip tick. Ticks without work are skipped, so that an idle node sleeps. The others keep their
     /// phase, or all nodes would tick together after an update.
     pub(in crate::proto) fn plan_gossip(&mut self) {
         let interval = self.config.gossip_interval;
-        let passed = self.now.time.since(self.io.gossiped).as_micros() % interval.as_micros().max(1);
-        let rest = interval.saturating_sub(Duration::from_micros(passed.try_into().unwrap_or(u64::MAX)));
+        let passed =
+            self.now.time.since(self.io.gossiped).as_micros() % interval.as_micros().max(1);
+        let rest =
+            interval.saturating_sub(Duration::from_micros(passed.try_into().unwrap_or(u64::MAX)));
         if self.io.timers.at(&Timer::Gossip).is_none() {
             self.io.timers.set(Timer::Gossip, self.now.time + rest);
         }
     }
 
-    pub(in crate::proto) fn event_data(&mut self, kind: EventKind, id: Option<NodeId>, data: EventData) {
-        self.io.outputs.push_back(Output::Event(ClusterEvent::new(kind, id, self.now.wall(), data)));
+    pub(in crate::proto) fn event_data(
+        &mut self,
+        kind: EventKind,
+        id: Option<NodeId>,
+        data: EventData,
+    ) {
+        self.io.outputs.push_back(Output::Event(ClusterEvent::new(
+            kind,
+            id,
+            self.now.wall(),
+            data,
+        )));
     }
 }

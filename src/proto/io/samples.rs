@@ -15,15 +15,28 @@ pub(crate) enum Sample {
     /// From the write of a batch's newest record, by the writer's clock, to its acceptance here.
     Spread(Duration),
     /// A push-pull exchange, completed.
-    Exchange { took: Duration, sent: usize, received: usize },
+    Exchange {
+        took: Duration,
+        sent: usize,
+        received: usize,
+    },
 }
 
 impl Sample {
     /// The propagation delay of a batch; `None` if it is empty.
-    pub(in crate::proto) fn spread_of<K, B>(batch: &RecordBatch<WireRecord<K, B>>, now: Now) -> Option<Self> {
-        let newest = batch.records.iter().map(|record| record.timestamp_ms).max()?;
+    pub(in crate::proto) fn spread_of<K, B>(
+        batch: &RecordBatch<WireRecord<K, B>>,
+        now: Now,
+    ) -> Option<Self> {
+        let newest = batch
+            .records
+            .iter()
+            .map(|record| record.timestamp_ms)
+            .max()?;
         // Clock skew can make the delay negative.
-        Some(Self::Spread(Duration::from_millis(now.wall_ms.saturating_sub(newest))))
+        Some(Self::Spread(Duration::from_millis(
+            now.wall_ms.saturating_sub(newest),
+        )))
     }
 
     /// Adds the sample to those that wait for the driver, unless there are too many.

@@ -81,11 +81,17 @@ impl Protocol {
         let now = self.cx.now;
         debug_assert_eq!(
             self.swim.dials.links(),
-            self.cx.members.others().filter(|(_, member)| member.linked).count()
+            self.cx
+                .members
+                .others()
+                .filter(|(_, member)| member.linked)
+                .count()
         );
         let reclaim = self.cx.config.dead_node_reclaim;
-        let gone =
-            self.cx.members.ids_where(|member| !member.is_live() && now.time.since(member.since) >= reclaim);
+        let gone = self
+            .cx
+            .members
+            .ids_where(|member| !member.is_live() && now.time.since(member.since) >= reclaim);
         for id in gone {
             self.remove_member(&id);
         }

@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use super::detection::{awareness::Awareness, false_alarms::FalseAlarms, overload::Overload, suspicion};
+use super::detection::{
+    awareness::Awareness, false_alarms::FalseAlarms, overload::Overload, suspicion,
+};
 use crate::NodeId;
 use crate::proto::{Context, Member, Members, ProtocolConfig};
 
@@ -32,7 +34,8 @@ pub(in crate::proto) struct Timeouts {
 impl Timeouts {
     /// Takes the time that the ack of a ping or a hand-off took.
     pub(in crate::proto) fn note_ack(&mut self, cx: &mut Context, from: &NodeId, took: Duration) {
-        self.overload.note_ack(&cx.members, from, took, cx.io.entered);
+        self.overload
+            .note_ack(&cx.members, from, took, cx.io.entered);
         cx.members.note_rtt(from, took);
     }
 }
@@ -51,7 +54,12 @@ impl Timeouts {
 
     /// The wait for a forwarded ack: twice the time via the farthest helper, which is 150 ms on a LAN. It assumes that
     /// a helper's path to the target is no longer than the one through this node.
-    pub(super) fn for_indirect_ack(&self, cx: &Context, helpers: &[NodeId], target: &NodeId) -> Duration {
+    pub(super) fn for_indirect_ack(
+        &self,
+        cx: &Context,
+        helpers: &[NodeId],
+        target: &NodeId,
+    ) -> Duration {
         let bound = |id| path_bound(cx, id);
         let to_helper = helpers.iter().map(bound).max().unwrap_or_default();
         let from_there = to_helper + bound(target);
@@ -61,8 +69,15 @@ impl Timeouts {
     /// The wait for a probe's direct ack, and the longest wait for the whole probe.
     pub(super) fn for_probe(&self, cx: &Context, target: &NodeId) -> (Duration, Duration) {
         let any = self.for_any_ack(&cx.config);
-        let direct = if cx.members.is_linked(target) { self.for_ack(cx, target) } else { any };
-        (direct, (direct + any).min(cx.config.ping_interval * self.awareness.factor()))
+        let direct = if cx.members.is_linked(target) {
+            self.for_ack(cx, target)
+        } else {
+            any
+        };
+        (
+            direct,
+            (direct + any).min(cx.config.ping_interval * self.awareness.factor()),
+        )
     }
 }
 
@@ -80,7 +95,8 @@ impl Timeouts {
 
     /// The least silence after a ping that a peer asked for. It may need a handshake, and so several round trips.
     pub(super) fn before_confirmation(&self, cx: &Context) -> Duration {
-        self.after_false_alarms(cx).max(cx.config.ping_timeout + self.overload.delay(cx.io.entered) * 2)
+        self.after_false_alarms(cx)
+            .max(cx.config.ping_timeout + self.overload.delay(cx.io.entered) * 2)
     }
 
     /// A ping timeout for each false alarm but the first, which may be one member's fault. The cap bounds what a liar
@@ -96,8 +112,15 @@ impl Timeouts {
     /// The wait before a hand-off is repeated. It grows under overload, except in a full mesh, whose trees are too shallow
     /// for retries to multiply.
     pub(in crate::proto) fn before_retry(&self, cx: &Context) -> RetryWait {
-        let busy = if cx.is_meshed() { Duration::ZERO } else { self.overload.delay(cx.io.entered) };
-        RetryWait { review_by: cx.config.gossip_interval / 2, busy }
+        let busy = if cx.is_meshed() {
+            Duration::ZERO
+        } else {
+            self.overload.delay(cx.io.entered)
+        };
+        RetryWait {
+            review_by: cx.config.gossip_interval / 2,
+            busy,
+        }
     }
 }
 
@@ -113,8 +136,14 @@ pub(in crate::proto) struct RetryWait {
 impl RetryWait {
     /// `2·srtt + 4·rttvar` of the path, plus the allowances for `len` bytes and for overload.
     pub(in crate::proto) fn of(self, members: &Members, to: &NodeId, len: usize) -> Duration {
-        let path = members.get(to).filter(|member| member.linked).and_then(Member::rtt);
-        self.after(path.map_or(RETRY_UNMEASURED, |rtt| rtt.smooth * 2 + rtt.var * 4), len)
+        let path = members
+            .get(to)
+            .filter(|member| member.linked)
+            .and_then(Member::rtt);
+        self.after(
+            path.map_or(RETRY_UNMEASURED, |rtt| rtt.smooth * 2 + rtt.var * 4),
+            len,
+        )
     }
 
     /// Adds the allowances to the time that a path needs.
@@ -125,12 +154,21 @@ impl RetryWait {
 
     /// The time until a hand-off is first reviewed. On a far path that is long before its ack is due, since the batch must
     /// not keep its place in the bulk window from nearer relays.
-    pub(in crate::proto) fn until_review(self, members: &Members, to: &NodeId, len: usize) -> Duration {
-        self.of(members, to, len).min(self.after(self.review_by, len))
+    pub(in crate::proto) fn until_review(
+        self,
+        members: &Members,
+        to: &NodeId,
+        len: usize,
+    ) -> Duration {
+        self.of(members, to, len)
+            .min(self.after(self.review_by, len))
     }
 }
 
 /// The expected upper bound of a round trip, `srtt + 4·rttvar`; the ping timeout if there is no sample.
 pub(super) fn path_bound(cx: &Context, id: &NodeId) -> Duration {
-    cx.members.get(id).and_then(Member::rtt).map_or(cx.config.ping_timeout, |rtt| rtt.bound().max(ACK_MIN))
+    cx.members
+        .get(id)
+        .and_then(Member::rtt)
+        .map_or(cx.config.ping_timeout, |rtt| rtt.bound().max(ACK_MIN))
 }

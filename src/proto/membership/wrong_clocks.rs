@@ -31,7 +31,11 @@ impl WrongClocks {
             named.insert(node.clone(), cx.now.time);
             let by = Duration::from_millis(by_ms);
             let is_ahead = wall_ms > cx.now.wall_ms;
-            cx.io.outputs.push_back(Output::ClockDiffers { node: node.clone(), by, is_ahead });
+            cx.io.outputs.push_back(Output::ClockDiffers {
+                node: node.clone(),
+                by,
+                is_ahead,
+            });
         }
     }
 }

@@ -8,7 +8,9 @@ use crate::proto::membership::links::{
     seeds::Seeds,
 };
 use crate::proto::records::forgotten;
-use crate::proto::{Context, Member, Members, Now, Output, Protocol, Time, Timer, output::OrderNews};
+use crate::proto::{
+    Context, Member, Members, Now, Output, Protocol, Time, Timer, output::OrderNews,
+};
 use crate::wire::{SyncStatus, kind};
 use crate::{EventData, EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 
@@ -58,7 +60,9 @@ impl Bootstrap {
     pub(super) fn note_refused_orders(&mut self, cx: &mut Context, peer: NodeId) -> bool {
         self.exchanged.remove(&peer);
         if self.refused.is_empty() {
-            cx.io.outputs.push_back(Output::Orders(Box::new(OrderNews::Withheld(peer.clone()))));
+            cx.io
+                .outputs
+                .push_back(Output::Orders(Box::new(OrderNews::Withheld(peer.clone()))));
         }
         self.refused.insert(peer, cx.now.time).is_none()
     }
@@ -66,8 +70,15 @@ impl Bootstrap {
     /// The peers with which another exchange would bring nothing now.
     pub(super) fn needless(&self, now: Now) -> BTreeSet<NodeId> {
         let covered = self.exchanged.iter().filter(|(_, was_synced)| **was_synced);
-        let refused = self.refused.iter().filter(|(_, at)| now.time.since(**at) < REFUSED_RETRY);
-        covered.map(|(peer, _)| peer).chain(refused.map(|(peer, _)| peer)).cloned().collect()
+        let refused = self
+            .refused
+            .iter()
+            .filter(|(_, at)| now.time.since(**at) < REFUSED_RETRY);
+        covered
+            .map(|(peer, _)| peer)
+            .chain(refused.map(|(peer, _)| peer))
+            .cloned()
+            .collect()
     }
 
     pub(super) fn has_exchanged(&self, peer: &NodeId) -> bool {
@@ -80,20 +91,36 @@ impl Bootstrap {
         if members.live() > ASKS_ALL + 1 || !self.exchanged.values().any(|was_synced| *was_synced) {
             return Vec::new();
         }
-        let mut remaining =
-            members.ids_where(|m| m.status == NodeStatus::Alive && m.failed_dials == 0 && !m.indirect);
+        let mut remaining = members
+            .ids_where(|m| m.status == NodeStatus::Alive && m.failed_dials == 0 && !m.indirect);
         remaining.retain(|id| !self.has_exchanged(id) && !self.refused.contains_key(id));
         remaining
     }
 
     /// The number of synced peers that completed an exchange, if enough: two, or one if no other is within reach.
-    fn peers_that_cover(&self, members: &Members, will_meet: impl Fn(&NodeId) -> bool) -> Option<usize> {
-        let peers = self.exchanged.values().filter(|was_synced| **was_synced).count();
+    fn peers_that_cover(
+        &self,
+        members: &Members,
+        will_meet: impl Fn(&NodeId) -> bool,
+    ) -> Option<usize> {
+        let peers = self
+            .exchanged
+            .values()
+            .filter(|was_synced| **was_synced)
+            .count();
         let may_cover = |m: &Member| m.status == NodeStatus::Alive && !m.unsynced && !m.indirect;
-        let others = members.others().filter(|(id, _)| !self.refused.contains_key(*id));
-        let others = others.filter(|(id, member)| may_cover(member) && will_meet(id)).count();
+        let others = members
+            .others()
+            .filter(|(id, _)| !self.refused.contains_key(*id));
+        let others = others
+            .filter(|(id, member)| may_cover(member) && will_meet(id))
+            .count();
         // After a mass start there is one founder, and asking everybody for a second would take long.
-        let needed = if self.exchanged.len() > FOUNDERS + 1 { 1 } else { PEERS.min(others).max(1) };
+        let needed = if self.exchanged.len() > FOUNDERS + 1 {
+            1
+        } else {
+            PEERS.min(others).max(1)
+        };
         // One malicious peer must neither keep this node from being synced, nor outvote those that hold orders.
         (peers >= needed.max(self.refused_among(members))).then_some(peers.min(PEERS))
     }
@@ -104,7 +131,9 @@ impl Bootstrap {
 
     /// Whether this node founds the cluster, alone or with others: no synced peer has appeared or is expected.
     fn is_founder(&self, cx: &Context, will_meet: impl Fn(&NodeId) -> bool, seeds: &Seeds) -> bool {
-        let Some(begun) = self.begun else { return false };
+        let Some(begun) = self.begun else {
+            return false;
+        };
         if cx.now.time.since(begun) < FOUNDING_WAIT
             || seeds.is_any_searching()
             || self.refused_among(&cx.members) > 0
@@ -131,7 +160,10 @@ impl Bootstrap {
         }
         let is_calm = newest >= NEWCOMER || oldest >= NEWCOMERS_MAX;
         let is_any_absent = seeds.is_any_unanswered()
-            || cx.members.others().any(|(id, member)| self.is_missed(id, member, cx.now));
+            || cx
+                .members
+                .others()
+                .any(|(id, member)| self.is_missed(id, member, cx.now));
         founders >= FOUNDERS.min(others) && is_calm && (!is_any_absent || oldest >= ABSENT)
     }
 
@@ -160,7 +192,10 @@ impl Protocol {
     pub(in crate::proto) fn poll_synced(&mut self) {
         self.check_synced();
         if !self.sync_state.is_synced() {
-            self.cx.io.timers.set(Timer::Bootstrap, self.cx.now.time + CHECK_INTERVAL);
+            self.cx
+                .io
+                .timers
+                .set(Timer::Bootstrap, self.cx.now.time + CHECK_INTERVAL);
         }
     }
 
@@ -178,39 +213,56 @@ impl Protocol {
             }
         }
         let will_meet = |id: &NodeId| self.swim.overlay.may_keep(&self.cx, id);
-        let peers = if let Some(peers) = self.bootstrap.peers_that_cover(&self.cx.members, will_meet) {
-            let covered_at = *self.bootstrap.covered_at.get_or_insert(now.time);
-            if !remaining.is_empty() && now.time.since(covered_at) < REST_MAX {
+        let peers =
+            if let Some(peers) = self.bootstrap.peers_that_cover(&self.cx.members, will_meet) {
+                let covered_at = *self.bootstrap.covered_at.get_or_insert(now.time);
+                if !remaining.is_empty() && now.time.since(covered_at) < REST_MAX {
+                    return;
+                }
+                peers
+            } else if self
+                .bootstrap
+                .is_founder(&self.cx, will_meet, &self.swim.seeds)
+            {
+                self.bootstrap.exchanged.len()
+            } else {
                 return;
-            }
-            peers
-        } else if self.bootstrap.is_founder(&self.cx, will_meet, &self.swim.seeds) {
-            self.bootstrap.exchanged.len()
-        } else {
-            return;
-        };
-        if let Some(age) = self.restored.file.unchecked_age(&self.store, &self.sync_state, now) {
+            };
+        if let Some(age) = self
+            .restored
+            .file
+            .unchecked_age(&self.store, &self.sync_state, now)
+        {
             self.cx.io.outputs.push_back(Output::OldState(age));
         }
         self.sync_state.set_synced();
         self.cx.io.timers.clear(&Timer::Bootstrap);
         let refused = std::mem::take(&mut self.bootstrap.refused).into_keys();
-        let exchanged: BTreeSet<_> =
-            self.sync.partners().chain(self.bootstrap.exchanged.keys()).cloned().chain(refused).collect();
+        let exchanged: BTreeSet<_> = self
+            .sync
+            .partners()
+            .chain(self.bootstrap.exchanged.keys())
+            .cloned()
+            .chain(refused)
+            .collect();
         self.bootstrap.exchanged.clear();
         for peer in exchanged {
-            self.cx.send_part(&peer, kind::SYNCED, &SyncStatus { synced: true });
+            self.cx
+                .send_part(&peer, kind::SYNCED, &SyncStatus { synced: true });
         }
         self.write_deferred();
         forgotten::drop_ordered(self);
         self.cx.io.outputs.push_back(Output::Synced { peers });
-        self.cx.event_data(EventKind::Synced, None, EventData::Synced { peers });
+        self.cx
+            .event_data(EventKind::Synced, None, EventData::Synced { peers });
         let jitter = self.cx.io.jitter(self.cx.config.push_pull_interval);
         self.cx.io.timers.set(Timer::PushPull, now.time + jitter);
     }
 
     pub(in crate::proto) fn on_synced(&mut self, from: &NodeId, SyncStatus { synced }: SyncStatus) {
-        self.cx.members.note(from, |member| member.unsynced = !synced);
+        self.cx
+            .members
+            .note(from, |member| member.unsynced = !synced);
         self.end_leave_if_spread();
     }
 }

@@ -50,7 +50,10 @@ struct Unapplied {
 
 impl Deletions {
     pub(super) fn concerns(&self, covers: &Covers) -> bool {
-        let mut types = covers.vectors.iter().map(|dots| StateType::from(&dots.state_type));
+        let mut types = covers
+            .vectors
+            .iter()
+            .map(|dots| StateType::from(&dots.state_type));
         !self.types.is_empty() && types.any(|of| self.types.contains(&of))
     }
 
@@ -64,7 +67,11 @@ impl Deletions {
     /// Withholds coverage until the peer is done.
     pub(super) fn withhold(&mut self, covers: Covers, spent: SpentDates) {
         self.entries += covers.vectors.len();
-        self.covered += covers.vectors.iter().map(|dots| dots.ranges.len()).sum::<usize>();
+        self.covered += covers
+            .vectors
+            .iter()
+            .map(|dots| dots.ranges.len())
+            .sum::<usize>();
         self.is_too_much |= self.entries > ENTRIES_MAX || self.covered > WITHHELD_MAX;
         if self.is_too_much {
             self.withheld.clear();
@@ -74,14 +81,23 @@ impl Deletions {
     }
 
     /// Adds bygone dots that the peer reports.
-    pub(super) fn add(&mut self, store: &Store, place: EntryKey, ranges: &Ranges) -> Result<(), Malformed> {
-        let Some((first, last)) = ranges.min().zip(ranges.max()) else { return Ok(()) };
+    pub(super) fn add(
+        &mut self,
+        store: &Store,
+        place: EntryKey,
+        ranges: &Ranges,
+    ) -> Result<(), Malformed> {
+        let Some((first, last)) = ranges.min().zip(ranges.max()) else {
+            return Ok(());
+        };
         let previous = self.last.insert(place.clone(), last);
         if previous.is_some_and(|before| before >= first) {
             return Err(Malformed("bygone dots that do not ascend"));
         }
         if self.last.len() > ENTRIES_MAX {
-            return Err(Malformed("bygone dots of more sources than a cluster may have"));
+            return Err(Malformed(
+                "bygone dots of more sources than a cluster may have",
+            ));
         }
         self.ranges += ranges.len();
         self.types.insert(place.0.clone());
@@ -99,9 +115,16 @@ impl Deletions {
     pub(super) fn infer(&mut self, store: &Store, covers: &Covers) {
         for dots in &covers.vectors {
             let place = dots.entry_key();
-            let Some(bypassing) = self.bypassing.get(&place) else { continue };
+            let Some(bypassing) = self.bypassing.get(&place) else {
+                continue;
+            };
             let covered = Ranges::from_wire(&dots.ranges).unwrap_or_default();
-            let gone = store.living(&place.0, &place.1, place.2, &bypassing.intersection(&covered));
+            let gone = store.living(
+                &place.0,
+                &place.1,
+                place.2,
+                &bypassing.intersection(&covered),
+            );
             if !gone.is_empty() {
                 self.types.insert(place.0.clone());
                 self.dots.entry(place).or_default().union(&gone);
@@ -138,12 +161,23 @@ impl PushPull {
             }
             let of = StateType::from(&batch.state_type);
             let known = store.ranges(&of, &batch.source, batch.epoch);
-            let new =
-                dots_of(batch.records.iter().filter(|record| !record.deleted && !known.contains(record.seq)));
+            let new = dots_of(
+                batch
+                    .records
+                    .iter()
+                    .filter(|record| !record.deleted && !known.contains(record.seq)),
+            );
             if !new.is_empty() {
-                let Deletions { bypassing, bypassed, .. } = &mut exchange.bygone;
+                let Deletions {
+                    bypassing,
+                    bypassed,
+                    ..
+                } = &mut exchange.bygone;
                 *bypassed += new.len();
-                bypassing.entry((of, batch.source.clone(), batch.epoch)).or_default().union(&new);
+                bypassing
+                    .entry((of, batch.source.clone(), batch.epoch))
+                    .or_default()
+                    .union(&new);
             }
         }
     }
@@ -159,7 +193,11 @@ impl Exchange {
                 Some(known) => *known = known.minus(&wanted),
                 None => {}
             }
-            self.bygone.bypassing.entry((of.clone(), entry.0, entry.1)).or_default().union(&wanted);
+            self.bygone
+                .bypassing
+                .entry((of.clone(), entry.0, entry.1))
+                .or_default()
+                .union(&wanted);
         }
     }
 
@@ -172,9 +210,14 @@ impl Exchange {
         dots: BTreeMap<EntryKey, Ranges>,
     ) -> Unapplied {
         // A refused record may be the one that superseded a dot, so its type waits for a later exchange.
-        let mut types: BTreeSet<StateType> = self.refused.keys().map(|(of, _, _)| of.clone()).collect();
+        let mut types: BTreeSet<StateType> =
+            self.refused.keys().map(|(of, _, _)| of.clone()).collect();
         let mut owners: BTreeSet<(StateType, NodeId)> = BTreeSet::new();
-        let mut under_way: usize = sync_state.purges.iter().map(|(_, ranges)| ranges.len()).sum();
+        let mut under_way: usize = sync_state
+            .purges
+            .iter()
+            .map(|(_, ranges)| ranges.len())
+            .sum();
 
         for ((of, source, epoch), ranges) in dots {
             if under_way > 2 * RANGES_MAX {
@@ -205,13 +248,26 @@ impl Exchange {
 impl SyncState {
     /// Drops a peer's observations of the types that it has just listed as disabled. It removed them when it switched
     /// the type off, and exchanges skip that type, so tombstones that were lost would never come again.
-    pub(in crate::proto) fn purge_withdrawn(&mut self, cx: &mut Context, store: &Store, peer: &NodeId) {
-        let Some(member) = cx.members.get(peer) else { return };
-        for of in member.notes().disabled.iter().filter(|of| of.stops_counting_at_death()) {
+    pub(in crate::proto) fn purge_withdrawn(
+        &mut self,
+        cx: &mut Context,
+        store: &Store,
+        peer: &NodeId,
+    ) {
+        let Some(member) = cx.members.get(peer) else {
+            return;
+        };
+        for of in member
+            .notes()
+            .disabled
+            .iter()
+            .filter(|of| of.stops_counting_at_death())
+        {
             let epoch = member.body.epoch;
             let living = store.living(of, peer, epoch, store.ranges(of, peer, epoch));
             if !living.is_empty() && !self.is_purging(of) {
-                self.purges.push_back(((of.clone(), peer.clone(), epoch), living));
+                self.purges
+                    .push_back(((of.clone(), peer.clone(), epoch), living));
                 cx.io.timers.set_by(Timer::Purge, cx.now.time);
             }
         }
@@ -221,12 +277,19 @@ impl SyncState {
 impl Protocol {
     /// Applies the deletions and the withheld coverage once the peer is done.
     pub(super) fn settle_bygone(&mut self, peer: &NodeId, stream: StreamId) {
-        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
+            return;
+        };
         let withheld = std::mem::take(&mut exchange.bygone.withheld);
         for (covers, _) in &withheld {
             exchange.bygone.infer(&self.store, covers); // more records may have arrived since
         }
-        let Deletions { dots, types, is_too_much, .. } = std::mem::take(&mut exchange.bygone);
+        let Deletions {
+            dots,
+            types,
+            is_too_much,
+            ..
+        } = std::mem::take(&mut exchange.bygone);
         if dots.is_empty() {
             return;
         }
@@ -235,18 +298,31 @@ impl Protocol {
             return;
         }
         let queued = self.sync_state.purges.len();
-        let unapplied = exchange.queue_purges(&mut self.cx, &self.store, &mut self.sync_state, dots);
+        let unapplied =
+            exchange.queue_purges(&mut self.cx, &self.store, &mut self.sync_state, dots);
         let begins = self.sync_state.purges.len() > queued;
         for (covers, spent) in withheld {
-            self.take_covers(peer, stream, &unapplied.remove_from(&covers.vectors, covers.floors));
+            self.take_covers(
+                peer,
+                stream,
+                &unapplied.remove_from(&covers.vectors, covers.floors),
+            );
             self.store.take_spent(&covers.vectors, &spent, self.cx.now);
         }
         for (_, owner) in unapplied.owners {
             self.begin_early_exchange(&owner);
         }
         // Other exchanges may be sending the purged records, or bygone dots that are now incomplete.
-        let sends = |other: &Exchange| other.plan.as_ref().is_some_and(|plan| plan.sends_bygone_of(&types));
-        for other in self.sync.streams_where(|other| other.stream != stream && (begins || sends(other))) {
+        let sends = |other: &Exchange| {
+            other
+                .plan
+                .as_ref()
+                .is_some_and(|plan| plan.sends_bygone_of(&types))
+        };
+        for other in self
+            .sync
+            .streams_where(|other| other.stream != stream && (begins || sends(other)))
+        {
             self.sync.reset(&mut self.cx.io, other);
         }
         self.purge();
@@ -267,8 +343,14 @@ impl Protocol {
                     rest = Some(lo);
                     break;
                 }
-                let (dropped, next) = self.store.drop_bygone(&of, (&source, epoch), (lo, hi), by_owner);
-                looked_at += if next.is_some() { MOST } else { 1 + dropped.len() };
+                let (dropped, next) =
+                    self.store
+                        .drop_bygone(&of, (&source, epoch), (lo, hi), by_owner);
+                looked_at += if next.is_some() {
+                    MOST
+                } else {
+                    1 + dropped.len()
+                };
                 if !dropped.is_empty() {
                     self.sync_state.note_change(self.cx.now.time);
                 }
@@ -280,30 +362,55 @@ impl Protocol {
                 }
             }
             if let Some(first) = rest {
-                self.sync_state.purges.push_front(((of, source, epoch), ranges.within(first, u64::MAX)));
+                self.sync_state
+                    .purges
+                    .push_front(((of, source, epoch), ranges.within(first, u64::MAX)));
             }
         }
         if !self.sync_state.purges.is_empty() {
-            self.cx.io.timers.set(Timer::Purge, self.cx.now.time + PURGE_PAUSE);
+            self.cx
+                .io
+                .timers
+                .set(Timer::Purge, self.cx.now.time + PURGE_PAUSE);
         }
     }
 }
 
 /// Whether a peer may report a deletion. Any member can delete a shared record, but only its owner a register,
 /// unless the owner is gone, or is this node and has forgotten what its earlier epochs removed.
-fn may_report_bygone(members: &Members, peer: &NodeId, of: &StateType, source: &NodeId, epoch: u64) -> bool {
+fn may_report_bygone(
+    members: &Members,
+    peer: &NodeId,
+    of: &StateType,
+    source: &NodeId,
+    epoch: u64,
+) -> bool {
     let me = &members.me().body;
-    let forgotten = if *source == me.node_id { epoch < me.epoch } else { !members.is_live(source) };
+    let forgotten = if *source == me.node_id {
+        epoch < me.epoch
+    } else {
+        !members.is_live(source)
+    };
     !of.is_per_node() || peer == source || forgotten
 }
 
 /// Whether these are registers of a live peer's current epoch. Only that owner may repair them, or other nodes
 /// would restore and purge them for each other endlessly.
-pub(super) fn has_live_owner(members: &Members, of: &StateType, source: &NodeId, epoch: u64) -> bool {
-    let owner = members.get(source).filter(|owner| owner.is_live() && *source != members.me().body.node_id);
+pub(super) fn has_live_owner(
+    members: &Members,
+    of: &StateType,
+    source: &NodeId,
+    epoch: u64,
+) -> bool {
+    let owner = members
+        .get(source)
+        .filter(|owner| owner.is_live() && *source != members.me().body.node_id);
     of.is_per_node() && owner.is_some_and(|owner| epoch >= owner.body.epoch)
 }
 
 fn dots_of<'a, K: 'a, B: 'a>(records: impl Iterator<Item = &'a WireRecord<K, B>>) -> Ranges {
-    records.map(|record| record.seq).filter(|seq| *seq > 0).collect()
+    records
+        .map(|record| record.seq)
+        .filter(|seq| *seq > 0)
+        .collect()
 }

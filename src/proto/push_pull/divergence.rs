@@ -67,7 +67,8 @@ impl Comparison {
 impl Divergence {
     /// Forgets old mismatches. Most come from records in flight, and are never seen again.
     pub(in crate::proto) fn sweep(&mut self, now: Now) {
-        self.sightings.retain(|_, first| now.time.since(*first) < SIGHTING_KEPT);
+        self.sightings
+            .retain(|_, first| now.time.since(*first) < SIGHTING_KEPT);
     }
 
     /// Notes a mismatch, and returns whether it has persisted. Under constant writes, whole vectors may never be equal.
@@ -81,9 +82,18 @@ impl Divergence {
 
     /// Returns whether to follow up an exchange that has revealed a divergence, and notes the follow-up.
     pub(super) fn take_follow_up(&mut self, peer: &NodeId, now: Now) -> bool {
-        let Self { noticed, compared, asked, .. } = self;
+        let Self {
+            noticed,
+            compared,
+            asked,
+            ..
+        } = self;
         let mut to_ask = noticed.iter().filter(|(_, whom)| whom == peer);
-        let due = to_ask.any(|key| compared.get(key).is_none_or(|last| now.time.since(*last) >= PAUSE));
+        let due = to_ask.any(|key| {
+            compared
+                .get(key)
+                .is_none_or(|last| now.time.since(*last) >= PAUSE)
+        });
         // Rate-limited, since an exchange can end without a comparison while another peer is being asked.
         asked.retain(|_, last| now.time.since(*last) < STILL);
         let follows = due && !asked.contains_key(peer);
@@ -101,7 +111,12 @@ impl Divergence {
         types: &[StateType],
         now: Time,
     ) -> Vec<StateType> {
-        let Self { noticed, compared, sightings, .. } = self;
+        let Self {
+            noticed,
+            compared,
+            sightings,
+            ..
+        } = self;
         let mut due = BTreeSet::new();
         compared.retain(|_, last| now.since(*last) < PAUSE);
         for of in types {
@@ -112,11 +127,13 @@ impl Divergence {
             }
         }
         // Drop types that agree by now, and peers that are gone.
-        noticed.retain(
-            |(of, whom)| {
-                if *whom == exchange.peer { types.contains(of) } else { members.is_live(whom) }
-            },
-        );
+        noticed.retain(|(of, whom)| {
+            if *whom == exchange.peer {
+                types.contains(of)
+            } else {
+                members.is_live(whom)
+            }
+        });
         sightings.retain(|(of, ..), _| !due.contains(of));
         exchange.comparison.compares.clone_from(&due);
         due.into_iter().collect()
@@ -132,16 +149,25 @@ impl PushPull {
         stream: StreamId,
         leases: &LeaseHashes,
     ) {
-        let Some(exchange) = self.exchanges.get_mut(&stream) else { return };
+        let Some(exchange) = self.exchanges.get_mut(&stream) else {
+            return;
+        };
         let Some(open) = &exchange.opened else { return };
         for (name, theirs) in leases.types.iter().take(limits::ALL_TYPES_MAX) {
             let of = StateType::from(name);
             if !of.is_per_node()
-                && store.lease_hash(&of, cx.now.time + STILL).is_some_and(|mine| mine != *theirs)
-                && open.types.iter().any(|(listed, digest)| listed == name && *digest == store.digest(&of))
+                && store
+                    .lease_hash(&of, cx.now.time + STILL)
+                    .is_some_and(|mine| mine != *theirs)
+                && open
+                    .types
+                    .iter()
+                    .any(|(listed, digest)| listed == name && *digest == store.digest(&of))
             {
                 cx.io.counters.digests_unexplained += 1;
-                self.divergence.noticed.insert((of.clone(), exchange.peer.clone()));
+                self.divergence
+                    .noticed
+                    .insert((of.clone(), exchange.peer.clone()));
                 exchange.comparison.differing_leases.insert(of);
             }
         }
@@ -150,15 +176,29 @@ impl PushPull {
 
 impl TypeDelta {
     /// Reports as bygone the superseded registers of this node that the peer still stores.
-    fn add_withdrawn(&self, members: &Members, store: &Store, held: &Holdings, packet: &mut Packet) {
+    fn add_withdrawn(
+        &self,
+        members: &Members,
+        store: &Store,
+        held: &Holdings,
+        packet: &mut Packet,
+    ) {
         let me = &members.me().body;
         let place = (me.node_id.clone(), me.epoch);
         if !self.of.is_per_node() || !self.is_above_floors() {
             return;
         }
-        let Some(there) = held.dots.get(&place) else { return };
-        let here = store.holdings(&self.of).dots.remove(&place).unwrap_or_default();
-        let mut gone = there.minus(&here).intersection(store.ranges(&self.of, &place.0, place.1));
+        let Some(there) = held.dots.get(&place) else {
+            return;
+        };
+        let here = store
+            .holdings(&self.of)
+            .dots
+            .remove(&place)
+            .unwrap_or_default();
+        let mut gone = there
+            .minus(&here)
+            .intersection(store.ranges(&self.of, &place.0, place.1));
         gone.truncate(RANGES_PER_ENTRY);
         if !gone.is_empty() {
             let dots = vec![Dots::new(&self.of, &me.node_id, me.epoch, gone.to_wire())];
@@ -176,20 +216,37 @@ impl Protocol {
         wants: &Wants,
         theirs: &BTreeMap<StateType, Vector>,
     ) {
-        let same = |of: &StateType| theirs.get(of).is_some_and(|theirs| *theirs == self.store.vector(of));
-        let types = wants.types.iter().filter_map(|name| self.store.kept_type(name));
+        let same = |of: &StateType| {
+            theirs
+                .get(of)
+                .is_some_and(|theirs| *theirs == self.store.vector(of))
+        };
+        let types = wants
+            .types
+            .iter()
+            .filter_map(|name| self.store.kept_type(name));
         let same: BTreeSet<_> = types.filter(same).collect();
         // A side that has yet to apply deletions differs for a known reason, and a repair would undo them.
-        let behind =
-            theirs.iter().filter(|(of, theirs)| self.store.is_below_floor(of, theirs)).map(|(of, _)| of);
+        let behind = theirs
+            .iter()
+            .filter(|(of, theirs)| self.store.is_below_floor(of, theirs))
+            .map(|(of, _)| of);
         let behind: BTreeSet<_> = behind.cloned().collect();
-        let purging: BTreeSet<_> =
-            self.sync_state.purges.iter().map(|((of, ..), _)| of).chain(&behind).cloned().collect();
+        let purging: BTreeSet<_> = self
+            .sync_state
+            .purges
+            .iter()
+            .map(|((of, ..), _)| of)
+            .chain(&behind)
+            .cloned()
+            .collect();
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.comparison.behind = Some(behind);
         }
         for (dots, stays) in wants.vectors.iter().zip(&wants.stays) {
-            let Some(of) = self.store.kept_type(&dots.state_type) else { continue };
+            let Some(of) = self.store.kept_type(&dots.state_type) else {
+                continue;
+            };
             let source = &dots.source;
             let epoch = dots.epoch;
             let mine = self.store.stays(&of, source, epoch);
@@ -205,10 +262,17 @@ impl Protocol {
             let sighting = (of.clone(), source.clone(), epoch, [mine, *stays]);
             if settled
                 || known == Some(self.store.ranges(&of, source, epoch))
-                    && self.sync.divergence.note_sighting(sighting, self.cx.io.entered)
+                    && self
+                        .sync
+                        .divergence
+                        .note_sighting(sighting, self.cx.io.entered)
             {
                 self.cx.io.counters.digests_unexplained += 1;
-                let whom = if has_live_owner(&self.cx.members, &of, source, epoch) { source } else { peer };
+                let whom = if has_live_owner(&self.cx.members, &of, source, epoch) {
+                    source
+                } else {
+                    peer
+                };
                 self.sync.divergence.noticed.insert((of, whom.clone()));
                 self.begin_early_exchange(whom);
             }
@@ -217,16 +281,30 @@ impl Protocol {
 
     /// Adds the next records whose dots the peer knows but does not store, and returns whether there were any. The
     /// peer's own registers among them were superseded, and old records deleted, so those are purged here instead.
-    pub(super) fn add_divergent(&mut self, peer: &NodeId, part: &mut TypeDelta, packet: &mut Packet) -> bool {
-        let epoch = self.cx.members.get(peer).map_or(0, |member| member.body.epoch);
+    pub(super) fn add_divergent(
+        &mut self,
+        peer: &NodeId,
+        part: &mut TypeDelta,
+        packet: &mut Packet,
+    ) -> bool {
+        let epoch = self
+            .cx
+            .members
+            .get(peer)
+            .map_or(0, |member| member.body.epoch);
         while let Some((held, first)) = part.held.take() {
             if first == 0 {
                 part.add_withdrawn(&self.cx.members, &self.store, &held, packet);
             }
             let theirs = (&part.first, &held, (peer, epoch));
-            let limit_ms =
-                if part.lists_all_held { deleted_if_before(&self.cx, &self.store, &part.of) } else { None };
-            let mut unheld = self.store.unheld(&part.of, theirs, limit_ms, first, FRAME_LEN, self.cx.now);
+            let limit_ms = if part.lists_all_held {
+                deleted_if_before(&self.cx, &self.store, &part.of)
+            } else {
+                None
+            };
+            let mut unheld =
+                self.store
+                    .unheld(&part.of, theirs, limit_ms, first, FRAME_LEN, self.cx.now);
             part.held = unheld.next.map(|next| (held, next));
             if !unheld.gone.is_empty()
                 && !part.of.is_per_node()
@@ -235,8 +313,13 @@ impl Protocol {
                 unheld.gone.clear(); // a record on its way here may have replaced them
             }
             for ((source, epoch), dots) in unheld.gone {
-                self.sync_state.purges.push_back(((part.of.clone(), source, epoch), dots));
-                self.cx.io.timers.set_by(Timer::Purge, self.cx.now.time + PURGE_PAUSE);
+                self.sync_state
+                    .purges
+                    .push_back(((part.of.clone(), source, epoch), dots));
+                self.cx
+                    .io
+                    .timers
+                    .set_by(Timer::Purge, self.cx.now.time + PURGE_PAUSE);
             }
             for batch in &mut unheld.batches {
                 self.restored.guesses.remove_from(&part.of, batch);
@@ -258,8 +341,15 @@ impl Protocol {
 
     /// Merges resent records.
     pub(super) fn on_resent(&mut self, peer: &NodeId, stream: StreamId, mut batch: RecordBatch) {
-        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
-        let Comparison { compares, behind, resent, .. } = &mut exchange.comparison;
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
+            return;
+        };
+        let Comparison {
+            compares,
+            behind,
+            resent,
+            ..
+        } = &mut exchange.comparison;
         let of = StateType::from(&batch.state_type);
         if !compares.contains(&of) {
             return;
@@ -274,16 +364,24 @@ impl Protocol {
             Some(behind) if !behind.contains(&of) => {}
             _ => return,
         }
-        if batch.source != *peer && has_live_owner(&self.cx.members, &of, &batch.source, batch.epoch) {
+        if batch.source != *peer
+            && has_live_owner(&self.cx.members, &of, &batch.source, batch.epoch)
+        {
             return;
         }
         self.verify_batch(peer, &mut batch, RecordPath::Resent);
-        if batch.records.iter().any(|record| self.store.is_doubled_by(&of, &batch, record)) {
+        if batch
+            .records
+            .iter()
+            .any(|record| self.store.is_doubled_by(&of, &batch, record))
+        {
             // Two records under one dot prove a lie. Both are kept, so that replicas converge.
             self.cx.io.counters.dots_doubled += 1;
             if batch.source == self.me && batch.epoch >= self.cx.members.me().body.epoch {
                 self.raise_epoch_for_records(peer, batch.epoch);
-            } else if batch.source != self.me && self.cx.config.requires_signatures(&batch.state_type.name) {
+            } else if batch.source != self.me
+                && self.cx.config.requires_signatures(&batch.state_type.name)
+            {
                 // Without signatures a relay could be the culprit.
                 let what = "two different records under one sequence number";
                 self.cx.report_equivocation(&batch.source, what);
@@ -309,8 +407,13 @@ impl Protocol {
 /// Adds the hashes of the shared records that expire. One that outlasts the tombstone of its deletion can return like
 /// any other record, and would otherwise differ unnoticed until its end.
 pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
-    let shared = store.types().into_iter().take(limits::ALL_TYPES_MAX).filter(|of| !of.is_per_node());
-    let hashes = shared.filter_map(|of| Some(((&of).into(), store.lease_hash(&of, now.time + STILL)?)));
+    let shared = store
+        .types()
+        .into_iter()
+        .take(limits::ALL_TYPES_MAX)
+        .filter(|of| !of.is_per_node());
+    let hashes =
+        shared.filter_map(|of| Some(((&of).into(), store.lease_hash(&of, now.time + STILL)?)));
     let types: Vec<_> = hashes.filter(|(_, hash)| *hash != 0).collect();
     if !types.is_empty() {
         packet.push(kind::LEASES, &LeaseHashes { types });
@@ -324,7 +427,8 @@ pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
 fn deleted_if_before(cx: &Context, store: &Store, of: &StateType) -> Option<u64> {
     let is_forgeable = !of.is_per_node() && !cx.config.requires_signatures(of.as_str());
     let kept_ms = millis(store.kept_after_its_end());
-    (is_forgeable && store.oldest_collected(of).is_some()).then(|| cx.now.wall_ms.saturating_sub(kept_ms))
+    (is_forgeable && store.oldest_collected(of).is_some())
+        .then(|| cx.now.wall_ms.saturating_sub(kept_ms))
 }
 
 #[cfg(test)]
@@ -337,21 +441,41 @@ mod tests {
         let of = StateType::shared("routes");
         let mut cluster = Lockstep::new(2, |config| config.tombstone_ttl = Duration::from_secs(30));
         let (now, value) = (cluster.now(), crate::Value::encode(&1).unwrap());
-        let lease = crate::Options { ttl: Some(Duration::from_secs(3_600)), ..crate::Options::default() };
-        cluster.cores[0].broadcast(&of, "key", value, lease, now).unwrap();
+        let lease = crate::Options {
+            ttl: Some(Duration::from_secs(3_600)),
+            ..crate::Options::default()
+        };
+        cluster.cores[0]
+            .broadcast(&of, "key", value, lease, now)
+            .unwrap();
         cluster.agree(&[0, 1]);
-        let (batches, _) = cluster.cores[0].store.delta(&of, &Vector::new(), FRAME_LEN, now);
+        let (batches, _) = cluster.cores[0]
+            .store
+            .delta(&of, &Vector::new(), FRAME_LEN, now);
         cluster.write(0, &of, "key", None);
         cluster.agree(&[0, 1]);
         cluster.pass(Duration::from_secs(40));
         (0..2).for_each(|node| cluster.sweep(node));
         let now = cluster.now();
-        assert_eq!(cluster.cores[1].store.heal(&batches[0], now, &mut Vec::new()), 1);
-        assert_eq!(cluster.cores[0].store.digest(&of), cluster.cores[1].store.digest(&of));
+        assert_eq!(
+            cluster.cores[1]
+                .store
+                .heal(&batches[0], now, &mut Vec::new()),
+            1
+        );
+        assert_eq!(
+            cluster.cores[0].store.digest(&of),
+            cluster.cores[1].store.digest(&of)
+        );
         cluster.exchange(0, 1);
         cluster.pass(Duration::from_secs(1));
         cluster.cores[1].as_of(now).purge();
-        assert!(cluster.cores.iter().all(|core| core.get(&of, "key").is_none()));
+        assert!(
+            cluster
+                .cores
+                .iter()
+                .all(|core| core.get(&of, "key").is_none())
+        );
     }
 
     #[test]
@@ -364,8 +488,17 @@ mod tests {
         cluster.pass(Duration::from_secs(40));
         cluster.sweep(0);
         let peer = cluster.cores[1].me.clone();
-        cluster.cores[0].sync.divergence.noticed.insert((of.clone(), peer));
+        cluster.cores[0]
+            .sync
+            .divergence
+            .noticed
+            .insert((of.clone(), peer));
         cluster.exchange(0, 1);
-        assert!(cluster.cores.iter().all(|core| core.get(&of, "key").is_none()));
+        assert!(
+            cluster
+                .cores
+                .iter()
+                .all(|core| core.get(&of, "key").is_none())
+        );
     }
 }

@@ -20,7 +20,13 @@ pub(super) struct FutureEpochs {
 
 impl FutureEpochs {
     /// Notes the wrong epochs that the peer's vector lacks. Those that it has stay, since all clocks may have gone back.
-    pub(super) fn note_lacking(&mut self, store: &Store, of: &StateType, theirs: &Vector, now: Now) {
+    pub(super) fn note_lacking(
+        &mut self,
+        store: &Store,
+        of: &StateType,
+        theirs: &Vector,
+        now: Now,
+    ) {
         for (source, epoch) in store.entries(of) {
             if self.do_both_refuse(epoch, now) && !theirs.contains_key(&(source.clone(), epoch)) {
                 self.entries.push((of.clone(), source.clone(), epoch));
@@ -29,16 +35,22 @@ impl FutureEpochs {
     }
 
     fn do_both_refuse(&self, epoch: u64, now: Now) -> bool {
-        self.wall_ms.is_some_and(|theirs| is_future(epoch, theirs.max(now.wall_ms)))
+        self.wall_ms
+            .is_some_and(|theirs| is_future(epoch, theirs.max(now.wall_ms)))
     }
 }
 
 impl Protocol {
     pub(super) fn on_wall_clock(&mut self, peer: &NodeId, stream: StreamId, wall_ms: u64) {
         self.wrong_clocks.compare(&mut self.cx, peer, wall_ms);
-        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
+            return;
+        };
         exchange.future.wall_ms = Some(wall_ms);
-        if exchange.future.do_both_refuse(self.cx.members.me().body.epoch, self.cx.now) {
+        if exchange
+            .future
+            .do_both_refuse(self.cx.members.me().body.epoch, self.cx.now)
+        {
             self.correct_epoch();
         }
     }
@@ -48,12 +60,18 @@ impl Protocol {
         let now = self.cx.now;
         for (of, source, epoch) in &exchange.future.entries {
             // Records that this node writes in a wrong epoch would not spread either.
-            if self.swim.leave.has_begun() || is_future(self.cx.members.me().body.epoch, now.wall_ms) {
+            if self.swim.leave.has_begun()
+                || is_future(self.cx.members.me().body.epoch, now.wall_ms)
+            {
                 return;
             }
             let mut effects = Vec::new();
             let may_write = !of.is_per_node() && self.check_grant(of, now).is_ok();
-            if may_write && self.store.take_over(of, (source, *epoch), now, &mut effects) {
+            if may_write
+                && self
+                    .store
+                    .take_over(of, (source, *epoch), now, &mut effects)
+            {
                 self.note_own_write(of);
                 self.flush_soon();
             }

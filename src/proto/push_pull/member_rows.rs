@@ -17,7 +17,13 @@ impl Exchange {
     pub(super) fn send_rows(&mut self, cx: &mut Context) {
         self.sent_rows = true;
         for rows in rows_of(&cx.members, cx.io.entered).chunks(ROWS_PER_FRAME) {
-            self.frame_wants(cx, &Wants { members: Some(rows.to_vec()), ..Wants::default() });
+            self.frame_wants(
+                cx,
+                &Wants {
+                    members: Some(rows.to_vec()),
+                    ..Wants::default()
+                },
+            );
         }
     }
 }
@@ -37,7 +43,9 @@ fn rows_of(members: &Members, now: Time) -> Vec<MemberRow> {
 /// The members whose claims a peer with these rows needs.
 pub(super) fn claims_for(cx: &Context, rows: &BTreeMap<NodeId, MemberRow>) -> VecDeque<NodeId> {
     let is_needed = |(id, member): &(&NodeId, &Member)| {
-        let Some(row) = rows.get(*id) else { return true };
+        let Some(row) = rows.get(*id) else {
+            return true;
+        };
         let ours = rank(&member.body);
         let theirs = (row.epoch, row.incarnation, row.standing == RowStatus::Left);
         // Differing claims under one incarnation are sent both ways.
@@ -45,18 +53,28 @@ pub(super) fn claims_for(cx: &Context, rows: &BTreeMap<NodeId, MemberRow>) -> Ve
             || ours == theirs && row.claim != cx.members.hash_of(member.signed.body())
             || ours < theirs && is_future(row.epoch, cx.now.wall_ms)
     };
-    cx.members.iter().filter(is_needed).map(|(id, _)| id.clone()).collect()
+    cx.members
+        .iter()
+        .filter(is_needed)
+        .map(|(id, _)| id.clone())
+        .collect()
 }
 
 /// The departed members that a peer with these rows still lists, and that this node has forgotten.
 pub(super) fn forgets_for(members: &Members, rows: &BTreeMap<NodeId, MemberRow>) -> Vec<Forget> {
-    let departed =
-        rows.values().filter(|row| row.standing.is_gone_unsigned() || row.standing == RowStatus::Left);
+    let departed = rows
+        .values()
+        .filter(|row| row.standing.is_gone_unsigned() || row.standing == RowStatus::Left);
     let forget = |row: &MemberRow| {
-        let (epoch, incarnation) =
-            members.forgotten(&row.node_id).map(|last| (last.epoch, last.incarnation))?;
+        let (epoch, incarnation) = members
+            .forgotten(&row.node_id)
+            .map(|last| (last.epoch, last.incarnation))?;
         let is_covered = (epoch, incarnation) >= (row.epoch, row.incarnation);
-        is_covered.then(|| Forget { node_id: row.node_id.clone(), epoch, incarnation })
+        is_covered.then(|| Forget {
+            node_id: row.node_id.clone(),
+            epoch,
+            incarnation,
+        })
     };
     departed.filter_map(forget).collect()
 }
@@ -68,7 +86,9 @@ impl Protocol {
         let first = self.cx.io.rng.usize(..=rows.len());
         let mut pings = 0;
         for (id, row) in rows.iter().cycle().skip(first).take(rows.len()) {
-            let Some(member) = self.cx.members.get(id) else { continue };
+            let Some(member) = self.cx.members.get(id) else {
+                continue;
+            };
             if (member.body.epoch, member.body.incarnation) != (row.epoch, row.incarnation) {
                 continue;
             }

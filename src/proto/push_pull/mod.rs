@@ -29,7 +29,9 @@ use std::time::Duration;
 
 use self::divergence::{Comparison, Divergence};
 use self::future_epochs::FutureEpochs;
-use self::{deletions::Deletions, plan::Plan, scheduling::Transfer, send::SendWindow, wants::PeerWants};
+use self::{
+    deletions::Deletions, plan::Plan, scheduling::Transfer, send::SendWindow, wants::PeerWants,
+};
 use crate::NodeId;
 use crate::proto::records::{roles::disputes::RefusedOrders, stale_state_file::PeerMemory};
 use crate::proto::{Context, EntryKey, Io, Output, Protocol, Ranges, Time, Timer};
@@ -112,8 +114,14 @@ impl PushPull {
         self.last_stream += 2;
         let stream = StreamId(self.last_stream - 1);
         cx.io.counters.exchanges_begun += 1;
-        cx.io.outputs.push_back(Output::OpenStream { to: peer.clone(), stream });
-        self.exchanges.insert(stream, Exchange::new(stream, peer.clone(), false, cx.now.time));
+        cx.io.outputs.push_back(Output::OpenStream {
+            to: peer.clone(),
+            stream,
+        });
+        self.exchanges.insert(
+            stream,
+            Exchange::new(stream, peer.clone(), false, cx.now.time),
+        );
         Some(stream)
     }
 
@@ -122,7 +130,11 @@ impl PushPull {
     }
 
     fn streams_where(&self, matches: impl Fn(&Exchange) -> bool) -> Vec<StreamId> {
-        self.exchanges.values().filter(|exchange| matches(exchange)).map(|exchange| exchange.stream).collect()
+        self.exchanges
+            .values()
+            .filter(|exchange| matches(exchange))
+            .map(|exchange| exchange.stream)
+            .collect()
     }
 
     fn remove(&mut self, io: &mut Io, stream: StreamId) -> Option<Exchange> {
@@ -212,9 +224,16 @@ impl Protocol {
         let alone = self.cx.members.live() <= 1;
         self.check_synced(); // an awaited peer may have died
         let synced = self.sync_state.is_synced();
-        let next = if synced || alone { interval } else { JOIN_RETRY.min(interval) };
+        let next = if synced || alone {
+            interval
+        } else {
+            JOIN_RETRY.min(interval)
+        };
         let jitter = self.cx.io.jitter(next / 8);
-        self.cx.io.timers.set(Timer::PushPull, self.cx.now.time + next - next / 16 + jitter);
+        self.cx.io.timers.set(
+            Timer::PushPull,
+            self.cx.now.time + next - next / 16 + jitter,
+        );
         if self.swim.leave.has_begun() {
             return;
         }
@@ -222,9 +241,21 @@ impl Protocol {
             self.cx.io.outputs.push_back(Output::AskProviders);
         }
         // The initial sync needs distinct peers.
-        let except = if synced { BTreeSet::new() } else { self.bootstrap.needless(self.cx.now) };
-        let part = if synced { self.cx.part_to_compare_with() } else { 0..self.cx.members.ring().len() };
-        let peer = self.cx.members.some_alive_within(&mut self.cx.io.rng, part, 1, &except).pop();
+        let except = if synced {
+            BTreeSet::new()
+        } else {
+            self.bootstrap.needless(self.cx.now)
+        };
+        let part = if synced {
+            self.cx.part_to_compare_with()
+        } else {
+            0..self.cx.members.ring().len()
+        };
+        let peer = self
+            .cx
+            .members
+            .some_alive_within(&mut self.cx.io.rng, part, 1, &except)
+            .pop();
         let Some(peer) = peer else { return };
         if synced && self.spreader.in_transit.separates(&self.cx, &peer) {
             return;
@@ -244,7 +275,8 @@ impl Protocol {
         self.retire_if_due();
         let mine = self.digests(peer);
         // A member digest of 0 means unsettled. Membership churns in a partition, and state repair must not wait.
-        let members_differ = mine.members != theirs.members && mine.members != 0 && theirs.members != 0;
+        let members_differ =
+            mine.members != theirs.members && mine.members != 0 && theirs.members != 0;
         if mine.settled && (mine.state != theirs.state || members_differ) {
             self.begin_early_exchange(peer);
         }
@@ -254,7 +286,11 @@ impl Protocol {
     /// Two synced clusters that meet would otherwise wait for digests, which constant writes keep unsettled.
     pub(super) fn sync_on_connection(&mut self, peer: &NodeId, is_new: bool) {
         let is_wanted = !self.cx.is_meshed()
-            && self.cx.members.get(peer).is_some_and(|m| self.cx.now.time < m.notes().early_sync.0);
+            && self
+                .cx
+                .members
+                .get(peer)
+                .is_some_and(|m| self.cx.now.time < m.notes().early_sync.0);
         if !self.sync_state.is_synced() || is_wanted || (is_new && self.me < *peer) {
             self.begin_exchange(peer);
         }
@@ -263,26 +299,41 @@ impl Protocol {
     /// Starts an exchange ahead of schedule, with a back-off per peer.
     pub(super) fn begin_early_exchange(&mut self, peer: &NodeId) {
         let now = self.cx.now;
-        let Some((earliest, wait)) = self.cx.members.get(peer).map(|member| member.notes().early_sync) else {
+        let Some((earliest, wait)) = self
+            .cx
+            .members
+            .get(peer)
+            .map(|member| member.notes().early_sync)
+        else {
             return;
         };
         if now.time < earliest || self.sync.partners().any(|partner| partner == peer) {
             return;
         }
-        let wait =
-            if now.time.since(earliest) > self.cx.config.push_pull_interval { EARLY_MIN } else { wait };
+        let wait = if now.time.since(earliest) > self.cx.config.push_pull_interval {
+            EARLY_MIN
+        } else {
+            wait
+        };
         let wait = wait.clamp(EARLY_MIN, self.cx.config.push_pull_interval.max(EARLY_MIN));
         let next_wait = backoff::doubled(wait, Duration::MAX); // limited when it is used, by the interval of that time
-        self.cx.members.note(peer, |member| member.notes_mut().early_sync = (now.time + wait, next_wait));
+        self.cx.members.note(peer, |member| {
+            member.notes_mut().early_sync = (now.time + wait, next_wait)
+        });
         self.cx.io.counters.early_syncs += 1;
-        if !self.cx.is_meshed() && self.cx.members.is_live(peer) && !self.cx.members.is_linked(peer) {
+        if !self.cx.is_meshed() && self.cx.members.is_live(peer) && !self.cx.members.is_linked(peer)
+        {
             self.cx.dial(peer); // the exchange starts once connected
         }
         self.begin_exchange(peer);
     }
 
     pub(super) fn begin_exchange(&mut self, peer: &NodeId) {
-        let linked = self.cx.members.get(peer).is_some_and(|member| member.linked && member.is_live());
+        let linked = self
+            .cx
+            .members
+            .get(peer)
+            .is_some_and(|member| member.linked && member.is_live());
         if linked
             && !self.swim.leave.has_begun()
             && let Some(stream) = self.sync.open(&mut self.cx, peer)
@@ -316,5 +367,7 @@ impl Protocol {
 }
 
 fn restart_stall_timer(cx: &mut Context, stream: StreamId) {
-    cx.io.timers.set(Timer::Stalled(stream), cx.now.time + STALLED);
+    cx.io
+        .timers
+        .set(Timer::Stalled(stream), cx.now.time + STALLED);
 }

@@ -31,7 +31,9 @@ pub(super) struct Plan {
 impl Plan {
     /// Whether bygone dots of one of these types are being sent.
     pub(super) fn sends_bygone_of(&self, types: &BTreeSet<StateType>) -> bool {
-        self.types.iter().any(|part| types.contains(&part.of) && !part.is_above_floors())
+        self.types
+            .iter()
+            .any(|part| types.contains(&part.of) && !part.is_above_floors())
     }
 }
 
@@ -83,7 +85,12 @@ impl TypeDelta {
     fn note_sent<K, B>(&mut self, store: &Store, batches: &[RecordBatch<WireRecord<K, B>>]) {
         for batch in batches {
             if let Some((first, last)) = batch.records.first().zip(batch.records.last()) {
-                self.note_passed(store, (batch.source.clone(), batch.epoch), first.seq, last.seq);
+                self.note_passed(
+                    store,
+                    (batch.source.clone(), batch.epoch),
+                    first.seq,
+                    last.seq,
+                );
             }
         }
         for (entry, seq) in self.postponed.take_new() {
@@ -94,7 +101,9 @@ impl TypeDelta {
     /// Adds dots to the peer's vector, with the superseded dots below them. Unknown dots may yet arrive here.
     fn note_passed(&mut self, store: &Store, entry: (NodeId, u64), first: u64, last: u64) {
         let sent = self.sent.entry(entry.clone()).or_default();
-        let known = store.ranges(&self.of, &entry.0, entry.1).within(first.min(*sent + 1), last);
+        let known = store
+            .ranges(&self.of, &entry.0, entry.1)
+            .within(first.min(*sent + 1), last);
         *sent = last.max(*sent);
         self.theirs.entry(entry).or_default().union(&known);
     }
@@ -125,13 +134,20 @@ impl TypeDelta {
     /// Appends the coverage to the last slice. The dates of spent entries precede each frame's entries.
     fn add_covers(&self, store: &Store, last_slice: Packet) -> Vec<Packet> {
         let mut vector = store.vector(&self.of);
-        vector.retain(|key, ranges| self.first.get(key).is_none_or(|had| !ranges.minus(had).is_empty()));
+        vector.retain(|key, ranges| {
+            self.first
+                .get(key)
+                .is_none_or(|had| !ranges.minus(had).is_empty())
+        });
         let lists = entries((self.of.clone(), vector)).map(|(key, dots)| (key, dots.to_wire()));
         let mut packets = Vec::new();
         let mut packet = last_slice;
         for vectors in cut_into_frames(lists, usize::MAX, to_dots) {
             store.add_spent(&self.of, &vectors, &mut packet);
-            let floors = vectors.iter().map(|dots| store.floor(&self.of, &dots.source, dots.epoch)).collect();
+            let floors = vectors
+                .iter()
+                .map(|dots| store.floor(&self.of, &dots.source, dots.epoch))
+                .collect();
             packet.push(kind::COVERS, &Covers { vectors, floors });
             packets.push(packet);
             packet = Packet::new();
@@ -143,7 +159,9 @@ impl TypeDelta {
 impl Protocol {
     /// Plans the delta once the peer's wants are complete.
     pub(super) fn make_plan(&mut self, stream: StreamId) {
-        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
+            return;
+        };
         let wants = exchange.theirs.take();
         let peer = exchange.peer.clone();
         let memory = exchange.memory.clone();
@@ -153,7 +171,12 @@ impl Protocol {
             let rows = exchange.rows.clone();
             plan.claims = claims_for(&self.cx, &rows);
             plan.forgets = forgets_for(&self.cx.members, &rows);
-            let is_gone = |id| self.cx.members.get(id).is_some_and(|member| !member.is_live());
+            let is_gone = |id| {
+                self.cx
+                    .members
+                    .get(id)
+                    .is_some_and(|member| !member.is_live())
+            };
             if exchange.asked.is_none() && plan.claims.iter().any(is_gone) {
                 // Rows must precede claims, or the peer would take dead members for alive and old leaves for new.
                 exchange.send_rows(&mut self.cx);
@@ -171,12 +194,23 @@ impl Protocol {
                 self.on_resent(&peer, stream, batch);
             }
         }
-        let is_served =
-            !is_new || !self.restored.file.withholds_records(&self.store, &self.sync_state, self.cx.now);
-        let types: BTreeSet<_> = if is_served { wants.types.iter().collect() } else { BTreeSet::new() };
+        let is_served = !is_new
+            || !self
+                .restored
+                .file
+                .withholds_records(&self.store, &self.sync_state, self.cx.now);
+        let types: BTreeSet<_> = if is_served {
+            wants.types.iter().collect()
+        } else {
+            BTreeSet::new()
+        };
         let lists_all_held = lists_all_held(&wants);
         for name in types {
-            if let Some(of) = self.store.kept_type(name).filter(|of| !self.sync_state.is_purging(of)) {
+            if let Some(of) = self
+                .store
+                .kept_type(name)
+                .filter(|of| !self.sync_state.is_purging(of))
+            {
                 let theirs = vectors.remove(&of).unwrap_or_default();
                 if let Some(memory) = &memory
                     && !self.cx.config.roles.enforces(of.as_str())
@@ -184,11 +218,17 @@ impl Protocol {
                     self.drop_retired(&of, memory, &theirs);
                 }
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-                    exchange.future.note_lacking(&self.store, &of, &theirs, self.cx.now);
+                    exchange
+                        .future
+                        .note_lacking(&self.store, &of, &theirs, self.cx.now);
                 }
-                let held =
-                    if compared.contains(&of) { Some(held.remove(&of).unwrap_or_default()) } else { None };
-                plan.types.push_back(TypeDelta::new(of, theirs, held, lists_all_held));
+                let held = if compared.contains(&of) {
+                    Some(held.remove(&of).unwrap_or_default())
+                } else {
+                    None
+                };
+                plan.types
+                    .push_back(TypeDelta::new(of, theirs, held, lists_all_held));
             }
         }
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
@@ -214,8 +254,11 @@ impl Protocol {
         }
         // The types take turns, those with the smallest records first.
         let mut part = loop {
-            let next = (0..plan.types.len()).min_by_key(|at| plan.types[*at].postponed.next_class());
-            let Some(mut part) = next.and_then(|at| plan.types.remove(at)) else { return Vec::new() };
+            let next =
+                (0..plan.types.len()).min_by_key(|at| plan.types[*at].postponed.next_class());
+            let Some(mut part) = next.and_then(|at| plan.types.remove(at)) else {
+                return Vec::new();
+            };
             if !self.add_delta(peer, &mut part, &mut plan.chains, &mut packet) {
                 break part;
             }
@@ -228,7 +271,9 @@ impl Protocol {
         if !part.is_whole {
             return vec![packet]; // the coverage would include the records that were left out
         }
-        if part.add_bygone(&self.store, &mut packet) || self.add_divergent(peer, &mut part, &mut packet) {
+        if part.add_bygone(&self.store, &mut packet)
+            || self.add_divergent(peer, &mut part, &mut packet)
+        {
             plan.types.push_front(part);
             return vec![packet];
         }
@@ -260,10 +305,20 @@ impl Protocol {
             }
             return more;
         }
-        let unsigned = self.store.own_not_signed_by(&part.of, self.cx.members.me().signed.chain_hash);
-        let len = if unsigned > SIGNED_MAX { SIGNING_FRAME_LEN } else { SIGNED_FRAME_LEN };
-        let (mut batches, more) =
-            self.store.slice(&part.of, (&part.theirs, &mut part.postponed), len, self.cx.now);
+        let unsigned = self
+            .store
+            .own_not_signed_by(&part.of, self.cx.members.me().signed.chain_hash);
+        let len = if unsigned > SIGNED_MAX {
+            SIGNING_FRAME_LEN
+        } else {
+            SIGNED_FRAME_LEN
+        };
+        let (mut batches, more) = self.store.slice(
+            &part.of,
+            (&part.theirs, &mut part.postponed),
+            len,
+            self.cx.now,
+        );
         part.note_sent(&self.store, &batches);
         if self.cx.version_with(peer) < 2 {
             for batch in &mut batches {
@@ -281,7 +336,9 @@ impl Protocol {
                 }
                 _ => None,
             };
-            self.signatures.chains.add_except(claimed, &self.cx.members, batch, sent, packet);
+            self.signatures
+                .chains
+                .add_except(claimed, &self.cx.members, batch, sent, packet);
             packet.push(kind::RECORDS, batch);
         }
         more
@@ -295,7 +352,10 @@ fn by_type(store: &Store, list: &[Dots]) -> BTreeMap<StateType, Vector> {
         if let Some((of, ranges)) = store.kept_dots(dots) {
             // Parts of an entry that do not ascend are ignored, so their records are resent.
             let vector = vectors.entry(of).or_default();
-            vector.entry((dots.source.clone(), dots.epoch)).or_default().append(&ranges);
+            vector
+                .entry((dots.source.clone(), dots.epoch))
+                .or_default()
+                .append(&ranges);
         }
     }
     vectors
@@ -304,12 +364,24 @@ fn by_type(store: &Store, list: &[Dots]) -> BTreeMap<StateType, Vector> {
 /// Joins a peer's stored dots with their block hashes, by replicated type.
 fn holdings_by_type(store: &Store, wants: &Wants) -> BTreeMap<StateType, Holdings> {
     let held = by_type(store, &wants.held);
-    let mut held: BTreeMap<_, _> =
-        held.into_iter().map(|(of, dots)| (of, Holdings { dots, sums: BlockSums::new() })).collect_map();
+    let mut held: BTreeMap<_, _> = held
+        .into_iter()
+        .map(|(of, dots)| {
+            (
+                of,
+                Holdings {
+                    dots,
+                    sums: BlockSums::new(),
+                },
+            )
+        })
+        .collect_map();
     for sent in &wants.sums {
         if let Some(of) = store.kept_type(&sent.state_type) {
             let sums = &mut held.entry(of).or_default().sums;
-            sums.entry((sent.source.clone(), sent.epoch)).or_default().extend(sent.blocks.iter().copied());
+            sums.entry((sent.source.clone(), sent.epoch))
+                .or_default()
+                .extend(sent.blocks.iter().copied());
         }
     }
     held

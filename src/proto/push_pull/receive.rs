@@ -11,8 +11,9 @@ use crate::proto::records::path::RecordPath;
 use crate::proto::records::{intake, stale_state_file::PeerMemory};
 use crate::proto::{Members, Now, Output, Protocol, Time, Timer, Vector, inbox};
 use crate::wire::{
-    Bygone, CloseCode, Covers, ExchangeOpen, Malformed, MoreTypes, ReadRecord, RecordBatch, SignedClaim,
-    SpentDates, StreamEvent, StreamId, SyncStatus, WallClock, Wants, WireRecord, codec, kind, limits, packed,
+    Bygone, CloseCode, Covers, ExchangeOpen, Malformed, MoreTypes, ReadRecord, RecordBatch,
+    SignedClaim, SpentDates, StreamEvent, StreamId, SyncStatus, WallClock, Wants, WireRecord,
+    codec, kind, limits, packed,
 };
 use crate::{NodeId, StateType};
 
@@ -23,7 +24,13 @@ const BACKLOG_WAIT: Duration = Duration::from_millis(1_500);
 const BACKLOG_WAIT_UNSYNCED: Duration = Duration::from_millis(100);
 
 impl Protocol {
-    pub(crate) fn handle_stream(&mut self, peer: &NodeId, stream: StreamId, input: StreamEvent, now: Now) {
+    pub(crate) fn handle_stream(
+        &mut self,
+        peer: &NodeId,
+        stream: StreamId,
+        input: StreamEvent,
+        now: Now,
+    ) {
         self.enter(now);
         match input {
             StreamEvent::Opened => self.accept_exchange(peer, stream),
@@ -49,7 +56,12 @@ impl Protocol {
                 }
             }
             StreamEvent::Receiving(len) => {
-                if let Some(exchange) = self.sync.exchanges.get_mut(&stream).filter(|it| it.peer == *peer) {
+                if let Some(exchange) = self
+                    .sync
+                    .exchanges
+                    .get_mut(&stream)
+                    .filter(|it| it.peer == *peer)
+                {
                     exchange.progress.note_part(len, now.time);
                     restart_stall_timer(&mut self.cx, stream);
                     self.hear(peer);
@@ -57,12 +69,22 @@ impl Protocol {
             }
             StreamEvent::Finished => {
                 // An end before `DONE` is an abort.
-                if self.sync.exchanges.get(&stream).is_some_and(|exchange| !exchange.heard_all) {
+                if self
+                    .sync
+                    .exchanges
+                    .get(&stream)
+                    .is_some_and(|exchange| !exchange.heard_all)
+                {
                     self.sync.reset(&mut self.cx.io, stream);
                 }
             }
             StreamEvent::Frame(frame) => {
-                if self.sync.exchanges.get(&stream).is_none_or(|exchange| exchange.peer != *peer) {
+                if self
+                    .sync
+                    .exchanges
+                    .get(&stream)
+                    .is_none_or(|exchange| exchange.peer != *peer)
+                {
                     return;
                 }
                 self.hear(peer);
@@ -70,7 +92,11 @@ impl Protocol {
                     self.cx.io.counters.malformed += 1;
                     self.sync.reset(&mut self.cx.io, stream);
                     let code = CloseCode::PROTOCOL_VIOLATION;
-                    self.cx.io.outputs.push_back(Output::Close { peer: peer.clone(), code, reason: fault });
+                    self.cx.io.outputs.push_back(Output::Close {
+                        peer: peer.clone(),
+                        code,
+                        reason: fault,
+                    });
                 }
             }
         }
@@ -79,7 +105,11 @@ impl Protocol {
 
     fn accept_exchange(&mut self, peer: &NodeId, stream: StreamId) {
         self.hear(peer);
-        let inbound = self.sync.exchanges.values().filter(|exchange| exchange.inbound);
+        let inbound = self
+            .sync
+            .exchanges
+            .values()
+            .filter(|exchange| exchange.inbound);
         let of_peer = inbound.clone().any(|exchange| exchange.peer == *peer);
         let is_welcome = !of_peer
             && (!self.swim.leave.has_begun() || self.cx.members.is_last_source(&self.sync_state))
@@ -90,15 +120,28 @@ impl Protocol {
             self.cx.io.outputs.push_back(Output::Reset { stream });
             return;
         }
-        self.sync.exchanges.insert(stream, Exchange::new(stream, peer.clone(), true, self.cx.now.time));
+        self.sync.exchanges.insert(
+            stream,
+            Exchange::new(stream, peer.clone(), true, self.cx.now.time),
+        );
         restart_stall_timer(&mut self.cx, stream);
     }
 
-    fn on_frame(&mut self, peer: &NodeId, stream: StreamId, frame: &Bytes) -> Result<(), Malformed> {
+    fn on_frame(
+        &mut self,
+        peer: &NodeId,
+        stream: StreamId,
+        frame: &Bytes,
+    ) -> Result<(), Malformed> {
         let now = self.cx.now;
         let parts = inbox::parts(&self.cx.config, frame)?;
         restart_stall_timer(&mut self.cx, stream);
-        let carries_state = |kind| matches!(kind, kind::RECORDS | kind::PACKED | kind::COVERS | kind::DONE);
+        let carries_state = |kind| {
+            matches!(
+                kind,
+                kind::RECORDS | kind::PACKED | kind::COVERS | kind::DONE
+            )
+        };
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.brought += frame.len();
             exchange.progress.note_frame(frame.len(), now.time);
@@ -142,34 +185,53 @@ impl Protocol {
                 }
                 kind::SPENT => spent = codec::decode(&body)?,
                 kind::COVERS => {
-                    self.on_covers(peer, stream, codec::decode(&body)?, std::mem::take(&mut spent))?;
+                    self.on_covers(
+                        peer,
+                        stream,
+                        codec::decode(&body)?,
+                        std::mem::take(&mut spent),
+                    )?;
                 }
-                kind::ABSENCE => self.retirement.on_absence(&mut self.store, codec::decode(&body)?, now),
+                kind::ABSENCE => {
+                    self.retirement
+                        .on_absence(&mut self.store, codec::decode(&body)?, now)
+                }
                 kind::LISTS => {
                     let heads = codec::decode(&body)?;
-                    self.lists.on_heads(&mut self.cx, peer, &*self.crypto, &heads)?;
+                    self.lists
+                        .on_heads(&mut self.cx, peer, &*self.crypto, &heads)?;
                 }
                 kind::COLLECTED => self.restored.writes.on_collected(&codec::decode(&body)?),
                 kind::RETIRED => {
                     let retired = codec::decode(&body)?;
-                    self.restored.file.share_date(&self.store, &self.sync_state, &retired, now);
-                    self.sync.note_memory(stream, PeerMemory::read(&self.store, &retired));
+                    self.restored
+                        .file
+                        .share_date(&self.store, &self.sync_state, &retired, now);
+                    self.sync
+                        .note_memory(stream, PeerMemory::read(&self.store, &retired));
                 }
                 kind::LEASES => {
-                    self.sync.on_leases(&mut self.cx, &self.store, stream, &codec::decode(&body)?);
+                    self.sync
+                        .on_leases(&mut self.cx, &self.store, stream, &codec::decode(&body)?);
                 }
                 kind::WALL_CLOCK => {
                     self.on_wall_clock(peer, stream, codec::decode::<WallClock>(&body)?.wall_ms);
                 }
                 kind::SYNCED => {
-                    self.sync.on_opener_synced(&mut self.cx.members, stream, codec::decode(&body)?);
+                    self.sync
+                        .on_opener_synced(&mut self.cx.members, stream, codec::decode(&body)?);
                 }
                 kind::BACKLOG => {
-                    self.sync.await_backlog(stream, self.sync_state.is_synced(), self.cx.io.entered);
+                    self.sync.await_backlog(
+                        stream,
+                        self.sync_state.is_synced(),
+                        self.cx.io.entered,
+                    );
                 }
                 kind::DONE => {
                     self.settle_bygone(peer, stream);
-                    self.sync.on_delta_complete(&mut self.cx, stream, self.sync_state.is_synced());
+                    self.sync
+                        .on_delta_complete(&mut self.cx, stream, self.sync_state.is_synced());
                     self.end_if_complete(stream);
                 }
                 kind if kind >= codec::OPTIONAL_FROM => self.cx.io.counters.parts_skipped += 1,
@@ -181,10 +243,14 @@ impl Protocol {
 
     fn on_open(&mut self, stream: StreamId, open: ExchangeOpen) -> Result<(), Malformed> {
         self.store.witness_clock(open.clock, self.cx.now);
-        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
+            return Ok(());
+        };
         let types = open.types.len().max(open.disabled.len());
         if exchange.opened.is_some() || types > limits::TYPES_MAX {
-            return Err(Malformed("a second opening of one exchange, or one with too many types"));
+            return Err(Malformed(
+                "a second opening of one exchange, or one with too many types",
+            ));
         }
         let inbound = exchange.inbound;
         let peer = exchange.peer.clone();
@@ -194,7 +260,8 @@ impl Protocol {
             member.unsynced = false;
         });
         exchange.opened = Some(open);
-        self.sync_state.purge_withdrawn(&mut self.cx, &self.store, &peer);
+        self.sync_state
+            .purge_withdrawn(&mut self.cx, &self.store, &peer);
         if inbound {
             self.send_open(stream);
         }
@@ -202,17 +269,25 @@ impl Protocol {
     }
 
     fn on_wants(&mut self, stream: StreamId, wants: Wants) -> Result<(), Malformed> {
-        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
+            return Ok(());
+        };
         let last = wants.last;
         exchange.add_wants(&mut self.unknown, wants)?;
         // If this side's opening was caught in an outage, the delta would repeat the hand-offs queued since. The next
         // opening announces them.
-        let backlog_age =
-            self.spreader.backlog_since(&exchange.peer).map(|since| self.cx.now.time.since(since));
-        let was_caught = !exchange.announced_backlog && backlog_age > Some(self.cx.config.ping_timeout);
+        let backlog_age = self
+            .spreader
+            .backlog_since(&exchange.peer)
+            .map(|since| self.cx.now.time.since(since));
+        let was_caught =
+            !exchange.announced_backlog && backlog_age > Some(self.cx.config.ping_timeout);
         let is_overtaken = exchange.inbound
             && self.sync_state.is_synced()
-            && self.spreader.in_transit.has_just_separated(&self.cx, &exchange.peer);
+            && self
+                .spreader
+                .in_transit
+                .has_just_separated(&self.cx, &exchange.peer);
         if !exchange.unsynced && (was_caught || is_overtaken) {
             self.sync.refuse(&mut self.cx.io, stream);
         } else if last {
@@ -227,7 +302,11 @@ impl Protocol {
             self.cx.io.counters.claims_refused += 1;
             return;
         };
-        let row = self.sync.exchanges.get(&stream).and_then(|exchange| exchange.rows.get(&body.node_id));
+        let row = self
+            .sync
+            .exchanges
+            .get(&stream)
+            .and_then(|exchange| exchange.rows.get(&body.node_id));
         let row = row.filter(|row| (row.epoch, row.incarnation) == (body.epoch, body.incarnation));
         let is_gone = row.is_some_and(|row| row.standing.is_gone_unsigned());
         let origin = match row {
@@ -238,7 +317,9 @@ impl Protocol {
         // When a partition heals, this half must learn the claim too; a joiner learns only what all know. Dead members
         // are skipped, since a claim alone would revive them.
         if outcome == ClaimOutcome::News && !is_gone && self.sync_state.is_synced() {
-            self.swim.announcements.schedule(&mut self.cx, &body.node_id);
+            self.swim
+                .announcements
+                .schedule(&mut self.cx, &body.node_id);
         }
     }
 
@@ -261,7 +342,9 @@ impl Protocol {
             exchange.bygone.note_sent(&place, &batch.records);
             if self.cx.config.roles.enforces(place.0.as_str()) {
                 if !refused.is_empty() {
-                    exchange.refused_orders.add(&self.store, &to_verify()?, &refused, self.cx.now);
+                    exchange
+                        .refused_orders
+                        .add(&self.store, &to_verify()?, &refused, self.cx.now);
                 }
             } else if !exchange.unsynced {
                 self.correct_guesses(&place, &batch.records);
@@ -287,13 +370,18 @@ impl Protocol {
         covers: Covers,
         spent: SpentDates,
     ) -> Result<(), Malformed> {
-        if covers.vectors.len() != covers.floors.len() || covers.vectors.len() < spent.wall_ms.len() {
-            return Err(Malformed("claims of coverage without their floors, or with too many dates"));
+        if covers.vectors.len() != covers.floors.len() || covers.vectors.len() < spent.wall_ms.len()
+        {
+            return Err(Malformed(
+                "claims of coverage without their floors, or with too many dates",
+            ));
         }
         if !self.cx.config.roles.believes(&covers) {
             return Ok(());
         }
-        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
+            return Ok(());
+        };
         exchange.bygone.infer(&self.store, &covers);
         exchange.is_covered |= !covers.vectors.is_empty();
         if exchange.bygone.concerns(&covers) {
@@ -307,11 +395,15 @@ impl Protocol {
 
     /// Adds the covered dots to the version vector.
     pub(super) fn take_covers(&mut self, peer: &NodeId, stream: StreamId, covers: &Covers) {
-        let Some(exchange) = self.sync.exchanges.get(&stream) else { return };
+        let Some(exchange) = self.sync.exchanges.get(&stream) else {
+            return;
+        };
         let is_synced = !exchange.unsynced;
         let mut vectors = BTreeMap::<StateType, Vector>::new();
         for dots in &covers.vectors {
-            let Some((state_type, ranges)) = self.store.kept_dots(dots) else { continue };
+            let Some((state_type, ranges)) = self.store.kept_dots(dots) else {
+                continue;
+            };
             if self.cx.members.is_beyond_claim(&dots.source, dots.epoch)
                 || forgotten::is_dropped(self, &dots.state_type, &dots.source, dots.epoch)
             {
@@ -327,10 +419,18 @@ impl Protocol {
                 );
             }
             let place = (state_type, dots.source.clone(), dots.epoch);
-            let ranges = exchange.refused.get(&place).map_or(ranges.clone(), |refused| ranges.minus(refused));
+            let ranges = exchange
+                .refused
+                .get(&place)
+                .map_or(ranges.clone(), |refused| ranges.minus(refused));
             let (state_type, source, epoch) = place;
             // Parts of an entry that do not ascend are ignored, and come again in a later exchange.
-            vectors.entry(state_type).or_default().entry((source, epoch)).or_default().append(&ranges);
+            vectors
+                .entry(state_type)
+                .or_default()
+                .entry((source, epoch))
+                .or_default()
+                .append(&ranges);
         }
         let mut forged = None;
         for (state_type, vector) in &vectors {
@@ -343,7 +443,12 @@ impl Protocol {
             }
         }
         for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
-            self.store.raise_floor(&StateType::from(&dots.state_type), &dots.source, dots.epoch, *floor);
+            self.store.raise_floor(
+                &StateType::from(&dots.state_type),
+                &dots.source,
+                dots.epoch,
+                *floor,
+            );
         }
         if !vectors.is_empty() {
             self.sync_state.note_change(self.cx.now.time);
@@ -357,15 +462,25 @@ impl Protocol {
 impl PushPull {
     /// Delays the wants, or the delta would repeat the batches that are about to arrive.
     fn await_backlog(&mut self, stream: StreamId, is_synced: bool, now: Time) {
-        let wait = if is_synced { BACKLOG_WAIT } else { BACKLOG_WAIT_UNSYNCED };
+        let wait = if is_synced {
+            BACKLOG_WAIT
+        } else {
+            BACKLOG_WAIT_UNSYNCED
+        };
         // Only the first counts, so that a peer cannot postpone the wants for ever.
-        if let Some(exchange) = self.exchanges.get_mut(&stream).filter(|it| it.asks_from == it.begun) {
+        if let Some(exchange) = self
+            .exchanges
+            .get_mut(&stream)
+            .filter(|it| it.asks_from == it.begun)
+        {
             exchange.asks_from = now + wait;
         }
     }
 
     fn add_types(&mut self, stream: StreamId, more: MoreTypes) -> Result<(), Malformed> {
-        let Some(exchange) = self.exchanges.get_mut(&stream) else { return Ok(()) };
+        let Some(exchange) = self.exchanges.get_mut(&stream) else {
+            return Ok(());
+        };
         match &mut exchange.opened {
             Some(open) if open.types.len() + more.types.len() <= limits::ALL_TYPES_MAX => {
                 open.types.extend(more.types);

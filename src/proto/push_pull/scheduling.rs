@@ -85,9 +85,12 @@ impl PushPull {
         let now = io.entered;
         let source = self.slow_source(now);
         // A second stream from the same peer would be no faster, and a slow seed would win every trial against itself.
-        let is_repeated = |exchange: &Exchange| source.is_some_and(|source| source.peer == exchange.peer);
+        let is_repeated =
+            |exchange: &Exchange| source.is_some_and(|source| source.peer == exchange.peer);
         let waiting = self.exchanges.values().filter(|exchange| exchange.waits());
-        let first = waiting.map(|it| (is_repeated(it), it.asks_from.max(now), it.stream)).min();
+        let first = waiting
+            .map(|it| (is_repeated(it), it.asks_from.max(now), it.stream))
+            .min();
         let (is_repeated, at, stream) = first?;
         if at > now {
             io.timers.set_by(Timer::AskNext, at);
@@ -95,7 +98,10 @@ impl PushPull {
         }
         if is_repeated
             || source.is_some_and(|source| self.rival_of(source).is_some())
-            || self.exchanges.values().any(|exchange| exchange.is_worth_waiting_for(now))
+            || self
+                .exchanges
+                .values()
+                .any(|exchange| exchange.is_worth_waiting_for(now))
         {
             // A silent peer causes no event that would run this again.
             io.timers.set_by(Timer::AskNext, now + ASK_AGAIN);
@@ -106,13 +112,21 @@ impl PushPull {
 
     /// The exchange that was asked first among those that deliver, if it is slow.
     fn slow_source(&self, now: Time) -> Option<&Exchange> {
-        let delivering = self.exchanges.values().filter(|exchange| exchange.delivers(now));
-        delivering.min_by_key(|exchange| exchange.asked).filter(|first| first.rate(now) < WAIT_FOR_RATE)
+        let delivering = self
+            .exchanges
+            .values()
+            .filter(|exchange| exchange.delivers(now));
+        delivering
+            .min_by_key(|exchange| exchange.asked)
+            .filter(|first| first.rate(now) < WAIT_FOR_RATE)
     }
 
     /// An exchange that is on trial against a slow one.
     fn rival_of(&self, source: &Exchange) -> Option<&Exchange> {
-        let mut others = self.exchanges.values().filter(|it| it.stream != source.stream);
+        let mut others = self
+            .exchanges
+            .values()
+            .filter(|it| it.stream != source.stream);
         others.find(|it| it.asked >= source.asked && !it.heard_all)
     }
 
@@ -122,8 +136,12 @@ impl PushPull {
         if self.exchanges.len() < 2 {
             return;
         }
-        let Some(source) = self.slow_source(now) else { return };
-        let Some(rival) = self.rival_of(source) else { return };
+        let Some(source) = self.slow_source(now) else {
+            return;
+        };
+        let Some(rival) = self.rival_of(source) else {
+            return;
+        };
         if rival.fetched_for(now) < TRIAL {
             return;
         }
@@ -147,8 +165,15 @@ impl PushPull {
 
     /// Notes that a peer's delta is complete. Aborts the slow exchanges that would hold up the initial sync with the
     /// records that it has brought.
-    pub(super) fn on_delta_complete(&mut self, cx: &mut Context, stream: StreamId, is_synced: bool) {
-        let Some(complete) = self.exchanges.get_mut(&stream) else { return };
+    pub(super) fn on_delta_complete(
+        &mut self,
+        cx: &mut Context,
+        stream: StreamId,
+        is_synced: bool,
+    ) {
+        let Some(complete) = self.exchanges.get_mut(&stream) else {
+            return;
+        };
         complete.heard_all = true;
         let brought = complete.progress.received();
         if brought < TRANSFER_MIN || is_synced {
@@ -163,12 +188,20 @@ impl PushPull {
     /// Aborts the oldest inbound exchange that must yield. One transfer is spared, since a frame may take minutes on a
     /// slow link; the other place still changes hands.
     pub(super) fn end_longest(&mut self, cx: &mut Context) -> bool {
-        let inbound = self.exchanges.iter().filter(|(_, exchange)| exchange.inbound);
+        let inbound = self
+            .exchanges
+            .iter()
+            .filter(|(_, exchange)| exchange.inbound);
         let transfers = inbound.clone().filter(|(_, it)| it.transfers(cx.now.time));
-        let spared = transfers.min_by_key(|(_, exchange)| exchange.begun).map(|(stream, _)| stream);
-        let long =
-            inbound.filter(|(stream, it)| Some(*stream) != spared && cx.now.time.since(it.begun) >= YIELDS);
-        let Some((&stream, _)) = long.min_by_key(|(_, exchange)| exchange.begun) else { return false };
+        let spared = transfers
+            .min_by_key(|(_, exchange)| exchange.begun)
+            .map(|(stream, _)| stream);
+        let long = inbound.filter(|(stream, it)| {
+            Some(*stream) != spared && cx.now.time.since(it.begun) >= YIELDS
+        });
+        let Some((&stream, _)) = long.min_by_key(|(_, exchange)| exchange.begun) else {
+            return false;
+        };
         self.refuse(&mut cx.io, stream);
         true
     }
@@ -185,7 +218,8 @@ impl Exchange {
             return false;
         }
         let elapsed = self.fetched_for(now);
-        let due = u128::from(WAIT_FOR_RATE) * elapsed.saturating_sub(WAIT_FOR_FIRST).as_millis() / 1_000;
+        let due =
+            u128::from(WAIT_FOR_RATE) * elapsed.saturating_sub(WAIT_FOR_FIRST).as_millis() / 1_000;
         elapsed < WAIT_MAX && self.progress.received() as u128 >= due || self.has_won_trial(now)
     }
 
@@ -197,12 +231,19 @@ impl Exchange {
     fn delivers(&self, now: Time) -> bool {
         (self.progress.partial > 0 || self.progress.whole >= TRANSFER_MIN)
             && self.awaits_delta()
-            && self.progress.received_at.is_some_and(|at| now.since(at) < QUIET)
+            && self
+                .progress
+                .received_at
+                .is_some_and(|at| now.since(at) < QUIET)
     }
 
     /// Whether a long delta is moving in either direction.
     fn transfers(&self, now: Time) -> bool {
-        self.delivers(now) || self.progress.sending_at.is_some_and(|at| now.since(at) < QUIET)
+        self.delivers(now)
+            || self
+                .progress
+                .sending_at
+                .is_some_and(|at| now.since(at) < QUIET)
     }
 
     fn fetched_for(&self, now: Time) -> Duration {
@@ -211,7 +252,8 @@ impl Exchange {
 
     /// The bytes per second received since the wants were sent; 0 before.
     fn rate(&self, now: Time) -> u64 {
-        let rate = (self.progress.received() as u128 * 1_000).checked_div(self.fetched_for(now).as_millis());
+        let rate = (self.progress.received() as u128 * 1_000)
+            .checked_div(self.fetched_for(now).as_millis());
         rate.map_or(0, |rate| u64::try_from(rate).unwrap_or(u64::MAX))
     }
 }

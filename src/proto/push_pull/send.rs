@@ -37,7 +37,9 @@ enum Half {
 impl Exchange {
     /// Queues a frame until the transport has room.
     pub(super) fn frame(&mut self, cx: &mut Context, packet: Packet) {
-        self.window.queue.push_back(cx.with_version(&self.peer, packet).into_bytes());
+        self.window
+            .queue
+            .push_back(cx.with_version(&self.peer, packet).into_bytes());
         self.send_queued(&mut cx.io);
     }
 
@@ -59,7 +61,10 @@ impl Exchange {
             {
                 window.sent += bytes.len();
             }
-            io.outputs.push_back(Output::Frame { stream: self.stream, bytes });
+            io.outputs.push_back(Output::Frame {
+                stream: self.stream,
+                bytes,
+            });
         }
     }
 
@@ -67,7 +72,9 @@ impl Exchange {
     pub(super) fn finish_if_sent(&mut self, io: &mut Io) {
         if self.window.half == Half::Sent && self.asked.is_some() && self.window.queue.is_empty() {
             self.window.half = Half::Ended;
-            io.outputs.push_back(Output::Finish { stream: self.stream });
+            io.outputs.push_back(Output::Finish {
+                stream: self.stream,
+            });
         }
     }
 
@@ -86,7 +93,9 @@ impl Exchange {
     }
 
     fn has_room_for_slice(&self) -> bool {
-        self.window.ahead < FRAMES_AHEAD && self.window.queue.is_empty() && self.window.half == Half::Sending
+        self.window.ahead < FRAMES_AHEAD
+            && self.window.queue.is_empty()
+            && self.window.half == Half::Sending
     }
 
     fn is_complete(&self) -> bool {
@@ -114,7 +123,9 @@ impl Protocol {
     pub(super) fn send_open(&mut self, stream: StreamId) {
         let now = self.cx.now;
         self.retire_if_due();
-        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
+            return;
+        };
         let mut packet = opening(&self.store, self.cx.members.hash());
         if !self.sync_state.is_synced() {
             packet.push(kind::SYNCED, &SyncStatus { synced: false });
@@ -128,11 +139,19 @@ impl Protocol {
         self.restored.writes.add_collected(&mut packet);
         exchange.announced_past = self.restored.file.has_past(&self.sync_state);
         if exchange.announced_past {
-            let retired = self.restored.file.retired(&self.cx.io, &self.store, &self.sync_state, now);
+            let retired =
+                self.restored
+                    .file
+                    .retired(&self.cx.io, &self.store, &self.sync_state, now);
             packet.push(kind::RETIRED, &retired);
         }
         add_leases(&self.store, &mut packet, now);
-        packet.push(kind::WALL_CLOCK, &WallClock { wall_ms: now.wall_ms });
+        packet.push(
+            kind::WALL_CLOCK,
+            &WallClock {
+                wall_ms: now.wall_ms,
+            },
+        );
         exchange.frame(&mut self.cx, packet);
         restart_stall_timer(&mut self.cx, stream);
     }
@@ -157,7 +176,9 @@ impl Protocol {
 
     pub(super) fn end_if_complete(&mut self, stream: StreamId) {
         let now = self.cx.now;
-        let Some(mut exchange) = self.sync.take_complete(&mut self.cx.io, stream) else { return };
+        let Some(mut exchange) = self.sync.take_complete(&mut self.cx.io, stream) else {
+            return;
+        };
         #[cfg(feature = "metrics")]
         crate::proto::Sample::Exchange {
             took: now.time.since(exchange.begun),
@@ -171,8 +192,11 @@ impl Protocol {
         }
         let has_state = !exchange.is_withheld();
         if has_state && let Some(memory) = &exchange.memory {
-            let is_refused = |of: &StateType| exchange.refused.keys().any(|(refused, ..)| refused == of);
-            self.adopt_memory(memory, |core, of| core.cx.signs_alike(of, &exchange.peer) && !is_refused(of));
+            let is_refused =
+                |of: &StateType| exchange.refused.keys().any(|(refused, ..)| refused == of);
+            self.adopt_memory(memory, |core, of| {
+                core.cx.signs_alike(of, &exchange.peer) && !is_refused(of)
+            });
         }
         let refused = std::mem::take(&mut exchange.refused_orders);
         let lacks_orders = refused.is_visible() && !exchange.unsynced;
@@ -184,24 +208,35 @@ impl Protocol {
         let is_progress = if !has_state || self.sync_state.is_synced() {
             false
         } else if lacks_orders {
-            self.bootstrap.note_refused_orders(&mut self.cx, exchange.peer)
+            self.bootstrap
+                .note_refused_orders(&mut self.cx, exchange.peer)
         } else {
-            self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced)
+            self.bootstrap
+                .note_exchange(exchange.peer, !exchange.unsynced)
         };
         self.check_synced();
         if exchange.is_covered {
             self.retire_epochs(); // or slower peers and this node would return entries to each other for ever
         }
         if !exchange.unsynced {
-            self.restored.file.note_up_to_date(&mut self.retirement, &self.store, &self.sync_state, now);
+            self.restored.file.note_up_to_date(
+                &mut self.retirement,
+                &self.store,
+                &self.sync_state,
+                now,
+            );
             self.adopt_records();
         }
         if !self.sync_state.is_synced() {
             // Try new peers at once, and the others later, when they may be synced.
-            let is_new =
-                |(id, member): (&NodeId, &Member)| member.is_live() && !self.bootstrap.has_exchanged(id);
-            let wait =
-                if is_progress && self.cx.members.others().any(is_new) { Duration::ZERO } else { JOIN_RETRY };
+            let is_new = |(id, member): (&NodeId, &Member)| {
+                member.is_live() && !self.bootstrap.has_exchanged(id)
+            };
+            let wait = if is_progress && self.cx.members.others().any(is_new) {
+                Duration::ZERO
+            } else {
+                JOIN_RETRY
+            };
             self.cx.io.timers.set_by(Timer::PushPull, now.time + wait);
         }
     }
@@ -213,9 +248,17 @@ fn opening(store: &Store, members: u64) -> Packet {
     if stored.len() > limits::TYPES_MAX {
         stored.cold_sort_by_key(|of| !of.is_built_in()); // a release up to 0.1.3 reads only the first list
     }
-    let mut types: Vec<_> = stored.iter().map(|of| (of.into(), store.digest(of))).collect();
+    let mut types: Vec<_> = stored
+        .iter()
+        .map(|of| (of.into(), store.digest(of)))
+        .collect();
     let more = types.split_off(types.len().min(limits::TYPES_MAX));
-    let open = ExchangeOpen { clock: store.clock(), members, types, disabled: store.disabled_types() };
+    let open = ExchangeOpen {
+        clock: store.clock(),
+        members,
+        types,
+        disabled: store.disabled_types(),
+    };
     let mut packet = Packet::of(kind::OPEN, &open);
     if !more.is_empty() {
         packet.push(kind::MORE_TYPES, &MoreTypes { types: more });

@@ -43,8 +43,14 @@ impl PeerWants {
 impl Protocol {
     /// Sends the version vectors of the types whose digests differ.
     pub(super) fn send_wants(&mut self, stream: StreamId) {
-        let Some(exchange) = self.sync.exchanges.get(&stream) else { return };
-        let disabled = self.cx.members.get(&exchange.peer).map(|member| &member.notes().disabled);
+        let Some(exchange) = self.sync.exchanges.get(&stream) else {
+            return;
+        };
+        let disabled = self
+            .cx
+            .members
+            .get(&exchange.peer)
+            .map(|member| &member.notes().disabled);
         let orphans = &self.guard.orphans;
         // The peer may have a valid signature for an orphan. A joiner's first peer can choose which orders to withhold, and
         // so can make its digest match.
@@ -58,17 +64,25 @@ impl Protocol {
                 && self.cx.signs_alike(of, &exchange.peer)
                 && !self.sync_state.is_purging(of)
         });
-        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
+            return;
+        };
         let store = &self.store;
         exchange.asked = Some(self.cx.io.entered);
         exchange.progress.note_asked();
-        let members_differ =
-            exchange.opened.as_ref().is_some_and(|open| open.members != self.cx.members.hash());
+        let members_differ = exchange
+            .opened
+            .as_ref()
+            .is_some_and(|open| open.members != self.cx.members.hash());
         if members_differ && !exchange.sent_rows {
             exchange.send_rows(&mut self.cx);
         }
         let vector = |of: &StateType| {
-            if self.cx.config.roles.enforces(of.as_str()) { store.held_dots(of) } else { store.vector(of) }
+            if self.cx.config.roles.enforces(of.as_str()) {
+                store.held_dots(of)
+            } else {
+                store.vector(of)
+            }
         };
         let mut vectors: Vec<_> = types.iter().map(|of| (of.clone(), vector(of))).collect();
         for (of, vector) in &mut vectors {
@@ -78,8 +92,12 @@ impl Protocol {
             exchange.ask_again_for(orphans.of_type(of).cloned().unwrap_or_default(), of, vector);
         }
         exchange.send_vectors(&mut self.cx, store, &self.unknown, vectors);
-        let mut compared =
-            self.sync.divergence.begin_to_compare(exchange, &self.cx.members, &types, self.cx.io.entered);
+        let mut compared = self.sync.divergence.begin_to_compare(
+            exchange,
+            &self.cx.members,
+            &types,
+            self.cx.io.entered,
+        );
         exchange.send_holdings(&mut self.cx, store, &mut compared);
         let wants = Wants {
             types: types.iter().map(Into::into).collect(),
@@ -102,9 +120,13 @@ impl Exchange {
         is_doubted: impl Fn(&StateType) -> bool,
     ) -> Vec<StateType> {
         let digests = self.opened.iter().flat_map(|open| &open.types);
-        let theirs: BTreeMap<_, _> = digests.map(|(name, digest)| (StateType::from(name), *digest)).collect();
+        let theirs: BTreeMap<_, _> = digests
+            .map(|(name, digest)| (StateType::from(name), *digest))
+            .collect();
         let mut types = store.types();
-        let new = theirs.keys().filter(|of| !store.has_type(of) && store.is_kept(of));
+        let new = theirs
+            .keys()
+            .filter(|of| !store.has_type(of) && store.is_kept(of));
         let (built_in, others): (Vec<_>, Vec<_>) = new.cloned().partition(StateType::is_built_in);
         types.extend(built_in);
         // Stay within the type limit, since the peer may have invented types.
@@ -133,11 +155,21 @@ impl Exchange {
         let refused = self.spare_refused(unknown, &mut vectors);
         let stays = |dots: &Dots| {
             let place = dots.entry_key();
-            refused.get(&place).copied().unwrap_or_else(|| store.stays(&place.0, &place.1, place.2))
+            refused
+                .get(&place)
+                .copied()
+                .unwrap_or_else(|| store.stays(&place.0, &place.1, place.2))
         };
         for vectors in frames_of_dots(vectors, 2 * ENTRIES_SENT) {
             let stays = vectors.iter().map(stays).collect();
-            self.frame_wants(cx, &Wants { vectors, stays, ..Wants::default() });
+            self.frame_wants(
+                cx,
+                &Wants {
+                    vectors,
+                    stays,
+                    ..Wants::default()
+                },
+            );
         }
     }
 
@@ -155,8 +187,13 @@ impl Exchange {
             if self.refusals + dots.len() > REFUSED_MAX / 2 {
                 continue;
             }
-            let Some((_, vector)) = vectors.iter_mut().find(|(of, _)| *of == place.0) else { continue };
-            vector.entry((place.1.clone(), place.2)).or_default().union(dots);
+            let Some((_, vector)) = vectors.iter_mut().find(|(of, _)| *of == place.0) else {
+                continue;
+            };
+            vector
+                .entry((place.1.clone(), place.2))
+                .or_default()
+                .union(dots);
             self.note_refused(place.clone(), dots);
             sent.insert(place.clone(), stays);
         }
@@ -174,7 +211,8 @@ impl Exchange {
             let holdings = store.holdings(&of);
             let more: usize = holdings.dots.values().map(Ranges::len).sum();
             // If a list of registers were truncated, the peer would take the rest as withdrawn.
-            let fits = entries + holdings.dots.len() <= ENTRIES_SENT && ranges + more <= RANGES_SENT;
+            let fits =
+                entries + holdings.dots.len() <= ENTRIES_SENT && ranges + more <= RANGES_SENT;
             if of.is_per_node() && !fits {
                 continue;
             }
@@ -185,10 +223,22 @@ impl Exchange {
             compared.push(of);
         }
         for held in frames_of_dots(held, ENTRIES_SENT) {
-            self.frame_wants(cx, &Wants { held, ..Wants::default() });
+            self.frame_wants(
+                cx,
+                &Wants {
+                    held,
+                    ..Wants::default()
+                },
+            );
         }
         for sums in frames_of_sums(sums) {
-            self.frame_wants(cx, &Wants { sums, ..Wants::default() });
+            self.frame_wants(
+                cx,
+                &Wants {
+                    sums,
+                    ..Wants::default()
+                },
+            );
         }
     }
 
@@ -197,7 +247,11 @@ impl Exchange {
     }
 
     /// Adds a frame of the peer's wants.
-    pub(super) fn add_wants(&mut self, unknown: &mut UnknownRoots, wants: Wants) -> Result<(), Malformed> {
+    pub(super) fn add_wants(
+        &mut self,
+        unknown: &mut UnknownRoots,
+        wants: Wants,
+    ) -> Result<(), Malformed> {
         if self.opened.is_none() || self.plan.is_some() {
             return Err(Malformed("wants before the opening or after their end"));
         }
@@ -206,7 +260,12 @@ impl Exchange {
         }
         unknown.note_stays(&self.peer, &wants);
 
-        let ranges: usize = wants.vectors.iter().chain(&wants.held).map(|dots| dots.ranges.len()).sum();
+        let ranges: usize = wants
+            .vectors
+            .iter()
+            .chain(&wants.held)
+            .map(|dots| dots.ranges.len())
+            .sum();
         let sums: usize = wants.sums.iter().map(|sums| sums.blocks.len()).sum();
         let theirs = &mut self.theirs.wants;
         theirs.types.extend(wants.types);
@@ -217,16 +276,23 @@ impl Exchange {
         theirs.held.extend(wants.held);
         theirs.sums.extend(wants.sums);
         if let Some(rows) = wants.members {
-            self.rows.extend(rows.iter().map(|row| (row.node_id.clone(), row.clone())));
+            self.rows
+                .extend(rows.iter().map(|row| (row.node_id.clone(), row.clone())));
             theirs.members.get_or_insert_default().extend(rows);
         }
         let rows = theirs.members.as_ref().map_or(0, Vec::len);
         self.theirs.ranges += ranges + sums;
         let entries = theirs.vectors.len() + theirs.held.len() + theirs.sums.len();
-        let types = theirs.types.len().max(self.theirs.digests).max(theirs.compared.len());
+        let types = theirs
+            .types
+            .len()
+            .max(self.theirs.digests)
+            .max(theirs.compared.len());
         let vectors = entries > ENTRIES_MAX || self.theirs.ranges > RANGES_MAX;
         if types > limits::ALL_TYPES_MAX || vectors || rows > MEMBERS_MAX {
-            return Err(Malformed("wants of more types, sources or members than a cluster may have"));
+            return Err(Malformed(
+                "wants of more types, sources or members than a cluster may have",
+            ));
         }
         Ok(())
     }
@@ -239,13 +305,25 @@ pub(super) fn lists_all_held(wants: &Wants) -> bool {
 }
 
 /// Cuts vectors into as few frames as possible. Dots beyond the limits are omitted; the peer resends their records.
-fn frames_of_dots(vectors: Vec<(StateType, Vector)>, most: usize) -> impl Iterator<Item = Vec<Dots>> {
-    let lists = vectors.into_iter().flat_map(entries).take(most).map(|(key, dots)| (key, dots.to_wire()));
-    cut_into_frames(lists, RANGES_SENT, to_dots).into_iter().filter(|dots| !dots.is_empty())
+fn frames_of_dots(
+    vectors: Vec<(StateType, Vector)>,
+    most: usize,
+) -> impl Iterator<Item = Vec<Dots>> {
+    let lists = vectors
+        .into_iter()
+        .flat_map(entries)
+        .take(most)
+        .map(|(key, dots)| (key, dots.to_wire()));
+    cut_into_frames(lists, RANGES_SENT, to_dots)
+        .into_iter()
+        .filter(|dots| !dots.is_empty())
 }
 
 fn frames_of_sums(sums: Vec<(StateType, BlockSums)>) -> impl Iterator<Item = Vec<DotSums>> {
-    let lists = sums.into_iter().flat_map(entries).map(|(key, sums)| (key, sums.into_iter().collect()));
+    let lists = sums
+        .into_iter()
+        .flat_map(entries)
+        .map(|(key, sums)| (key, sums.into_iter().collect()));
     let frames = cut_into_frames(lists, RANGES_SENT, |(of, source, epoch), blocks| DotSums {
         state_type: of.into(),
         source: source.clone(),
@@ -284,7 +362,9 @@ pub(super) fn cut_into_frames<E>(
 pub(super) fn entries<V>(
     (of, by_source): (StateType, BTreeMap<(NodeId, u64), V>),
 ) -> impl Iterator<Item = (EntryKey, V)> {
-    by_source.into_iter().map(move |((source, epoch), value)| ((of.clone(), source, epoch), value))
+    by_source
+        .into_iter()
+        .map(move |((source, epoch), value)| ((of.clone(), source, epoch), value))
 }
 
 pub(super) fn to_dots((of, source, epoch): &EntryKey, ranges: Vec<(u64, u64)>) -> Dots {

@@ -9,7 +9,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::proto::store::lamport;
-use crate::proto::{Context, Members, Now, Output, Protocol, Store, SyncState, Timer, time::wall_ms};
+use crate::proto::{
+    Context, Members, Now, Output, Protocol, Store, SyncState, Timer, time::wall_ms,
+};
 use crate::wire::{Collected, Packet, kind};
 use crate::{StateType, SyncableState, Value, util::small_map::SmallMap};
 
@@ -45,7 +47,9 @@ impl OldWrites {
         let limit_ms = store.tombstones_reach_ms(cx.now);
         // Only its owner deletes a per-node record.
         let is_old = |record: &mut SyncableState| {
-            is_before(record, limit_ms, cx.now) && !record.deleted && !record.state_type.is_per_node()
+            is_before(record, limit_ms, cx.now)
+                && !record.deleted
+                && !record.state_type.is_per_node()
         };
         let old: Vec<_> = states.extract_if(.., is_old).collect();
         if old.is_empty() {
@@ -58,7 +62,9 @@ impl OldWrites {
                 if self.defer(record) {
                     deferred += 1;
                 }
-            } else if store.place_of(&record.state_type, &record.key, &record.source_node).is_none()
+            } else if store
+                .place_of(&record.state_type, &record.key, &record.source_node)
+                .is_none()
                 && self.has_forgotten(&cx.members, &record.state_type, limit_ms)
             {
                 cx.io.counters.records_bygone += 1;
@@ -74,7 +80,10 @@ impl OldWrites {
     /// Returns `false` if an equal or later version is deferred already.
     fn defer(&mut self, record: SyncableState) -> bool {
         let place = (record.state_type.clone(), record.key.clone());
-        let wins = self.deferred.get(&place).is_none_or(|other| other.version < record.version);
+        let wins = self
+            .deferred
+            .get(&place)
+            .is_none_or(|other| other.version < record.version);
         if wins {
             self.deferred.insert(place, record);
         }
@@ -92,7 +101,9 @@ impl OldWrites {
 impl OldWrites {
     /// An epoch after `limit_ms` can only have lost the short-lived tombstones of expired records.
     fn has_forgotten(&self, members: &Members, of: &StateType, limit_ms: u64) -> bool {
-        self.collected.get(&bucket(members, of)).is_some_and(|epoch| *epoch <= limit_ms)
+        self.collected
+            .get(&bucket(members, of))
+            .is_some_and(|epoch| *epoch <= limit_ms)
     }
 
     pub(in crate::proto) fn note_collected(&mut self, store: &Store, members: &Members) {
@@ -105,8 +116,16 @@ impl OldWrites {
 
     pub(in crate::proto) fn add_collected(&self, packet: &mut Packet) {
         if !self.collected.is_empty() {
-            let buckets = self.collected.iter().map(|(bucket, epoch)| (*bucket, *epoch));
-            packet.push(kind::COLLECTED, &Collected { buckets: buckets.collect() });
+            let buckets = self
+                .collected
+                .iter()
+                .map(|(bucket, epoch)| (*bucket, *epoch));
+            packet.push(
+                kind::COLLECTED,
+                &Collected {
+                    buckets: buckets.collect(),
+                },
+            );
         }
     }
 
@@ -130,7 +149,8 @@ fn bucket(members: &Members, of: &StateType) -> u16 {
 /// Whether a record was written before `limit_ms`. The version decides if it tells a time, because programs often store
 /// only that, and stamp the record again when they load it.
 fn is_before(record: &SyncableState, limit_ms: u64, now: Now) -> bool {
-    let timed = lamport::least(CLOCK_VERSIONS_FROM_MS)..lamport::least(now.wall_ms.saturating_add(1));
+    let timed =
+        lamport::least(CLOCK_VERSIONS_FROM_MS)..lamport::least(now.wall_ms.saturating_add(1));
     if timed.contains(&record.version) {
         record.version < lamport::least(limit_ms)
     } else {
@@ -140,8 +160,17 @@ fn is_before(record: &SyncableState, limit_ms: u64, now: Now) -> bool {
 
 impl Protocol {
     /// Like `remove`; before the initial sync it also removes an older record that the sync brings.
-    pub(crate) fn remove_or_defer(&mut self, of: &StateType, key: &str, now: Now) -> Option<SyncableState> {
-        let deferred = self.restored.writes.deferred.remove(&(of.clone(), key.into()));
+    pub(crate) fn remove_or_defer(
+        &mut self,
+        of: &StateType,
+        key: &str,
+        now: Now,
+    ) -> Option<SyncableState> {
+        let deferred = self
+            .restored
+            .writes
+            .deferred
+            .remove(&(of.clone(), key.into()));
         let removed = self.remove(of, key, now);
         let has_room = deferred.is_some() || self.restored.writes.deferred.len() < REMOVALS_MAX;
         if removed.is_none() && !self.sync_state.is_synced() && has_room {
@@ -163,7 +192,12 @@ impl Protocol {
         let page = std::iter::from_fn(|| self.restored.writes.deferred.pop_first()).take(PAGE_LEN);
         let mut page: Vec<_> = page.map(|(_, record)| record).collect();
         page.retain(|record| {
-            let SyncableState { state_type, key, source_node, .. } = record;
+            let SyncableState {
+                state_type,
+                key,
+                source_node,
+                ..
+            } = record;
             self.store.is_kept(state_type)
                 && (!record.deleted || self.store.is_live(state_type, key, source_node))
         });
@@ -176,9 +210,17 @@ impl Protocol {
         }
         // The provider has received the removed records from peers meanwhile.
         page.retain(|record| {
-            record.deleted && !self.store.is_live(&record.state_type, &record.key, &record.source_node)
+            record.deleted
+                && !self
+                    .store
+                    .is_live(&record.state_type, &record.key, &record.source_node)
         });
-        self.cx.io.outputs.extend(page.into_iter().map(|record| Output::Apply(record.into())));
-        self.restored.writes.plan_deferred(&mut self.cx, &self.sync_state);
+        self.cx
+            .io
+            .outputs
+            .extend(page.into_iter().map(|record| Output::Apply(record.into())));
+        self.restored
+            .writes
+            .plan_deferred(&mut self.cx, &self.sync_state);
     }
 }

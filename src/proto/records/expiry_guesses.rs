@@ -41,11 +41,19 @@ impl ExpiryGuesses {
         let place = (of.clone(), batch.source.clone(), batch.epoch);
         let amount = self.amounts.entry(of.clone()).or_default();
         batch.records.retain_mut(|record| {
-            let Some(ttl_ms) = record.ttl_ms else { return true };
+            let Some(ttl_ms) = record.ttl_ms else {
+                return true;
+            };
             if !record.deleted && *amount < PER_TYPE_MAX {
                 *amount += 1;
-                let saved = WireRecord { ttl_ms: Some(written_ms.saturating_add(ttl_ms)), ..record.clone() };
-                self.saved.entry(place.clone()).or_default().insert(record.seq, saved);
+                let saved = WireRecord {
+                    ttl_ms: Some(written_ms.saturating_add(ttl_ms)),
+                    ..record.clone()
+                };
+                self.saved
+                    .entry(place.clone())
+                    .or_default()
+                    .insert(record.seq, saved);
                 if ttl_ms <= ago_ms {
                     lapsed.push(record.seq);
                     return false;
@@ -57,8 +65,13 @@ impl ExpiryGuesses {
         lapsed
     }
 
-    pub(in crate::proto) fn forget(&mut self, of: &StateType, is_gone: impl Fn(&NodeId, u64) -> bool) {
-        self.saved.retain(|(guessed, source, epoch), _| guessed != of || !is_gone(source, *epoch));
+    pub(in crate::proto) fn forget(
+        &mut self,
+        of: &StateType,
+        is_gone: impl Fn(&NodeId, u64) -> bool,
+    ) {
+        self.saved
+            .retain(|(guessed, source, epoch), _| guessed != of || !is_gone(source, *epoch));
     }
 
     pub(in crate::proto) fn has_type(&self, of: &StateType) -> bool {
@@ -69,13 +82,20 @@ impl ExpiryGuesses {
     pub(in crate::proto) fn dots(&self, of: &StateType) -> Vector {
         let dots = |records: &BTreeMap<u64, WireRecord>| records.keys().copied().collect();
         let of_type = self.saved.iter().filter(|((guessed, ..), _)| guessed == of);
-        of_type.map(|((_, source, epoch), records)| ((source.clone(), *epoch), dots(records))).collect_map()
+        of_type
+            .map(|((_, source, epoch), records)| ((source.clone(), *epoch), dots(records)))
+            .collect_map()
     }
 
     /// Removes the records whose times to live are guessed. A peer that no longer stores one may have seen it expire.
     pub(in crate::proto) fn remove_from(&self, of: &StateType, batch: &mut RecordBatch) {
-        if let Some(saved) = self.saved.get(&(of.clone(), batch.source.clone(), batch.epoch)) {
-            batch.records.retain(|record| record.deleted || !saved.contains_key(&record.seq));
+        if let Some(saved) = self
+            .saved
+            .get(&(of.clone(), batch.source.clone(), batch.epoch))
+        {
+            batch
+                .records
+                .retain(|record| record.deleted || !saved.contains_key(&record.seq));
         }
     }
 
@@ -94,7 +114,9 @@ impl ExpiryGuesses {
     /// The records that were left out. A state file keeps them: the node may restart again before its clock is set.
     pub(in crate::proto) fn lapsed(&self, store: &Store) -> impl Iterator<Item = RecordBatch> {
         let batches = self.saved.iter().map(|(place, saved)| {
-            let lapsed = saved.values().filter(|own| !store.holds(&place.0, &place.1, place.2, own.seq));
+            let lapsed = saved
+                .values()
+                .filter(|own| !store.holds(&place.0, &place.1, place.2, own.seq));
             batch_of(place, lapsed.cloned().collect())
         });
         batches.filter(|batch| !batch.records.is_empty())
@@ -119,18 +141,31 @@ impl ExpiryGuesses {
 
 impl Protocol {
     /// Takes the remaining times from a slice of a synced peer's delta.
-    pub(in crate::proto) fn correct_guesses<K, B>(&mut self, place: &EntryKey, sent: &[WireRecord<K, B>]) {
-        let Some(saved) = self.restored.guesses.saved.get_mut(place) else { return };
+    pub(in crate::proto) fn correct_guesses<K, B>(
+        &mut self,
+        place: &EntryKey,
+        sent: &[WireRecord<K, B>],
+    ) {
+        let Some(saved) = self.restored.guesses.saved.get_mut(place) else {
+            return;
+        };
         let mut answered = Vec::new();
         for theirs in sent {
-            let ttl_ms = if theirs.deleted { Some(0) } else { theirs.ttl_ms };
+            let ttl_ms = if theirs.deleted {
+                Some(0)
+            } else {
+                theirs.ttl_ms
+            };
             if let Some(ttl_ms) = ttl_ms
                 && let Some(own) = saved.remove(&theirs.seq)
             {
                 answered.push(with_ttl(own, ttl_ms, self.cx.now));
             }
         }
-        let effects = self.restored.guesses.retime(&mut self.store, place, answered, self.cx.now);
+        let effects = self
+            .restored
+            .guesses
+            .retime(&mut self.store, place, answered, self.cx.now);
         self.perform_effects(effects);
     }
 
@@ -140,12 +175,24 @@ impl Protocol {
         for (place, saved) in self.restored.guesses.saved.clone() {
             let living = saved.into_values().filter_map(|own| {
                 let ttl_ms = own.ttl_ms?.checked_sub(now.wall_ms)?;
-                Some(WireRecord { ttl_ms: Some(ttl_ms), ..own })
+                Some(WireRecord {
+                    ttl_ms: Some(ttl_ms),
+                    ..own
+                })
             });
             let living: Vec<_> = living.collect();
-            let effects = merge_saved(&mut self.store, &mut self.sync_state, &place, living.clone(), now);
+            let effects = merge_saved(
+                &mut self.store,
+                &mut self.sync_state,
+                &place,
+                living.clone(),
+                now,
+            );
             self.perform_effects(effects);
-            let effects = self.restored.guesses.retime(&mut self.store, &place, living, now);
+            let effects = self
+                .restored
+                .guesses
+                .retime(&mut self.store, &place, living, now);
             self.perform_effects(effects);
         }
     }
@@ -159,9 +206,19 @@ impl Protocol {
         }
         for (place, saved) in std::mem::take(&mut self.restored.guesses).saved {
             // As tombstones, so that no reader sees them for a moment.
-            let ended = |own| WireRecord { deleted: true, ttl_ms: Some(millis(FINAL_AFTER)), ..own };
+            let ended = |own| WireRecord {
+                deleted: true,
+                ttl_ms: Some(millis(FINAL_AFTER)),
+                ..own
+            };
             let ended = saved.into_values().map(ended).collect();
-            let effects = merge_saved(&mut self.store, &mut self.sync_state, &place, ended, self.cx.now);
+            let effects = merge_saved(
+                &mut self.store,
+                &mut self.sync_state,
+                &place,
+                ended,
+                self.cx.now,
+            );
             self.perform_effects(effects);
         }
     }
@@ -176,7 +233,10 @@ fn merge_saved(
     now: Now,
 ) -> Vec<Effect> {
     let mut effects = Vec::new();
-    if store.merge(&batch_of(place, records), now, &mut effects).new_dots {
+    if store
+        .merge(&batch_of(place, records), now, &mut effects)
+        .new_dots
+    {
         sync.note_change(now.time);
     }
     effects
@@ -188,11 +248,16 @@ fn batch_of((of, source, epoch): &EntryKey, records: Vec<WireRecord>) -> RecordB
 
 /// Sets a time to live that a peer has named. A signed record keeps the limits of its lease.
 fn with_ttl(record: WireRecord, ttl_ms: u64, now: Now) -> WireRecord {
-    let lease = codec::decode::<Proof>(&record.proof).ok().and_then(|proof| proof.lease);
+    let lease = codec::decode::<Proof>(&record.proof)
+        .ok()
+        .and_then(|proof| proof.lease);
     let ttl_ms = lease.map_or(ttl_ms, |lease| {
         ttl_ms
             .min(lease.ends_ms.saturating_sub(record.timestamp_ms))
             .max(lease.ends_ms.saturating_sub(now.wall_ms))
     });
-    WireRecord { ttl_ms: Some(ttl_ms), ..record }
+    WireRecord {
+        ttl_ms: Some(ttl_ms),
+        ..record
+    }
 }

@@ -28,8 +28,17 @@ pub(super) fn order_drop(core: &mut Protocol, node: &NodeId) -> Result<(), Error
     if types.is_empty() {
         return Ok(());
     }
-    let options = Options { ttl: Some(core.cx.config.dead_node_reclaim), urgent: true };
-    core.broadcast(&ORDERS, &format!("{PREFIX}{node}"), Value::encode(&types)?, options, now)?;
+    let options = Options {
+        ttl: Some(core.cx.config.dead_node_reclaim),
+        urgent: true,
+    };
+    core.broadcast(
+        &ORDERS,
+        &format!("{PREFIX}{node}"),
+        Value::encode(&types)?,
+        options,
+        now,
+    )?;
     drop_ordered(core);
     Ok(())
 }
@@ -40,22 +49,33 @@ pub(in crate::proto) fn drop_ordered(core: &mut Protocol) {
         return;
     }
     let keys = core.store.live(&ORDERS).map(|(order, _)| order.key);
-    let nodes: Vec<_> = keys.filter_map(|key| NodeId::new(key.strip_prefix(PREFIX)?).ok()).collect();
+    let nodes: Vec<_> = keys
+        .filter_map(|key| NodeId::new(key.strip_prefix(PREFIX)?).ok())
+        .collect();
     for node in nodes {
         for (name, last) in order_for(&core.cx.members, &core.store, &node).unwrap_or_default() {
-            let dropped = core.store.remove_registers(&StateType::per_node(name), &node, last);
+            let dropped = core
+                .store
+                .remove_registers(&StateType::per_node(name), &node, last);
             core.emit_deleted(dropped);
         }
     }
 }
 
 /// Whether an order covers a vector entry, which a peer that has not obeyed it yet must not bring back.
-pub(in crate::proto) fn is_dropped(core: &Protocol, of: &TypeName, source: &NodeId, epoch: u64) -> bool {
+pub(in crate::proto) fn is_dropped(
+    core: &Protocol,
+    of: &TypeName,
+    source: &NodeId,
+    epoch: u64,
+) -> bool {
     if !of.per_node {
         return false;
     }
     let order = order_for(&core.cx.members, &core.store, source).unwrap_or_default();
-    order.iter().any(|(name, last)| *name == of.name && epoch <= *last)
+    order
+        .iter()
+        .any(|(name, last)| *name == of.name && epoch <= *last)
 }
 
 fn order_for(members: &Members, store: &Store, node: &NodeId) -> Option<LastEpochs> {

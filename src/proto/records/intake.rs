@@ -17,7 +17,11 @@ fn is_far_ahead(version: u64, now: Now) -> bool {
 
 impl Protocol {
     /// Verifies and merges records. Returns the refused sequence numbers.
-    pub(in crate::proto) fn take_records(&mut self, from: &NodeId, mut batch: RecordBatch) -> Vec<u64> {
+    pub(in crate::proto) fn take_records(
+        &mut self,
+        from: &NodeId,
+        mut batch: RecordBatch,
+    ) -> Vec<u64> {
         let mut refused = self.verify_batch(from, &mut batch, RecordPath::Direct);
         refused.extend(self.merge_records(from, &batch, RecordPath::Direct));
         refused
@@ -31,8 +35,16 @@ impl Protocol {
         path: RecordPath,
     ) -> Vec<u64> {
         let now = self.cx.now;
-        if batch.source == *from && batch.records.iter().any(|record| is_far_ahead(record.version, now)) {
-            self.cx.io.on_violation(from, "a version that no clock of the cluster can have come to");
+        if batch.source == *from
+            && batch
+                .records
+                .iter()
+                .any(|record| is_far_ahead(record.version, now))
+        {
+            self.cx.io.on_violation(
+                from,
+                "a version that no clock of the cluster can have come to",
+            );
         }
         if self.cx.members.is_beyond_claim(&batch.source, batch.epoch) {
             self.cx.io.counters.records_refused += batch.records.len() as u64;
@@ -44,7 +56,13 @@ impl Protocol {
         }
         if self.store.is_crowded() {
             let of = StateType::from(&batch.state_type);
-            reserve_entry(&mut self.store, &self.cx.members, &of, &batch.source, batch.epoch);
+            reserve_entry(
+                &mut self.store,
+                &self.cx.members,
+                &of,
+                &batch.source,
+                batch.epoch,
+            );
         }
         self.before_merge(from, batch);
         let mut effects = Vec::new();
@@ -54,8 +72,12 @@ impl Protocol {
             let healed = self.store.heal(batch, now, &mut effects);
             self.cx.io.counters.records_healed += healed;
         }
-        if let Some(written_ms) = outcome.written_ms.filter(|written_ms| *written_ms > now.wall_ms) {
-            self.wrong_clocks.compare(&mut self.cx, &batch.source, written_ms);
+        if let Some(written_ms) = outcome
+            .written_ms
+            .filter(|written_ms| *written_ms > now.wall_ms)
+        {
+            self.wrong_clocks
+                .compare(&mut self.cx, &batch.source, written_ms);
         }
         self.cx.io.counters.records_accepted += outcome.accepted;
         self.cx.io.counters.records_superseded += outcome.superseded;
@@ -104,7 +126,9 @@ impl Protocol {
 impl Members {
     /// Whether `epoch` is later than a live peer's signed claim. A record forged under it would hide the peer's writes.
     pub(in crate::proto) fn is_beyond_claim(&self, source: &NodeId, epoch: u64) -> bool {
-        let is_beyond = self.get(source).is_some_and(|member| member.is_live() && epoch > member.body.epoch);
+        let is_beyond = self
+            .get(source)
+            .is_some_and(|member| member.is_live() && epoch > member.body.epoch);
         is_beyond && *source != self.me().body.node_id
     }
 }
@@ -117,7 +141,10 @@ pub(in crate::proto) fn reserve_entry(
     source: &NodeId,
     epoch: u64,
 ) {
-    if members.get(source).is_some_and(|member| member.body.epoch == epoch) {
+    if members
+        .get(source)
+        .is_some_and(|member| member.body.epoch == epoch)
+    {
         store.reserve_entry(of, source, epoch);
     }
 }

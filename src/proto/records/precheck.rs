@@ -59,7 +59,9 @@ impl SignedRecords {
                 && core.cx.config.signs(of.as_str())
             {
                 let records = batch.records.iter();
-                checks.extend(records.filter_map(|record| self.check_of(core, &of, batch, record, now)));
+                checks.extend(
+                    records.filter_map(|record| self.check_of(core, &of, batch, record, now)),
+                );
             }
         }
         checks
@@ -92,7 +94,15 @@ impl SignedRecords {
         record: &'a WireRecord,
         now: Now,
     ) -> Option<Precheck<'a>> {
-        let Protocol { cx, store, signatures, guard, crypto, unknown, .. } = core;
+        let Protocol {
+            cx,
+            store,
+            signatures,
+            guard,
+            crypto,
+            unknown,
+            ..
+        } = core;
         // A known record is left to the core, which charges its verification to the sender's rate limit.
         let (proof, _) =
             proof_to_verify(store, &cx.members, of, batch, record, RecordPath::Direct).ok()??;
@@ -109,16 +119,33 @@ impl SignedRecords {
         }
         let known = signatures.chains.get(&cx.members, &signer);
         let chain = known.or_else(|| self.chains.get(&proof.chain_hash).cloned())?;
-        Some(Precheck { batch, record, proof, chain })
+        Some(Precheck {
+            batch,
+            record,
+            proof,
+            chain,
+        })
     }
 }
 
 impl VerifiedSignatures {
     /// Verifies a signature, and keeps it if it is valid. After `false` the host must leave the rest of the packet to the
     /// core, whose rate limit bounds the verifications that a forger can waste.
-    pub(crate) fn verify(&mut self, crypto: &dyn CoreCrypto, cluster: &str, check: Precheck<'_>) -> bool {
-        let Precheck { batch, record, proof, chain } = check;
-        let Some(value) = signed_digest(crypto, record, &proof) else { return false };
+    pub(crate) fn verify(
+        &mut self,
+        crypto: &dyn CoreCrypto,
+        cluster: &str,
+        check: Precheck<'_>,
+    ) -> bool {
+        let Precheck {
+            batch,
+            record,
+            proof,
+            chain,
+        } = check;
+        let Some(value) = signed_digest(crypto, record, &proof) else {
+            return false;
+        };
         let message = signed_message(cluster, batch, record, &proof, &value);
         let is_valid = crypto.is_by(&chain, &message, &proof.signature);
         if is_valid {

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use crate::proto::store::{ProviderBatch, Store, listeners::RecordListeners};
 use crate::proto::{Effect, Member, Now, Output, Protocol, Time, Timer};
-use crate::{NodeId, NodeStatus, StateChange, StateType, SyncableState, util::cold::CollectMap as _};
+use crate::{
+    NodeId, NodeStatus, StateChange, StateType, SyncableState, util::cold::CollectMap as _,
+};
 
 /// A member, as the tables of load balancers see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,13 +35,27 @@ impl Protocol {
             match effect {
                 Effect::Apply(records) => self.cx.io.outputs.push_back(Output::Apply(records)),
                 Effect::Change(change) => {
-                    let mut is_shown =
-                        change.record().is_none_or(|record| self.store.is_kept(&record.state_type));
-                    let register =
-                        change.record().filter(|record| record.state_type.stops_counting_at_death());
-                    if let Some(SyncableState { state_type, key, source_node, .. }) = register {
-                        let epoch = self.store.register_epoch(state_type, key, source_node).unwrap_or(0);
-                        self.cx.io.outputs.push_back(Output::Stored(change.clone(), epoch));
+                    let mut is_shown = change
+                        .record()
+                        .is_none_or(|record| self.store.is_kept(&record.state_type));
+                    let register = change
+                        .record()
+                        .filter(|record| record.state_type.stops_counting_at_death());
+                    if let Some(SyncableState {
+                        state_type,
+                        key,
+                        source_node,
+                        ..
+                    }) = register
+                    {
+                        let epoch = self
+                            .store
+                            .register_epoch(state_type, key, source_node)
+                            .unwrap_or(0);
+                        self.cx
+                            .io
+                            .outputs
+                            .push_back(Output::Stored(change.clone(), epoch));
                         is_shown &= self.is_visible(state_type, source_node, epoch);
                     }
                     if is_shown {
@@ -67,7 +83,10 @@ impl Protocol {
             self.store.set_kept(state_type, true);
             for (new, epoch) in self.store.of_source(state_type, &self.me) {
                 if self.is_visible(state_type, &self.me, epoch) {
-                    self.cx.io.outputs.push_back(Output::Change(StateChange::Put { new, old: None }));
+                    self.cx
+                        .io
+                        .outputs
+                        .push_back(Output::Change(StateChange::Put { new, old: None }));
                 }
             }
             return;
@@ -82,7 +101,12 @@ impl Protocol {
     }
 
     /// Drops a page of a disabled type and reports its records as removed. Returns the start of the next page.
-    pub(crate) fn drop_page(&mut self, state_type: &StateType, first: u32, now: Now) -> Option<u32> {
+    pub(crate) fn drop_page(
+        &mut self,
+        state_type: &StateType,
+        first: u32,
+        now: Now,
+    ) -> Option<u32> {
         self.enter(now);
         let (page, _) = self.store.page(state_type, first);
         for (old, epoch) in page {
@@ -92,21 +116,34 @@ impl Protocol {
     }
 
     /// Reports records that went without a tombstone, each with its epoch, to their provider and as dropped.
-    pub(in crate::proto) fn emit_deleted(&mut self, dropped: impl IntoIterator<Item = (SyncableState, u64)>) {
+    pub(in crate::proto) fn emit_deleted(
+        &mut self,
+        dropped: impl IntoIterator<Item = (SyncableState, u64)>,
+    ) {
         for (old, epoch) in dropped {
-            self.cx.io.outputs.push_back(Output::Apply(old.gone().into()));
+            self.cx
+                .io
+                .outputs
+                .push_back(Output::Apply(old.gone().into()));
             self.emit_dropped(old, epoch);
         }
     }
 
     /// Reports a dropped record to the maps and tables, and to readers if it was visible.
     fn emit_dropped(&mut self, old: SyncableState, epoch: u64) {
-        self.store.note_dropped(&old.state_type, (&old.source_node, epoch), &old.key);
+        self.store
+            .note_dropped(&old.state_type, (&old.source_node, epoch), &old.key);
         if old.state_type.stops_counting_at_death() {
-            self.cx.io.outputs.push_back(Output::Stored(StateChange::Removed { old: old.clone() }, epoch));
+            self.cx.io.outputs.push_back(Output::Stored(
+                StateChange::Removed { old: old.clone() },
+                epoch,
+            ));
         }
         if self.is_visible(&old.state_type, &old.source_node, epoch) {
-            self.cx.io.outputs.push_back(Output::Change(StateChange::Removed { old }));
+            self.cx
+                .io
+                .outputs
+                .push_back(Output::Change(StateChange::Removed { old }));
         }
     }
 }
@@ -115,7 +152,8 @@ impl Protocol {
 impl Protocol {
     pub(crate) fn get(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
         let (source, epoch, _, record) = self.store.held(state_type, key)?;
-        (self.store.is_kept(state_type) && self.is_visible(state_type, &source, epoch)).then_some(record)
+        (self.store.is_kept(state_type) && self.is_visible(state_type, &source, epoch))
+            .then_some(record)
     }
 
     /// The records, whether or not they are visible.
@@ -169,26 +207,46 @@ impl Protocol {
         state_type: &StateType,
         first: u32,
     ) -> (Vec<(SyncableState, u64)>, Option<u32>) {
-        if self.store.is_kept(state_type) { self.store.page(state_type, first) } else { (Vec::new(), None) }
+        if self.store.is_kept(state_type) {
+            self.store.page(state_type, first)
+        } else {
+            (Vec::new(), None)
+        }
     }
 
     /// The slot of a record's key, which determines its page; `None` if the key is not stored.
     pub(crate) fn place_of(&self, record: &SyncableState) -> Option<u32> {
-        self.store.place_of(&record.state_type, &record.key, &record.source_node)
+        self.store
+            .place_of(&record.state_type, &record.key, &record.source_node)
     }
 
     /// The local writes and removals that are newer than these records of the same keys.
     pub(crate) fn own_since(&self, records: &ProviderBatch) -> Vec<SyncableState> {
-        if records.versions().all(|version| version >= self.store.highest_own()) {
+        if records
+            .versions()
+            .all(|version| version >= self.store.highest_own())
+        {
             return Vec::new(); // saves a look-up for each record that a provider gets
         }
-        records.to_vec().iter().filter_map(|record| self.store.own_since(record)).collect()
+        records
+            .to_vec()
+            .iter()
+            .filter_map(|record| self.store.own_since(record))
+            .collect()
     }
 
     /// Whether readers see any record under the record's key.
     pub(crate) fn is_shown(&self, record: &SyncableState) -> bool {
-        let SyncableState { state_type, key, source_node, .. } = record;
-        let epoch = self.store.register_epoch(state_type, key, source_node).unwrap_or(0);
+        let SyncableState {
+            state_type,
+            key,
+            source_node,
+            ..
+        } = record;
+        let epoch = self
+            .store
+            .register_epoch(state_type, key, source_node)
+            .unwrap_or(0);
         self.store.is_live(state_type, key, source_node)
             && self.store.is_kept(state_type)
             && self.is_visible(state_type, source_node, epoch)
@@ -196,7 +254,10 @@ impl Protocol {
 
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn remote_states(&self, state_type: &StateType) -> Vec<SyncableState> {
-        self.states(state_type).into_iter().filter(|record| record.source_node != self.me).collect()
+        self.states(state_type)
+            .into_iter()
+            .filter(|record| record.source_node != self.me)
+            .collect()
     }
 
     /// Whether readers see a record of a kept type. They see an observation only while its owner may be alive, and in
@@ -222,7 +283,8 @@ impl Protocol {
     ) -> BTreeMap<NodeId, Presence> {
         let presence = |(id, member): (&NodeId, &Member)| {
             let body = &member.body;
-            let is_lost = member.status == NodeStatus::Suspect && self.swim.lost.contains(&body.zone);
+            let is_lost =
+                member.status == NodeStatus::Suspect && self.swim.lost.contains(&body.zone);
             let presence = Presence {
                 status: member.status,
                 is_doubtful: is_lost || self.swim.isolation.is_doubted(member),
@@ -233,7 +295,12 @@ impl Protocol {
             };
             (id.clone(), presence)
         };
-        self.cx.members.iter().filter(|(_, member)| fits(&member.body.tags)).map(presence).collect()
+        self.cx
+            .members
+            .iter()
+            .filter(|(_, member)| fits(&member.body.tags))
+            .map(presence)
+            .collect()
     }
 
     /// A number that grows with every change of membership or status.
@@ -242,19 +309,29 @@ impl Protocol {
     }
 
     /// Runs a change to members, and reports the registers that it hides or reveals.
-    pub(in crate::proto) fn report_visibility(&mut self, ids: &[NodeId], change: impl FnOnce(&mut Self)) {
+    pub(in crate::proto) fn report_visibility(
+        &mut self,
+        ids: &[NodeId],
+        change: impl FnOnce(&mut Self),
+    ) {
         let before: Vec<_> = ids.iter().map(|id| visible_registers(self, id)).collect();
         change(self);
         for (id, before) in ids.iter().zip(before) {
             let after = visible_registers(self, id);
             for (register, old) in &before {
                 if !after.contains_key(register) {
-                    self.cx.io.outputs.push_back(Output::Change(StateChange::Removed { old: old.clone() }));
+                    self.cx
+                        .io
+                        .outputs
+                        .push_back(Output::Change(StateChange::Removed { old: old.clone() }));
                 }
             }
             for (register, new) in after {
                 if !before.contains_key(&register) {
-                    self.cx.io.outputs.push_back(Output::Change(StateChange::Put { new, old: None }));
+                    self.cx
+                        .io
+                        .outputs
+                        .push_back(Output::Change(StateChange::Put { new, old: None }));
                 }
             }
         }
@@ -264,7 +341,9 @@ impl Protocol {
 /// The registers of a member that readers see, by type and key.
 fn visible_registers(core: &Protocol, id: &NodeId) -> BTreeMap<(StateType, String), SyncableState> {
     let built_in = StateType::BUILT_IN;
-    let types = built_in.iter().filter(|of| of.stops_counting_at_death() && core.store.is_kept(of));
+    let types = built_in
+        .iter()
+        .filter(|of| of.stops_counting_at_death() && core.store.is_kept(of));
     types
         .flat_map(|of| core.store.of_source(of, id))
         .filter(|(record, epoch)| core.is_visible(&record.state_type, id, *epoch))

@@ -60,7 +60,9 @@ impl Protocol {
             // Records are sent with their old signatures until it is their turn.
             let former = (self.me.clone(), self.cx.members.me().signed.chain_hash);
             if let Some(chain) = self.signatures.chains.get(&self.cx.members, &former) {
-                self.signatures.chains.keep(&self.store, &self.cx.members, &former, chain);
+                self.signatures
+                    .chains
+                    .keep(&self.store, &self.cx.members, &former, chain);
             }
         } else {
             self.signatures.queue = SigningQueue::default();
@@ -82,7 +84,10 @@ impl Protocol {
             self.flush_soon();
         }
         if !self.renewal.unsent.is_empty() {
-            self.cx.io.timers.set(Timer::Resend, self.cx.now.time + PAGE_PAUSE);
+            self.cx
+                .io
+                .timers
+                .set(Timer::Resend, self.cx.now.time + PAGE_PAUSE);
         }
     }
 
@@ -91,7 +96,11 @@ impl Protocol {
         for Pull { peer, dots } in self.renewal.take_pulls(&mut self.cx, &self.store) {
             let peer = match peer {
                 Some(likely) => Some(likely),
-                None => self.cx.members.some_alive(&mut self.cx.io.rng, 1, &BTreeSet::new()).pop(),
+                None => self
+                    .cx
+                    .members
+                    .some_alive(&mut self.cx.io.rng, 1, &BTreeSet::new())
+                    .pop(),
             };
             if let Some(peer) = peer {
                 self.cx.send_part(&peer, kind::PULL, &dots);
@@ -103,7 +112,10 @@ impl Protocol {
 impl Renewal {
     /// Restarts the re-signing of all local records at the given time.
     pub(super) fn restart(&mut self, cx: &mut Context, store: &Store, at: Time) {
-        let types = store.types().into_iter().filter(|of| cx.config.signs(of.as_str()));
+        let types = store
+            .types()
+            .into_iter()
+            .filter(|of| cx.config.signs(of.as_str()));
         self.unsent = types.map(|of| (of, 0)).collect();
         cx.io.timers.set(Timer::Resend, at);
     }
@@ -114,9 +126,21 @@ impl Renewal {
             return;
         }
         let due = cx.now.time + QUIET;
-        for (writer, chain_hash) in store.signers().filter(|(writer, _)| **writer != cx.config.node_id) {
-            if cx.members.get(writer).is_some_and(|member| member.signed.chain_hash != chain_hash) {
-                let fresh = Awaited { due, quiet: QUIET, next: None, helper: None };
+        for (writer, chain_hash) in store
+            .signers()
+            .filter(|(writer, _)| **writer != cx.config.node_id)
+        {
+            if cx
+                .members
+                .get(writer)
+                .is_some_and(|member| member.signed.chain_hash != chain_hash)
+            {
+                let fresh = Awaited {
+                    due,
+                    quiet: QUIET,
+                    next: None,
+                    helper: None,
+                };
                 let awaited = self.awaited.entry(writer.clone()).or_insert(fresh);
                 if cx.members.is_live(writer) {
                     awaited.due = awaited.due.min(cx.now.time + QUIET_MAX); // it may have been gone
@@ -127,9 +151,17 @@ impl Renewal {
     }
 
     /// Counts a replaced signature. After an answer the next pull follows at once; while the writer spreads, it waits.
-    pub(super) fn note_renewed(&mut self, cx: &mut Context, writer: &NodeId, from: &NodeId, way: RecordPath) {
+    pub(super) fn note_renewed(
+        &mut self,
+        cx: &mut Context,
+        writer: &NodeId,
+        from: &NodeId,
+        way: RecordPath,
+    ) {
         cx.io.counters.records_renewed += 1;
-        let Some(awaited) = self.awaited.get_mut(writer) else { return };
+        let Some(awaited) = self.awaited.get_mut(writer) else {
+            return;
+        };
         awaited.quiet = QUIET;
         match way {
             RecordPath::Direct => {
@@ -159,8 +191,16 @@ impl Renewal {
 
 impl Awaited {
     /// Adds a pull if the next page has old signatures of the writer. Returns whether any may remain.
-    fn scan_page(&mut self, cx: &Context, store: &Store, writer: &NodeId, pulls: &mut Vec<Pull>) -> bool {
-        let Some(member) = cx.members.get(writer) else { return false };
+    fn scan_page(
+        &mut self,
+        cx: &Context,
+        store: &Store,
+        writer: &NodeId,
+        pulls: &mut Vec<Pull>,
+    ) -> bool {
+        let Some(member) = cx.members.get(writer) else {
+            return false;
+        };
         let first = self.next.take();
         let page = store.outdated((writer, member.signed.chain_hash), first.as_ref(), PULL_MAX);
         self.next = page.next;
@@ -169,13 +209,25 @@ impl Awaited {
             return first.is_some() || self.next.is_some(); // after the last page, the first again
         }
         self.due = cx.now.time + self.quiet;
-        let longest = if member.is_live() { QUIET_MAX } else { QUIET_MAX_GONE };
+        let longest = if member.is_live() {
+            QUIET_MAX
+        } else {
+            QUIET_MAX_GONE
+        };
         self.quiet = backoff::doubled(self.quiet, longest);
         // The writer is not dialled: all replicas might do so at once.
         let mut likely = self.helper.take().into_iter().chain([writer.clone()]);
         let peer = likely.find(|peer| cx.members.is_live(peer) && cx.members.is_linked(peer));
-        let dots = page.dots.iter().map(|((of, epoch), dots)| Dots::new(of, writer, *epoch, dots.to_wire()));
-        pulls.push(Pull { peer, dots: DotList { dots: dots.collect() } });
+        let dots = page
+            .dots
+            .iter()
+            .map(|((of, epoch), dots)| Dots::new(of, writer, *epoch, dots.to_wire()));
+        pulls.push(Pull {
+            peer,
+            dots: DotList {
+                dots: dots.collect(),
+            },
+        });
         true
     }
 }

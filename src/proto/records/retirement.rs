@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use crate::proto::{AHEAD_MAX_MS, Context, Now, Protocol, Store, Time, store::Attendance, time::millis};
+use crate::proto::{
+    AHEAD_MAX_MS, Context, Now, Protocol, Store, Time, store::Attendance, time::millis,
+};
 use crate::wire::{Absence, Packet, kind};
 use crate::{NodeId, NodeStatus};
 
@@ -27,7 +29,12 @@ pub(in crate::proto) struct Retirement {
 
 impl Retirement {
     pub(in crate::proto) fn new(now: Now) -> Self {
-        Self { absence_ms: None, founded: None, round: 0, believed: now }
+        Self {
+            absence_ms: None,
+            founded: None,
+            round: 0,
+            believed: now,
+        }
     }
 
     /// Returns `false` for one wait after the wall clock has jumped ahead by over a day, which would make all entries due.
@@ -46,10 +53,17 @@ impl Retirement {
     /// Counts the members that are forgotten, or have been away for a quarter of the wait.
     fn update_absence(&mut self, cx: &Context, store: &Store) -> u64 {
         let long = store.retirement_wait() / 4;
-        let away = cx.members.others().filter(|(_, member)| member.status != NodeStatus::Alive);
-        let away = away.map(|(_, member)| member.since).filter(|since| cx.now.time.since(*since) >= long);
-        let seen =
-            away.chain(cx.members.last_departure()).max().map(|since| absence_of(store, since, cx.now));
+        let away = cx
+            .members
+            .others()
+            .filter(|(_, member)| member.status != NodeStatus::Alive);
+        let away = away
+            .map(|(_, member)| member.since)
+            .filter(|since| cx.now.time.since(*since) >= long);
+        let seen = away
+            .chain(cx.members.last_departure())
+            .max()
+            .map(|since| absence_of(store, since, cx.now));
         if self.absence_ms.is_none() {
             self.founded = Some(cx.now.time);
         }
@@ -61,7 +75,13 @@ impl Retirement {
 
     pub(in crate::proto) fn add_absence(&self, store: &Store, packet: &mut Packet, now: Now) {
         if let Some(wall_ms) = self.absence_ms {
-            packet.push(kind::ABSENCE, &Absence { wall_ms, now_ms: store.calendar_ms(now) });
+            packet.push(
+                kind::ABSENCE,
+                &Absence {
+                    wall_ms,
+                    now_ms: store.calendar_ms(now),
+                },
+            );
         }
     }
 
@@ -80,7 +100,10 @@ impl Retirement {
 /// The wall time of a departure, with a margin for the clocks that chose the epochs.
 fn absence_of(store: &Store, since: Time, now: Now) -> u64 {
     let margin = millis(store.retirement_wait() / 8);
-    store.calendar_ms(now).saturating_add(margin).saturating_sub(millis(now.time.since(since)))
+    store
+        .calendar_ms(now)
+        .saturating_add(margin)
+        .saturating_sub(millis(now.time.since(since)))
 }
 
 impl Protocol {
@@ -94,15 +117,33 @@ impl Protocol {
         let wait = self.store.retirement_wait();
         self.retirement.round = self.store.retirement_round(now);
         // A member that speaks only wire version 1 would send back whatever is retired, in every exchange.
-        if self.cx.members.others().any(|(_, member)| member.is_live() && !member.speaks_v2()) {
+        if self
+            .cx
+            .members
+            .others()
+            .any(|(_, member)| member.is_live() && !member.speaks_v2())
+        {
             return;
         }
         let members = &self.cx.members;
         let me = &self.me;
-        let member =
-            |id: &NodeId| members.get(id).map(|member| (member.body.epoch, member.is_live() || id == me));
-        let is_complete = self.retirement.founded.is_none_or(|at| now.time.since(at) >= STRAGGLERS.min(wait));
-        let dropped = self.store.retire(&Attendance { member: &member, absence_ms, is_complete }, now);
+        let member = |id: &NodeId| {
+            members
+                .get(id)
+                .map(|member| (member.body.epoch, member.is_live() || id == me))
+        };
+        let is_complete = self
+            .retirement
+            .founded
+            .is_none_or(|at| now.time.since(at) >= STRAGGLERS.min(wait));
+        let dropped = self.store.retire(
+            &Attendance {
+                member: &member,
+                absence_ms,
+                is_complete,
+            },
+            now,
+        );
         self.emit_deleted(dropped);
     }
 
@@ -124,14 +165,23 @@ impl Protocol {
             return;
         }
         let out_of_reach = |status| matches!(status, NodeStatus::Suspect | NodeStatus::Dead);
-        let unreachable = self.cx.members.others().filter(|(_, member)| out_of_reach(member.status));
-        let unreachable =
-            unreachable.map(|(_, member)| absence_of(&self.store, member.since, self.cx.now)).max();
-        let absence_ms = self.retirement.update_absence(&self.cx, &self.store).max(unreachable.unwrap_or(0));
+        let unreachable = self
+            .cx
+            .members
+            .others()
+            .filter(|(_, member)| out_of_reach(member.status));
+        let unreachable = unreachable
+            .map(|(_, member)| absence_of(&self.store, member.since, self.cx.now))
+            .max();
+        let absence_ms = self
+            .retirement
+            .update_absence(&self.cx, &self.store)
+            .max(unreachable.unwrap_or(0));
         for of in self.store.types() {
             // The tombstones of a guarded type keep its entries anyway, and this run may lack the grant.
             let is_guarded = self.cx.config.roles.guards(of.as_str());
-            if !is_guarded && !self.sync_state.is_purging(&of) && self.store.adopt(&of, absence_ms) {
+            if !is_guarded && !self.sync_state.is_purging(&of) && self.store.adopt(&of, absence_ms)
+            {
                 self.note_own_write(&of);
                 self.flush_soon();
             }
@@ -146,8 +196,21 @@ mod tests {
 
     #[test]
     fn a_clock_that_jumps_ahead_before_the_first_sweep_is_not_believed() {
-        let (Protocol { mut retirement, store, .. }, now) = (core("a"), at(1_000));
-        assert!(!retirement.believe_clock(&store, Now { wall_ms: now.wall_ms + 2 * AHEAD_MAX_MS, ..now }));
+        let (
+            Protocol {
+                mut retirement,
+                store,
+                ..
+            },
+            now,
+        ) = (core("a"), at(1_000));
+        assert!(!retirement.believe_clock(
+            &store,
+            Now {
+                wall_ms: now.wall_ms + 2 * AHEAD_MAX_MS,
+                ..now
+            }
+        ));
         assert!(retirement.believe_clock(&store, now));
     }
 }

@@ -63,7 +63,9 @@ impl RecordFault {
         match self {
             Self::Unsigned => "it has no signature",
             Self::Unreadable | Self::Forged => "its signature is invalid",
-            Self::Unproved => "its signer's certificate is missing, or the peer is over its rate limit",
+            Self::Unproved => {
+                "its signer's certificate is missing, or the peer is over its rate limit"
+            }
             Self::Unknown => "its signer's root is not trusted",
             Self::Mistimed => "its signed expiry disagrees with this node's clock",
             Self::Ungranted => "its signer lacks the grant",
@@ -78,13 +80,20 @@ impl RecordFault {
         let (counter, blame) = match self {
             // `report_refusal` counts the first two, which an honest sender may hold.
             Self::Unknown | Self::Revoked | Self::Needless => return None,
-            Self::Ungranted => (&mut counters.records_forged, Some("whose signer lacks the grant")),
-            Self::Postdated => (&mut counters.records_forged, Some("dated after the end of its certificate")),
+            Self::Ungranted => (
+                &mut counters.records_forged,
+                Some("whose signer lacks the grant"),
+            ),
+            Self::Postdated => (
+                &mut counters.records_forged,
+                Some("dated after the end of its certificate"),
+            ),
             Self::Unproved | Self::Mistimed => (&mut counters.records_unproved, None),
             Self::Unsigned => (&mut counters.records_unsigned, Some("without a signature")),
-            Self::Unreadable | Self::Forged => {
-                (&mut counters.records_forged, Some("with an invalid signature"))
-            }
+            Self::Unreadable | Self::Forged => (
+                &mut counters.records_forged,
+                Some("with an invalid signature"),
+            ),
         };
         *counter += 1;
         blame
@@ -110,7 +119,9 @@ impl VerifiedSignatures {
     }
 
     fn contains(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
-        self.0.get(signature).is_some_and(|(signer, signed)| signer == chain && signed == message)
+        self.0
+            .get(signature)
+            .is_some_and(|(signer, signed)| signer == chain && signed == message)
     }
 }
 
@@ -146,7 +157,11 @@ impl Signatures {
     }
 
     fn report_forger(&mut self, cx: &mut Context, sender: &NodeId, what: &str) {
-        if self.reported.get(sender).is_none_or(|at| cx.now.time.since(*at) >= REPORT_EVERY) {
+        if self
+            .reported
+            .get(sender)
+            .is_none_or(|at| cx.now.time.since(*at) >= REPORT_EVERY)
+        {
             self.reported.insert(sender.clone(), cx.now.time);
             let data = EventData::Reason(format!("it sent {what}"));
             cx.event_data(EventKind::RecordForged, Some(sender.clone()), data);
@@ -166,10 +181,16 @@ impl Protocol {
         if !self.cx.config.signs(&batch.state_type.name) {
             return Vec::new();
         }
-        let Some(of) = self.store.kept_type(&batch.state_type) else { return Vec::new() };
+        let Some(of) = self.store.kept_type(&batch.state_type) else {
+            return Vec::new();
+        };
         let mut refused = Vec::new();
         let is_order = self.cx.config.roles.guards(of.as_str());
-        let check = if is_order { Self::check_order } else { Self::check_record };
+        let check = if is_order {
+            Self::check_order
+        } else {
+            Self::check_record
+        };
         for mut record in std::mem::take(&mut batch.records) {
             match check(self, from, &of, batch, &mut record, way) {
                 Ok(()) => batch.records.push(record),
@@ -216,14 +237,18 @@ impl Protocol {
         }
         match fault {
             RecordFault::Unknown if !is_order => {
-                let is_new = self.unknown.note_record(from, batch.entry_key(), record.seq, self.cx.now.time);
+                let is_new =
+                    self.unknown
+                        .note_record(from, batch.entry_key(), record.seq, self.cx.now.time);
                 if is_new {
                     self.cx.io.counters.records_unknown += 1;
                 }
             }
             // Nodes in `report` still store the reports of runs with roles off.
             RecordFault::Unsigned
-                if !is_order && way != RecordPath::Spread && !self.cx.config.signed.covers(name) =>
+                if !is_order
+                    && way != RecordPath::Spread
+                    && !self.cx.config.signed.covers(name) =>
             {
                 fault = RecordFault::Unproved;
             }
@@ -232,10 +257,17 @@ impl Protocol {
         }
         // A sender that does not require signatures or store the type has not verified the record.
         if let Some(what) = fault.count(&mut self.cx.io.counters)
-            && self.cx.members.get(from).is_some_and(|sender| !sender.notes().disabled.contains(&of))
+            && self
+                .cx
+                .members
+                .get(from)
+                .is_some_and(|sender| !sender.notes().disabled.contains(&of))
             && (is_order || self.cx.signs_alike(&of, from))
         {
-            let what = format!("a record of {source}, type {name:?}, key {:?}, {what}", record.key);
+            let what = format!(
+                "a record of {source}, type {name:?}, key {:?}, {what}",
+                record.key
+            );
             self.signatures.report_forger(&mut self.cx, from, &what);
         }
     }
@@ -248,14 +280,21 @@ impl Protocol {
         record: &mut WireRecord,
         way: RecordPath,
     ) -> Result<(), RecordFault> {
-        let Some((proof, novelty)) = proof_to_verify(&self.store, &self.cx.members, of, batch, record, way)?
+        let Some((proof, novelty)) =
+            proof_to_verify(&self.store, &self.cx.members, of, batch, record, way)?
         else {
             return Ok(());
         };
         self.verify_proof(from, batch, record, &proof, novelty == Novelty::Known)?;
         if novelty == Novelty::Renewed {
-            self.store.set_proof(of, &record.key, (&batch.source, batch.epoch, record.seq), &record.proof);
-            self.renewal.note_renewed(&mut self.cx, &batch.source, from, way);
+            self.store.set_proof(
+                of,
+                &record.key,
+                (&batch.source, batch.epoch, record.seq),
+                &record.proof,
+            );
+            self.renewal
+                .note_renewed(&mut self.cx, &batch.source, from, way);
         }
         Ok(())
     }
@@ -272,7 +311,11 @@ impl Protocol {
     ) -> Result<(), RecordFault> {
         let now = self.cx.now;
         let limit = &mut self.swim.report_limit;
-        let may = if is_charged { limit.take(from, now.time) } else { limit.has_token(from, now.time) };
+        let may = if is_charged {
+            limit.take(from, now.time)
+        } else {
+            limit.has_token(from, now.time)
+        };
         if !may {
             return Err(RecordFault::Unproved);
         }
@@ -282,7 +325,10 @@ impl Protocol {
             return Err(RecordFault::Forged);
         };
         let place = (batch.source.clone(), proof.chain_hash);
-        let Some(chain) = self.signatures.chains.verify(&*self.crypto, &self.store, &self.cx.members, &place)
+        let Some(chain) =
+            self.signatures
+                .chains
+                .verify(&*self.crypto, &self.store, &self.cx.members, &place)
         else {
             if self.unknown.has_met(&place.0, place.1, now.time) {
                 return Err(RecordFault::Unknown);
@@ -291,7 +337,10 @@ impl Protocol {
             return Err(RecordFault::Unproved);
         };
         let message = signed_message(&self.cx.config.cluster, batch, record, proof, &value);
-        let is_verified = self.signatures.verified.contains(&chain, &message, &proof.signature);
+        let is_verified = self
+            .signatures
+            .verified
+            .contains(&chain, &message, &proof.signature);
         #[cfg(test)]
         {
             self.signatures.verified_in_core += u64::from(!is_verified);
@@ -313,10 +362,14 @@ impl Protocol {
         {
             return;
         }
-        if sent.chain.len() > limits::CHAIN_LEN_MAX || !self.swim.report_limit.take(from, self.cx.now.time) {
+        if sent.chain.len() > limits::CHAIN_LEN_MAX
+            || !self.swim.report_limit.take(from, self.cx.now.time)
+        {
             self.cx.io.counters.records_unproved += 1;
         } else if self.crypto.has_issued(&place.0, &sent.chain) {
-            self.signatures.chains.keep(&self.store, &self.cx.members, &place, sent.chain.clone());
+            self.signatures
+                .chains
+                .keep(&self.store, &self.cx.members, &place, sent.chain.clone());
             if asked {
                 self.sync_early(from); // fetches the refused records
             }
@@ -324,7 +377,10 @@ impl Protocol {
             self.unknown.note_chain(place, self.cx.now.time);
         } else {
             self.cx.io.counters.records_forged += 1;
-            let what = format!("certificates that no trusted authority issued to {}", place.0);
+            let what = format!(
+                "certificates that no trusted authority issued to {}",
+                place.0
+            );
             self.signatures.report_forger(&mut self.cx, from, &what);
         }
     }
@@ -340,7 +396,11 @@ pub(super) fn proof_to_verify(
     way: RecordPath,
 ) -> Result<Option<(Proof, Novelty)>, RecordFault> {
     let known = store.holds(of, &batch.source, batch.epoch, record.seq);
-    let alike = if known { store.alike(of, batch, record) } else { Alike::No };
+    let alike = if known {
+        store.alike(of, batch, record)
+    } else {
+        Alike::No
+    };
     // Verifying a signature costs as much as merging about twenty records.
     if alike == Alike::Wholly {
         return Ok(None);
@@ -349,8 +409,9 @@ pub(super) fn proof_to_verify(
         return Ok(None);
     }
     let proof = read_proof(record)?;
-    let is_claimed =
-        members.get(&batch.source).is_some_and(|member| member.signed.chain_hash == proof.chain_hash);
+    let is_claimed = members
+        .get(&batch.source)
+        .is_some_and(|member| member.signed.chain_hash == proof.chain_hash);
     let novelty = match alike {
         Alike::ButProof(signer) if is_claimed && signer != proof.chain_hash => Novelty::Renewed,
         _ if !known => Novelty::New,
@@ -368,7 +429,11 @@ pub(super) fn read_proof(record: &WireRecord) -> Result<Proof, RecordFault> {
 }
 
 /// The digest of the value that a signature covers. A lease carries it, since an expired record has lost its value.
-pub(super) fn signed_digest(crypto: &dyn CoreCrypto, record: &WireRecord, proof: &Proof) -> Option<Bytes> {
+pub(super) fn signed_digest(
+    crypto: &dyn CoreCrypto,
+    record: &WireRecord,
+    proof: &Proof,
+) -> Option<Bytes> {
     let sent = crypto.digest(&record.value);
     match &proof.lease {
         None if record.deleted || record.ttl_ms.is_none() => Some(sent),
@@ -380,14 +445,18 @@ pub(super) fn signed_digest(crypto: &dyn CoreCrypto, record: &WireRecord, proof:
 
 /// Holds a verified record to its signed expiry, which a relay must not change.
 fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<(), RecordFault> {
-    let Some(lease) = &proof.lease else { return Ok(()) };
+    let Some(lease) = &proof.lease else {
+        return Ok(());
+    };
     let left = lease.ends_ms.saturating_sub(now.wall_ms);
     if !record.deleted
         && let Some(sent) = &mut record.ttl_ms
     {
         // If the writer's clock is behind, the record still lives for its full span. If it is ahead, the record lives
         // longer, because peers would refuse an earlier tombstone.
-        *sent = (*sent).min(lease.ends_ms.saturating_sub(record.timestamp_ms)).max(left);
+        *sent = (*sent)
+            .min(lease.ends_ms.saturating_sub(record.timestamp_ms))
+            .max(left);
     } else if left > 0 {
         return Err(RecordFault::Mistimed); // accepted once the expiry has passed
     }

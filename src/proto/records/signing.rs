@@ -28,7 +28,12 @@ impl Protocol {
             return self.signatures.queue.add(&self.cx, &key, batch, false);
         }
         key.resend_outdated(&mut self.cx, &mut self.store, batch);
-        let signed = key.sign_all(&mut self.cx, &mut self.store, &mut self.signatures.backoff, batch);
+        let signed = key.sign_all(
+            &mut self.cx,
+            &mut self.store,
+            &mut self.signatures.backoff,
+            batch,
+        );
         let Err(retry) = signed else { return true };
         batch.records.retain(|record| !record.proof.is_empty());
         self.renewal.restart(&mut self.cx, &self.store, retry);
@@ -36,7 +41,11 @@ impl Protocol {
     }
 
     /// Signs a batch from the outbox, and returns whether to spread it now.
-    pub(in crate::proto) fn sign_unspread(&mut self, batch: &mut RecordBatch, urgent: bool) -> bool {
+    pub(in crate::proto) fn sign_unspread(
+        &mut self,
+        batch: &mut RecordBatch,
+        urgent: bool,
+    ) -> bool {
         if !is_to_sign(&self.cx, batch) {
             return true;
         }
@@ -45,7 +54,12 @@ impl Protocol {
             self.signatures.queue.add(&self.cx, &key, batch, urgent);
             return !batch.records.is_empty();
         }
-        let signed = key.sign_all(&mut self.cx, &mut self.store, &mut self.signatures.backoff, batch);
+        let signed = key.sign_all(
+            &mut self.cx,
+            &mut self.store,
+            &mut self.signatures.backoff,
+            batch,
+        );
         let Err(retry) = signed else { return true };
         batch.records.retain(|record| !record.proof.is_empty());
         self.renewal.restart(&mut self.cx, &self.store, retry);
@@ -55,7 +69,13 @@ impl Protocol {
 
 /// Signs `most` records in the first `bytes` of the outbox if more than that need it, and returns whether it did.
 pub(in crate::proto) fn sign_ahead(core: &mut Protocol, bytes: usize, most: usize) -> bool {
-    let Protocol { cx, store, signatures, crypto, .. } = core;
+    let Protocol {
+        cx,
+        store,
+        signatures,
+        crypto,
+        ..
+    } = core;
     if cx.config.signs_nothing() || crypto.is_slow() {
         return false;
     }
@@ -65,7 +85,10 @@ pub(in crate::proto) fn sign_ahead(core: &mut Protocol, bytes: usize, most: usiz
         return false;
     }
     for batch in &mut batches[..most] {
-        if key.sign_all(cx, store, &mut signatures.backoff, batch).is_err() {
+        if key
+            .sign_all(cx, store, &mut signatures.backoff, batch)
+            .is_err()
+        {
             return false; // `sign_unspread` plans the retry
         }
     }
@@ -104,9 +127,16 @@ pub(super) struct RecordKey<'a> {
 impl<'a> RecordKey<'a> {
     pub(super) fn new(cx: &Context, crypto: &'a dyn CoreCrypto) -> Self {
         let claimed = cx.members.me().signed.chain_hash;
-        let current =
-            if cx.io.timers.at(&Timer::Sign).is_some() { chain_hash(&crypto.chain()) } else { claimed };
-        Self { crypto, claimed, current }
+        let current = if cx.io.timers.at(&Timer::Sign).is_some() {
+            chain_hash(&crypto.chain())
+        } else {
+            claimed
+        };
+        Self {
+            crypto,
+            claimed,
+            current,
+        }
     }
 
     pub(super) fn chain_hash(&self) -> u64 {
@@ -158,15 +188,24 @@ impl<'a> RecordKey<'a> {
         record: &WireRecord,
     ) -> (Proof, Vec<u8>) {
         let value = self.crypto.digest(&record.value);
-        let mut lease = codec::decode::<Proof>(&record.proof).ok().and_then(|proof| proof.lease);
+        let mut lease = codec::decode::<Proof>(&record.proof)
+            .ok()
+            .and_then(|proof| proof.lease);
         if lease.is_none()
             && !record.deleted
             && let Some(ttl_ms) = record.ttl_ms
         {
-            lease = Some(Lease { ends_ms: cx.now.wall_ms.saturating_add(ttl_ms), value: value.clone() });
+            lease = Some(Lease {
+                ends_ms: cx.now.wall_ms.saturating_add(ttl_ms),
+                value: value.clone(),
+            });
         }
         let value = lease.as_ref().map_or(value, |lease| lease.value.clone());
-        let proof = Proof { chain_hash: self.claimed, lease, signature: Bytes::new() };
+        let proof = Proof {
+            chain_hash: self.claimed,
+            lease,
+            signature: Bytes::new(),
+        };
         let message = signed_message(&cx.config.cluster, batch, record, &proof, &value);
         (proof, message)
     }
@@ -203,7 +242,12 @@ pub(super) fn attach_proof(
     let record = &mut batch.records[at];
     record.proof = codec::encode(proof).into();
     let dot = (&batch.source, batch.epoch, record.seq);
-    store.set_proof(&StateType::from(&batch.state_type), &record.key, dot, &record.proof);
+    store.set_proof(
+        &StateType::from(&batch.state_type),
+        &record.key,
+        dot,
+        &record.proof,
+    );
     io.counters.records_signed += 1;
 }
 
@@ -219,8 +263,20 @@ pub(super) fn signed_message(
     // An expired record was signed while it was live.
     let deleted = record.deleted && proof.lease.is_none();
     let body = codec::encode(&(
-        (&batch.state_type, &batch.source, batch.epoch, record.seq, &record.key),
-        (record.version, record.timestamp_ms, deleted, ends_ms, proof.chain_hash),
+        (
+            &batch.state_type,
+            &batch.source,
+            batch.epoch,
+            record.seq,
+            &record.key,
+        ),
+        (
+            record.version,
+            record.timestamp_ms,
+            deleted,
+            ends_ms,
+            proof.chain_hash,
+        ),
         serde_bytes::Bytes::new(value),
     ));
     [b"phalanx record v1\0", cluster.as_bytes(), b"\0", &body].concat()

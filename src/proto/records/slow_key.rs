@@ -58,8 +58,15 @@ impl Entry {
     fn to_batch(&self, source: &NodeId, now: Now) -> RecordBatch {
         let left = |ttl| Duration::from_millis(ttl).saturating_sub(now.time.since(self.read));
         // Nodes of wire version 1 take a signed tombstone with a time for forged.
-        let ttl_ms = if self.record.deleted { None } else { self.record.ttl_ms.map(|ttl| millis(left(ttl))) };
-        let records = vec![WireRecord { ttl_ms, ..self.record.clone() }];
+        let ttl_ms = if self.record.deleted {
+            None
+        } else {
+            self.record.ttl_ms.map(|ttl| millis(left(ttl)))
+        };
+        let records = vec![WireRecord {
+            ttl_ms,
+            ..self.record.clone()
+        }];
         RecordBatch {
             carried: self.carried.to_wire(),
             ..RecordBatch::new(&self.of, source, self.epoch, records)
@@ -68,7 +75,11 @@ impl Entry {
 
     /// Combines two writes of one key into the later.
     fn merge(self, other: Self) -> Self {
-        let (mut later, earlier) = if self.dot() >= other.dot() { (self, other) } else { (other, self) };
+        let (mut later, earlier) = if self.dot() >= other.dot() {
+            (self, other)
+        } else {
+            (other, self)
+        };
         later.urgent |= earlier.urgent;
         if later.epoch == earlier.epoch {
             later.carried.union(&earlier.carried);
@@ -106,8 +117,14 @@ impl SigningQueue {
         urgent: bool,
     ) -> Result<(), Error> {
         let waiting = self.bytes;
-        if waiting > QUEUED_MAX && config.signs(of.as_str()) && SendLane::of(of, urgent) != SendLane::Urgent {
-            return Err(Error::Overloaded { waiting, limit: QUEUED_MAX });
+        if waiting > QUEUED_MAX
+            && config.signs(of.as_str())
+            && SendLane::of(of, urgent) != SendLane::Urgent
+        {
+            return Err(Error::Overloaded {
+                waiting,
+                limit: QUEUED_MAX,
+            });
         }
         Ok(())
     }
@@ -128,7 +145,8 @@ impl SigningQueue {
             if keeps_proof(&cx.config, batch, record, key.chain_hash()) {
                 continue;
             }
-            let carried = Ranges::from_wire(&std::mem::take(&mut batch.carried)).unwrap_or_default();
+            let carried =
+                Ranges::from_wire(&std::mem::take(&mut batch.carried)).unwrap_or_default();
             self.push(Entry {
                 of: of.clone(),
                 epoch,
@@ -170,12 +188,22 @@ impl SigningQueue {
     }
 
     fn push(&mut self, entry: Entry) {
-        let signing = self.signing.as_ref().map(|(_, signing, _)| (&signing.of, signing.dot()));
+        let signing = self
+            .signing
+            .as_ref()
+            .map(|(_, signing, _)| (&signing.of, signing.dot()));
         if signing != Some((&entry.of, entry.dot())) {
             self.last_number += 1;
             let is_renewal = !entry.record.proof.is_empty();
             let lane = SendLane::of(&entry.of, entry.urgent);
-            self.insert(Rank { is_renewal, lane, number: self.last_number }, entry);
+            self.insert(
+                Rank {
+                    is_renewal,
+                    lane,
+                    number: self.last_number,
+                },
+                entry,
+            );
         }
     }
 
@@ -185,7 +213,10 @@ impl SigningQueue {
             && let Some(queued) = self.entries.remove(&turn)
         {
             self.bytes -= queued.size();
-            rank = Rank { number: rank.number.min(turn.number), ..rank.min(turn) };
+            rank = Rank {
+                number: rank.number.min(turn.number),
+                ..rank.min(turn)
+            };
             entry = queued.merge(entry);
         }
         self.bytes += entry.size();
@@ -202,17 +233,37 @@ impl SigningQueue {
 
     /// The number of the oldest entry that was never signed.
     fn oldest(&self) -> Option<u64> {
-        let first = |lane| self.entries.range(Rank { is_renewal: false, lane, number: 0 }..).next();
-        let firsts = [SendLane::Urgent, SendLane::State, SendLane::Bulk].into_iter().filter_map(first);
-        let ranks = firsts.map(|(rank, _)| rank).chain(self.signing.iter().map(|(rank, ..)| rank));
-        ranks.filter(|rank| !rank.is_renewal).map(|rank| rank.number).min()
+        let first = |lane| {
+            self.entries
+                .range(
+                    Rank {
+                        is_renewal: false,
+                        lane,
+                        number: 0,
+                    }..,
+                )
+                .next()
+        };
+        let firsts = [SendLane::Urgent, SendLane::State, SendLane::Bulk]
+            .into_iter()
+            .filter_map(first);
+        let ranks = firsts
+            .map(|(rank, _)| rank)
+            .chain(self.signing.iter().map(|(rank, ..)| rank));
+        ranks
+            .filter(|rank| !rank.is_renewal)
+            .map(|rank| rank.number)
+            .min()
     }
 }
 
 impl Protocol {
     /// The number of the latest record queued for the key, if records of this type go there.
     pub(crate) fn last_to_sign(&self, of: &StateType) -> Option<u64> {
-        self.cx.config.signs(of.as_str()).then_some(self.signatures.queue.last_number)
+        self.cx
+            .config
+            .signs(of.as_str())
+            .then_some(self.signatures.queue.last_number)
     }
 
     /// The number of the oldest record that waits for its first signature.
@@ -242,9 +293,17 @@ impl Protocol {
             self.signatures.queue.take_back();
             return;
         };
-        let Some((_, entry, proof)) = self.signatures.queue.signing.take() else { return };
+        let Some((_, entry, proof)) = self.signatures.queue.signing.take() else {
+            return;
+        };
         let mut batch = entry.to_batch(&self.me, now);
-        attach_proof(&mut self.cx.io, &mut self.store, &mut batch, 0, &Proof { signature, ..proof });
+        attach_proof(
+            &mut self.cx.io,
+            &mut self.store,
+            &mut batch,
+            0,
+            &Proof { signature, ..proof },
+        );
         self.cx.io.counters.records_spread += 1;
         self.on_new_dots(&entry.of, &batch.source, entry.epoch, RecordPath::Spread);
         self.spread(Packet::of(kind::RECORDS, &batch), entry.urgent);

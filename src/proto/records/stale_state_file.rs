@@ -34,8 +34,12 @@ pub(in crate::proto) struct PeerMemory {
 impl PeerMemory {
     pub(in crate::proto) fn read(store: &Store, retired: &Retired) -> Self {
         let types = retired.types.iter().take(limits::ALL_TYPES_MAX);
-        let types = types.filter_map(|(name, times)| store.kept_type(name).zip(Ranges::from_wire(times)));
-        Self { types: types.collect(), is_unchecked: retired.is_unchecked }
+        let types =
+            types.filter_map(|(name, times)| store.kept_type(name).zip(Ranges::from_wire(times)));
+        Self {
+            types: types.collect(),
+            is_unchecked: retired.is_unchecked,
+        }
     }
 
     pub(in crate::proto) fn is_unchecked(&self) -> bool {
@@ -60,13 +64,23 @@ impl OldFile {
     }
 
     /// The entries that this node has retired, and the date of its state.
-    pub(in crate::proto) fn retired(&self, io: &Io, store: &Store, sync: &SyncState, now: Now) -> Retired {
+    pub(in crate::proto) fn retired(
+        &self,
+        io: &Io,
+        store: &Store,
+        sync: &SyncState,
+        now: Now,
+    ) -> Retired {
         let now_ms = store.calendar_ms(now);
         let (first, last) = self.as_of_ms.unwrap_or((now_ms, now_ms));
         // Relays have brought records since the last exchange, and an exchange brings them before the node is synced.
         let has_later = sync.is_synced() || io.counters.records_accepted > 0;
         Retired {
-            types: store.retired().iter().map(|(of, times)| (of.into(), times.to_wire())).collect(),
+            types: store
+                .retired()
+                .iter()
+                .map(|(of, times)| (of.into(), times.to_wire()))
+                .collect(),
             as_of_ms: (first, if has_later { now_ms } else { last }),
             is_unchecked: self.unchecked_since(store, sync, now).is_some(),
         }
@@ -98,7 +112,11 @@ impl OldFile {
         now: Now,
     ) -> Option<Duration> {
         let (as_of_ms, _) = self.unchecked_since(store, sync, now)?;
-        if self.has_met_recent { None } else { age_if_forgotten(store, as_of_ms, now) }
+        if self.has_met_recent {
+            None
+        } else {
+            age_if_forgotten(store, as_of_ms, now)
+        }
     }
 
     /// Whether this node knows the cluster's state of some time.
@@ -107,7 +125,12 @@ impl OldFile {
     }
 
     /// Whether a peer that announced no past must get no records.
-    pub(in crate::proto) fn withholds_records(&self, store: &Store, sync: &SyncState, now: Now) -> bool {
+    pub(in crate::proto) fn withholds_records(
+        &self,
+        store: &Store,
+        sync: &SyncState,
+        now: Now,
+    ) -> bool {
         self.unchecked_since(store, sync, now).is_some()
     }
 
@@ -122,8 +145,10 @@ impl OldFile {
         let is_future = as_of_ms.0 > now.wall_ms.saturating_add(AHEAD_MAX_MS);
         let as_of_ms = (if is_future { 0 } else { as_of_ms.0 }, as_of_ms.1);
         // The calendar may have been ahead of the wall clock, and only a peer can tell by how much it is now.
-        let age_ms =
-            store.calendar_ms(now).saturating_sub(as_of_ms.0).max(now.wall_ms.saturating_sub(written_ms));
+        let age_ms = store
+            .calendar_ms(now)
+            .saturating_sub(as_of_ms.0)
+            .max(now.wall_ms.saturating_sub(written_ms));
         (Duration::from_millis(age_ms) > store.retirement_wait() / 2).then_some(as_of_ms)
     }
 
@@ -150,13 +175,27 @@ fn age_if_forgotten(store: &Store, as_of_ms: u64, now: Now) -> Option<Duration> 
 
 impl Protocol {
     /// Drops the restored entries that a peer has retired, given its vector.
-    pub(in crate::proto) fn drop_retired(&mut self, of: &StateType, memory: &PeerMemory, theirs: &Vector) {
-        let unchecked = self.restored.file.unchecked_since(&self.store, &self.sync_state, self.cx.now);
-        let Some(((from, to), times)) = unchecked.zip(memory.types.get(of)) else { return };
-        let Some((first, _)) = times.iter().find(|(lo, hi)| *lo <= to && from <= *hi) else { return };
+    pub(in crate::proto) fn drop_retired(
+        &mut self,
+        of: &StateType,
+        memory: &PeerMemory,
+        theirs: &Vector,
+    ) {
+        let unchecked =
+            self.restored
+                .file
+                .unchecked_since(&self.store, &self.sync_state, self.cx.now);
+        let Some(((from, to), times)) = unchecked.zip(memory.types.get(of)) else {
+            return;
+        };
+        let Some((first, _)) = times.iter().find(|(lo, hi)| *lo <= to && from <= *hi) else {
+            return;
+        };
         let members = &self.cx.members;
         let runs = |source: &NodeId, epoch| {
-            members.get(source).is_some_and(|it| it.is_live() && it.body.epoch == epoch)
+            members
+                .get(source)
+                .is_some_and(|it| it.is_live() && it.body.epoch == epoch)
         };
         let is_retired = |source: &NodeId, epoch| {
             (first..=to).contains(&epoch) && times.contains(epoch) && !runs(source, epoch)

@@ -38,7 +38,10 @@ impl WriterChains {
 
     /// A chain from here or from the member table, verified or not.
     pub(super) fn get(&self, members: &Members, place: &ChainKey) -> Option<Bytes> {
-        self.chains.get(place).map(|(chain, _)| chain.clone()).or_else(|| members.chain(place.1))
+        self.chains
+            .get(place)
+            .map(|(chain, _)| chain.clone())
+            .or_else(|| members.chain(place.1))
     }
 
     /// Returns a chain if it is known and a trusted root has issued it, and remembers that verdict.
@@ -52,7 +55,9 @@ impl WriterChains {
         if let Some((chain, true)) = self.chains.get(place) {
             return Some(chain.clone());
         }
-        let chain = self.get(members, place).filter(|chain| crypto.has_issued(&place.0, chain))?;
+        let chain = self
+            .get(members, place)
+            .filter(|chain| crypto.has_issued(&place.0, chain))?;
         self.keep(store, members, place, chain.clone());
         Some(chain)
     }
@@ -85,10 +90,20 @@ impl WriterChains {
 /// Requests for missing chains.
 impl WriterChains {
     pub(super) fn request(&mut self, cx: &mut Context, peer: &NodeId, place: ChainKey) {
-        let waits = self.requested.get(&place).is_some_and(|asked| cx.now.time.since(*asked) < REQUEST_EVERY);
+        let waits = self
+            .requested
+            .get(&place)
+            .is_some_and(|asked| cx.now.time.since(*asked) < REQUEST_EVERY);
         if !waits && self.requested.len() < REQUESTS_MAX {
             self.requested.insert(place.clone(), cx.now.time);
-            cx.send_part(peer, kind::NEED_CHAIN, &NeedChain { node_id: place.0, chain_hash: place.1 });
+            cx.send_part(
+                peer,
+                kind::NEED_CHAIN,
+                &NeedChain {
+                    node_id: place.0,
+                    chain_hash: place.1,
+                },
+            );
         }
     }
 
@@ -103,7 +118,8 @@ impl WriterChains {
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
-        self.requested.retain(|_, asked| now.since(*asked) < REQUEST_KEPT);
+        self.requested
+            .retain(|_, asked| now.since(*asked) < REQUEST_KEPT);
     }
 }
 
@@ -112,7 +128,14 @@ impl WriterChains {
     pub(in crate::proto) fn on_need_chain(&self, cx: &mut Context, peer: &NodeId, need: NeedChain) {
         let place = (need.node_id, need.chain_hash);
         if let Some(chain) = self.get(&cx.members, &place) {
-            cx.send_part(peer, kind::CHAIN, &Chain { node_id: place.0, chain });
+            cx.send_part(
+                peer,
+                kind::CHAIN,
+                &Chain {
+                    node_id: place.0,
+                    chain,
+                },
+            );
         }
     }
 
@@ -138,13 +161,22 @@ impl WriterChains {
         sent: &mut BTreeSet<ChainKey>,
         packet: &mut Packet,
     ) {
-        let signers = batch.records.iter().filter_map(|record| signer_of(&record.proof));
+        let signers = batch
+            .records
+            .iter()
+            .filter_map(|record| signer_of(&record.proof));
         for signer in signers.filter(|signer| known != Some(*signer)) {
             let place = (batch.source.clone(), signer);
             if !sent.contains(&place)
                 && let Some(chain) = self.get(members, &place)
             {
-                packet.push(kind::CHAIN, &Chain { node_id: batch.source.clone(), chain });
+                packet.push(
+                    kind::CHAIN,
+                    &Chain {
+                        node_id: batch.source.clone(),
+                        chain,
+                    },
+                );
                 sent.insert(place);
             }
         }

@@ -29,11 +29,21 @@ impl Protocol {
     ) -> Result<SyncableState, Error> {
         self.enter(now);
         self.check_grant(state_type, now)?;
-        self.store.check_backlog(SendLane::of(state_type, options.urgent))?;
-        self.signatures.queue.check_backlog(&self.cx.config, state_type, options.urgent)?;
+        self.store
+            .check_backlog(SendLane::of(state_type, options.urgent))?;
+        self.signatures
+            .queue
+            .check_backlog(&self.cx.config, state_type, options.urgent)?;
         self.store.check_types([state_type])?;
         let mut effects = Vec::new();
-        let record = self.store.put(state_type, key, value.into_bytes(), options, now, &mut effects);
+        let record = self.store.put(
+            state_type,
+            key,
+            value.into_bytes(),
+            options,
+            now,
+            &mut effects,
+        );
         for old in old {
             self.store.remove(state_type, old, now, &mut effects);
         }
@@ -53,15 +63,26 @@ impl Protocol {
     ) -> Result<Option<SyncableState>, Error> {
         self.enter(now);
         self.check_grant(state_type, now)?;
-        self.signatures.queue.check_backlog(&self.cx.config, state_type, options.urgent)?;
+        self.signatures
+            .queue
+            .check_backlog(&self.cx.config, state_type, options.urgent)?;
         self.store.check_types([state_type])?;
-        if self.store.last_write(state_type, key).is_some_and(|last| last.version >= version) {
+        if self
+            .store
+            .last_write(state_type, key)
+            .is_some_and(|last| last.version >= version)
+        {
             return Ok(None);
         }
         self.store.witness_clock(version, now);
         let mut effects = Vec::new();
-        let written =
-            self.store.put_at((state_type, key), (version, value.into_bytes()), options, now, &mut effects);
+        let written = self.store.put_at(
+            (state_type, key),
+            (version, value.into_bytes()),
+            options,
+            now,
+            &mut effects,
+        );
         self.note_own_write(state_type);
         self.perform_effects(effects);
         self.flush_soon();
@@ -69,9 +90,18 @@ impl Protocol {
     }
 
     /// A new version above one that `record` holds in its value, which may have come from a wrong clock.
-    pub(crate) fn version_above(&self, version: u64, record: Option<&SyncableState>, now: Now) -> u64 {
+    pub(crate) fn version_above(
+        &self,
+        version: u64,
+        record: Option<&SyncableState>,
+        now: Now,
+    ) -> u64 {
         let timestamp_ms = record.map_or(0, |record| wall_ms(record.timestamp));
-        lamport::above(self.store.next_version(now), (version, timestamp_ms), now.wall_ms)
+        lamport::above(
+            self.store.next_version(now),
+            (version, timestamp_ms),
+            now.wall_ms,
+        )
     }
 
     /// The record or the tombstone under a key.
@@ -80,7 +110,11 @@ impl Protocol {
     }
 
     /// Writes records with their own versions. All are validated before the first is written.
-    pub(crate) fn broadcast_many(&mut self, states: Vec<SyncableState>, now: Now) -> Result<usize, Error> {
+    pub(crate) fn broadcast_many(
+        &mut self,
+        states: Vec<SyncableState>,
+        now: Now,
+    ) -> Result<usize, Error> {
         self.check_many(&states, now)?;
         self.refuse_many(&states)?;
         Ok(self.take_many(states, now))
@@ -92,7 +126,9 @@ impl Protocol {
         let mut effects = Vec::new();
         self.store.prefetch(&states);
         let mut accepted =
-            self.restored.writes.screen(&mut self.cx, &self.store, &self.sync_state, &mut states);
+            self.restored
+                .writes
+                .screen(&mut self.cx, &self.store, &self.sync_state, &mut states);
         let mut noted = None;
         for record in states {
             let state_type = record.state_type.clone();
@@ -112,10 +148,15 @@ impl Protocol {
     /// Refuses a batch if the backlog is too large.
     pub(crate) fn refuse_many(&self, states: &[SyncableState]) -> Result<(), Error> {
         for record in states {
-            self.signatures.queue.check_backlog(&self.cx.config, &record.state_type, false)?;
+            self.signatures
+                .queue
+                .check_backlog(&self.cx.config, &record.state_type, false)?;
         }
-        let lanes = states.iter().map(|record| SendLane::of(&record.state_type, false));
-        self.store.check_backlog(lanes.max().unwrap_or(SendLane::Urgent))
+        let lanes = states
+            .iter()
+            .map(|record| SendLane::of(&record.state_type, false));
+        self.store
+            .check_backlog(lanes.max().unwrap_or(SendLane::Urgent))
     }
 
     /// Validates records for `take_many`.
@@ -128,7 +169,12 @@ impl Protocol {
         self.store.check_writes(states, now)
     }
 
-    pub(crate) fn remove(&mut self, state_type: &StateType, key: &str, now: Now) -> Option<SyncableState> {
+    pub(crate) fn remove(
+        &mut self,
+        state_type: &StateType,
+        key: &str,
+        now: Now,
+    ) -> Option<SyncableState> {
         self.enter(now);
         self.check_grant(state_type, now).ok()?;
         let mut effects = Vec::new();
@@ -150,7 +196,9 @@ impl Protocol {
             return Ok(());
         }
         self.store.check_backlog(SendLane::State)?;
-        self.signatures.queue.check_backlog(&self.cx.config, of, false)?;
+        self.signatures
+            .queue
+            .check_backlog(&self.cx.config, of, false)?;
         self.store.check_types([of])?;
         let mut effects = Vec::new();
         self.store.erase(of, key, now, &mut effects);

@@ -18,10 +18,18 @@ impl Store {
         if of.stops_counting_at_death() {
             return false;
         }
-        let Some(table) = self.tables.get(of) else { return false };
+        let Some(table) = self.tables.get(of) else {
+            return false;
+        };
         let me = &self.config.me;
-        let after = if table.entries() > SPENT_MAX { 0 } else { absence_ms };
-        let own = table.summaries().filter(|entry| entry.source == me && table.stays(me, entry.epoch) != 0);
+        let after = if table.entries() > SPENT_MAX {
+            0
+        } else {
+            absence_ms
+        };
+        let own = table
+            .summaries()
+            .filter(|entry| entry.source == me && table.stays(me, entry.epoch) != 0);
         let earlier = own.filter(|entry| after < entry.epoch && entry.epoch < self.config.epoch);
         let mut earlier: Vec<_> = earlier.map(|entry| (entry.stored, entry.epoch)).collect();
         if earlier.len() <= EPOCHS_KEPT {
@@ -30,11 +38,16 @@ impl Store {
         // Merging all but the largest, not only the smallest, lets the next few restarts adopt nothing.
         earlier.sort_unstable();
         let small = earlier.iter().take(earlier.len() - 1).enumerate();
-        let small = small
-            .filter(|(rank, (stored, _))| *stored <= PAGE as usize || rank + EPOCHS_KEPT < earlier.len());
+        let small = small.filter(|(rank, (stored, _))| {
+            *stored <= PAGE as usize || rank + EPOCHS_KEPT < earlier.len()
+        });
         let records = small.flat_map(|(_, (_, epoch))| table.at(me, *epoch, 0, u64::MAX));
-        let records = records.filter(|held| held.fate() == Fate::Stays).take(PAGE as usize);
-        let records: Vec<_> = records.map(|held| (held.key().to_owned(), held.to_record())).collect();
+        let records = records
+            .filter(|held| held.fate() == Fate::Stays)
+            .take(PAGE as usize);
+        let records: Vec<_> = records
+            .map(|held| (held.key().to_owned(), held.to_record()))
+            .collect();
         for (key, mut record) in records {
             record.proof = Bytes::new(); // the signature covers the dot
             self.write(of, &key, record, false, &mut Vec::new());

@@ -49,13 +49,25 @@ impl ProviderBatch {
     }
 
     pub(crate) fn versions(&self) -> impl Iterator<Item = u64> {
-        let packed = self.packed.iter().flat_map(|delivery| &delivery.heads).map(|head| head.version);
-        self.unpacked.iter().map(|record| record.version).chain(packed)
+        let packed = self
+            .packed
+            .iter()
+            .flat_map(|delivery| &delivery.heads)
+            .map(|head| head.version);
+        self.unpacked
+            .iter()
+            .map(|record| record.version)
+            .chain(packed)
     }
 
     pub(crate) fn has_source(&self, source: &NodeId) -> bool {
-        self.unpacked.iter().any(|record| record.source_node == *source)
-            || self.packed.iter().any(|delivery| delivery.source == *source)
+        self.unpacked
+            .iter()
+            .any(|record| record.source_node == *source)
+            || self
+                .packed
+                .iter()
+                .any(|delivery| delivery.source == *source)
     }
 }
 
@@ -64,7 +76,13 @@ impl Delivery {
     pub(super) fn with_capacity(state_type: StateType, source: NodeId, records: usize) -> Self {
         let keys = String::with_capacity(records * USUAL_LEN);
         let values = Vec::with_capacity(records * 2 * USUAL_LEN);
-        Self { state_type, source, keys, values, heads: Vec::with_capacity(records) }
+        Self {
+            state_type,
+            source,
+            keys,
+            values,
+            heads: Vec::with_capacity(records),
+        }
     }
 
     pub(crate) fn state_type(&self) -> &StateType {
@@ -108,8 +126,18 @@ impl Delivery {
     pub(super) fn push(&mut self, record: &Incoming<'_>) {
         let deleted = record.is_deleted();
         let nil = Value::NIL;
-        let value = if deleted { nil.as_bytes() } else { record.value };
-        self.add(record.key, value, record.head.version, wall_time(record.head.timestamp_ms), deleted);
+        let value = if deleted {
+            nil.as_bytes()
+        } else {
+            record.value
+        };
+        self.add(
+            record.key,
+            value,
+            record.head.version,
+            wall_time(record.head.timestamp_ms),
+            deleted,
+        );
     }
 
     pub(super) fn add(
@@ -134,7 +162,15 @@ impl Delivery {
 
 impl From<SyncableState> for Delivery {
     fn from(record: SyncableState) -> Self {
-        let SyncableState { state_type, key, value, version, source_node, timestamp, deleted } = record;
+        let SyncableState {
+            state_type,
+            key,
+            value,
+            version,
+            source_node,
+            timestamp,
+            deleted,
+        } = record;
         let mut delivery = Self::with_capacity(state_type, source_node, 1);
         delivery.add(&key, value.as_bytes(), version, timestamp, deleted);
         delivery

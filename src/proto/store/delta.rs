@@ -48,7 +48,8 @@ impl Postponed {
     #[cold]
     fn add(&mut self, record: RecordRef<'_>) {
         let (source, epoch, seq) = record.dot();
-        self.dots.insert((record.size().ilog(4), source.clone(), epoch, seq));
+        self.dots
+            .insert((record.size().ilog(4), source.clone(), epoch, seq));
         self.new.push(((source.clone(), epoch), seq));
     }
 }
@@ -64,22 +65,39 @@ pub(crate) type Cursor = (NodeId, u64, u64);
 impl Store {
     /// The replicated types that have a table.
     pub(crate) fn types(&self) -> Vec<StateType> {
-        self.tables.keys().filter(|of| !self.config.disabled.contains(*of)).cloned().collect()
+        self.tables
+            .keys()
+            .filter(|of| !self.config.disabled.contains(*of))
+            .cloned()
+            .collect()
     }
 
     pub(crate) fn vector(&self, state_type: &StateType) -> Vector {
-        let entries = self.tables.get(state_type).into_iter().flat_map(RecordTable::vector);
-        entries.map(|(source, epoch, known)| ((source.clone(), epoch), known.clone())).collect()
+        let entries = self
+            .tables
+            .get(state_type)
+            .into_iter()
+            .flat_map(RecordTable::vector);
+        entries
+            .map(|(source, epoch, known)| ((source.clone(), epoch), known.clone()))
+            .collect()
     }
 
     /// The source and epoch of each vector entry.
     pub(crate) fn entries(&self, state_type: &StateType) -> impl Iterator<Item = (&NodeId, u64)> {
-        let entries = self.tables.get(state_type).into_iter().flat_map(RecordTable::vector);
+        let entries = self
+            .tables
+            .get(state_type)
+            .into_iter()
+            .flat_map(RecordTable::vector);
         entries.map(|(source, epoch, _)| (source, epoch))
     }
 
     pub(crate) fn ranges(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> &Ranges {
-        let ranges = self.tables.get(state_type).and_then(|table| table.ranges(source, epoch));
+        let ranges = self
+            .tables
+            .get(state_type)
+            .and_then(|table| table.ranges(source, epoch));
         ranges.unwrap_or(&ranges::NONE)
     }
 
@@ -92,19 +110,32 @@ impl Store {
         theirs: &Vector,
     ) -> bool {
         let theirs = theirs.range((source.clone(), epoch)..=(source.clone(), u64::MAX));
-        let theirs = theirs.map(|((_, epoch), known)| (*epoch, known)).filter(|(_, known)| !known.is_empty());
-        let ours = self.tables.get(state_type).into_iter().flat_map(|table| table.known_from(source, epoch));
+        let theirs = theirs
+            .map(|((_, epoch), known)| (*epoch, known))
+            .filter(|(_, known)| !known.is_empty());
+        let ours = self
+            .tables
+            .get(state_type)
+            .into_iter()
+            .flat_map(|table| table.known_from(source, epoch));
         ours.eq(theirs)
     }
 
     /// Whether every dot of `theirs` is known here.
     pub(crate) fn knows_all(&self, state_type: &StateType, theirs: &Vector) -> bool {
-        theirs
-            .iter()
-            .all(|((source, epoch), dots)| dots.minus(self.ranges(state_type, source, *epoch)).is_empty())
+        theirs.iter().all(|((source, epoch), dots)| {
+            dots.minus(self.ranges(state_type, source, *epoch))
+                .is_empty()
+        })
     }
 
-    pub(crate) fn holds(&self, state_type: &StateType, source: &NodeId, epoch: u64, seq: u64) -> bool {
+    pub(crate) fn holds(
+        &self,
+        state_type: &StateType,
+        source: &NodeId,
+        epoch: u64,
+        seq: u64,
+    ) -> bool {
         self.ranges(state_type, source, epoch).contains(seq)
     }
 
@@ -119,7 +150,9 @@ impl Store {
             .iter()
             .filter(|(of, table)| table.digest() != 0 && !except.contains(*of))
             .filter(|(of, _)| !self.config.disabled.contains(*of));
-        types.fold(0, |all: u64, (of, table)| all.wrapping_add(table.named_digest(of.as_str())))
+        types.fold(0, |all: u64, (of, table)| {
+            all.wrapping_add(table.named_digest(of.as_str()))
+        })
     }
 
     /// The next slice of the records that `theirs` lacks, in dot order, and whether more remain. The cost depends on
@@ -132,7 +165,9 @@ impl Store {
         now: Now,
     ) -> (Vec<RecordBatch>, bool) {
         let mut room = BytesMut::with_capacity(ROOM);
-        self.lacking(state_type, theirs, None, bytes_max, |held| to_wire(held, &mut room, now))
+        self.lacking(state_type, theirs, None, bytes_max, |held| {
+            to_wire(held, &mut room, now)
+        })
     }
 
     /// Like `delta`, but large records come last, by size.
@@ -144,7 +179,9 @@ impl Store {
         now: Now,
     ) -> (Vec<RecordBatch>, bool) {
         let mut room = BytesMut::with_capacity(ROOM);
-        self.small_first(state_type, peer, bytes_max, |held| to_wire(held, &mut room, now))
+        self.small_first(state_type, peer, bytes_max, |held| {
+            to_wire(held, &mut room, now)
+        })
     }
 
     /// Like `slice`, but borrows the records.
@@ -167,19 +204,27 @@ impl Store {
     ) -> (Vec<RecordBatch<R>>, bool) {
         // No large record joins the last small ones: other types may have small ones left.
         let class = postponed.next_class();
-        let (mut batches, more) =
-            self.lacking(state_type, theirs, Some(&mut *postponed), bytes_max, &mut encode);
+        let (mut batches, more) = self.lacking(
+            state_type,
+            theirs,
+            Some(&mut *postponed),
+            bytes_max,
+            &mut encode,
+        );
         postponed.is_due = !more;
         let mut bytes = 0;
         let mut entry = None;
         while bytes < bytes_max
             && class.is_some()
-            && postponed.next_class().is_some_and(|next| Some(next) <= class)
+            && postponed
+                .next_class()
+                .is_some_and(|next| Some(next) <= class)
             && let Some((class, source, epoch, seq)) = postponed.dots.pop_first()
         {
             // If the record was superseded meanwhile, `lacking` has found its successor.
             let table = self.tables.get(state_type);
-            let Some(held) = table.and_then(|table| table.at(&source, epoch, seq, seq).next()) else {
+            let Some(held) = table.and_then(|table| table.at(&source, epoch, seq, seq).next())
+            else {
                 continue;
             };
             bytes += held.size();
@@ -190,7 +235,12 @@ impl Store {
             {
                 batch.records.push(encode(held));
             } else {
-                batches.push(RecordBatch::new(state_type, &source, epoch, vec![encode(held)]));
+                batches.push(RecordBatch::new(
+                    state_type,
+                    &source,
+                    epoch,
+                    vec![encode(held)],
+                ));
                 entry = place;
             }
         }
@@ -207,7 +257,9 @@ impl Store {
     ) -> (Vec<RecordBatch<R>>, bool) {
         let mut batches = Vec::new();
         let mut bytes = 0;
-        let Some(table) = self.tables.get(state_type) else { return (batches, false) };
+        let Some(table) = self.tables.get(state_type) else {
+            return (batches, false);
+        };
         for (source, epoch, ours) in table.vector() {
             let lacking = match theirs.get(&(source.clone(), epoch)) {
                 Some(theirs) => ours.minus(theirs),
@@ -231,7 +283,12 @@ impl Store {
                         continue;
                     }
                     // Count headers too: many sources may have one record each.
-                    bytes += size + if records.is_empty() { head_size(state_type, source) } else { 0 };
+                    bytes += size
+                        + if records.is_empty() {
+                            head_size(state_type, source)
+                        } else {
+                            0
+                        };
                     records.push(encode(held));
                 }
             }
@@ -255,7 +312,9 @@ impl Store {
         bytes_max: usize,
         now: Now,
     ) -> (Option<RecordBatch>, bool) {
-        let Some(table) = self.tables.get(state_type) else { return (None, false) };
+        let Some(table) = self.tables.get(state_type) else {
+            return (None, false);
+        };
         let known = wanted.count() - wanted.minus(self.ranges(state_type, source, epoch)).count();
         let mut records = Vec::new();
         let mut bytes = 0;
@@ -282,7 +341,11 @@ impl Store {
 impl Store {
     /// Whether `theirs` lacks a dot whose tombstone may have been collected, and so may store a deleted record.
     pub(crate) fn is_below_floor(&self, state_type: &StateType, theirs: &Vector) -> bool {
-        let mut floors = self.tables.get(state_type).into_iter().flat_map(RecordTable::floors);
+        let mut floors = self
+            .tables
+            .get(state_type)
+            .into_iter()
+            .flat_map(RecordTable::floors);
         floors.any(|(source, epoch, ours, floor)| {
             let theirs = theirs.get(&(source.clone(), epoch));
             let first_lacking = theirs.map_or(ours.min(), |theirs| ours.minus(theirs).min());
@@ -292,16 +355,24 @@ impl Store {
 
     /// The oldest epoch of which a tombstone has been collected, here or by a peer.
     pub(crate) fn oldest_collected(&self, state_type: &StateType) -> Option<u64> {
-        self.tables.get(state_type)?.floors().map(|(_, epoch, ..)| epoch).min()
+        self.tables
+            .get(state_type)?
+            .floors()
+            .map(|(_, epoch, ..)| epoch)
+            .min()
     }
 
     pub(crate) fn floor(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> u64 {
-        self.tables.get(state_type).map_or(0, |table| table.floor(source, epoch))
+        self.tables
+            .get(state_type)
+            .map_or(0, |table| table.floor(source, epoch))
     }
 
     /// A hash of a source epoch's live records without a time to live.
     pub(crate) fn stays(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> u64 {
-        self.tables.get(state_type).map_or(0, |table| table.stays(source, epoch))
+        self.tables
+            .get(state_type)
+            .map_or(0, |table| table.stays(source, epoch))
     }
 
     /// The next slice of dots that both sides know but that have no record here, and the cursor after it. All slices
@@ -315,9 +386,13 @@ impl Store {
         let mut slice = Vec::new();
         let mut walked = 0;
         let mut ranges = 0;
-        let Some(table) = self.tables.get(state_type) else { return (slice, None) };
+        let Some(table) = self.tables.get(state_type) else {
+            return (slice, None);
+        };
         for (source, epoch, ours) in table.vector() {
-            let Some(theirs) = theirs.get(&(source.clone(), epoch)) else { continue };
+            let Some(theirs) = theirs.get(&(source.clone(), epoch)) else {
+                continue;
+            };
             let from = match first {
                 Some((of, entry, _)) if (source, epoch) < (of, *entry) => continue,
                 Some((of, entry, seq)) if (source, epoch) == (of, *entry) => *seq,
@@ -381,13 +456,21 @@ pub(crate) struct Holdings {
 impl Store {
     pub(crate) fn holdings(&self, state_type: &StateType) -> Holdings {
         let table = self.tables.get(state_type);
-        table.map(|table| Holdings { dots: table.held_dots(), sums: table.sums() }).unwrap_or_default()
+        table
+            .map(|table| Holdings {
+                dots: table.held_dots(),
+                sums: table.sums(),
+            })
+            .unwrap_or_default()
     }
 
     /// A hash of a type's live records that expire; `None` if one of them expires before `until`.
     pub(crate) fn lease_hash(&self, state_type: &StateType, until: Time) -> Option<u64> {
         let table = self.tables.get(state_type)?;
-        table.next_expiry().is_none_or(|at| at >= until).then(|| table.leases())
+        table
+            .next_expiry()
+            .is_none_or(|at| at >= until)
+            .then(|| table.leases())
     }
 
     /// Compares a page with the vector and holdings of the peer whose id and epoch are `they`. A live record that was
@@ -404,35 +487,52 @@ impl Store {
         let mut unheld = Unheld::default();
         let mut bytes = 0;
         let mut room = BytesMut::with_capacity(ROOM);
-        let Some(table) = self.tables.get(state_type) else { return unheld };
+        let Some(table) = self.tables.get(state_type) else {
+            return unheld;
+        };
         for (number, record) in table.from(first) {
             if number - first >= PAGE || bytes >= bytes_max {
                 unheld.next = Some(number);
                 break;
             }
             let (source, epoch, seq) = record.dot();
-            let is_in =
-                |vector: &Vector| vector.get(&(source.clone(), epoch)).is_some_and(|dots| dots.contains(seq));
+            let is_in = |vector: &Vector| {
+                vector
+                    .get(&(source.clone(), epoch))
+                    .is_some_and(|dots| dots.contains(seq))
+            };
             let is_held = is_in(&held.dots);
             if !is_in(theirs) || is_held && record.is_in_step(&held.sums) {
                 continue;
             }
             let is_old = !record.is_deleted() && Some(record.timestamp_ms()) < deleted_if_before_ms;
             if !is_held && (is_old || state_type.is_per_node() && (source, epoch) == they) {
-                unheld.gone.entry((source.clone(), epoch)).or_default().insert(seq);
+                unheld
+                    .gone
+                    .entry((source.clone(), epoch))
+                    .or_default()
+                    .insert(seq);
                 continue;
             }
             bytes += record.size();
             let record = to_wire(record, &mut room, now);
             let last = unheld.batches.last_mut();
-            if let Some(batch) = last.filter(|batch| batch.source == *source && batch.epoch == epoch) {
+            if let Some(batch) =
+                last.filter(|batch| batch.source == *source && batch.epoch == epoch)
+            {
                 batch.records.push(record);
             } else {
                 bytes += head_size(state_type, source);
-                unheld.batches.push(RecordBatch::new(state_type, source, epoch, vec![record]));
+                unheld
+                    .batches
+                    .push(RecordBatch::new(state_type, source, epoch, vec![record]));
             }
         }
-        unheld.batches = unheld.batches.into_iter().map(|batch| self.for_any_version(batch)).collect();
+        unheld.batches = unheld
+            .batches
+            .into_iter()
+            .map(|batch| self.for_any_version(batch))
+            .collect();
         unheld
     }
 }

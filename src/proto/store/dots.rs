@@ -24,7 +24,9 @@ impl Block {
         let seq = move |dot: &Dot| first + u64::from(dot.0);
         let start = self.held.partition_point(|dot| seq(dot) < lo);
         let end = self.held.partition_point(|dot| seq(dot) <= hi);
-        self.held[start..end].iter().map(move |dot| (seq(dot), u32::from_be_bytes(dot.1)))
+        self.held[start..end]
+            .iter()
+            .map(move |dot| (seq(dot), u32::from_be_bytes(dot.1)))
     }
 }
 
@@ -63,7 +65,9 @@ impl DotIndex {
         if block.held.last().is_none_or(|last| last.0 < entry.0) {
             block.held.push(entry);
         } else {
-            block.held.insert(block.held.partition_point(|held| *held < entry), entry);
+            block
+                .held
+                .insert(block.held.partition_point(|held| *held < entry), entry);
         }
         block.sum = block.sum.wrapping_add(hash);
         self.len += 1;
@@ -78,7 +82,15 @@ impl DotIndex {
             }
             self.older.insert(before, block);
         }
-        match self.newest.get_or_insert_with(|| (number, Block { sum: 0, held: Vec::with_capacity(room) })) {
+        match self.newest.get_or_insert_with(|| {
+            (
+                number,
+                Block {
+                    sum: 0,
+                    held: Vec::with_capacity(room),
+                },
+            )
+        }) {
             (newest, block) if *newest == number => block,
             _ => self.older.entry(number).or_default(),
         }
@@ -86,9 +98,17 @@ impl DotIndex {
 
     pub(super) fn remove(&mut self, seq: u64, slot: u32, hash: u64) {
         let number = block_of(seq);
-        let newest = self.newest.as_mut().filter(|(newest, _)| *newest == number).map(|(_, block)| block);
-        let Some(block) = newest.or_else(|| self.older.get_mut(&number)) else { return };
-        let Ok(at) = block.held.binary_search(&Dot::new(seq, slot)) else { return };
+        let newest = self
+            .newest
+            .as_mut()
+            .filter(|(newest, _)| *newest == number)
+            .map(|(_, block)| block);
+        let Some(block) = newest.or_else(|| self.older.get_mut(&number)) else {
+            return;
+        };
+        let Ok(at) = block.held.binary_search(&Dot::new(seq, slot)) else {
+            return;
+        };
         block.held.remove(at);
         block.sum = block.sum.wrapping_sub(hash);
         self.len -= 1;
@@ -107,7 +127,10 @@ impl DotIndex {
     /// The dots in `lo..=hi` in order, with their slots.
     pub(super) fn range(&self, lo: u64, hi: u64) -> impl Iterator<Item = (u64, u32)> {
         let blocks = (lo <= hi).then(|| self.blocks(block_of(lo)..=block_of(hi)));
-        blocks.into_iter().flatten().flat_map(move |(number, block)| block.range(number * BLOCK, lo, hi))
+        blocks
+            .into_iter()
+            .flatten()
+            .flat_map(move |(number, block)| block.range(number * BLOCK, lo, hi))
     }
 
     /// The hash of each non-empty block.
@@ -116,12 +139,20 @@ impl DotIndex {
     }
 
     pub(super) fn sum(&self, block: u64) -> Option<u64> {
-        self.blocks(block..=block).next().map(|(_, block)| block.sum)
+        self.blocks(block..=block)
+            .next()
+            .map(|(_, block)| block.sum)
     }
 
     fn blocks(&self, numbers: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &Block)> {
-        let newest = self.newest.as_ref().filter(|(newest, _)| numbers.contains(newest));
-        let older = self.older.range(numbers).map(|(number, block)| (*number, block));
+        let newest = self
+            .newest
+            .as_ref()
+            .filter(|(newest, _)| numbers.contains(newest));
+        let older = self
+            .older
+            .range(numbers)
+            .map(|(number, block)| (*number, block));
         older.chain(newest.map(|(number, block)| (*number, block)))
     }
 }
@@ -136,7 +167,10 @@ mod tests {
 
     /// Near the edges of blocks, and twice under one dot.
     fn dots() -> impl Strategy<Value = (u64, u32)> {
-        (prop::sample::select(vec![0, 1, 254, 255, 256, 257, 511, 512, 1 << 40]), 0..3_u32)
+        (
+            prop::sample::select(vec![0, 1, 254, 255, 256, 257, 511, 512, 1 << 40]),
+            0..3_u32,
+        )
     }
 
     #[test]

@@ -15,9 +15,15 @@ impl Store {
     pub(crate) fn lasting_registers(&self, node: &NodeId, now: Now) -> Vec<(String, u64)> {
         let mut types = Vec::new();
         for (of, table) in self.tables.iter().filter(|(of, _)| of.is_per_node()) {
-            let mut epochs = table.summaries().filter(|entry| entry.source == node).map(|entry| entry.epoch);
-            let last = epochs
-                .rfind(|epoch| table.at(node, *epoch, 0, u64::MAX).any(|held| lasts(of, held.fate(), now)));
+            let mut epochs = table
+                .summaries()
+                .filter(|entry| entry.source == node)
+                .map(|entry| entry.epoch);
+            let last = epochs.rfind(|epoch| {
+                table
+                    .at(node, *epoch, 0, u64::MAX)
+                    .any(|held| lasts(of, held.fate(), now))
+            });
             if let Some(last) = last {
                 types.push((of.to_string(), last));
             }
@@ -36,7 +42,9 @@ impl Store {
         if of.is_per_node()
             && let Some(table) = self.tables.get_mut(of)
         {
-            let entries = table.summaries().filter(|entry| entry.source == node && entry.epoch <= last);
+            let entries = table
+                .summaries()
+                .filter(|entry| entry.source == node && entry.epoch <= last);
             for epoch in entries.map(|entry| entry.epoch).collect::<Vec<_>>() {
                 let records = table.remove_entry(node, epoch).into_iter();
                 dropped.extend(records.map(|(key, record)| (record.to_state(of, &key), epoch)));

@@ -5,7 +5,8 @@ use bytes::{Bytes, BytesMut};
 
 use super::table::{Incoming, RecordRef, signer_of};
 use super::{
-    Effect, Fate, RecordHead, RecordTable, Store, Vector, lamport, local_writes::to_wire, merge::is_valid,
+    Effect, Fate, RecordHead, RecordTable, Store, Vector, lamport, local_writes::to_wire,
+    merge::is_valid,
 };
 use crate::proto::{Now, role_rules::RoleRules};
 use crate::wire::{RecordBatch, WireRecord};
@@ -51,14 +52,28 @@ impl Store {
         let Some(held) = self.stored(of, &record.key, &batch.source) else {
             // Nodes collect at different moments, and would return old tombstones to each other for ever.
             let is_collected = record.deleted && Some(&record.version) <= self.collected.get(of);
-            return if is_collected { Precedence::Needless } else { Precedence::Wins };
+            return if is_collected {
+                Precedence::Needless
+            } else {
+                Precedence::Wins
+            };
         };
-        let WireRecord { seq, version, timestamp_ms, .. } = *record;
+        let WireRecord {
+            seq,
+            version,
+            timestamp_ms,
+            ..
+        } = *record;
         let incoming = Incoming {
             key: &record.key,
             source: &batch.source,
             epoch: batch.epoch,
-            head: RecordHead { seq, version, timestamp_ms, fate: self.fate_of(record, now) },
+            head: RecordHead {
+                seq,
+                version,
+                timestamp_ms,
+                fate: self.fate_of(record, now),
+            },
             value: if record.deleted { &[] } else { &record.value },
             proof: &record.proof,
         };
@@ -85,7 +100,10 @@ impl Store {
 
     /// The dots of a type's records and tombstones.
     pub(crate) fn held_dots(&self, of: &StateType) -> Vector {
-        self.tables.get(of).map(RecordTable::held_dots).unwrap_or_default()
+        self.tables
+            .get(of)
+            .map(RecordTable::held_dots)
+            .unwrap_or_default()
     }
 
     /// The dots of the records and tombstones that `matches` selects by source, epoch, signing chain and timestamp.
@@ -95,9 +113,18 @@ impl Store {
         mut matches: impl FnMut((&NodeId, u64), Option<u64>, u64) -> bool,
     ) -> Vector {
         let mut dots = Vector::new();
-        for (_, held) in self.tables.get(of).into_iter().flat_map(|table| table.from(0)) {
+        for (_, held) in self
+            .tables
+            .get(of)
+            .into_iter()
+            .flat_map(|table| table.from(0))
+        {
             let (source, epoch, seq) = held.dot();
-            if matches((source, epoch), signer_of(held.proof()), held.timestamp_ms()) {
+            if matches(
+                (source, epoch),
+                signer_of(held.proof()),
+                held.timestamp_ms(),
+            ) {
                 dots.entry((source.clone(), epoch)).or_default().insert(seq);
             }
         }
@@ -127,9 +154,18 @@ impl Store {
     ) {
         let version = record.version.saturating_add(1);
         self.clock.witness(version, now.wall_ms);
-        let value = if record.deleted { Bytes::new() } else { record.value.clone() };
+        let value = if record.deleted {
+            Bytes::new()
+        } else {
+            record.value.clone()
+        };
         // The floor obeys the oldest order first, so the date stays. A future one may lie beyond this node's certificate.
-        let own = self.own(version, record.timestamp_ms.min(now.wall_ms), self.fate_of(record, now), value);
+        let own = self.own(
+            version,
+            record.timestamp_ms.min(now.wall_ms),
+            self.fate_of(record, now),
+            value,
+        );
         self.write(of, &record.key, own, false, effects);
     }
 
@@ -137,17 +173,31 @@ impl Store {
     /// nodes remove the same.
     pub(crate) fn collect_guarded(&mut self, now: Now) {
         let due = lamport::least(self.tombstones_reach_ms(now));
-        for (of, table) in self.tables.iter_mut().filter(|(of, _)| self.roles.guards(of.as_str())) {
+        for (of, table) in self
+            .tables
+            .iter_mut()
+            .filter(|(of, _)| self.roles.guards(of.as_str()))
+        {
             table.forget_scattered_dots();
-            let Some(surplus) = table.tombstones().len().checked_sub(TOMBSTONES_KEPT + 1) else { continue };
-            let version =
-                |number| table.at_number(number).map(|held: RecordRef<'_>| (held.version(), number));
+            let Some(surplus) = table.tombstones().len().checked_sub(TOMBSTONES_KEPT + 1) else {
+                continue;
+            };
+            let version = |number| {
+                table
+                    .at_number(number)
+                    .map(|held: RecordRef<'_>| (held.version(), number))
+            };
             let mut tombstones: Vec<_> = table.tombstones().filter_map(version).collect();
             tombstones.sort_unstable();
             let last = tombstones[surplus].0.min(due);
             self.collected.insert(of.clone(), last);
-            for (_, number) in tombstones.into_iter().take_while(|(version, _)| *version <= last) {
-                let Some(gone) = table.take_out(number) else { continue };
+            for (_, number) in tombstones
+                .into_iter()
+                .take_while(|(version, _)| *version <= last)
+            {
+                let Some(gone) = table.take_out(number) else {
+                    continue;
+                };
                 if !self.roles.is_enforcing() {
                     table.raise_floor(&gone.source, gone.epoch, gone.head.seq);
                 }

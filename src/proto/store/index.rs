@@ -48,7 +48,12 @@ impl Index {
     pub(super) fn prefetch(&self, hashes: &[u32]) {
         let load = |hash: &u32| {
             let shard = &self.0[part(*hash)];
-            let at = |step| shard.buckets.get(shard.wrap(*hash as usize + step)).map_or(0, |bucket| bucket.0);
+            let at = |step| {
+                shard
+                    .buckets
+                    .get(shard.wrap(*hash as usize + step))
+                    .map_or(0, |bucket| bucket.0)
+            };
             at(0) ^ at(PROBED)
         };
         std::hint::black_box(hashes.iter().map(load).fold(0, |all, loaded| all ^ loaded));
@@ -78,7 +83,11 @@ impl Index {
 
     #[cfg(test)]
     fn iter(&self) -> impl Iterator<Item = Bucket> {
-        self.0.iter().flat_map(|shard| &shard.buckets).copied().filter(|bucket| *bucket != VACANT)
+        self.0
+            .iter()
+            .flat_map(|shard| &shard.buckets)
+            .copied()
+            .filter(|bucket| *bucket != VACANT)
     }
 }
 

@@ -41,7 +41,13 @@ impl MapJournal {
             self.0.push_back(MapBatch { records, epoch });
         }
         let last = self.0.back_mut().expect("a batch was continued or added");
-        last.records.add(key, value.unwrap_or_default(), version, UNIX_EPOCH, value.is_none()); // a map shows no time
+        last.records.add(
+            key,
+            value.unwrap_or_default(),
+            version,
+            UNIX_EPOCH,
+            value.is_none(),
+        ); // a map shows no time
     }
 }
 
@@ -58,16 +64,31 @@ impl Store {
     }
 
     /// A page of live records, and the start of the next.
-    pub(crate) fn packed_page(&self, of: &StateType, first: u32) -> (VecDeque<MapBatch>, Option<u32>) {
+    pub(crate) fn packed_page(
+        &self,
+        of: &StateType,
+        first: u32,
+    ) -> (VecDeque<MapBatch>, Option<u32>) {
         let mut page = MapJournal::default();
         let mut bytes = 0;
-        for (number, held) in self.tables.get(of).into_iter().flat_map(|table| table.from(first)) {
+        for (number, held) in self
+            .tables
+            .get(of)
+            .into_iter()
+            .flat_map(|table| table.from(first))
+        {
             if number - first >= PAGE || bytes >= FULL {
                 return (page.0, Some(number));
             }
             if !held.is_deleted() {
                 bytes += held.size();
-                page.note(of, (held.source(), held.epoch()), held.key(), held.version(), Some(held.value()));
+                page.note(
+                    of,
+                    (held.source(), held.epoch()),
+                    held.key(),
+                    held.version(),
+                    Some(held.value()),
+                );
             }
         }
         (page.0, None)

@@ -22,12 +22,19 @@ const BOUND_MAX: u64 = u64::MAX - (1 << 48);
 
 /// The greatest version accepted now. The bound only grows, so a refused version may be accepted later.
 pub(crate) fn bound(wall_ms: u64) -> u64 {
-    wall_ms.saturating_sub(BEGIN_MS).saturating_add(AHEAD_MS).saturating_mul(PER_MS).min(BOUND_MAX)
+    wall_ms
+        .saturating_sub(BEGIN_MS)
+        .saturating_add(AHEAD_MS)
+        .saturating_mul(PER_MS)
+        .min(BOUND_MAX)
 }
 
 /// The least version that is given to a write at that time.
 pub(crate) fn least(wall_ms: u64) -> u64 {
-    wall_ms.saturating_sub(BEGIN_MS).saturating_mul(COUNTED_PER_MS).min(BOUND_MAX)
+    wall_ms
+        .saturating_sub(BEGIN_MS)
+        .saturating_mul(COUNTED_PER_MS)
+        .min(BOUND_MAX)
 }
 
 /// The wall time at which the clock issues this version, unless it runs ahead.
@@ -58,7 +65,10 @@ pub(crate) fn above(tick: u64, (version, timestamp_ms): (u64, u64), wall_ms: u64
     };
     // Peers refuse a version beyond the bound, by clocks that may be behind.
     let accepted = bound(wall_ms.saturating_sub(AHEAD_MS));
-    version.saturating_add(elapsed).min(accepted).max(version.saturating_add(1))
+    version
+        .saturating_add(elapsed)
+        .min(accepted)
+        .max(version.saturating_add(1))
 }
 
 /// Issues versions. Shared by a handle and its successive cores.
@@ -86,8 +96,17 @@ impl Lamport {
     pub(crate) fn tick(&self, wall_ms: u64) -> u64 {
         let least = least(wall_ms);
         let is_ahead = |last: u64| last.saturating_sub(least) > 2 * AHEAD_MS * COUNTED_PER_MS;
-        let next = |last: u64| if is_ahead(last) { least } else { least.max(last + 1) };
-        let (Ok(before) | Err(before)) = self.0.last.fetch_update(SeqCst, SeqCst, |last| Some(next(last)));
+        let next = |last: u64| {
+            if is_ahead(last) {
+                least
+            } else {
+                least.max(last + 1)
+            }
+        };
+        let (Ok(before) | Err(before)) = self
+            .0
+            .last
+            .fetch_update(SeqCst, SeqCst, |last| Some(next(last)));
         next(before)
     }
 
@@ -95,7 +114,10 @@ impl Lamport {
     pub(crate) fn tick_for_program(&self, wall_ms: u64) -> u64 {
         let tick = self.tick(wall_ms);
         let next = |chosen: u64| (chosen >= tick).then(|| chosen.saturating_add(1));
-        self.0.chosen.fetch_update(SeqCst, SeqCst, next).map_or(tick, |chosen| chosen.saturating_add(1))
+        self.0
+            .chosen
+            .fetch_update(SeqCst, SeqCst, next)
+            .map_or(tick, |chosen| chosen.saturating_add(1))
     }
 
     /// Advances the clock to a version, unless that is beyond the tolerance.
@@ -119,7 +141,10 @@ impl Lamport {
 #[cfg(any(test, feature = "fuzzing"))]
 impl Clone for Lamport {
     fn clone(&self) -> Self {
-        Self(Arc::new(Readings { last: self.last().into(), chosen: self.0.chosen.load(SeqCst).into() }))
+        Self(Arc::new(Readings {
+            last: self.last().into(),
+            chosen: self.0.chosen.load(SeqCst).into(),
+        }))
     }
 }
 
@@ -168,7 +193,10 @@ mod tests {
     fn above_a_version_from_the_future_the_later_write_wins_however_many_came_before() {
         let future = least(NOW_MS + TEN_YEARS_MS);
         let write = |held, wall_ms| (above(least(wall_ms), held, wall_ms), wall_ms);
-        for held in [(future, NOW_MS + TEN_YEARS_MS), (future + 9, NOW_MS - 5_000)] {
+        for held in [
+            (future, NOW_MS + TEN_YEARS_MS),
+            (future + 9, NOW_MS - 5_000),
+        ] {
             let early = (0..50).fold(held, |held, step| write(held, NOW_MS + step));
             assert!(held.0 < early.0 && early.0 < write(held, NOW_MS + 100).0);
         }
@@ -184,9 +212,16 @@ mod tests {
     fn a_program_that_counts_in_microseconds_is_followed_and_not_overtaken() {
         let (clock, micros) = (Lamport::default(), NOW_MS * 1_000);
         clock.witness_chosen((micros, NOW_MS), NOW_MS);
-        assert_eq!([(); 2].map(|()| clock.tick_for_program(NOW_MS)), [micros + 1, micros + 2]);
+        assert_eq!(
+            [(); 2].map(|()| clock.tick_for_program(NOW_MS)),
+            [micros + 1, micros + 2]
+        );
         for timestamp_ms in [0, NOW_MS] {
-            let removal = above(clock.tick(NOW_MS + 60_000), (micros, timestamp_ms), NOW_MS + 60_000);
+            let removal = above(
+                clock.tick(NOW_MS + 60_000),
+                (micros, timestamp_ms),
+                NOW_MS + 60_000,
+            );
             assert!(micros < removal && removal < (NOW_MS + 60_000) * 1_000);
         }
     }

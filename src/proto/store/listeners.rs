@@ -27,7 +27,14 @@ impl RecordListeners {
 
     /// Call once per batch: the callback takes locks.
     pub(crate) fn interest_in(&self, of: &StateType) -> Heard {
-        self.0.as_ref().map_or(Heard { changes: true, records: true, map: false }, |ask| ask(of))
+        self.0.as_ref().map_or(
+            Heard {
+                changes: true,
+                records: true,
+                map: false,
+            },
+            |ask| ask(of),
+        )
     }
 }
 

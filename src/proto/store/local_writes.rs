@@ -6,7 +6,9 @@ use bytestring::ByteString;
 use super::outbox::SendLane;
 use super::slots::{Fate, RecordHead};
 use super::table::{Incoming, OwnedRecord, RecordRef};
-use super::{Effect, PROOF_ROOM, RECORD_OVERHEAD, RecordTable, Store, StoreConfig, lamport, ranges::Ranges};
+use super::{
+    Effect, PROOF_ROOM, RECORD_OVERHEAD, RecordTable, Store, StoreConfig, lamport, ranges::Ranges,
+};
 use crate::proto::Now;
 use crate::proto::time::{millis, wall_ms};
 use crate::wire::{ReadRecord, RecordBatch, WireRecord};
@@ -39,7 +41,9 @@ impl Store {
             return tick;
         }
         let held = self.stored(state_type, key, &self.config.me);
-        held.map_or(tick, |held| lamport::above(tick, (held.version(), held.timestamp_ms()), now.wall_ms))
+        held.map_or(tick, |held| {
+            lamport::above(tick, (held.version(), held.timestamp_ms()), now.wall_ms)
+        })
     }
 
     /// The version of a program's record. One that the clock has just issued must win, also if the clock ignores the
@@ -49,9 +53,12 @@ impl Store {
         if self.highest <= *recent.end() || !recent.contains(&state.version) {
             return state.version;
         }
-        let Some(held) = self.last_write(&state.state_type, &state.key) else { return state.version };
-        let is_repeated =
-            held.source_node == self.config.me && held.deleted == state.deleted && held.value == state.value;
+        let Some(held) = self.last_write(&state.state_type, &state.key) else {
+            return state.version;
+        };
+        let is_repeated = held.source_node == self.config.me
+            && held.deleted == state.deleted
+            && held.value == state.value;
         if is_repeated || held.version <= lamport::tolerated(now.wall_ms) {
             return state.version;
         }
@@ -67,21 +74,27 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> SyncableState {
-        let fate = options.ttl.map_or(Fate::Stays, |ttl| Fate::Ends(now.time + ttl));
+        let fate = options
+            .ttl
+            .map_or(Fate::Stays, |ttl| Fate::Ends(now.time + ttl));
         let record = self.own(version, now.wall_ms, fate, value);
         let state = record.to_state(state_type, key);
         self.write(state_type, key, record, options.urgent, effects);
         if options.ttl.is_some_and(|ttl| ttl.is_zero())
             && let Some(place) = self.place_of(state_type, key, &self.config.me)
         {
-            self.outbox.keep_value(state_type, place, state.value.clone().into_bytes());
+            self.outbox
+                .keep_value(state_type, place, state.value.clone().into_bytes());
         }
         state
     }
 
     /// The record or the tombstone under a key.
     pub(crate) fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
-        Some(self.stored(state_type, key, &self.config.me)?.to_state(state_type))
+        Some(
+            self.stored(state_type, key, &self.config.me)?
+                .to_state(state_type),
+        )
     }
 
     /// Prefetches the index entries of records about to be written.
@@ -93,11 +106,19 @@ impl Store {
     }
 
     /// Writes a record with its own version; `false`, and no change, if it loses.
-    pub(crate) fn put_as(&mut self, mut state: SyncableState, now: Now, effects: &mut Vec<Effect>) -> bool {
+    pub(crate) fn put_as(
+        &mut self,
+        mut state: SyncableState,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
         let chosen = (state.version, wall_ms(state.timestamp));
         state.version = self.version_of(&state, now);
         let (fate, value) = if state.deleted {
-            (self.tombstone(&state.state_type, &state.key, &self.config.me, now), Bytes::new())
+            (
+                self.tombstone(&state.state_type, &state.key, &self.config.me, now),
+                Bytes::new(),
+            )
         } else {
             (Fate::Stays, state.value.into_bytes())
         };
@@ -122,7 +143,12 @@ impl Store {
     ) -> Option<SyncableState> {
         let (.., old) = self.held(state_type, key)?;
         let fate = self.tombstone(state_type, key, &self.config.me, now);
-        let record = self.own(self.version_for(state_type, key, now), now.wall_ms, fate, Bytes::new());
+        let record = self.own(
+            self.version_for(state_type, key, now),
+            now.wall_ms,
+            fate,
+            Bytes::new(),
+        );
         self.write(state_type, key, record, false, effects);
         Some(old)
     }
@@ -134,7 +160,9 @@ impl Store {
         } else {
             Fate::Ended(now.time + self.config.tombstone_ttl) // the unknown write that it must beat may not expire
         };
-        let version = self.version_for(of, key, now).max(self.version_beyond_prolonging(of, key));
+        let version = self
+            .version_for(of, key, now)
+            .max(self.version_beyond_prolonging(of, key));
         let record = self.own(version, now.wall_ms, fate, Bytes::new());
         self.write(of, key, record, false, effects);
     }
@@ -149,16 +177,24 @@ impl Store {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let key = earlier.key.as_ref();
-        let StoreConfig { me, epoch, begun_ms, .. } = &self.config;
+        let StoreConfig {
+            me,
+            epoch,
+            begun_ms,
+            ..
+        } = &self.config;
         if state_type.is_per_node() {
             return false; // the records of a per-node type are ordered by epochs
         }
-        let Some(held) = self.stored(state_type, key, me) else { return false };
+        let Some(held) = self.stored(state_type, key, me) else {
+            return false;
+        };
         let was_written_now = (held.source(), held.epoch()) == (me, *epoch)
             && held.timestamp_ms() >= *begun_ms
             // A version supplied by the caller may belong to an old, persisted record.
             && held.version() >= lamport::least(held.timestamp_ms());
-        let is_same = (held.version(), held.timestamp_ms()) == (earlier.version, earlier.timestamp_ms);
+        let is_same =
+            (held.version(), held.timestamp_ms()) == (earlier.version, earlier.timestamp_ms);
         if !was_written_now || is_same || held.version() > earlier.version {
             return false;
         }
@@ -171,9 +207,26 @@ impl Store {
     }
 
     /// A local record without a dot yet.
-    pub(super) fn own(&self, version: u64, timestamp_ms: u64, fate: Fate, value: Bytes) -> OwnedRecord {
-        let head = RecordHead { seq: 0, version, timestamp_ms, fate };
-        OwnedRecord { source: self.config.me.clone(), epoch: 0, head, value, proof: Bytes::new() }
+    pub(super) fn own(
+        &self,
+        version: u64,
+        timestamp_ms: u64,
+        fate: Fate,
+        value: Bytes,
+    ) -> OwnedRecord {
+        let head = RecordHead {
+            seq: 0,
+            version,
+            timestamp_ms,
+            fate,
+        };
+        OwnedRecord {
+            source: self.config.me.clone(),
+            epoch: 0,
+            head,
+            value,
+            proof: Bytes::new(),
+        }
     }
 
     /// Assigns a dot to a local record, stores it and queues it.
@@ -190,16 +243,24 @@ impl Store {
         record.epoch = self.config.epoch;
         record.head.seq = seq;
         let size = key.len() + record.value.len() + RECORD_OVERHEAD + self.proof_room(state_type);
-        self.table(state_type).learn(&record.source, record.epoch, |known| known.add(seq, seq, usize::MAX));
+        self.table(state_type)
+            .learn(&record.source, record.epoch, |known| {
+                known.add(seq, seq, usize::MAX)
+            });
         let interest = self.listeners.interest_in(state_type);
         if let Some(taken) = self.place(state_type, hash, &record.under(key), interest, effects) {
-            self.outbox.push(state_type, (taken.place, taken.is_new), seq, size, urgent);
+            self.outbox
+                .push(state_type, (taken.place, taken.is_new), seq, size, urgent);
         }
     }
 
     /// The approximate size that signing will add to a record.
     pub(super) fn proof_room(&self, state_type: &StateType) -> usize {
-        if self.config.signed.covers(state_type.as_str()) { PROOF_ROOM } else { 0 }
+        if self.config.signed.covers(state_type.as_str()) {
+            PROOF_ROOM
+        } else {
+            0
+        }
     }
 
     /// Whether this process wrote all these dots of its current or a later epoch.
@@ -218,8 +279,14 @@ impl Store {
 
     /// This node's latest epoch before `limit` that has dots, or 0.
     pub(crate) fn last_own_epoch(&self, limit: u64) -> u64 {
-        let own = self.tables.values().flat_map(|table| table.known_from(&self.config.me, 0));
-        own.map(|(epoch, _)| epoch).filter(|epoch| *epoch < limit).max().unwrap_or(0)
+        let own = self
+            .tables
+            .values()
+            .flat_map(|table| table.known_from(&self.config.me, 0));
+        own.map(|(epoch, _)| epoch)
+            .filter(|epoch| *epoch < limit)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Repeats the records and tombstones of a shared type's entry as local writes. Returns whether there were any.
@@ -233,9 +300,14 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let held =
-            self.tables.get(state_type).into_iter().flat_map(|table| table.at(source, epoch, 0, u64::MAX));
-        let records: Vec<_> = held.map(|held| (held.key().to_owned(), held.to_record())).collect();
+        let held = self
+            .tables
+            .get(state_type)
+            .into_iter()
+            .flat_map(|table| table.at(source, epoch, 0, u64::MAX));
+        let records: Vec<_> = held
+            .map(|held| (held.key().to_owned(), held.to_record()))
+            .collect();
         let has_any = !records.is_empty();
         for (key, OwnedRecord { head, value, .. }) in records {
             let version = head.version.saturating_add(1);
@@ -304,12 +376,20 @@ impl Store {
     }
 
     /// Takes unsent records of one type and lane, at least one, and whether any is urgent.
-    pub(crate) fn take_unspread(&mut self, bytes_max: usize, now: Now) -> Option<(RecordBatch, bool)> {
+    pub(crate) fn take_unspread(
+        &mut self,
+        bytes_max: usize,
+        now: Now,
+    ) -> Option<(RecordBatch, bool)> {
         self.take_unspread_up_to(self.config.max_batch_size, bytes_max, now)
     }
 
     /// Like `take_unspread`, with any number of records: each further batch would repeat the head and the first key.
-    pub(crate) fn take_backlog(&mut self, bytes_max: usize, now: Now) -> Option<(RecordBatch, bool)> {
+    pub(crate) fn take_backlog(
+        &mut self,
+        bytes_max: usize,
+        now: Now,
+    ) -> Option<(RecordBatch, bool)> {
         self.take_unspread_up_to(usize::MAX, bytes_max, now)
     }
 
@@ -325,9 +405,15 @@ impl Store {
         let mut of: Option<(StateType, SendLane)> = None;
         let mut room = BytesMut::new();
         let mut carried = Ranges::default();
-        while let Some((dirty, lane, fleeting)) = self.outbox.pop(of.as_ref().map(|(of, lane)| (of, *lane))) {
-            let held = self.tables.get(&dirty.state_type).and_then(|table| table.at_number(dirty.place));
-            let own = held.filter(|held| held.dot() == (&self.config.me, self.config.epoch, dirty.seq));
+        while let Some((dirty, lane, fleeting)) =
+            self.outbox.pop(of.as_ref().map(|(of, lane)| (of, *lane)))
+        {
+            let held = self
+                .tables
+                .get(&dirty.state_type)
+                .and_then(|table| table.at_number(dirty.place));
+            let own =
+                held.filter(|held| held.dot() == (&self.config.me, self.config.epoch, dirty.seq));
             // A peer's record won meanwhile. The dot stays a gap until a push-pull covers it.
             let Some(held) = own else { continue };
             of.get_or_insert((dirty.state_type, lane));
@@ -336,9 +422,13 @@ impl Store {
             let record = to_wire(held, &mut room, now);
             records.push(match fleeting {
                 // A stored signature may be that of the tombstone, with which the value would count as forged.
-                Some(value) => {
-                    WireRecord { deleted: false, ttl_ms: Some(0), value, proof: Bytes::new(), ..record }
-                }
+                Some(value) => WireRecord {
+                    deleted: false,
+                    ttl_ms: Some(0),
+                    value,
+                    proof: Bytes::new(),
+                    ..record
+                },
                 None => record,
             });
             carried.union(&dirty.carried);
@@ -348,7 +438,13 @@ impl Store {
         }
         let (of, _) = of?;
         let batch = RecordBatch::new(&of, &self.config.me, self.config.epoch, records);
-        Some((self.for_any_version(RecordBatch { carried: carried.to_wire(), ..batch }), urgent))
+        Some((
+            self.for_any_version(RecordBatch {
+                carried: carried.to_wire(),
+                ..batch
+            }),
+            urgent,
+        ))
     }
 
     /// Makes a batch fit for receivers of every wire version.
@@ -413,5 +509,13 @@ pub(super) fn to_wire(held: RecordRef<'_>, room: &mut BytesMut, now: Now) -> Wir
     let record = in_place(held, now);
     let key = ByteString::try_from(put(record.key.as_bytes())).expect("keys are UTF-8");
     let value = long.unwrap_or_else(|| put(record.value));
-    record.with_parts(key, value, if record.proof.is_empty() { Bytes::new() } else { put(record.proof) })
+    record.with_parts(
+        key,
+        value,
+        if record.proof.is_empty() {
+            Bytes::new()
+        } else {
+            put(record.proof)
+        },
+    )
 }

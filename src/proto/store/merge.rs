@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::ranges::Ranges;
 use super::{
-    BatchOutcome, CLOCKS_APART_MAX, Delivery, ENTRIES_MAX, EPOCH_AHEAD_MS, EPOCHS_MAX, Effect, Fate, Heard,
-    Incoming, PREFETCHED, RANGES_MAX, RecordHead, SEQ_MAX, Store, Vector, lamport,
+    BatchOutcome, CLOCKS_APART_MAX, Delivery, ENTRIES_MAX, EPOCH_AHEAD_MS, EPOCHS_MAX, Effect,
+    Fate, Heard, Incoming, PREFETCHED, RANGES_MAX, RecordHead, SEQ_MAX, Store, Vector, lamport,
 };
 use crate::proto::Now;
 use crate::wire::{RecordBatch, WireRecord, limits};
@@ -25,8 +25,13 @@ pub(super) struct BatchMerge<'a> {
 
 impl BatchMerge<'_> {
     fn deliver(&mut self, record: &Incoming<'_>, effects: &mut Vec<Effect>) {
-        let empty =
-            || Delivery::with_capacity(self.state_type.clone(), self.source.clone(), self.delivery_len);
+        let empty = || {
+            Delivery::with_capacity(
+                self.state_type.clone(),
+                self.source.clone(),
+                self.delivery_len,
+            )
+        };
         let delivery = self.delivery.get_or_insert_with(empty);
         delivery.push(record);
         if delivery.len() >= self.delivery_len {
@@ -132,7 +137,9 @@ impl Store {
             let known = self.holds(&state_type, &batch.source, batch.epoch, record.seq);
             if known && is_valid(record, now) {
                 self.clock.witness(record.version, now.wall_ms);
-                let hash = self.table(&state_type).key_hash(record.key.as_ref(), &batch.source);
+                let hash = self
+                    .table(&state_type)
+                    .key_hash(record.key.as_ref(), &batch.source);
                 if self.accept(&mut merge, record, hash, now, effects) {
                     healed += 1;
                 }
@@ -152,11 +159,24 @@ impl Store {
         state_type: &'a StateType,
         batch: &'a RecordBatch<R>,
     ) -> BatchMerge<'a> {
-        let RecordBatch { source, epoch, records, .. } = batch;
+        let RecordBatch {
+            source,
+            epoch,
+            records,
+            ..
+        } = batch;
         let delivery_len = records.len().min(self.config.max_batch_size);
         let is_signed = self.config.signed.covers(state_type.as_str());
         let interest = self.listeners.interest_in(state_type);
-        BatchMerge { state_type, source, epoch: *epoch, is_signed, interest, delivery_len, delivery: None }
+        BatchMerge {
+            state_type,
+            source,
+            epoch: *epoch,
+            is_signed,
+            interest,
+            delivery_len,
+            delivery: None,
+        }
     }
 
     /// Stores a record if it wins, given the hash of its key. Returns whether it did.
@@ -169,7 +189,14 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let BatchMerge { state_type, source, epoch, is_signed, interest, .. } = *merge;
+        let BatchMerge {
+            state_type,
+            source,
+            epoch,
+            is_signed,
+            interest,
+            ..
+        } = *merge;
         let key = record.key.as_ref();
         let fate = match record.ttl_ms {
             Some(rest) if record.deleted => {
@@ -189,8 +216,16 @@ impl Store {
                 timestamp_ms: record.timestamp_ms,
                 fate,
             },
-            value: if record.deleted { &[] } else { record.value.as_ref() },
-            proof: if is_signed { record.proof.as_ref() } else { &[] },
+            value: if record.deleted {
+                &[]
+            } else {
+                record.value.as_ref()
+            },
+            proof: if is_signed {
+                record.proof.as_ref()
+            } else {
+                &[]
+            },
         };
         // An expired record does not come back because its writer republished it under a new dot.
         if matches!(fate, Fate::Ends(at) if at.since(now.time) <= CLOCKS_APART_MAX)
@@ -211,7 +246,8 @@ impl Store {
     /// Whether the type, source and epoch are within the limits.
     fn has_room(&self, state_type: &StateType, source: &NodeId, epoch: u64, now: Now) -> bool {
         let name = state_type.as_str();
-        let fits = (1..=limits::TYPE_LEN_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
+        let fits =
+            (1..=limits::TYPE_LEN_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
         let soon = epoch <= now.wall_ms.saturating_add(EPOCH_AHEAD_MS);
         if !fits || !soon {
             return false;
@@ -228,7 +264,9 @@ impl Store {
 
     /// Whether any type has reached `ENTRIES_MAX`.
     pub(crate) fn is_crowded(&self) -> bool {
-        self.tables.values().any(|table| table.entries() >= ENTRIES_MAX)
+        self.tables
+            .values()
+            .any(|table| table.entries() >= ENTRIES_MAX)
     }
 
     /// Adds a vector entry despite `ENTRIES_MAX`.
@@ -249,24 +287,31 @@ impl Store {
         if fresh.is_empty() {
             return;
         }
-        self.table(state_type).learn(&batch.source, batch.epoch, |known| {
-            let most = RANGES_MAX + known.held;
-            fresh.retain(|record| {
-                if known.knows(record.seq, record.seq) {
-                    outcome.known += 1; // twice in one batch
-                    return false;
-                }
-                let fits = known.add(record.seq, record.seq, most);
-                if !fits {
-                    outcome.refused.push(record.seq);
-                }
-                fits
+        self.table(state_type)
+            .learn(&batch.source, batch.epoch, |known| {
+                let most = RANGES_MAX + known.held;
+                fresh.retain(|record| {
+                    if known.knows(record.seq, record.seq) {
+                        outcome.known += 1; // twice in one batch
+                        return false;
+                    }
+                    let fits = known.add(record.seq, record.seq, most);
+                    if !fits {
+                        outcome.refused.push(record.seq);
+                    }
+                    fits
+                });
             });
-        });
     }
 
     /// Adds dots to the vector, within `RANGES_MAX`. Returns whether any was new.
-    fn learn_all(&mut self, state_type: &StateType, source: &NodeId, epoch: u64, dots: &Ranges) -> bool {
+    fn learn_all(
+        &mut self,
+        state_type: &StateType,
+        source: &NodeId,
+        epoch: u64,
+        dots: &Ranges,
+    ) -> bool {
         if dots.is_empty() || dots.max().is_some_and(|max| max > SEQ_MAX) {
             return false;
         }
@@ -284,7 +329,12 @@ impl Store {
 
     /// Adds the dots that a peer's complete delta covers. If some name this node's current or a later epoch but were
     /// not written here, returns the greatest such epoch.
-    pub(crate) fn cover(&mut self, state_type: &StateType, vector: &Vector, now: Now) -> Option<u64> {
+    pub(crate) fn cover(
+        &mut self,
+        state_type: &StateType,
+        vector: &Vector,
+        now: Now,
+    ) -> Option<u64> {
         let mut forged = None;
         if self.config.disabled.contains(state_type) {
             return None;

@@ -202,7 +202,13 @@ impl Store {
 
     fn table(&mut self, state_type: &StateType) -> &mut RecordTable {
         if !self.tables.contains_key(state_type) {
-            let StoreConfig { me, epoch, hash_key, index_key, .. } = &self.config;
+            let StoreConfig {
+                me,
+                epoch,
+                hash_key,
+                index_key,
+                ..
+            } = &self.config;
             let mut table = RecordTable::new(state_type.is_per_node(), *hash_key, *index_key);
             if self.roles.enforces(state_type.as_str()) {
                 table.set_first_hand();
@@ -239,7 +245,10 @@ impl Store {
         interest: Heard,
         effects: &mut Vec<Effect>,
     ) -> Option<Taken> {
-        let table = self.tables.get_mut(state_type).expect("a record's dot is known before it is put in");
+        let table = self
+            .tables
+            .get_mut(state_type)
+            .expect("a record's dot is known before it is put in");
         let (taken, old) = table.place(hash, record, interest.changes)?;
         self.highest = self.highest.max(record.head.version);
         if *record.source == self.config.me {
@@ -264,8 +273,14 @@ impl Store {
 }
 
 /// The change that readers see when a record replaces `old`.
-fn change_by(state_type: &StateType, record: &Incoming<'_>, old: Option<OwnedRecord>) -> Option<StateChange> {
-    let old = old.filter(|old| !old.is_deleted()).map(|old| old.to_state(state_type, record.key));
+fn change_by(
+    state_type: &StateType,
+    record: &Incoming<'_>,
+    old: Option<OwnedRecord>,
+) -> Option<StateChange> {
+    let old = old
+        .filter(|old| !old.is_deleted())
+        .map(|old| old.to_state(state_type, record.key));
     if record.is_deleted() {
         return old.map(|old| StateChange::Removed { old });
     }
@@ -292,8 +307,15 @@ impl Store {
         state_type: &StateType,
         key: &str,
     ) -> Option<(NodeId, u64, u64, SyncableState)> {
-        let held = self.stored(state_type, key, &self.config.me).filter(|held| !held.is_deleted())?;
-        Some((held.source().clone(), held.epoch(), held.seq(), held.to_state(state_type)))
+        let held = self
+            .stored(state_type, key, &self.config.me)
+            .filter(|held| !held.is_deleted())?;
+        Some((
+            held.source().clone(),
+            held.epoch(),
+            held.seq(),
+            held.to_state(state_type),
+        ))
     }
 
     /// The dot of the record or the tombstone under a key; for a per-node type, of this node's own.
@@ -302,12 +324,18 @@ impl Store {
     }
 
     pub(crate) fn size_of(&self, of: &StateType) -> TypeSize {
-        self.tables.get(of).map(RecordTable::size).unwrap_or_default()
+        self.tables
+            .get(of)
+            .map(RecordTable::size)
+            .unwrap_or_default()
     }
 
     #[cfg(feature = "metrics")]
     pub(crate) fn sizes(&self) -> Vec<(StateType, TypeSize)> {
-        self.tables.iter().map(|(of, table)| (of.clone(), table.size())).collect()
+        self.tables
+            .iter()
+            .map(|(of, table)| (of.clone(), table.size()))
+            .collect()
     }
 
     pub(crate) fn has_live_records(&self, of: &StateType) -> bool {
@@ -315,7 +343,10 @@ impl Store {
     }
 
     /// The live records of a type, each with its epoch.
-    pub(crate) fn live(&self, state_type: &StateType) -> impl Iterator<Item = (SyncableState, u64)> {
+    pub(crate) fn live(
+        &self,
+        state_type: &StateType,
+    ) -> impl Iterator<Item = (SyncableState, u64)> {
         let table = self.tables.get_key_value(state_type);
         table.into_iter().flat_map(|(state_type, table)| {
             let live = table.from(0).filter(|(_, held)| !held.is_deleted());
@@ -326,12 +357,16 @@ impl Store {
     /// Whether the record has a time to live.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn ends(&self, state_type: &StateType, key: &str, source: &NodeId) -> bool {
-        self.stored(state_type, key, source).is_some_and(|held| matches!(held.fate(), Fate::Ends(_)))
+        self.stored(state_type, key, source)
+            .is_some_and(|held| matches!(held.fate(), Fate::Ends(_)))
     }
 
     /// The number of live records of each type that has any.
     pub(crate) fn amounts(&self) -> BTreeMap<StateType, usize> {
-        let counted = self.tables.iter().map(|(state_type, table)| (state_type.clone(), table.live()));
+        let counted = self
+            .tables
+            .iter()
+            .map(|(state_type, table)| (state_type.clone(), table.live()));
         counted.filter(|(_, live)| *live > 0).collect_map()
     }
 
@@ -341,7 +376,9 @@ impl Store {
         state_type: &StateType,
         first: u32,
     ) -> (Vec<(SyncableState, u64)>, Option<u32>) {
-        let Some(table) = self.tables.get(state_type) else { return (Vec::new(), None) };
+        let Some(table) = self.tables.get(state_type) else {
+            return (Vec::new(), None);
+        };
         let mut page = Vec::new();
         for (number, held) in table.from(first) {
             if number - first >= PAGE {
@@ -355,7 +392,12 @@ impl Store {
     }
 
     /// The slot of a key, if it is stored.
-    pub(crate) fn place_of(&self, state_type: &StateType, key: &str, source: &NodeId) -> Option<u32> {
+    pub(crate) fn place_of(
+        &self,
+        state_type: &StateType,
+        key: &str,
+        source: &NodeId,
+    ) -> Option<u32> {
         self.tables.get(state_type)?.find(key, source)
     }
 
@@ -372,18 +414,31 @@ impl Store {
     }
 
     pub(crate) fn is_live(&self, state_type: &StateType, key: &str, source: &NodeId) -> bool {
-        self.stored(state_type, key, source).is_some_and(|held| !held.is_deleted())
+        self.stored(state_type, key, source)
+            .is_some_and(|held| !held.is_deleted())
     }
 
     /// The live records of a per-node type that one source wrote, each with its epoch.
-    pub(crate) fn of_source(&self, state_type: &StateType, source: &NodeId) -> Vec<(SyncableState, u64)> {
-        let Some(table) = self.tables.get(state_type) else { return Vec::new() };
+    pub(crate) fn of_source(
+        &self,
+        state_type: &StateType,
+        source: &NodeId,
+    ) -> Vec<(SyncableState, u64)> {
+        let Some(table) = self.tables.get(state_type) else {
+            return Vec::new();
+        };
         let live = table.of_source(source).filter(|held| !held.is_deleted());
-        live.map(|held| (held.to_state(state_type), held.epoch())).collect()
+        live.map(|held| (held.to_state(state_type), held.epoch()))
+            .collect()
     }
 
     /// The epoch in which a register was written.
-    pub(crate) fn register_epoch(&self, state_type: &StateType, key: &str, source: &NodeId) -> Option<u64> {
+    pub(crate) fn register_epoch(
+        &self,
+        state_type: &StateType,
+        key: &str,
+        source: &NodeId,
+    ) -> Option<u64> {
         let held = self.stored(state_type, key, source)?;
         (held.source() == source).then_some(held.epoch())
     }
@@ -421,7 +476,8 @@ impl Store {
 
     /// Decodes a version vector entry; `None` if it is invalid or its type is not replicated here.
     pub(crate) fn kept_dots(&self, dots: &Dots) -> Option<(StateType, Ranges)> {
-        self.kept_type(&dots.state_type).zip(Ranges::from_wire(&dots.ranges))
+        self.kept_type(&dots.state_type)
+            .zip(Ranges::from_wire(&dots.ranges))
     }
 
     /// Enables or disables a type. This epoch's own records and dots stay, so that numbering can continue.
@@ -439,7 +495,9 @@ impl Store {
     pub(crate) fn drop_page(&mut self, state_type: &StateType, first: u32) -> Option<u32> {
         let me = self.config.me.clone();
         let epoch = self.config.epoch;
-        self.tables.get_mut(state_type)?.drop_page(first, PAGE, |source, of| *source == me && of == epoch)
+        self.tables
+            .get_mut(state_type)?
+            .drop_page(first, PAGE, |source, of| *source == me && of == epoch)
     }
 
     /// Panics if an index or hash disagrees with the records.

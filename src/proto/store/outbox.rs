@@ -85,12 +85,18 @@ struct SendRank {
 impl TypeQueue {
     fn rank(&self) -> Option<SendRank> {
         let (&(lane, _), _) = self.order.first_key_value()?;
-        Some(SendRank { lane, is_bulk: lane != SendLane::Urgent && self.bytes > BULK_FROM, turn: self.turn })
+        Some(SendRank {
+            lane,
+            is_bulk: lane != SendLane::Urgent && self.bytes > BULK_FROM,
+            turn: self.turn,
+        })
     }
 
     fn oldest(&self) -> Option<u64> {
         let lanes = [SendLane::Urgent, SendLane::State, SendLane::Bulk];
-        let firsts = lanes.into_iter().filter_map(|lane| self.order.range((lane, 0)..).next());
+        let firsts = lanes
+            .into_iter()
+            .filter_map(|lane| self.order.range((lane, 0)..).next());
         firsts.map(|((_, number), _)| *number).min()
     }
 }
@@ -121,7 +127,11 @@ impl Outbox {
         }
         let unused = (lane, 0);
         let at = queue.places.entry(place).or_insert(unused);
-        let before = if *at == unused { None } else { queue.order.remove(at) };
+        let before = if *at == unused {
+            None
+        } else {
+            queue.order.remove(at)
+        };
         if let Some(before) = &before {
             self.fleeting.remove(at);
             self.bytes -= before.size;
@@ -137,12 +147,24 @@ impl Outbox {
                     dirty.carried.insert(dirty.seq);
                 }
                 at.0 = at.0.min(lane);
-                Dirty { seq, urgent: dirty.urgent || urgent, size, ..dirty }
+                Dirty {
+                    seq,
+                    urgent: dirty.urgent || urgent,
+                    size,
+                    ..dirty
+                }
             }
             _ => {
                 self.last_order += 1;
                 *at = (lane, self.last_order);
-                Dirty { state_type: state_type.clone(), place, seq, carried: Ranges::default(), urgent, size }
+                Dirty {
+                    state_type: state_type.clone(),
+                    place,
+                    seq,
+                    carried: Ranges::default(),
+                    urgent,
+                    size,
+                }
             }
         };
         queue.order.insert(*at, dirty);
@@ -150,7 +172,11 @@ impl Outbox {
 
     /// Keeps the value of a slot's queued write, which has no time to live.
     pub(super) fn keep_value(&mut self, state_type: &StateType, place: u32, value: Bytes) {
-        if let Some(at) = self.queues.get(state_type).and_then(|queue| queue.places.get(&place)) {
+        if let Some(at) = self
+            .queues
+            .get(state_type)
+            .and_then(|queue| queue.places.get(&place))
+        {
             self.fleeting.insert(*at, value);
         }
     }
@@ -162,7 +188,11 @@ impl Outbox {
 
     /// The number of the oldest entry; `u64::MAX` if there is none.
     pub(super) fn oldest(&self) -> u64 {
-        self.queues.values().filter_map(TypeQueue::oldest).min().unwrap_or(u64::MAX)
+        self.queues
+            .values()
+            .filter_map(TypeQueue::oldest)
+            .min()
+            .unwrap_or(u64::MAX)
     }
 
     pub(super) fn next_lane(&self) -> Option<SendLane> {
@@ -191,7 +221,11 @@ impl Outbox {
     ) -> Option<(Dirty, SendLane, Option<Bytes>)> {
         let queue = match wanted {
             Some((state_type, _)) => self.queues.get_mut(state_type)?,
-            None => self.queues.values_mut().filter(|it| !it.order.is_empty()).min_by_key(|it| it.rank())?,
+            None => self
+                .queues
+                .values_mut()
+                .filter(|it| !it.order.is_empty())
+                .min_by_key(|it| it.rank())?,
         };
         let next = queue.order.first_entry()?;
         let lane = next.key().0;
@@ -210,7 +244,10 @@ impl Outbox {
     }
 
     pub(super) fn clear(&mut self) {
-        *self = Self { last_order: self.last_order, ..Self::default() };
+        *self = Self {
+            last_order: self.last_order,
+            ..Self::default()
+        };
     }
 }
 
@@ -221,7 +258,13 @@ mod tests {
     /// The queued slots in send order, each with its dots.
     fn waiting(outbox: &Outbox) -> Vec<(u32, Vec<u64>)> {
         let mut outbox = outbox.clone();
-        let dots = |of: Dirty| of.carried.iter().flat_map(|(lo, hi)| lo..=hi).chain([of.seq]).collect();
+        let dots = |of: Dirty| {
+            of.carried
+                .iter()
+                .flat_map(|(lo, hi)| lo..=hi)
+                .chain([of.seq])
+                .collect()
+        };
         std::iter::from_fn(|| outbox.pop(None).map(|(of, ..)| (of.place, dots(of)))).collect()
     }
 
@@ -243,10 +286,19 @@ mod tests {
         let mut outbox = Outbox::default();
         for (name, places, size) in [("a", 0..3, 2_000), ("b", 10..12, 2_000), ("c", 20..21, 50)] {
             for place in places {
-                outbox.push(&StateType::shared(name), (place, true), place.into(), size, false);
+                outbox.push(
+                    &StateType::shared(name),
+                    (place, true),
+                    place.into(),
+                    size,
+                    false,
+                );
             }
         }
-        let places: Vec<_> = waiting(&outbox).into_iter().map(|(place, _)| place).collect();
+        let places: Vec<_> = waiting(&outbox)
+            .into_iter()
+            .map(|(place, _)| place)
+            .collect();
         assert_eq!(places, [20, 0, 10, 1, 11, 2]);
         assert!(!outbox.is_next_bulk());
         outbox.pop(None);

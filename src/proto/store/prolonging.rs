@@ -27,13 +27,18 @@ impl Store {
         now: Now,
     ) -> Option<(u64, Value)> {
         let held = self.stored(of, key, &self.config.me)?;
-        let Fate::Ends(end) = held.fate() else { return None };
+        let Fate::Ends(end) = held.fate() else {
+            return None;
+        };
         if !is_worth_prolonging(end.since(now.time), ttl) {
             return None;
         }
         let seconds = (now.wall_ms / 1_000).saturating_sub(held.timestamp_ms() / 1_000);
         let step = seconds.min(ttl.as_secs()).max(1); // the timestamp may be wrong
-        Some((held.version().saturating_add(step), Value::from_checked(held.value_bytes())))
+        Some((
+            held.version().saturating_add(step),
+            Value::from_checked(held.value_bytes()),
+        ))
     }
 
     /// The least version of a removal that is to win over peers who prolong the record; 0 if none can.

@@ -50,9 +50,15 @@ fn is_same_write(held: RecordRef<'_>, record: &WireRecord) -> bool {
 impl Store {
     /// Compares a record with the one stored under its dot, ignoring the remaining time to live.
     pub(crate) fn alike(&self, of: &StateType, batch: &RecordBatch, record: &WireRecord) -> Alike {
-        let Some(held) = self.under(of, batch, record) else { return Alike::No };
+        let Some(held) = self.under(of, batch, record) else {
+            return Alike::No;
+        };
         let same = held.is_deleted() == record.deleted && is_same_write(held, record);
-        match (same, held.proof() == &record.proof[..], signer_of(held.proof())) {
+        match (
+            same,
+            held.proof() == &record.proof[..],
+            signer_of(held.proof()),
+        ) {
             (true, true, _) => Alike::Wholly,
             (true, false, Some(signer)) => Alike::ButProof(signer),
             _ => Alike::No,
@@ -60,19 +66,43 @@ impl Store {
     }
 
     /// Whether a different write is stored under the record's dot.
-    pub(crate) fn is_doubled_by(&self, of: &StateType, batch: &RecordBatch, record: &WireRecord) -> bool {
-        let Some(table) = self.tables.get(of) else { return false };
-        let is_held = table.at(&batch.source, batch.epoch, record.seq, record.seq).next().is_some();
-        is_held && !self.under(of, batch, record).is_some_and(|held| is_same_write(held, record))
+    pub(crate) fn is_doubled_by(
+        &self,
+        of: &StateType,
+        batch: &RecordBatch,
+        record: &WireRecord,
+    ) -> bool {
+        let Some(table) = self.tables.get(of) else {
+            return false;
+        };
+        let is_held = table
+            .at(&batch.source, batch.epoch, record.seq, record.seq)
+            .next()
+            .is_some();
+        is_held
+            && !self
+                .under(of, batch, record)
+                .is_some_and(|held| is_same_write(held, record))
     }
 
     /// The stored record with the same key and dot.
-    fn under(&self, of: &StateType, batch: &RecordBatch, record: &WireRecord) -> Option<RecordRef<'_>> {
+    fn under(
+        &self,
+        of: &StateType,
+        batch: &RecordBatch,
+        record: &WireRecord,
+    ) -> Option<RecordRef<'_>> {
         let held = self.stored(of, &record.key, &batch.source)?;
         (held.dot() == (&batch.source, batch.epoch, record.seq)).then_some(held)
     }
 
-    pub(crate) fn set_proof(&mut self, of: &StateType, key: &str, dot: (&NodeId, u64, u64), proof: &[u8]) {
+    pub(crate) fn set_proof(
+        &mut self,
+        of: &StateType,
+        key: &str,
+        dot: (&NodeId, u64, u64),
+        proof: &[u8],
+    ) {
         if let Some(table) = self.tables.get_mut(of) {
             table.set_proof(key, dot, proof);
         }
@@ -80,7 +110,10 @@ impl Store {
 
     /// Whether any stored record was signed with this chain.
     pub(crate) fn has_signer(&self, source: &NodeId, chain_hash: u64) -> bool {
-        self.tables.values().flat_map(|table| table.signers_of(source)).any(|(_, by)| by == chain_hash)
+        self.tables
+            .values()
+            .flat_map(|table| table.signers_of(source))
+            .any(|(_, by)| by == chain_hash)
     }
 
     /// Each source with each chain that signed some of its renewable records; a pair may repeat.
@@ -90,7 +123,9 @@ impl Store {
 
     /// The tables whose records are signed again after a renewal.
     fn renewable(&self) -> impl Iterator<Item = (&StateType, &RecordTable)> {
-        self.tables.iter().filter(|(of, _)| !self.roles.guards(of.as_str()))
+        self.tables
+            .iter()
+            .filter(|(of, _)| !self.roles.guards(of.as_str()))
     }
 
     /// Finds up to `most` records of a source that another chain signed, in one page from `first` on.
@@ -107,8 +142,12 @@ impl Store {
         }
         entries.retain(|entry| first.is_none_or(|(of, epoch, _)| *entry >= (of, *epoch)));
         let records = entries.into_iter().flat_map(|(of, epoch)| {
-            let lo = first.filter(|first| (&first.0, first.1) == (of, epoch)).map_or(0, |first| first.2);
-            self.tables[of].at(source, epoch, lo, u64::MAX).map(move |held| (of, held))
+            let lo = first
+                .filter(|first| (&first.0, first.1) == (of, epoch))
+                .map_or(0, |first| first.2);
+            self.tables[of]
+                .at(source, epoch, lo, u64::MAX)
+                .map(move |held| (of, held))
         });
         let mut page = Outdated::default();
         let mut found = 0;
@@ -118,7 +157,10 @@ impl Store {
                 break;
             }
             if signer_of(held.proof()).is_some_and(|by| by != chain_hash) {
-                page.dots.entry((of.clone(), held.epoch())).or_default().insert(held.seq());
+                page.dots
+                    .entry((of.clone(), held.epoch()))
+                    .or_default()
+                    .insert(held.seq());
                 found += 1;
             }
         }
@@ -127,7 +169,9 @@ impl Store {
 
     /// The number of this node's records of a type that the chain has not signed.
     pub(crate) fn own_not_signed_by(&self, of: &StateType, chain_hash: u64) -> usize {
-        self.tables.get(of).map_or(0, |table| table.not_signed_by(&self.config.me, chain_hash))
+        self.tables
+            .get(of)
+            .map_or(0, |table| table.not_signed_by(&self.config.me, chain_hash))
     }
 
     /// Copies up to `most` records that the chain must sign from the first `bytes_max` of the outbox, each as a batch.
@@ -148,20 +192,33 @@ impl Store {
             bytes += dirty.size;
             let of = &dirty.state_type;
             if self.config.signed.covers(of.as_str())
-                && let Some(held) = self.tables.get(of).and_then(|table| table.at_number(dirty.place))
+                && let Some(held) = self
+                    .tables
+                    .get(of)
+                    .and_then(|table| table.at_number(dirty.place))
                 && held.dot() == (&self.config.me, self.config.epoch, dirty.seq)
                 && signer_of(held.proof())
                     .is_none_or(|by| by != chain_hash && !self.roles.guards(of.as_str()))
             {
                 let records = vec![to_wire(held, &mut room, now)];
-                batches.push(RecordBatch::new(of, &self.config.me, self.config.epoch, records));
+                batches.push(RecordBatch::new(
+                    of,
+                    &self.config.me,
+                    self.config.epoch,
+                    records,
+                ));
             }
         }
         batches
     }
 
     /// Queues a page of this epoch's own records that the chain has not signed. Returns the start of the next page.
-    pub(crate) fn resend_page(&mut self, of: &StateType, first: u32, chain_hash: u64) -> Option<u32> {
+    pub(crate) fn resend_page(
+        &mut self,
+        of: &StateType,
+        first: u32,
+        chain_hash: u64,
+    ) -> Option<u32> {
         let table = self.tables.get(of)?;
         let room = self.proof_room(of);
         let is_guarded = self.roles.guards(of.as_str());
@@ -171,7 +228,8 @@ impl Store {
             }
             let own = (held.source(), held.epoch()) == (&self.config.me, self.config.epoch);
             if own && signer_of(held.proof()).is_none_or(|by| by != chain_hash && !is_guarded) {
-                self.outbox.push(of, (number, false), held.seq(), held.size() + room, false);
+                self.outbox
+                    .push(of, (number, false), held.seq(), held.size() + room, false);
             }
         }
         None
@@ -179,12 +237,20 @@ impl Store {
 
     /// Queues the record under a key, if it is this epoch's own.
     pub(crate) fn resend(&mut self, of: &StateType, key: &str) {
-        let Some(table) = self.tables.get(of) else { return };
+        let Some(table) = self.tables.get(of) else {
+            return;
+        };
         if let Some(number) = table.find(key, &self.config.me)
             && let Some(held) = table.at_number(number)
             && (held.source(), held.epoch()) == (&self.config.me, self.config.epoch)
         {
-            self.outbox.push(of, (number, false), held.seq(), held.size() + self.proof_room(of), false);
+            self.outbox.push(
+                of,
+                (number, false),
+                held.seq(),
+                held.size() + self.proof_room(of),
+                false,
+            );
         }
     }
 }

@@ -42,7 +42,9 @@ impl Ranges {
     }
 
     pub(crate) fn contains(&self, seq: u64) -> bool {
-        self.0.get(self.place(seq)).is_some_and(|(lo, _)| *lo <= seq)
+        self.0
+            .get(self.place(seq))
+            .is_some_and(|(lo, _)| *lo <= seq)
     }
 
     /// Adds a number and returns whether it was new.
@@ -74,7 +76,9 @@ impl Ranges {
 
     /// Extends the last range to `hi` if it ends at `end`. Returns whether it did.
     pub(crate) fn lengthen(&mut self, end: u64, hi: u64) -> bool {
-        let Some((_, last)) = self.0.last_mut() else { return false };
+        let Some((_, last)) = self.0.last_mut() else {
+            return false;
+        };
         if *last != end {
             return false;
         }
@@ -86,8 +90,9 @@ impl Ranges {
     pub(crate) fn insert_range(&mut self, lo: u64, hi: u64) -> (u64, u64) {
         debug_assert!(lo <= hi);
         let near = self.near(lo, hi);
-        let one =
-            self.0[near.clone()].iter().fold((lo, hi), |all, range| (all.0.min(range.0), all.1.max(range.1)));
+        let one = self.0[near.clone()].iter().fold((lo, hi), |all, range| {
+            (all.0.min(range.0), all.1.max(range.1))
+        });
         self.0.splice(near, [one]);
         one
     }
@@ -95,7 +100,9 @@ impl Ranges {
     #[cfg(test)]
     pub(crate) fn remove(&mut self, seq: u64) {
         let at = self.place(seq);
-        let Some(&(lo, hi)) = self.0.get(at).filter(|(lo, _)| *lo <= seq) else { return };
+        let Some(&(lo, hi)) = self.0.get(at).filter(|(lo, _)| *lo <= seq) else {
+            return;
+        };
         let left = (lo < seq).then(|| (lo, seq - 1));
         let right = (seq < hi).then(|| (seq + 1, hi));
         self.0.splice(at..=at, left.into_iter().chain(right));
@@ -125,7 +132,10 @@ impl Ranges {
         let mut left = Vec::new();
         for &(lo, hi) in &self.0 {
             let mut rest = Some(lo);
-            for &(start, end) in other.0[other.place(lo)..].iter().take_while(|(start, _)| *start <= hi) {
+            for &(start, end) in other.0[other.place(lo)..]
+                .iter()
+                .take_while(|(start, _)| *start <= hi)
+            {
                 if let Some(lo) = rest.filter(|lo| *lo < start) {
                     left.push((lo, start - 1));
                 }
@@ -143,8 +153,14 @@ impl Ranges {
     }
 
     pub(crate) fn within(&self, lo: u64, hi: u64) -> Self {
-        let ranges = self.0[self.place(lo)..].iter().take_while(|(start, _)| *start <= hi);
-        Self(ranges.map(|(start, end)| (*start.max(&lo), *end.min(&hi))).collect())
+        let ranges = self.0[self.place(lo)..]
+            .iter()
+            .take_while(|(start, _)| *start <= hi);
+        Self(
+            ranges
+                .map(|(start, end)| (*start.max(&lo), *end.min(&hi)))
+                .collect(),
+        )
     }
 
     /// The last `most` ranges, in wire form.
@@ -154,7 +170,9 @@ impl Ranges {
 
     /// Adds `other` only if it lies wholly above this set. Returns whether it did.
     pub(crate) fn append(&mut self, other: &Self) -> bool {
-        let beyond = other.min().is_none_or(|first| self.max().is_none_or(|last| last < first));
+        let beyond = other
+            .min()
+            .is_none_or(|first| self.max().is_none_or(|last| last < first));
         if beyond {
             self.union(other);
         }
@@ -163,7 +181,9 @@ impl Ranges {
 
     /// How many numbers there are.
     pub(crate) fn count(&self) -> u64 {
-        self.0.iter().fold(0, |count: u64, (lo, hi)| count.saturating_add((hi - lo).saturating_add(1)))
+        self.0.iter().fold(0, |count: u64, (lo, hi)| {
+            count.saturating_add((hi - lo).saturating_add(1))
+        })
     }
 
     /// How many ranges there are.
@@ -211,7 +231,10 @@ mod tests {
     }
 
     fn whole(ranges: &Ranges) {
-        assert!(Ranges::from_wire(&ranges.to_wire()).as_ref() == Some(ranges), "{ranges:?}");
+        assert!(
+            Ranges::from_wire(&ranges.to_wire()).as_ref() == Some(ranges),
+            "{ranges:?}"
+        );
     }
 
     /// Where the numbers of a test begin: at the smallest, or so that they end at the greatest.
@@ -256,13 +279,21 @@ mod tests {
 
     #[test]
     fn a_peer_can_send_no_ranges_that_break_the_set() {
-        for bad in [&[(0, 1)][..], &[(2, 1)], &[(1, 3), (3, 4)], &[(5, 6), (1, 2)], &[(1, u64::MAX), (1, 2)]]
-        {
+        for bad in [
+            &[(0, 1)][..],
+            &[(2, 1)],
+            &[(1, 3), (3, 4)],
+            &[(5, 6), (1, 2)],
+            &[(1, u64::MAX), (1, 2)],
+        ] {
             assert_eq!(Ranges::from_wire(bad), None, "{bad:?}");
         }
         let all = Ranges::from_wire(&[(1, u64::MAX)]).unwrap();
         assert_eq!(all.minus(&all), Ranges::default());
-        assert_eq!(Ranges::from_wire(&[(1, 2), (3, 4)]).unwrap().to_wire(), [(1, 4)]);
+        assert_eq!(
+            Ranges::from_wire(&[(1, 2), (3, 4)]).unwrap().to_wire(),
+            [(1, 4)]
+        );
     }
 
     mod slow {

@@ -23,7 +23,10 @@ pub(super) fn add_times(retired: &mut SmallMap<StateType, Ranges>, of: &StateTyp
         spans.insert_range(first, last);
     }
     if retired.len() > limits::ALL_TYPES_MAX
-        && let Some(oldest) = retired.iter().min_by_key(|(_, spans)| spans.max()).map(|(of, _)| of.clone())
+        && let Some(oldest) = retired
+            .iter()
+            .min_by_key(|(_, spans)| spans.max())
+            .map(|(of, _)| of.clone())
     {
         retired.remove(&oldest);
     }
@@ -48,8 +51,12 @@ impl Store {
         of: &StateType,
         is_gone: impl Fn(&NodeId, u64) -> bool,
     ) -> Vec<(SyncableState, u64)> {
-        let Some(table) = self.tables.get_mut(of) else { return Vec::new() };
-        let entries = table.summaries().map(|entry| (entry.source.clone(), entry.epoch));
+        let Some(table) = self.tables.get_mut(of) else {
+            return Vec::new();
+        };
+        let entries = table
+            .summaries()
+            .map(|entry| (entry.source.clone(), entry.epoch));
         let gone: Vec<_> = entries.filter(|entry| is_gone(&entry.0, entry.1)).collect();
         let mut dropped = Vec::new();
         for (source, epoch) in gone {

@@ -10,7 +10,9 @@
 use std::collections::BTreeMap;
 use std::{cmp::Reverse, time::Duration};
 
-use super::{ENTRIES_MAX, Fate, RecordTable, Store, ranges::Ranges, retired::add_times, table::EntrySummary};
+use super::{
+    ENTRIES_MAX, Fate, RecordTable, Store, ranges::Ranges, retired::add_times, table::EntrySummary,
+};
 use crate::proto::{Now, time::millis};
 use crate::wire::{Dots, Packet, SpentDates, kind, limits};
 use crate::{NodeId, StateType, SyncableState, util::cold::ColdSort as _};
@@ -93,18 +95,27 @@ impl Store {
     fn round(&self, now: Now) -> Round {
         let wait_ms = millis(self.retirement_wait());
         let wall_ms = self.calendar_ms(now);
-        Round { begun_ms: wall_ms - wall_ms % (wait_ms / ROUNDS_PER_WAIT), wait_ms }
+        Round {
+            begun_ms: wall_ms - wall_ms % (wait_ms / ROUNDS_PER_WAIT),
+            wait_ms,
+        }
     }
 
     /// Retires the entries that are due. Returns the observations that went with them, each with its epoch.
-    pub(crate) fn retire(&mut self, attendance: &Attendance<'_>, now: Now) -> Vec<(SyncableState, u64)> {
+    pub(crate) fn retire(
+        &mut self,
+        attendance: &Attendance<'_>,
+        now: Now,
+    ) -> Vec<(SyncableState, u64)> {
         let round = self.round(now);
         let mut dropped = Vec::new();
         for (of, table) in &mut self.tables {
             let due = if of.stops_counting_at_death() {
                 due_observations(table, attendance, round)
             } else {
-                table.mark_spent(round.begun_ms, |source, epoch| attendance.has_ended(source, epoch));
+                table.mark_spent(round.begun_ms, |source, epoch| {
+                    attendance.has_ended(source, epoch)
+                });
                 if *of == StateType::CONNTRACK {
                     due_spent(table, 0, round) // an absent node's flows expire by themselves
                 } else {
@@ -121,24 +132,30 @@ impl Store {
                 }
             }
         }
-        self.tables.retain(|_, table| table.entries() > 0 || table.is_first_hand());
+        self.tables
+            .retain(|_, table| table.entries() > 0 || table.is_first_hand());
         self.drop_empty_types(round);
         dropped
     }
 
     /// Makes room for new types, beginning with those whose last writer is the oldest.
     fn drop_empty_types(&mut self, round: Round) {
-        let Some(excess) = self.tables.len().checked_sub(TYPES_KEPT) else { return };
+        let Some(excess) = self.tables.len().checked_sub(TYPES_KEPT) else {
+            return;
+        };
         let empty = self.tables.iter().filter(|(of, table)| {
             table.is_empty() && !table.is_first_hand() && !StateType::BUILT_IN.contains(of)
         });
-        let mut empty: Vec<_> =
-            empty.map(|(of, table)| (table.summaries().map(|entry| entry.epoch).max(), of.clone())).collect();
+        let mut empty: Vec<_> = empty
+            .map(|(of, table)| (table.summaries().map(|entry| entry.epoch).max(), of.clone()))
+            .collect();
         empty.cold_sort();
         for (_, of) in empty.into_iter().take(excess) {
             if let Some(table) = self.tables.remove(&of) {
-                let all: Vec<_> =
-                    table.summaries().map(|entry| (entry.source.clone(), entry.epoch)).collect();
+                let all: Vec<_> = table
+                    .summaries()
+                    .map(|entry| (entry.source.clone(), entry.epoch))
+                    .collect();
                 add_times(&mut self.retired, &of, &round.times_in_use(&table, &all));
             }
         }
@@ -165,7 +182,9 @@ impl Store {
 
     /// Adds the dates of the spent entries among `vectors`, whose coverage must follow.
     pub(crate) fn add_spent(&self, of: &StateType, vectors: &[Dots], packet: &mut Packet) {
-        let dates = vectors.iter().map(|dots| self.spent_ms(of, &dots.source, dots.epoch));
+        let dates = vectors
+            .iter()
+            .map(|dots| self.spent_ms(of, &dots.source, dots.epoch));
         let wall_ms: Vec<_> = dates.collect();
         if wall_ms.iter().any(Option::is_some) {
             packet.push(kind::SPENT, &SpentDates { wall_ms });
@@ -186,7 +205,9 @@ impl Store {
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn footprint(&self) -> (usize, usize) {
         let entries = self.tables.values().flat_map(RecordTable::summaries);
-        entries.fold((0, 0), |(entries, stored), entry| (entries + 1, stored + entry.stored))
+        entries.fold((0, 0), |(entries, stored), entry| {
+            (entries + 1, stored + entry.stored)
+        })
     }
 }
 
@@ -203,8 +224,14 @@ fn keep_sentinels(table: &mut RecordTable, per_node: bool, absence_ms: u64, roun
     }
     // A source whose entries are all kept for absent nodes has none to stand in for, and must be free to go.
     let stands_in = |(epoch, _): &(u64, &NodeId)| !per_node || *epoch > absence_ms;
-    let needed = groups.into_values().filter(|(is_needed, _)| *is_needed).filter_map(|(_, latest)| latest);
-    let sentinels: Vec<_> = needed.filter(stands_in).map(|(epoch, source)| (source.clone(), epoch)).collect();
+    let needed = groups
+        .into_values()
+        .filter(|(is_needed, _)| *is_needed)
+        .filter_map(|(_, latest)| latest);
+    let sentinels: Vec<_> = needed
+        .filter(stands_in)
+        .map(|(epoch, source)| (source.clone(), epoch))
+        .collect();
     let has_collected = table.floors().next().is_some();
     for (source, epoch) in sentinels {
         if has_collected {
@@ -217,7 +244,9 @@ fn keep_sentinels(table: &mut RecordTable, per_node: bool, absence_ms: u64, roun
 
 /// The spent entries that have waited long enough, or are too many.
 fn due_spent(table: &RecordTable, absence_ms: u64, round: Round) -> Vec<(NodeId, u64)> {
-    let spent = table.summaries().filter_map(|entry| Some((entry.spent_ms?, entry.epoch, entry.source)));
+    let spent = table
+        .summaries()
+        .filter_map(|entry| Some((entry.spent_ms?, entry.epoch, entry.source)));
     let mut spent: Vec<_> = spent.collect();
     spent.sort_unstable_by_key(|entry| Reverse(*entry));
     let mut for_absent = 0;
@@ -225,18 +254,26 @@ fn due_spent(table: &RecordTable, absence_ms: u64, round: Round) -> Vec<(NodeId,
     spent.retain(|(spent_ms, epoch, _)| {
         if *epoch <= absence_ms {
             for_absent += 1;
-            for_absent > SPENT_MAX || for_absent > KEPT_FOR_EVER && round.is_past(WAITS_FOR_ABSENT, *spent_ms)
+            for_absent > SPENT_MAX
+                || for_absent > KEPT_FOR_EVER && round.is_past(WAITS_FOR_ABSENT, *spent_ms)
         } else {
             others += 1;
             others > SPENT_MAX || round.is_past(1, *spent_ms)
         }
     });
-    spent.into_iter().map(|(_, epoch, source)| (source.clone(), epoch)).collect()
+    spent
+        .into_iter()
+        .map(|(_, epoch, source)| (source.clone(), epoch))
+        .collect()
 }
 
 /// The entries of nodes that are forgotten or restarted a wait ago. Nobody sees their observations, so these go too,
 /// except while one has time left to live, as an open circuit has.
-fn due_observations(table: &RecordTable, attendance: &Attendance<'_>, round: Round) -> Vec<(NodeId, u64)> {
+fn due_observations(
+    table: &RecordTable,
+    attendance: &Attendance<'_>,
+    round: Round,
+) -> Vec<(NodeId, u64)> {
     let mut due = Vec::new();
     let mut waiting = Vec::new();
     let mut next = None::<EntrySummary<'_>>;
@@ -250,7 +287,11 @@ fn due_observations(table: &RecordTable, attendance: &Attendance<'_>, round: Rou
             None if attendance.is_complete => entry.epoch,
             _ => continue,
         };
-        let list = if round.is_past(1, ended_ms) { &mut due } else { &mut waiting };
+        let list = if round.is_past(1, ended_ms) {
+            &mut due
+        } else {
+            &mut waiting
+        };
         list.push((Reverse(ended_ms), entry.source, entry.epoch));
     }
     if waiting.len() > SPENT_MAX {
@@ -258,7 +299,11 @@ fn due_observations(table: &RecordTable, attendance: &Attendance<'_>, round: Rou
         due.extend(waiting.drain(SPENT_MAX..));
     }
     due.retain(|(_, source, epoch)| {
-        !table.at(source, *epoch, 0, u64::MAX).any(|held| matches!(held.fate(), Fate::Ends(_)))
+        !table
+            .at(source, *epoch, 0, u64::MAX)
+            .any(|held| matches!(held.fate(), Fate::Ends(_)))
     });
-    due.into_iter().map(|(_, source, epoch)| (source.clone(), epoch)).collect()
+    due.into_iter()
+        .map(|(_, source, epoch)| (source.clone(), epoch))
+        .collect()
 }

@@ -20,9 +20,13 @@ impl Calendar {
     pub(super) fn wall_ms(self, now: Now) -> u64 {
         // The lead may have been accepted while this node's own clock was wrong.
         let is_credible = |lead: &Now| lead.wall_ms <= now.wall_ms.saturating_add(AHEAD_MS);
-        let Some(lead) = self.lead.filter(is_credible) else { return now.wall_ms };
+        let Some(lead) = self.lead.filter(is_credible) else {
+            return now.wall_ms;
+        };
         let elapsed = millis(now.time.since(lead.time));
-        lead.wall_ms.saturating_add(elapsed - elapsed.div_ceil(FADE)).max(now.wall_ms)
+        lead.wall_ms
+            .saturating_add(elapsed - elapsed.div_ceil(FADE))
+            .max(now.wall_ms)
     }
 
     /// Follows a peer that is ahead. One that is over a day ahead is wrong, and its lead would take years to fade.
@@ -39,7 +43,10 @@ mod tests {
     use crate::proto::Time;
 
     fn at(ms: u64) -> Now {
-        Now { time: Time::from_micros(ms * 1_000), wall_ms: ms }
+        Now {
+            time: Time::from_micros(ms * 1_000),
+            wall_ms: ms,
+        }
     }
 
     #[test]

@@ -83,7 +83,11 @@ struct Place {
 
 impl Place {
     /// Marks a payload in `Slots::large`. As a variant it would add eight bytes to each slot.
-    const LARGE: Self = Self { block: u32::MAX, at: 0, len: 0 };
+    const LARGE: Self = Self {
+        block: u32::MAX,
+        at: 0,
+        len: 0,
+    };
 
     fn range(self) -> Range<usize> {
         usize::from(self.at)..usize::from(self.at) + usize::from(self.len)
@@ -130,7 +134,12 @@ impl<'a> Stored<'a> {
 
     pub(super) fn head(self) -> RecordHead {
         let RecordSlot { seq, version, .. } = *self.slot;
-        RecordHead { seq, version, timestamp_ms: self.timestamp_ms(), fate: self.fate() }
+        RecordHead {
+            seq,
+            version,
+            timestamp_ms: self.timestamp_ms(),
+            fate: self.fate(),
+        }
     }
 
     pub(super) fn key(self) -> &'a str {
@@ -167,7 +176,11 @@ impl<'a> Stored<'a> {
     }
 
     fn extras_at(self) -> usize {
-        let deadline = if self.slot.deadline == Deadline::None { 0 } else { size_of::<Time>() };
+        let deadline = if self.slot.deadline == Deadline::None {
+            0
+        } else {
+            size_of::<Time>()
+        };
         usize::from(self.slot.key_len) + deadline
     }
 
@@ -190,7 +203,9 @@ impl<'a> Stored<'a> {
     }
 
     fn chunk_at<const N: usize>(self, at: usize) -> [u8; N] {
-        *self.payload[at..].first_chunk().expect("the slot says that the payload has this field")
+        *self.payload[at..]
+            .first_chunk()
+            .expect("the slot says that the payload has this field")
     }
 }
 
@@ -240,7 +255,10 @@ pub(super) struct Slots {
 impl Slots {
     fn slot(&self, number: u32) -> Option<&RecordSlot> {
         let number = number as usize;
-        self.chunks.get(number / CHUNK)?.get(number % CHUNK)?.as_ref()
+        self.chunks
+            .get(number / CHUNK)?
+            .get(number % CHUNK)?
+            .as_ref()
     }
 
     /// The cell of a slot number that has been allocated.
@@ -250,10 +268,18 @@ impl Slots {
 
     fn stored<'a>(&'a self, number: u32, slot: &'a RecordSlot) -> Stored<'a> {
         if let Some(block) = self.blocks.get(slot.place.block as usize) {
-            return Stored { slot, payload: &block.bytes[slot.place.range()], shared: None };
+            return Stored {
+                slot,
+                payload: &block.bytes[slot.place.range()],
+                shared: None,
+            };
         }
         let payload = &self.large[&number];
-        Stored { slot, payload, shared: Some(payload) }
+        Stored {
+            slot,
+            payload,
+            shared: Some(payload),
+        }
     }
 
     #[inline]
@@ -267,7 +293,9 @@ impl Slots {
         let rest = first as usize % CHUNK;
         let numbers = first..;
         let chunks = self.chunks.iter().skip(chunk).flatten().skip(rest);
-        numbers.zip(chunks).filter_map(|(number, slot)| Some((number, self.stored(number, slot.as_ref()?))))
+        numbers
+            .zip(chunks)
+            .filter_map(|(number, slot)| Some((number, self.stored(number, slot.as_ref()?))))
     }
 
     /// Whether all slots are free, and numerous enough to be worth releasing.
@@ -290,12 +318,19 @@ impl Slots {
         let before = (self.chunks.len() - 1) * CHUNK;
         let chunk = self.chunks.last_mut().expect("pushed above");
         chunk.push(None);
-        u32::try_from(before + chunk.len() - 1).expect("a type holds fewer than four billion records")
+        u32::try_from(before + chunk.len() - 1)
+            .expect("a type holds fewer than four billion records")
     }
 
     /// Stores a record of the source epoch with that index in a new slot, and returns its number.
     #[inline]
-    pub(super) fn insert(&mut self, key: &str, value: &[u8], proof: &[u8], head: (u32, RecordHead)) -> u32 {
+    pub(super) fn insert(
+        &mut self,
+        key: &str,
+        value: &[u8],
+        proof: &[u8],
+        head: (u32, RecordHead),
+    ) -> u32 {
         let number = self.next();
         let filled = self.filling;
         self.fill(number, key, value, proof, head);
@@ -325,16 +360,41 @@ impl Slots {
 
     /// Fills an empty slot.
     #[inline]
-    fn fill(&mut self, number: u32, key: &str, value: &[u8], proof: &[u8], (entry, head): (u32, RecordHead)) {
-        let RecordHead { seq, version, timestamp_ms, fate } = head;
-        let is_plain = fate == Fate::Stays && proof.is_empty() && timestamp_ms == lamport::time_of(version);
+    fn fill(
+        &mut self,
+        number: u32,
+        key: &str,
+        value: &[u8],
+        proof: &[u8],
+        (entry, head): (u32, RecordHead),
+    ) {
+        let RecordHead {
+            seq,
+            version,
+            timestamp_ms,
+            fate,
+        } = head;
+        let is_plain =
+            fate == Fate::Stays && proof.is_empty() && timestamp_ms == lamport::time_of(version);
         let (place, deadline, extras) = if is_plain {
-            (self.keep(number, [key.as_bytes(), value]), Deadline::None, Extras::None)
+            (
+                self.keep(number, [key.as_bytes(), value]),
+                Deadline::None,
+                Extras::None,
+            )
         } else {
             self.keep_with_extras(number, key, value, proof, head)
         };
         let key_len = short_len(key.as_bytes());
-        *self.cell(number) = Some(RecordSlot { seq, version, entry, place, key_len, deadline, extras });
+        *self.cell(number) = Some(RecordSlot {
+            seq,
+            version,
+            entry,
+            place,
+            key_len,
+            deadline,
+            extras,
+        });
     }
 
     fn keep_with_extras(
@@ -343,14 +403,20 @@ impl Slots {
         key: &str,
         value: &[u8],
         proof: &[u8],
-        RecordHead { version, timestamp_ms, fate, .. }: RecordHead,
+        RecordHead {
+            version,
+            timestamp_ms,
+            fate,
+            ..
+        }: RecordHead,
     ) -> (Place, Deadline, Extras) {
         let (deadline, time) = match fate {
             Fate::Stays => (Deadline::None, None),
             Fate::Ends(at) => (Deadline::Expiry, Some(at.to_bytes())),
             Fate::Ended(at) => (Deadline::Collection, Some(at.to_bytes())),
         };
-        let timestamp = (timestamp_ms != lamport::time_of(version)).then_some(timestamp_ms.to_le_bytes());
+        let timestamp =
+            (timestamp_ms != lamport::time_of(version)).then_some(timestamp_ms.to_le_bytes());
         let proof_len = (!proof.is_empty()).then(|| short_len(proof).to_le_bytes());
         let extras = match (timestamp, proof_len) {
             (None, None) => Extras::None,
@@ -361,7 +427,14 @@ impl Slots {
         let time = time.as_slice().as_flattened();
         let timestamp = timestamp.as_slice().as_flattened();
         let proof_len = proof_len.as_slice().as_flattened();
-        (self.keep(number, [key.as_bytes(), time, timestamp, proof_len, proof, value]), deadline, extras)
+        (
+            self.keep(
+                number,
+                [key.as_bytes(), time, timestamp, proof_len, proof, value],
+            ),
+            deadline,
+            extras,
+        )
     }
 
     pub(super) fn remove(&mut self, number: u32) {
@@ -373,7 +446,8 @@ impl Slots {
 }
 
 fn short_len(bytes: &[u8]) -> u16 {
-    u16::try_from(bytes.len()).expect("keys and proofs are far shorter than 64 KiB: that was checked")
+    u16::try_from(bytes.len())
+        .expect("keys and proofs are far shorter than 64 KiB: that was checked")
 }
 
 /// Payload allocation.
@@ -392,7 +466,11 @@ impl Slots {
         }
         filling.of.push(number);
         let fits = "a block is no longer than that";
-        Place { block, at: u16::try_from(at).expect(fits), len: u16::try_from(size).expect(fits) }
+        Place {
+            block,
+            at: u16::try_from(at).expect(fits),
+            len: u16::try_from(size).expect(fits),
+        }
     }
 
     /// Empties a slot, and returns where its payload is now garbage.
@@ -410,7 +488,8 @@ impl Slots {
     /// The block being filled, with room for `size` more bytes.
     #[inline]
     fn block_with(&mut self, size: usize) -> (u32, &mut Block) {
-        let has_room = |block: &Block| block.bytes.len() + size <= BLOCK && block.of.len < BLOCK_RECORDS;
+        let has_room =
+            |block: &Block| block.bytes.len() + size <= BLOCK && block.of.len < BLOCK_RECORDS;
         if !self.blocks.get(self.filling as usize).is_some_and(has_room) {
             self.begin_block();
         }
@@ -422,7 +501,8 @@ impl Slots {
         if let Some(empty) = self.empty.pop() {
             self.filling = empty;
         } else {
-            self.filling = u32::try_from(self.blocks.len()).expect("there are fewer blocks than records");
+            self.filling =
+                u32::try_from(self.blocks.len()).expect("there are fewer blocks than records");
             self.blocks.push(Block::default());
         }
         // The first block grows as it is filled: most types hold few records.
@@ -461,7 +541,11 @@ impl Slots {
 
     /// Packs a slot's payload anew, unless the slot was emptied or has left that block since.
     fn move_payload(&mut self, number: u32, block: u32, bytes: &[u8]) {
-        if let Some(slot) = self.slot(number).copied().filter(|slot| slot.place.block == block) {
+        if let Some(slot) = self
+            .slot(number)
+            .copied()
+            .filter(|slot| slot.place.block == block)
+        {
             let place = self.keep(number, [&bytes[slot.place.range()]]);
             *self.cell(number) = Some(RecordSlot { place, ..slot });
         }
@@ -486,12 +570,23 @@ mod tests {
 
     use super::*;
 
-    const HEAD: (u32, RecordHead) =
-        (1, RecordHead { seq: 2, version: 3, timestamp_ms: 4, fate: Fate::Stays });
+    const HEAD: (u32, RecordHead) = (
+        1,
+        RecordHead {
+            seq: 2,
+            version: 3,
+            timestamp_ms: 4,
+            fate: Fate::Stays,
+        },
+    );
 
     #[test]
     fn a_slot_fits_in_32_bytes() {
-        assert!(size_of::<Option<RecordSlot>>() <= 32, "{}", size_of::<Option<RecordSlot>>());
+        assert!(
+            size_of::<Option<RecordSlot>>() <= 32,
+            "{}",
+            size_of::<Option<RecordSlot>>()
+        );
     }
 
     #[test]
@@ -499,10 +594,17 @@ mod tests {
         let wall_ms = 1_800_000_000_000;
         let version = lamport::least(wall_ms) + 5;
         for timestamp_ms in [0, wall_ms - 1, wall_ms, u64::MAX] {
-            for (fate, proof) in
-                [(Fate::Stays, ""), (Fate::Stays, "proof"), (Fate::Ends(Time::ZERO), "proof")]
-            {
-                let head = RecordHead { seq: 1, version, timestamp_ms, fate };
+            for (fate, proof) in [
+                (Fate::Stays, ""),
+                (Fate::Stays, "proof"),
+                (Fate::Ends(Time::ZERO), "proof"),
+            ] {
+                let head = RecordHead {
+                    seq: 1,
+                    version,
+                    timestamp_ms,
+                    fate,
+                };
                 let mut slots = Slots::default();
                 let number = slots.insert("key", b"value", proof.as_bytes(), (0, head));
                 let stored = slots.get(number).unwrap();
@@ -518,49 +620,88 @@ mod tests {
     #[test]
     fn a_new_key_costs_its_slot_and_its_bytes() {
         let wall_ms = 1_800_000_000_000;
-        let head = RecordHead { version: lamport::least(wall_ms), timestamp_ms: wall_ms, ..HEAD.1 };
+        let head = RecordHead {
+            version: lamport::least(wall_ms),
+            timestamp_ms: wall_ms,
+            ..HEAD.1
+        };
         let mut slots = Slots::default();
         for _ in 0..100 {
             slots.insert("key", b"value", b"", (0, head));
         }
-        let [block] = &slots.blocks[..] else { panic!("{} blocks", slots.blocks.len()) };
-        assert_eq!((block.bytes.len(), block.of.runs.len()), (100 * "keyvalue".len(), 1));
+        let [block] = &slots.blocks[..] else {
+            panic!("{} blocks", slots.blocks.len())
+        };
+        assert_eq!(
+            (block.bytes.len(), block.of.runs.len()),
+            (100 * "keyvalue".len(), 1)
+        );
     }
 
     #[test]
     fn key_proof_and_value_stay_separate_at_any_length() {
-        for (key, len) in
-            [("k", 0), ("ключ", 1), ("key", PACKED_MAX - 3), ("key", PACKED_MAX - 2), ("k", 100_000)]
-        {
+        for (key, len) in [
+            ("k", 0),
+            ("ключ", 1),
+            ("key", PACKED_MAX - 3),
+            ("key", PACKED_MAX - 2),
+            ("k", 100_000),
+        ] {
             let value = vec![7; len];
             let mut slots = Slots::default();
             let number = slots.insert(key, &value, b"", HEAD);
             let held = slots.get(number).unwrap();
-            assert_eq!((held.key(), held.value(), &held.value_bytes()[..]), (key, &value[..], &value[..]));
+            assert_eq!(
+                (held.key(), held.value(), &held.value_bytes()[..]),
+                (key, &value[..], &value[..])
+            );
             slots.put(number, key, &value, b"proof", HEAD);
             let held = slots.get(number).unwrap();
-            assert_eq!((held.key(), held.proof(), held.value()), (key, &b"proof"[..], &value[..]));
+            assert_eq!(
+                (held.key(), held.proof(), held.value()),
+                (key, &b"proof"[..], &value[..])
+            );
             assert_eq!(held.value_bytes(), value);
             let kept = Time::ZERO - std::time::Duration::from_secs(3);
-            let ended = (HEAD.0, RecordHead { fate: Fate::Ended(kept), ..HEAD.1 });
+            let ended = (
+                HEAD.0,
+                RecordHead {
+                    fate: Fate::Ended(kept),
+                    ..HEAD.1
+                },
+            );
             slots.put(number, key, b"", b"proof", ended);
             let held = slots.get(number).unwrap();
-            assert_eq!((held.key(), held.proof(), held.value().len()), (key, &b"proof"[..], 0));
-            assert_eq!((held.fate(), held.len()), (Fate::Ended(kept), key.len() + 5));
+            assert_eq!(
+                (held.key(), held.proof(), held.value().len()),
+                (key, &b"proof"[..], 0)
+            );
+            assert_eq!(
+                (held.fate(), held.len()),
+                (Fate::Ended(kept), key.len() + 5)
+            );
             assert!(slots.large.is_empty());
             slots.put(number, key, b"", b"", ended);
             let held = slots.get(number).unwrap();
-            assert_eq!((held.key(), held.proof().len(), held.is_deleted()), (key, 0, true));
+            assert_eq!(
+                (held.key(), held.proof().len(), held.is_deleted()),
+                (key, 0, true)
+            );
         }
     }
 
     #[test]
     fn numbers_stay_while_their_records_are_held_and_are_used_again() {
         let mut slots = Slots::default();
-        let numbers: Vec<u32> = (0..3_000).map(|n| slots.insert(&n.to_string(), b"", b"", HEAD)).collect();
+        let numbers: Vec<u32> = (0..3_000)
+            .map(|n| slots.insert(&n.to_string(), b"", b"", HEAD))
+            .collect();
         assert!(numbers.iter().copied().eq(0..3_000));
         assert_eq!(
-            slots.from(1_500).next().map(|(number, held)| (number, held.key())),
+            slots
+                .from(1_500)
+                .next()
+                .map(|(number, held)| (number, held.key())),
             Some((1_500, "1500"))
         );
         slots.remove(7);
@@ -575,7 +716,11 @@ mod tests {
     }
 
     fn room(slots: &Slots) -> usize {
-        slots.blocks.iter().map(|block| block.bytes.capacity()).sum()
+        slots
+            .blocks
+            .iter()
+            .map(|block| block.bytes.capacity())
+            .sum()
     }
 
     #[test]
@@ -632,11 +777,15 @@ mod tests {
         let mut slots = beyond_one_block();
         let hot = slots.insert("hot", &[0; 100], b"", HEAD);
         (0..2_000).for_each(|_| slots.put(hot, "hot", &[1; 100], b"", HEAD));
-        let cold: Vec<_> =
-            (0..3_000).map(|key| slots.insert(&key.to_string(), &[2; 100], b"", HEAD)).collect();
+        let cold: Vec<_> = (0..3_000)
+            .map(|key| slots.insert(&key.to_string(), &[2; 100], b"", HEAD))
+            .collect();
         for (key, number) in cold.into_iter().enumerate() {
             let held = slots.get(number).unwrap();
-            assert_eq!((held.key(), held.value()), (&*key.to_string(), &[2; 100][..]));
+            assert_eq!(
+                (held.key(), held.value()),
+                (&*key.to_string(), &[2; 100][..])
+            );
         }
         assert_eq!(slots.get(hot).unwrap().value(), [1; 100]);
     }

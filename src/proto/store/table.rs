@@ -148,7 +148,11 @@ impl RecordTable {
     }
 
     pub(super) fn size(&self) -> TypeSize {
-        TypeSize { records: self.live, tombstones: self.tombstones.len(), bytes: self.bytes }
+        TypeSize {
+            records: self.live,
+            tombstones: self.tombstones.len(),
+            bytes: self.bytes,
+        }
     }
 }
 
@@ -157,12 +161,25 @@ impl RecordTable {
     /// Whether `incoming` replaces `held`. Both orders are total, so every node keeps the same record
     /// whatever the order of arrival.
     pub(super) fn wins(per_node: bool, incoming: &Incoming<'_>, held: RecordRef<'_>) -> bool {
-        let Incoming { source, epoch, head: RecordHead { seq, version, fate, .. }, value, .. } = *incoming;
+        let Incoming {
+            source,
+            epoch,
+            head: RecordHead {
+                seq, version, fate, ..
+            },
+            value,
+            ..
+        } = *incoming;
         // Timestamps are ignored: versions follow the wall clock but never fall behind what their writer has seen.
         let new = (epoch, seq);
         let old = (held.epoch(), held.seq());
         let said = (version, source, incoming.is_deleted(), value);
-        let before = (held.version(), held.source(), held.is_deleted(), held.value());
+        let before = (
+            held.version(),
+            held.source(),
+            held.is_deleted(),
+            held.value(),
+        );
         // The later fields break ties: a reused dot, one value under two dots, one write with and without an expiry.
         let ends = [fate, held.fate()].map(|fate| matches!(fate, Fate::Ends(_)));
         if per_node {
@@ -180,7 +197,14 @@ impl RecordTable {
         record: &Incoming<'_>,
         wants_old: bool,
     ) -> Option<(Taken, Option<OwnedRecord>)> {
-        let Incoming { key, source, epoch, head, value, proof } = *record;
+        let Incoming {
+            key,
+            source,
+            epoch,
+            head,
+            value,
+            proof,
+        } = *record;
         if let Some(place) = self.find_by(hash, key, source) {
             return self.replace(place, record, wants_old);
         }
@@ -188,7 +212,14 @@ impl RecordTable {
         let place = self.slots.insert(key, value, proof, (entry, head));
         self.index.insert(hash, place);
         self.index(place, entry, record);
-        Some((Taken { place, is_new: true, is_news: true }, None))
+        Some((
+            Taken {
+                place,
+                is_new: true,
+                is_news: true,
+            },
+            None,
+        ))
     }
 
     fn replace(
@@ -197,14 +228,29 @@ impl RecordTable {
         record: &Incoming<'_>,
         wants_old: bool,
     ) -> Option<(Taken, Option<OwnedRecord>)> {
-        let held = self.at_number(place).filter(|held| Self::wins(self.per_node, record, *held))?;
+        let held = self
+            .at_number(place)
+            .filter(|held| Self::wins(self.per_node, record, *held))?;
         let is_news = !held.says_the_same(record);
         let old = wants_old.then(|| held.to_record());
         let entry = self.entry_number(record.source, record.epoch);
         self.unindex(place);
-        self.slots.put(place, record.key, record.value, record.proof, (entry, record.head));
+        self.slots.put(
+            place,
+            record.key,
+            record.value,
+            record.proof,
+            (entry, record.head),
+        );
         self.index(place, entry, record);
-        Some((Taken { place, is_new: false, is_news }, old))
+        Some((
+            Taken {
+                place,
+                is_new: false,
+                is_news,
+            },
+            old,
+        ))
     }
 
     /// Removes a record without leaving a tombstone.
@@ -232,16 +278,25 @@ impl RecordTable {
         keeps: impl Fn(&NodeId, u64) -> bool,
     ) -> Option<u32> {
         let end = first.saturating_add(places);
-        let page: Vec<_> = self.from(first).take_while(|(number, _)| *number < end).collect();
-        let gone = page.iter().filter(|(_, held)| !keeps(held.source(), held.epoch()));
+        let page: Vec<_> = self
+            .from(first)
+            .take_while(|(number, _)| *number < end)
+            .collect();
+        let gone = page
+            .iter()
+            .filter(|(_, held)| !keeps(held.source(), held.epoch()));
         let gone: Vec<_> = gone.map(|(number, _)| *number).collect();
         for number in gone {
             self.take_out(number);
         }
         let next = self.from(end).next().map(|(number, _)| number);
         if next.is_none() {
-            let entries: Vec<_> =
-                self.numbers.keys().filter(|(source, epoch)| !keeps(source, *epoch)).cloned().collect();
+            let entries: Vec<_> = self
+                .numbers
+                .keys()
+                .filter(|(source, epoch)| !keeps(source, *epoch))
+                .cloned()
+                .collect();
             for (source, epoch) in entries {
                 self.remove_entry(&source, epoch);
             }
@@ -254,20 +309,40 @@ impl RecordTable {
     }
 
     /// Turns the next expired record into a tombstone that lasts for `kept`, and returns the key and record.
-    pub(super) fn expire_next(&mut self, now: Time, kept: Duration) -> Option<(String, OwnedRecord)> {
-        let (_, number) = self.expiries.first().copied().filter(|(at, _)| *at <= now)?;
+    pub(super) fn expire_next(
+        &mut self,
+        now: Time,
+        kept: Duration,
+    ) -> Option<(String, OwnedRecord)> {
+        let (_, number) = self
+            .expiries
+            .first()
+            .copied()
+            .filter(|(at, _)| *at <= now)?;
         let stored = self.at_number(number)?;
         let key = stored.key().to_owned();
         let record = stored.to_record();
-        let head = RecordHead { fate: Fate::Ended(now + kept), ..record.head };
+        let head = RecordHead {
+            fate: Fate::Ended(now + kept),
+            ..record.head
+        };
         // The proof stays, since it attests the expiry time.
-        self.rewrite(number, &Incoming { head, value: &[], ..record.under(&key) });
+        self.rewrite(
+            number,
+            &Incoming {
+                head,
+                value: &[],
+                ..record.under(&key)
+            },
+        );
         Some((key, record))
     }
 
     /// Changes when a record expires. Returns `false` if it has expired already.
     pub(super) fn move_expiry(&mut self, number: u32, at: Time) -> bool {
-        let Some(held) = self.at_number(number).filter(|held| !held.is_deleted()) else { return false };
+        let Some(held) = self.at_number(number).filter(|held| !held.is_deleted()) else {
+            return false;
+        };
         let key = held.key().to_owned();
         let mut record = held.to_record();
         record.head.fate = Fate::Ends(at);
@@ -277,9 +352,17 @@ impl RecordTable {
 
     /// Replaces a stored record with another form of it, under the same key and dot.
     fn rewrite(&mut self, number: u32, record: &Incoming<'_>) {
-        let Some(entry) = self.slots.get(number).map(Stored::entry) else { return };
+        let Some(entry) = self.slots.get(number).map(Stored::entry) else {
+            return;
+        };
         self.unindex(number);
-        self.slots.put(number, record.key, record.value, record.proof, (entry, record.head));
+        self.slots.put(
+            number,
+            record.key,
+            record.value,
+            record.proof,
+            (entry, record.head),
+        );
         self.index(number, entry, record);
     }
 
@@ -290,9 +373,15 @@ impl RecordTable {
 
     /// Removes the next due tombstone and raises the floor. Returns whether there was one.
     pub(super) fn collect(&mut self, now: Time) -> bool {
-        let due = self.tombstones.first().copied().filter(|(kept, _)| *kept <= now);
+        let due = self
+            .tombstones
+            .first()
+            .copied()
+            .filter(|(kept, _)| *kept <= now);
         let Some((_, number)) = due else { return false };
-        let Some(gone) = self.take_out(number) else { return false };
+        let Some(gone) = self.take_out(number) else {
+            return false;
+        };
         self.raise_floor(&gone.source, gone.epoch, gone.head.seq);
         true
     }
@@ -314,8 +403,12 @@ impl RecordTable {
         let meant: Vec<_> = meant.map(|held| held.key().to_owned()).collect();
         let mut live = Vec::new();
         for key in meant {
-            let Some(number) = self.find(&key, source) else { continue };
-            let Some(record) = self.take_out(number) else { continue };
+            let Some(number) = self.find(&key, source) else {
+                continue;
+            };
+            let Some(record) = self.take_out(number) else {
+                continue;
+            };
             if !record.is_deleted() {
                 live.push((key, record));
             }
@@ -334,17 +427,32 @@ impl RecordTable {
     }
 
     /// Prefetches the index entries of these keys, so that their cache misses overlap. Returns the keys' hashes.
-    pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a str>, source: &NodeId) -> Vec<u32> {
+    pub(super) fn prefetch<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a str>,
+        source: &NodeId,
+    ) -> Vec<u32> {
         let hashes: Vec<_> = keys.map(|key| self.key_hash(key, source)).collect();
         self.index.prefetch(&hashes);
         let slot_of = |hash: &u32| self.index.find(*hash, |_| true);
         // A joiner's keys are all new, and looking for their records would only probe the index twice.
-        if hashes.iter().take(SAMPLED).all(|hash| slot_of(hash).is_none()) {
+        if hashes
+            .iter()
+            .take(SAMPLED)
+            .all(|hash| slot_of(hash).is_none())
+        {
             return hashes;
         }
         let found: Vec<_> = hashes.iter().filter_map(slot_of).collect();
-        let held: Vec<_> = found.into_iter().filter_map(|place| self.slots.get(place)).collect();
-        std::hint::black_box(held.into_iter().filter(|held| held.key_bytes().first() == Some(&0)).count());
+        let held: Vec<_> = found
+            .into_iter()
+            .filter_map(|place| self.slots.get(place))
+            .collect();
+        std::hint::black_box(
+            held.into_iter()
+                .filter(|held| held.key_bytes().first() == Some(&0))
+                .count(),
+        );
         hashes
     }
 
@@ -371,7 +479,10 @@ impl RecordTable {
     #[inline]
     pub(super) fn at_number(&self, number: u32) -> Option<RecordRef<'_>> {
         let slot = self.slots.get(number)?;
-        Some(RecordRef { entry: &self.entries[slot.entry() as usize], slot })
+        Some(RecordRef {
+            entry: &self.entries[slot.entry() as usize],
+            slot,
+        })
     }
 
     /// The record that a record of `source` under `key` would have to beat.
@@ -382,7 +493,15 @@ impl RecordTable {
     /// The records from slot `first` on, with their slots.
     pub(super) fn from(&self, first: u32) -> impl Iterator<Item = (u32, RecordRef<'_>)> {
         let slots = self.slots.from(first);
-        slots.map(|(number, slot)| (number, RecordRef { entry: &self.entries[slot.entry() as usize], slot }))
+        slots.map(|(number, slot)| {
+            (
+                number,
+                RecordRef {
+                    entry: &self.entries[slot.entry() as usize],
+                    slot,
+                },
+            )
+        })
     }
 
     /// The records of a source's epoch with these dots, in their order.
@@ -400,20 +519,30 @@ impl RecordTable {
 
     pub(super) fn held_dots(&self) -> Vector {
         let entries = self.entries.iter().filter(|entry| entry.dots.len() > 0);
-        let dots = |entry: &SourceEpoch| entry.dots.range(0, u64::MAX).map(|(seq, _)| seq).collect();
-        entries.map(|entry| ((entry.source.clone(), entry.epoch), dots(entry))).collect()
+        let dots =
+            |entry: &SourceEpoch| entry.dots.range(0, u64::MAX).map(|(seq, _)| seq).collect();
+        entries
+            .map(|entry| ((entry.source.clone(), entry.epoch), dots(entry)))
+            .collect()
     }
 
     pub(super) fn sums(&self) -> BlockSums {
         let entries = self.entries.iter().filter(|entry| entry.dots.len() > 0);
         entries
-            .map(|entry| ((entry.source.clone(), entry.epoch), entry.dots.sums().collect_map()))
+            .map(|entry| {
+                (
+                    (entry.source.clone(), entry.epoch),
+                    entry.dots.sums().collect_map(),
+                )
+            })
             .collect_map()
     }
 
     /// A source's records in all epochs.
     pub(super) fn of_source(&self, source: &NodeId) -> impl Iterator<Item = RecordRef<'_>> {
-        let dots = self.entries_from(source, 0).flat_map(|entry| entry.dots.range(0, u64::MAX));
+        let dots = self
+            .entries_from(source, 0)
+            .flat_map(|entry| entry.dots.range(0, u64::MAX));
         dots.filter_map(|(_, number)| self.at_number(number))
     }
 
@@ -423,9 +552,14 @@ impl RecordTable {
         if self.held_digest.is_some() {
             self.toggle_held(number);
         }
-        let RecordHead { seq, version, fate, .. } = record.head;
+        let RecordHead {
+            seq, version, fate, ..
+        } = record.head;
         let entry = &mut self.entries[entry as usize];
-        let (hash, sum) = terms(entry.record_hash(seq, version, record.key.as_bytes(), record.value), fate);
+        let (hash, sum) = terms(
+            entry.record_hash(seq, version, record.key.as_bytes(), record.value),
+            fate,
+        );
         entry.dots.insert(seq, number, sum);
         entry.stays = entry.stays.wrapping_add(hash);
         if let Some(signer) = signer_of(record.proof) {
@@ -447,7 +581,9 @@ impl RecordTable {
         if self.held_digest.is_some() {
             self.toggle_held(number);
         }
-        let Some(held) = self.at_number(number) else { return };
+        let Some(held) = self.at_number(number) else {
+            return;
+        };
         let RecordHead { seq, fate, .. } = held.head();
         let (hash, sum) = terms(held.hash(), fate);
         let signer = signer_of(held.proof());

@@ -14,7 +14,10 @@ const LOOKED_AT_MAX: usize = 16_384;
 
 impl Store {
     pub(crate) fn next_expiry(&self) -> Option<Time> {
-        self.tables.values().filter_map(RecordTable::next_expiry).min()
+        self.tables
+            .values()
+            .filter_map(RecordTable::next_expiry)
+            .min()
     }
 
     /// Turns expired records into tombstones under the same dots, so that all nodes do so without messages. Takes a
@@ -24,10 +27,18 @@ impl Store {
         for (state_type, table) in &mut self.tables {
             let mut interest = None;
             for _ in 0..PAGE {
-                let Some((key, old)) = table.expire_next(now.time, kept) else { break };
+                let Some((key, old)) = table.expire_next(now.time, kept) else {
+                    break;
+                };
                 let wanted = interest.get_or_insert_with(|| self.listeners.interest_in(state_type));
                 if wanted.map {
-                    self.journal.note(state_type, (&old.source, old.epoch), &key, old.head.version, None);
+                    self.journal.note(
+                        state_type,
+                        (&old.source, old.epoch),
+                        &key,
+                        old.head.version,
+                        None,
+                    );
                 }
                 let old = old.to_state(state_type, &key);
                 if wanted.records {
@@ -43,9 +54,13 @@ impl Store {
         let of = StateType::from(&batch.state_type);
         let mut merge = self.begin_merge(&of, batch);
         for record in &batch.records {
-            let (Some(table), Some(ttl_ms)) = (self.tables.get_mut(&of), record.ttl_ms) else { continue };
+            let (Some(table), Some(ttl_ms)) = (self.tables.get_mut(&of), record.ttl_ms) else {
+                continue;
+            };
             let ends = now.time + Duration::from_millis(ttl_ms);
-            let Some(number) = table.find_dot(&record.key, (&batch.source, batch.epoch, record.seq)) else {
+            let Some(number) =
+                table.find_dot(&record.key, (&batch.source, batch.epoch, record.seq))
+            else {
                 continue;
             };
             let was_live = table.move_expiry(number, ends);
@@ -60,7 +75,8 @@ impl Store {
 
     /// The wall time since which every deletion still has its tombstone.
     pub(crate) fn tombstones_reach_ms(&self, now: Now) -> u64 {
-        now.wall_ms.saturating_sub(millis(self.config.tombstone_ttl))
+        now.wall_ms
+            .saturating_sub(millis(self.config.tombstone_ttl))
     }
 
     /// The shortest time for which a tombstone is kept.
@@ -70,7 +86,13 @@ impl Store {
 
     /// Decides how long to keep the tombstone for a key. A record with a time to live expires everywhere anyway, so its
     /// tombstone is short-lived: tracked connections cost minutes of churn rather than a day.
-    pub(super) fn tombstone(&self, state_type: &StateType, key: &str, source: &NodeId, now: Now) -> Fate {
+    pub(super) fn tombstone(
+        &self,
+        state_type: &StateType,
+        key: &str,
+        source: &NodeId,
+        now: Now,
+    ) -> Fate {
         let longest = now.time + self.config.tombstone_ttl;
         let kept = match self.stored(state_type, key, source).map(|held| held.fate()) {
             None | Some(Fate::Stays) => longest,
@@ -100,7 +122,13 @@ impl Store {
 /// Deletions whose tombstones have been collected.
 impl Store {
     /// Adopts a peer's floor: tombstones up to that dot may have been collected.
-    pub(crate) fn raise_floor(&mut self, state_type: &StateType, source: &NodeId, epoch: u64, floor: u64) {
+    pub(crate) fn raise_floor(
+        &mut self,
+        state_type: &StateType,
+        source: &NodeId,
+        epoch: u64,
+        floor: u64,
+    ) {
         if !self.is_own_now(source, epoch)
             && let Some(table) = self.tables.get_mut(state_type)
         {
@@ -116,9 +144,15 @@ impl Store {
         epoch: u64,
         dots: &Ranges,
     ) -> Ranges {
-        let Some(table) = self.tables.get(state_type) else { return Ranges::default() };
-        let held = dots.iter().flat_map(|(lo, hi)| table.at(source, epoch, lo, hi));
-        held.filter(|held| !held.is_deleted()).map(|held| held.seq()).collect()
+        let Some(table) = self.tables.get(state_type) else {
+            return Ranges::default();
+        };
+        let held = dots
+            .iter()
+            .flat_map(|(lo, hi)| table.at(source, epoch, lo, hi));
+        held.filter(|held| !held.is_deleted())
+            .map(|held| held.seq())
+            .collect()
     }
 
     /// Whether `drop_bygone` would drop anything. Assumes so if the scan gets too long.
@@ -129,7 +163,9 @@ impl Store {
         dots: &Ranges,
         tombstones: bool,
     ) -> bool {
-        let Some(table) = self.tables.get(state_type) else { return false };
+        let Some(table) = self.tables.get(state_type) else {
+            return false;
+        };
         let mut left = LOOKED_AT_MAX;
         for (lo, hi) in dots.iter() {
             for held in table.at(source, epoch, lo, hi) {
@@ -154,8 +190,16 @@ impl Store {
         range: (u64, u64),
         tombstones: bool,
     ) -> (Vec<SyncableState>, Option<u64>) {
-        let Some(table) = self.tables.get_mut(state_type) else { return (Vec::new(), None) };
+        let Some(table) = self.tables.get_mut(state_type) else {
+            return (Vec::new(), None);
+        };
         let (dropped, next) = table.drop_page_of(entry, range, tombstones, PAGE as usize);
-        (dropped.into_iter().map(|(key, record)| record.to_state(state_type, &key)).collect(), next)
+        (
+            dropped
+                .into_iter()
+                .map(|(key, record)| record.to_state(state_type, &key))
+                .collect(),
+            next,
+        )
     }
 }

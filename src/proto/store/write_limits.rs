@@ -24,7 +24,10 @@ impl Store {
                 });
             }
             if record.version > bound {
-                return Err(Error::VersionTooHigh { version: record.version, bound });
+                return Err(Error::VersionTooHigh {
+                    version: record.version,
+                    bound,
+                });
             }
             if !record.deleted {
                 limits::check_value(record.value.as_bytes())?;

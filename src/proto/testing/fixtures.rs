@@ -36,7 +36,9 @@ impl CoreCrypto for Seal {
     }
 
     fn sign(&self, message: &[u8]) -> Option<Bytes> {
-        Some(Bytes::copy_from_slice(&seal(self.0.as_str(), message).to_be_bytes()))
+        Some(Bytes::copy_from_slice(
+            &seal(self.0.as_str(), message).to_be_bytes(),
+        ))
     }
 
     fn verify(
@@ -72,19 +74,32 @@ impl CoreCrypto for Seal {
 }
 
 /// A claim signed by its own node, with the chain attached.
-#[cfg_attr(not(any(test, feature = "fuzzing")), allow(dead_code, reason = "benchmarks make no claims"))]
+#[cfg_attr(
+    not(any(test, feature = "fuzzing")),
+    allow(dead_code, reason = "benchmarks make no claims")
+)]
 pub(crate) fn signed(body: &ClaimBody) -> SignedClaim {
     let (seal, encoded) = (Seal(body.node_id.clone()), body.encode(VERSION_MAX));
-    let signature = seal.sign(&signed_message("edge", &encoded)).unwrap_or_default();
+    let signature = seal
+        .sign(&signed_message("edge", &encoded))
+        .unwrap_or_default();
     let chain = seal.chain();
-    SignedClaim { body: encoded, signature, chain_hash: chain_hash(&chain), chain: Some(chain) }
+    SignedClaim {
+        body: encoded,
+        signature,
+        chain_hash: chain_hash(&chain),
+        chain: Some(chain),
+    }
 }
 
 /// The wall clock at the start of tests: 2026-01-01.
 pub(crate) const WALL_MS: u64 = 1_767_225_600_000;
 
 pub(crate) fn at(ms: u64) -> Now {
-    Now { time: Time::from_micros(ms * 1_000), wall_ms: WALL_MS + ms }
+    Now {
+        time: Time::from_micros(ms * 1_000),
+        wall_ms: WALL_MS + ms,
+    }
 }
 
 pub(crate) fn core_with(name: &str, change: impl FnOnce(&mut ProtocolConfig)) -> Protocol {
@@ -93,7 +108,9 @@ pub(crate) fn core_with(name: &str, change: impl FnOnce(&mut ProtocolConfig)) ->
 
 pub(crate) fn made(name: &str, seed: u64, change: impl FnOnce(&mut ProtocolConfig)) -> Protocol {
     let mut config = config(name);
-    config.address.set_port(7_000 + u16::from(name.bytes().fold(0_u8, u8::wrapping_add)));
+    config
+        .address
+        .set_port(7_000 + u16::from(name.bytes().fold(0_u8, u8::wrapping_add)));
     change(&mut config);
     Protocol::new(config, Arc::new(Seal(id(name))), seed, at(0))
 }

@@ -28,12 +28,21 @@ impl Protocol {
     pub(crate) fn footprint(&self, now: Now) -> Footprint {
         let (entries, stored) = self.store.footprint();
         let file_bytes = self.save(now).slices.iter().map(Bytes::len).sum();
-        Footprint { members: self.cx.members.len(), entries, stored, file_bytes }
+        Footprint {
+            members: self.cx.members.len(),
+            entries,
+            stored,
+            file_bytes,
+        }
     }
 
     /// The bytes of the claims that a joiner receives. It receives the records as the state file has them.
     pub(crate) fn membership_bytes(&self) -> usize {
-        let claims = self.cx.members.iter().filter_map(|(id, _)| self.cx.members.claim_with_chain(id));
+        let claims = self
+            .cx
+            .members
+            .iter()
+            .filter_map(|(id, _)| self.cx.members.claim_with_chain(id));
         claims.map(|claim| codec::encode(&claim).len()).sum()
     }
 
@@ -51,7 +60,11 @@ impl Protocol {
             }
         }
         slices.push(self.closing_slice(now));
-        SavedSlices { slices, wall_ms: now.wall_ms, epoch: self.epoch_and_clock().0 }
+        SavedSlices {
+            slices,
+            wall_ms: now.wall_ms,
+            epoch: self.epoch_and_clock().0,
+        }
     }
 
     pub(crate) fn load(&mut self, saved: &SavedSlices, now: Now) {
@@ -61,7 +74,8 @@ impl Protocol {
         }
         let mut refused = Refused::default();
         for slice in &saved.slices {
-            self.restore(slice, saved.wall_ms, &mut refused, now).expect("a core reads what a core wrote");
+            self.restore(slice, saved.wall_ms, &mut refused, now)
+                .expect("a core reads what a core wrote");
         }
     }
 }

@@ -13,7 +13,10 @@ impl Protocol {
     /// Signs a claim and attaches this node's chain.
     pub(crate) fn forge_claim(&mut self, body: &ClaimBody) -> SignedClaim {
         let chain = self.crypto.chain();
-        SignedClaim { chain: Some(chain.clone()), ..self.sign(body, &chain) }
+        SignedClaim {
+            chain: Some(chain.clone()),
+            ..self.sign(body, &chain)
+        }
     }
 
     /// Signs records as this node's, if their type requires it.
@@ -36,7 +39,8 @@ impl Protocol {
 
     /// The digest of a guarded type, if this node is synced and has found no orphan in it.
     pub(crate) fn settled_digest(&self, of: &StateType) -> Option<u64> {
-        (self.is_synced() && self.guard.orphans.of_type(of).is_none()).then(|| self.store.digest(of))
+        (self.is_synced() && self.guard.orphans.of_type(of).is_none())
+            .then(|| self.store.digest(of))
     }
 
     /// A member's claim, as this node would pass it on.

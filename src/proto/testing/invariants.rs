@@ -31,43 +31,102 @@ impl Protocol {
 
     /// The numbers of the latest pings, hand-offs and confirmations that await an answer.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = u64> {
-        let (pings, tickets) =
-            (self.swim.prober.pending_pings().rev().take(3), self.running_confirms().rev().take(2));
-        self.spreader.waits().0.rev().take(3).chain(pings.chain(tickets).copied())
+        let (pings, tickets) = (
+            self.swim.prober.pending_pings().rev().take(3),
+            self.running_confirms().rev().take(2),
+        );
+        self.spreader
+            .waits()
+            .0
+            .rev()
+            .take(3)
+            .chain(pings.chain(tickets).copied())
     }
 
     fn check_members(&self) {
-        let linked = self.cx.members.others().filter(|(_, member)| member.linked).count();
-        assert_eq!(self.swim.dials.links(), linked, "connections counted and connections marked");
-        let live = self.cx.members.iter().filter(|(_, member)| member.is_live()).count();
-        assert_eq!(self.cx.members.live(), live, "live members counted and live members in the table");
+        let linked = self
+            .cx
+            .members
+            .others()
+            .filter(|(_, member)| member.linked)
+            .count();
+        assert_eq!(
+            self.swim.dials.links(),
+            linked,
+            "connections counted and connections marked"
+        );
+        let live = self
+            .cx
+            .members
+            .iter()
+            .filter(|(_, member)| member.is_live())
+            .count();
+        assert_eq!(
+            self.cx.members.live(),
+            live,
+            "live members counted and live members in the table"
+        );
         let me = self.cx.members.me();
-        assert!(matches!(me.status, NodeStatus::Alive | NodeStatus::Left), "this node takes itself for dead");
+        assert!(
+            matches!(me.status, NodeStatus::Alive | NodeStatus::Left),
+            "this node takes itself for dead"
+        );
         assert!(me.suspicion.is_none(), "this node suspects itself");
-        assert_eq!(me.status == NodeStatus::Left, self.swim.leave.has_begun(), "left without leaving");
+        assert_eq!(
+            me.status == NodeStatus::Left,
+            self.swim.leave.has_begun(),
+            "left without leaving"
+        );
         for (id, member) in self.cx.members.iter() {
             assert_eq!(*id, member.body.node_id, "a row under another's name");
-            assert_eq!(member.suspicion.is_some(), member.status == NodeStatus::Suspect, "{id}");
-            assert!(self.cx.members.forgotten(id).is_none(), "{id} is a member and also forgotten");
+            assert_eq!(
+                member.suspicion.is_some(),
+                member.status == NodeStatus::Suspect,
+                "{id}"
+            );
+            assert!(
+                self.cx.members.forgotten(id).is_none(),
+                "{id} is a member and also forgotten"
+            );
         }
     }
 
     fn check_timers(&self) {
         let is_set = |timer: Timer| self.cx.io.timers.at(&timer).is_some();
-        for timer in [Timer::Period, Timer::PushPull, Timer::HealPartition, Timer::Sweep] {
-            assert!(is_set(timer.clone()), "{timer:?} runs for a node's whole life");
+        for timer in [
+            Timer::Period,
+            Timer::PushPull,
+            Timer::HealPartition,
+            Timer::Sweep,
+        ] {
+            assert!(
+                is_set(timer.clone()),
+                "{timer:?} runs for a node's whole life"
+            );
         }
         let has_news = self.gossip.waiting_for() > 0 && !self.swim.leave.has_begun();
-        assert!(!has_news || is_set(Timer::Gossip), "news would never be gossiped");
-        for (id, _) in self.cx.members.others().filter(|(_, member)| member.status == NodeStatus::Suspect) {
-            let waits = is_set(Timer::Suspicion(id.clone())) || is_set(Timer::EarlyCheck(id.clone()));
+        assert!(
+            !has_news || is_set(Timer::Gossip),
+            "news would never be gossiped"
+        );
+        for (id, _) in self
+            .cx
+            .members
+            .others()
+            .filter(|(_, member)| member.status == NodeStatus::Suspect)
+        {
+            let waits =
+                is_set(Timer::Suspicion(id.clone())) || is_set(Timer::EarlyCheck(id.clone()));
             assert!(
                 waits || self.swim.checks.suspects().any(|of| of == id),
                 "{id} would be suspected for ever"
             );
         }
         for id in self.swim.checks.suspects() {
-            assert!(is_set(Timer::CheckEnd(id.clone())), "the check of {id} never ends");
+            assert!(
+                is_set(Timer::CheckEnd(id.clone())),
+                "the check of {id} never ends"
+            );
             let status = self.cx.members.get(id).map(|member| member.status);
             assert_eq!(status, Some(NodeStatus::Suspect), "{id} is checked");
         }
@@ -75,10 +134,16 @@ impl Protocol {
             assert!(is_set(Timer::ProbeEnd(*seq)), "probe {seq} never ends");
         }
         for stream in self.running_exchanges() {
-            assert!(is_set(Timer::Stalled(*stream)), "an exchange that stalls is never given up");
+            assert!(
+                is_set(Timer::Stalled(*stream)),
+                "an exchange that stalls is never given up"
+            );
         }
         for ticket in self.running_confirms() {
-            assert!(is_set(Timer::Confirm(*ticket)), "confirmation {ticket} never ends");
+            assert!(
+                is_set(Timer::Confirm(*ticket)),
+                "confirmation {ticket} never ends"
+            );
         }
         if self.has_purges() {
             assert!(is_set(Timer::Purge), "what is bygone is never dropped");
@@ -92,16 +157,25 @@ impl Protocol {
         if let Some(at) = self.store.next_expiry() {
             let at = at.max(self.cx.io.entered + crate::proto::records::cleanup::PAUSE);
             let set = self.cx.io.timers.at(&Timer::Expire);
-            assert!(set.is_some_and(|set| set <= at), "a record outlives its time: {at:?}, {set:?}");
+            assert!(
+                set.is_some_and(|set| set <= at),
+                "a record outlives its time: {at:?}, {set:?}"
+            );
         }
         let (handoffs, waits) = self.spreader.waits();
         let mut pending = 0;
         for number in handoffs {
             pending += 1;
-            assert!(is_set(Timer::Handoff(number)), "hand-off {number} is never repeated");
+            assert!(
+                is_set(Timer::Handoff(number)),
+                "hand-off {number} is never repeated"
+            );
         }
         if waits || self.store.has_unspread() {
-            assert!(pending > 0 || is_set(Timer::Flush), "what was written is never spread");
+            assert!(
+                pending > 0 || is_set(Timer::Flush),
+                "what was written is never spread"
+            );
         }
     }
 }

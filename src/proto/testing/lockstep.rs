@@ -20,15 +20,25 @@ impl Lockstep {
     pub(crate) fn new(nodes: usize, change: impl FnOnce(&mut ProtocolConfig)) -> Self {
         let mut settings = config("n0");
         change(&mut settings);
-        let mut cluster = Self { cores: Vec::new(), settings, ms: 0 };
-        cluster.cores = (0..nodes).map(|node| cluster.core(&format!("n{node}"))).collect();
+        let mut cluster = Self {
+            cores: Vec::new(),
+            settings,
+            ms: 0,
+        };
+        cluster.cores = (0..nodes)
+            .map(|node| cluster.core(&format!("n{node}")))
+            .collect();
         cluster.cores[0].sync_state.set_synced();
         cluster.agree(&(0..nodes).collect::<Vec<_>>());
         cluster
     }
 
     fn core(&self, name: &str) -> Protocol {
-        let config = ProtocolConfig { node_id: id(name), epoch: WALL_MS + self.ms, ..self.settings.clone() };
+        let config = ProtocolConfig {
+            node_id: id(name),
+            epoch: WALL_MS + self.ms,
+            ..self.settings.clone()
+        };
         Protocol::new(config, Arc::new(Seal(id(name))), self.ms, self.now())
     }
 
@@ -52,7 +62,8 @@ impl Lockstep {
         let (now, core) = (self.now(), &mut self.cores[node]);
         if let Some(number) = number {
             let value = Value::encode(&number).expect("a number can be encoded");
-            core.broadcast(of, key, value, Options::default(), now).expect("there is room");
+            core.broadcast(of, key, value, Options::default(), now)
+                .expect("there is room");
         } else {
             core.remove(of, key, now);
         }
@@ -77,9 +88,15 @@ impl Lockstep {
     /// Connects two nodes for one push-pull, after which the first counts as synced. Returns the bytes of all frames.
     pub(crate) fn exchange(&mut self, one: usize, other: usize) -> usize {
         let now = self.now();
-        let mut ends = self.cores.get_disjoint_mut([one, other]).expect("two different nodes");
+        let mut ends = self
+            .cores
+            .get_disjoint_mut([one, other])
+            .expect("two different nodes");
         let ids = [ends[1].me.clone(), ends[0].me.clone()];
-        let hellos = [ends[1].introduction(Some(&ids[1])), ends[0].introduction(Some(&ids[0]))];
+        let hellos = [
+            ends[1].introduction(Some(&ids[1])),
+            ends[0].introduction(Some(&ids[0])),
+        ];
         for ((core, peer), hello) in ends.iter_mut().zip(&ids).zip(&hellos) {
             core.handle_connected(peer, hello, None, Duration::from_millis(1), now);
             core.sync.reset_all(&mut core.cx.io);

@@ -17,7 +17,11 @@ pub(crate) fn write(packet: &mut Packet) {
 
 pub(crate) fn read(packet: &Bytes, mut parts: Vec<(u8, Bytes)>) -> Vec<(u8, Bytes)> {
     if is_next(packet.first()) {
-        assert_eq!(parts.pop(), Some((kind::NEXT, Bytes::new())), "the end of each packet of that version");
+        assert_eq!(
+            parts.pop(),
+            Some((kind::NEXT, Bytes::new())),
+            "the end of each packet of that version"
+        );
     }
     parts
 }

@@ -52,7 +52,9 @@ impl Protocol {
 /// The messages among the outputs, by receiver.
 pub(crate) fn sent(outputs: &[Output]) -> Vec<(NodeId, Bytes)> {
     let send = |output: &Output| match output {
-        Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => Some((to.clone(), bytes.clone())),
+        Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
+            Some((to.clone(), bytes.clone()))
+        }
         _ => None,
     };
     outputs.iter().filter_map(send).collect()
@@ -60,9 +62,14 @@ pub(crate) fn sent(outputs: &[Output]) -> Vec<(NodeId, Bytes)> {
 
 pub(crate) fn events(outputs: &[Output]) -> Vec<(EventKind, String)> {
     let event = |output: &Output| match output {
-        Output::Event(event) => {
-            Some((event.kind, event.node_id.as_ref().map(ToString::to_string).unwrap_or_default()))
-        }
+        Output::Event(event) => Some((
+            event.kind,
+            event
+                .node_id
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+        )),
         _ => None,
     };
     outputs.iter().filter_map(event).collect()
@@ -107,11 +114,17 @@ impl Wire<'_> {
     /// Delivers one end's outputs to the other, and returns whether there were any.
     pub(crate) fn pass(&mut self, end: usize, ms: u64) -> bool {
         let outputs = drain(self.cores[end]);
-        let (me, peer) = (self.cores[end].id().clone(), self.cores[1 - end].id().clone());
+        let (me, peer) = (
+            self.cores[end].id().clone(),
+            self.cores[1 - end].id().clone(),
+        );
         for output in &outputs {
             let (stream, input) = match output {
                 Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
-                    let mut kinds = codec::parts(bytes).into_iter().flatten().map(|(kind, _)| kind);
+                    let mut kinds = codec::parts(bytes)
+                        .into_iter()
+                        .flatten()
+                        .map(|(kind, _)| kind);
                     let kind = kinds.next();
                     if *to == peer && kind.is_some_and(|kind| !self.lost.contains(&kind)) {
                         self.cores[1 - end].handle_message(&me, bytes, at(ms));
@@ -141,5 +154,9 @@ impl Wire<'_> {
 }
 
 pub(crate) fn wire<'a>(a: &'a mut Protocol, b: &'a mut Protocol, lost: &'a [u8]) -> Wire<'a> {
-    Wire { cores: [a, b], lost, streams: BTreeMap::new() }
+    Wire {
+        cores: [a, b],
+        lost,
+        streams: BTreeMap::new(),
+    }
 }

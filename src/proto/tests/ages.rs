@@ -32,12 +32,36 @@ fn leave_of_b() -> SignedClaim {
 fn report(a: &mut Protocol, standing: RowStatus) {
     let has_left = standing == RowStatus::Left;
     let (incarnation, since_ms) = (u64::from(has_left), 23 * HOUR_MS);
-    let row = MemberRow { node_id: id("b"), epoch: WALL_MS, incarnation, claim: 0, standing, since_ms };
-    let open = ExchangeOpen { clock: 0, members: 1, types: Vec::new(), disabled: Vec::new() };
-    let wants = Wants { members: Some(vec![row]), last: true, ..Wants::default() };
-    let claim = if has_left { leave_of_b() } else { claim(|_| (), "b") };
+    let row = MemberRow {
+        node_id: id("b"),
+        epoch: WALL_MS,
+        incarnation,
+        claim: 0,
+        standing,
+        since_ms,
+    };
+    let open = ExchangeOpen {
+        clock: 0,
+        members: 1,
+        types: Vec::new(),
+        disabled: Vec::new(),
+    };
+    let wants = Wants {
+        members: Some(vec![row]),
+        last: true,
+        ..Wants::default()
+    };
+    let claim = if has_left {
+        leave_of_b()
+    } else {
+        claim(|_| (), "b")
+    };
     a.handle_stream(&id("c"), StreamId(2), StreamEvent::Opened, at(10));
-    for frame in [message(kind::OPEN, &open), message(kind::WANTS, &wants), message(kind::CLAIM, &claim)] {
+    for frame in [
+        message(kind::OPEN, &open),
+        message(kind::WANTS, &wants),
+        message(kind::CLAIM, &claim),
+    ] {
         a.handle_stream(&id("c"), StreamId(2), StreamEvent::Frame(frame), at(10));
     }
     a.handle_stream(&id("c"), StreamId(2), StreamEvent::Lost, at(10));
@@ -46,7 +70,10 @@ fn report(a: &mut Protocol, standing: RowStatus) {
 #[track_caller]
 fn assert_forgotten_after_an_hour(mut a: Protocol) {
     a.as_of(at(HOUR_MS - 1_000)).sweep();
-    assert!(matches!(status(&a), Some(NodeStatus::Dead | NodeStatus::Left)));
+    assert!(matches!(
+        status(&a),
+        Some(NodeStatus::Dead | NodeStatus::Left)
+    ));
     a.as_of(at(HOUR_MS + 1_000)).sweep();
     assert_eq!(status(&a), None);
 }
@@ -102,8 +129,19 @@ fn a_full_table_gives_the_place_of_the_longest_gone_to_a_live_newcomer() {
         pod.body.node_id = id(&format!("pod-{number}"));
         a.cx.members.insert(pod.clone(), at(10).time);
     }
-    tell(&mut a, &signed(&ClaimBody { node_id: id("left"), left: true, ..pod.body }), 20);
-    assert_eq!((a.node(&id("left")), status(&a)), (None, Some(NodeStatus::Dead)));
+    tell(
+        &mut a,
+        &signed(&ClaimBody {
+            node_id: id("left"),
+            left: true,
+            ..pod.body
+        }),
+        20,
+    );
+    assert_eq!(
+        (a.node(&id("left")), status(&a)),
+        (None, Some(NodeStatus::Dead))
+    );
     connect(&mut a, &mut core("new"), at(20));
     assert!(a.cx.members.is_live(&id("new")));
     assert_eq!((a.cx.members.len(), status(&a)), (MEMBERS_MAX, None));
@@ -114,7 +152,12 @@ fn calls_to_absent_members_are_bounded_and_end_at_a_refusal() {
     let mut a = a_with_c();
     for number in 0..50 {
         let (node_id, address) = (id(&format!("pod-{number}")), ([10, 1, 0, number], 1).into());
-        let body = ClaimBody { node_id, address, left: true, ..a.cx.members.me().body.clone() };
+        let body = ClaimBody {
+            node_id,
+            address,
+            left: true,
+            ..a.cx.members.me().body.clone()
+        };
         tell(&mut a, &signed(&body), number.into());
     }
     a.handle_dial_failed(&id("pod-49"), Some(CloseCode::IDENTITY_MISMATCH), at(49));
@@ -123,12 +166,17 @@ fn calls_to_absent_members_are_bounded_and_end_at_a_refusal() {
         _ => None,
     };
     let called: Vec<_> = run(&mut a, 10_000).into_iter().filter_map(called).collect();
-    assert!(called.len() == 40 && called.iter().all(|pod| (41..49).contains(pod)), "{called:?}");
+    assert!(
+        called.len() == 40 && called.iter().all(|pod| (41..49).contains(pod)),
+        "{called:?}"
+    );
 }
 
 #[test]
 fn the_last_node_keeps_nothing_of_forgotten_members() {
-    let mut a = core_with("a", |config| config.dead_node_reclaim = Duration::from_secs(100));
+    let mut a = core_with("a", |config| {
+        config.dead_node_reclaim = Duration::from_secs(100)
+    });
     a.sync_state.set_synced();
     for name in ["pod-1", "pod-2"] {
         let mut pod = core(name);
@@ -140,7 +188,16 @@ fn the_last_node_keeps_nothing_of_forgotten_members() {
     assert!(matches!(a.view(), ClusterView::Isolated(_)));
     assert!(run(&mut a, 500_000).contains(&Output::Forgotten(id("pod-1"))));
     assert_eq!(a.view(), ClusterView::Connected);
-    let kept =
-        format!("{:?}", (&a.cx.members, &a.swim, &a.spreader, &a.gossip, &a.bootstrap, &a.cx.io.timers));
+    let kept = format!(
+        "{:?}",
+        (
+            &a.cx.members,
+            &a.swim,
+            &a.spreader,
+            &a.gossip,
+            &a.bootstrap,
+            &a.cx.io.timers
+        )
+    );
     assert!(!kept.contains("pod-"), "{kept}");
 }

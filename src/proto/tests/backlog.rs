@@ -15,24 +15,40 @@ const KEYS: usize = 250;
 fn write_unheard(core: &mut Protocol, ms: u64) -> Vec<Bytes> {
     let value = Value::encode(&"x".repeat(1_024)).unwrap();
     for key in 0..KEYS {
-        core.broadcast(&routes(), &key.to_string(), value.clone(), Options::default(), at(100)).unwrap();
+        core.broadcast(
+            &routes(),
+            &key.to_string(),
+            value.clone(),
+            Options::default(),
+            at(100),
+        )
+        .unwrap();
     }
     (100..100 + ms).for_each(|ms| core.handle_timeout(at(ms)));
-    sent(&drain(core)).into_iter().map(|(_, bytes)| bytes).collect()
+    sent(&drain(core))
+        .into_iter()
+        .map(|(_, bytes)| bytes)
+        .collect()
 }
 
 #[test]
 fn a_flush_goes_on_at_the_first_timeout_of_a_silent_relay() {
     let (mut a, _) = pair();
     write_unheard(&mut a, 10);
-    assert_eq!((a.cx.io.counters.handoffs_given_up, a.store.has_unspread()), (0, false));
+    assert_eq!(
+        (a.cx.io.counters.handoffs_given_up, a.store.has_unspread()),
+        (0, false)
+    );
 }
 
 #[test]
 fn an_outage_that_a_stream_outlasts_is_no_round_trip() {
     let (mut a, mut b) = pair();
     // The first message is a datagram, and lost.
-    for message in write_unheard(&mut a, 100).iter().filter(|message| message.len() > 2_048) {
+    for message in write_unheard(&mut a, 100)
+        .iter()
+        .filter(|message| message.len() > 2_048)
+    {
         b.handle_message(&id("a"), message, at(3_000));
     }
     wire(&mut a, &mut b, &[]).pass(1, 3_000);
@@ -52,7 +68,10 @@ fn batches_in_the_stream_are_repeated_neither_by_retries_nor_by_a_push_pull() {
         between.cores[1].handle_message(&id("a"), message, at(1_000));
     }
     between.run(1_000, 2_000);
-    assert_eq!((b.states(&routes()).len(), b.cx.io.counters.records_synced), (KEYS, 0));
+    assert_eq!(
+        (b.states(&routes()).len(), b.cx.io.counters.records_synced),
+        (KEYS, 0)
+    );
     assert!(b.cx.io.counters.exchanges_completed > completed);
 }
 
@@ -64,9 +83,19 @@ fn an_exchange_whose_opening_was_caught_in_the_outage_does_not_repeat_the_backlo
     write_unheard(&mut a, 1_000);
     a.cx.io.outputs.extend(opening);
     wire(&mut a, &mut b, &[kind::PULL]).run(1_100, 1_110);
-    assert_eq!((a.cx.io.counters.exchanges_refused, b.cx.io.counters.records_synced), (1, 0));
+    assert_eq!(
+        (
+            a.cx.io.counters.exchanges_refused,
+            b.cx.io.counters.records_synced
+        ),
+        (1, 0)
+    );
     wire(&mut a, &mut b, &[kind::PULL]).run(1_110, 6_000);
-    assert_eq!(b.states(&routes()).len(), KEYS, "the next exchange brings what the stream has not");
+    assert_eq!(
+        b.states(&routes()).len(),
+        KEYS,
+        "the next exchange brings what the stream has not"
+    );
 }
 
 #[test]
@@ -74,12 +103,22 @@ fn a_backlog_of_small_records_takes_few_bytes_beyond_their_values() {
     let (mut a, _) = pair();
     let value = Value::encode(&"x".repeat(30)).unwrap();
     for key in 0..3_000 {
-        a.broadcast(&routes(), &format!("{key:016x}"), value.clone(), Options::default(), at(100)).unwrap();
+        a.broadcast(
+            &routes(),
+            &format!("{key:016x}"),
+            value.clone(),
+            Options::default(),
+            at(100),
+        )
+        .unwrap();
     }
     for ms in 101..=103 {
         a.handle_timeout(at(ms));
     }
     assert!(!a.store.has_unspread());
-    let bytes: usize = sent(&drain(&mut a)).iter().map(|(_, bytes)| bytes.len()).sum();
+    let bytes: usize = sent(&drain(&mut a))
+        .iter()
+        .map(|(_, bytes)| bytes.len())
+        .sum();
     assert!(bytes < 3_000 * 346 / 10, "{bytes}");
 }

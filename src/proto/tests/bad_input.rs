@@ -19,7 +19,14 @@ fn talk() -> (Protocol, Vec<Bytes>) {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     let value = Value::encode("x").unwrap();
-    b.broadcast(&StateType::shared("routes"), "k", value, Options::default(), at(1)).unwrap();
+    b.broadcast(
+        &StateType::shared("routes"),
+        "k",
+        value,
+        Options::default(),
+        at(1),
+    )
+    .unwrap();
     let mut messages = Vec::new();
     for ms in 1..3_000 {
         b.handle_timeout(at(ms));
@@ -38,7 +45,14 @@ fn talk() -> (Protocol, Vec<Bytes>) {
 
 fn is_well(a: &mut Protocol) {
     let value = Value::encode(&1).unwrap();
-    a.broadcast(&StateType::shared("still"), "here", value, Options::default(), at(9_000)).unwrap();
+    a.broadcast(
+        &StateType::shared("still"),
+        "here",
+        value,
+        Options::default(),
+        at(9_000),
+    )
+    .unwrap();
     assert!(a.get(&StateType::shared("still"), "here").is_some());
     assert!(a.node(&id("b")).is_some());
 }
@@ -140,8 +154,16 @@ fn a_peer_has_one_exchange_here_at_a_time_and_all_peers_have_two() {
     };
     let refused = [("b", 2), ("b", 4), ("c", 6), ("d", 8)].map(|(peer, stream)| open(peer, stream));
     assert_eq!(refused, [0, 1, 1, 2]);
-    let resets: Vec<_> = drain(&mut a).into_iter().filter(|o| matches!(o, Output::Reset { .. })).collect();
-    assert_eq!(resets, [4, 8].map(|stream| Output::Reset { stream: StreamId(stream) }));
+    let resets: Vec<_> = drain(&mut a)
+        .into_iter()
+        .filter(|o| matches!(o, Output::Reset { .. }))
+        .collect();
+    assert_eq!(
+        resets,
+        [4, 8].map(|stream| Output::Reset {
+            stream: StreamId(stream)
+        })
+    );
     is_well(&mut a);
 }
 
@@ -150,10 +172,16 @@ fn an_exchange_that_stalls_is_given_up() {
     let (mut a, _) = talk_quickly();
     a.handle_stream(&id("b"), StreamId(2), StreamEvent::Opened, at(10));
     a.handle_timeout(at(10_009));
-    assert_eq!(a.counters().exchanges_stalled, 1, "the one that `a` began itself");
+    assert_eq!(
+        a.counters().exchanges_stalled,
+        1,
+        "the one that `a` began itself"
+    );
     a.handle_timeout(at(10_011));
     assert_eq!(a.counters().exchanges_stalled, 2);
-    assert!(drain(&mut a).contains(&Output::Reset { stream: StreamId(2) }));
+    assert!(drain(&mut a).contains(&Output::Reset {
+        stream: StreamId(2)
+    }));
     is_well(&mut a);
 }
 
@@ -172,7 +200,13 @@ fn asked(core: &mut Protocol) -> Vec<u64> {
 fn deltas_are_requested_from_one_peer_at_a_time_and_a_slow_peer_blocks_none() {
     let drip = Bytes::from_static(b"\x01\xc8\x02hi");
     let news = |digest| ExchangeOpen {
-        types: vec![(TypeName { name: "routes".into(), per_node: false }, digest)],
+        types: vec![(
+            TypeName {
+                name: "routes".into(),
+                per_node: false,
+            },
+            digest,
+        )],
         clock: 0,
         members: 0,
         disabled: Vec::new(),
@@ -190,7 +224,12 @@ fn deltas_are_requested_from_one_peer_at_a_time_and_a_slow_peer_blocks_none() {
         a
     };
     let mut a = opened();
-    a.handle_stream(&id(b.0), b.1, StreamEvent::Frame(message(kind::DONE, &())), at(500));
+    a.handle_stream(
+        &id(b.0),
+        b.1,
+        StreamEvent::Frame(message(kind::DONE, &())),
+        at(500),
+    );
     assert_eq!(asked(&mut a), [6]);
     let mut a = opened();
     a.handle_stream(&id(b.0), b.1, StreamEvent::Lost, at(500));
@@ -215,7 +254,13 @@ fn an_exchange_that_had_to_wait_to_ask_asks_before_its_stream_ends() {
     let [b, c] = [("b", StreamId(2)), ("c", StreamId(6))];
     let mut a = core("a");
     let open = |digest| ExchangeOpen {
-        types: vec![(TypeName { name: "routes".into(), per_node: false }, digest)],
+        types: vec![(
+            TypeName {
+                name: "routes".into(),
+                per_node: false,
+            },
+            digest,
+        )],
         clock: 0,
         members: 0,
         disabled: Vec::new(),
@@ -223,11 +268,27 @@ fn an_exchange_that_had_to_wait_to_ask_asks_before_its_stream_ends() {
     for (peer, stream) in [b, c] {
         connect(&mut a, &mut core(peer), at(0));
         a.handle_stream(&id(peer), stream, StreamEvent::Opened, at(0));
-        a.handle_stream(&id(peer), stream, StreamEvent::Frame(message(kind::OPEN, &open(stream.0))), at(0));
+        a.handle_stream(
+            &id(peer),
+            stream,
+            StreamEvent::Frame(message(kind::OPEN, &open(stream.0))),
+            at(0),
+        );
     }
-    let wants = message(kind::WANTS, &Wants { last: true, ..Wants::default() });
+    let wants = message(
+        kind::WANTS,
+        &Wants {
+            last: true,
+            ..Wants::default()
+        },
+    );
     a.handle_stream(&id(c.0), c.1, StreamEvent::Frame(wants), at(0));
-    a.handle_stream(&id(b.0), b.1, StreamEvent::Frame(message(kind::DONE, &())), at(1));
+    a.handle_stream(
+        &id(b.0),
+        b.1,
+        StreamEvent::Frame(message(kind::DONE, &())),
+        at(1),
+    );
     let of_c = |output: &Output| match output {
         Output::Frame { stream, bytes } if *stream == c.1 => Some(Some(bytes[1])),
         Output::Finish { stream } if *stream == c.1 => Some(None),
@@ -235,7 +296,10 @@ fn an_exchange_that_had_to_wait_to_ask_asks_before_its_stream_ends() {
     };
     let mut said: Vec<_> = drain(&mut a).iter().filter_map(of_c).collect();
     said.dedup(); // members and vectors come in frames of their own
-    assert_eq!(said, [Some(kind::OPEN), Some(kind::DONE), Some(kind::WANTS), None]);
+    assert_eq!(
+        said,
+        [Some(kind::OPEN), Some(kind::DONE), Some(kind::WANTS), None]
+    );
 }
 
 mod slow {
@@ -246,13 +310,39 @@ mod slow {
         let (mut a, _) = talk_quickly();
         let stream = StreamId(2);
         a.handle_stream(&id("b"), stream, StreamEvent::Opened, at(10));
-        let open = ExchangeOpen { clock: 0, members: 0, types: Vec::new(), disabled: Vec::new() };
-        a.handle_stream(&id("b"), stream, StreamEvent::Frame(message(kind::OPEN, &open)), at(10));
-        let state_type = TypeName { name: "routes".into(), per_node: false };
-        let dots = Dots { state_type, source: id("b"), epoch: 1, ranges: vec![(1, 1)] };
-        let wants = Wants { vectors: vec![dots; 4_096], stays: vec![0; 4_096], ..Wants::default() };
+        let open = ExchangeOpen {
+            clock: 0,
+            members: 0,
+            types: Vec::new(),
+            disabled: Vec::new(),
+        };
+        a.handle_stream(
+            &id("b"),
+            stream,
+            StreamEvent::Frame(message(kind::OPEN, &open)),
+            at(10),
+        );
+        let state_type = TypeName {
+            name: "routes".into(),
+            per_node: false,
+        };
+        let dots = Dots {
+            state_type,
+            source: id("b"),
+            epoch: 1,
+            ranges: vec![(1, 1)],
+        };
+        let wants = Wants {
+            vectors: vec![dots; 4_096],
+            stays: vec![0; 4_096],
+            ..Wants::default()
+        };
         let frame = message(kind::WANTS, &wants);
-        let closes = |outputs: &[Output]| outputs.iter().any(|output| matches!(output, Output::Close { .. }));
+        let closes = |outputs: &[Output]| {
+            outputs
+                .iter()
+                .any(|output| matches!(output, Output::Close { .. }))
+        };
         let mut frames = 0;
         while !closes(&drain(&mut a)) {
             a.handle_stream(&id("b"), stream, StreamEvent::Frame(frame.clone()), at(10));

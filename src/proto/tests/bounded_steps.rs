@@ -16,7 +16,8 @@ use crate::{
 fn fill(core: &mut Protocol, count: u64, options: Options, ms: u64) {
     for number in 0..count {
         let value = Value::encode(&format!("{number:031}")).unwrap();
-        core.broadcast(&routes(), &format!("{number:016}"), value, options, at(ms)).unwrap();
+        core.broadcast(&routes(), &format!("{number:016}"), value, options, at(ms))
+            .unwrap();
     }
 }
 
@@ -28,12 +29,17 @@ fn a_slice_of_the_state_file_has_no_more_records_than_a_frame() {
     let Slice::Some(slice) = a.snapshot_slice(&routes(), &mut Written::default(), at(0)) else {
         panic!("one slice has all records");
     };
-    b.restore(&slice, at(0).wall_ms, &mut Refused::default(), at(0)).unwrap();
+    b.restore(&slice, at(0).wall_ms, &mut Refused::default(), at(0))
+        .unwrap();
     assert!((1..=820).contains(&b.store.len()));
 }
 
 /// Runs the timers of each millisecond from `ms` on, and returns a count after each.
-fn counts<const N: usize>(core: &mut Protocol, ms: u64, count: impl Fn(&Protocol) -> u64) -> [u64; N] {
+fn counts<const N: usize>(
+    core: &mut Protocol,
+    ms: u64,
+    count: impl Fn(&Protocol) -> u64,
+) -> [u64; N] {
     std::array::from_fn(|step| {
         core.handle_timeout(at(ms + step as u64));
         core.check();
@@ -44,7 +50,15 @@ fn counts<const N: usize>(core: &mut Protocol, ms: u64, count: impl Fn(&Protocol
 #[test]
 fn records_expire_and_tombstones_are_collected_a_page_at_a_time() {
     let mut a = core("a");
-    fill(&mut a, 1_200, Options { ttl: Some(Duration::from_secs(1)), urgent: false }, 0);
+    fill(
+        &mut a,
+        1_200,
+        Options {
+            ttl: Some(Duration::from_secs(1)),
+            urgent: false,
+        },
+        0,
+    );
     assert_eq!(counts(&mut a, 999, |a| a.store.len()), [1_200, 688, 176, 0]);
     let floor = |a: &Protocol| a.store.floor(&routes(), a.id(), a.cx.config.epoch);
     assert_eq!(counts(&mut a, 700_000, floor), [512, 1_024, 1_200]);
@@ -65,8 +79,15 @@ fn a_bulk_batch_is_signed_in_steps_and_sent_whole() {
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 10);
     fill(&mut a, 151, Options::default(), 10);
-    assert_eq!(counts(&mut a, 11, |a| a.counters().records_signed), [33, 65, 97, 129, 151]);
-    assert!(batches(&drain(&mut a)).iter().any(|batch| batch.records.len() == 150));
+    assert_eq!(
+        counts(&mut a, 11, |a| a.counters().records_signed),
+        [33, 65, 97, 129, 151]
+    );
+    assert!(
+        batches(&drain(&mut a))
+            .iter()
+            .any(|batch| batch.records.len() == 150)
+    );
 }
 
 #[test]
@@ -89,9 +110,15 @@ fn a_delta_of_unsigned_records_is_signed_in_steps() {
     // Each output is passed alone, and so causes one input at most.
     loop {
         for end in [0, 1] {
-            outputs.extend(drain(wire.cores[end]).into_iter().map(|output| (end, output)));
+            outputs.extend(
+                drain(wire.cores[end])
+                    .into_iter()
+                    .map(|output| (end, output)),
+            );
         }
-        let Some((end, output)) = outputs.pop_front() else { break };
+        let Some((end, output)) = outputs.pop_front() else {
+            break;
+        };
         let before = wire.cores[0].counters().records_signed;
         wire.cores[end].cx.io.outputs.push_back(output);
         wire.pass(end, 0);

@@ -12,7 +12,9 @@ use crate::{
     proto::{Protocol, testing::support::*, timers::Timer},
     wire::{
         codec::{self, Packet},
-        message::{Accusation, Conflict, DotList, Dots, Nack, PingReq, Reached, SpreadHead, Took, kind},
+        message::{
+            Accusation, Conflict, DotList, Dots, Nack, PingReq, Reached, SpreadHead, Took, kind,
+        },
     },
 };
 
@@ -30,7 +32,10 @@ fn an_accusation_of_an_incarnation_that_never_was_moves_the_accused_by_one() {
         accuser: id("c"),
     };
     b.handle_message(&id("c"), &message(kind::ACCUSATION, &accusation), at(1_000));
-    assert_eq!((b.local_node().incarnation, b.counters().refutations), (1, 1));
+    assert_eq!(
+        (b.local_node().incarnation, b.counters().refutations),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -41,7 +46,10 @@ fn accusations_from_one_sender_degrade_local_health_once() {
         b.as_of(at(0)).refute(incarnation, &id("c"));
         b.as_of(at(0)).refute_now();
     }
-    assert_eq!((b.counters().refutations, b.counters().health_score), (5, 1));
+    assert_eq!(
+        (b.counters().refutations, b.counters().health_score),
+        (5, 1)
+    );
 }
 
 #[test]
@@ -55,7 +63,10 @@ fn a_peer_that_remembers_an_epoch_at_the_bound_is_not_followed() {
         b.handle_connected(&id("a"), &introduction, Some(address), rtt, at(0));
         let expected = b.local_node().epoch;
         if follows {
-            assert!((1..=1_024).contains(&(expected - WALL_MS - ahead)), "{ahead}: {expected}");
+            assert!(
+                (1..=1_024).contains(&(expected - WALL_MS - ahead)),
+                "{ahead}: {expected}"
+            );
         } else {
             assert_eq!(expected, config("b").epoch, "{ahead}");
         }
@@ -71,7 +82,10 @@ fn an_epoch_is_never_begun_twice() {
     let epoch = b.local_node().epoch;
     b.as_of(at(1)).begin_epoch(epoch);
     b.as_of(at(1)).begin_epoch(epoch - 1);
-    assert_eq!((b.local_node().epoch, b.counters().epochs_begun), (epoch, 0));
+    assert_eq!(
+        (b.local_node().epoch, b.counters().epochs_begun),
+        (epoch, 0)
+    );
 }
 
 #[test]
@@ -109,10 +123,16 @@ fn forged_claims_of_this_node_are_rate_limited_and_a_valid_one_is_handled() {
         tell_as(&mut b, "c", &forged, 1);
     }
     let counters = b.counters();
-    assert_eq!((counters.claims_forged, counters.claims_over_budget), (2_000, 3_000));
+    assert_eq!(
+        (counters.claims_forged, counters.claims_over_budget),
+        (2_000, 3_000)
+    );
     let epoch = b.local_node().epoch;
     tell_as(&mut b, "d", &claim(|body| body.epoch += 3_600_000, "b"), 1);
-    assert!(b.local_node().epoch > epoch + 3_600_000, "it goes beyond a later life of its own");
+    assert!(
+        b.local_node().epoch > epoch + 3_600_000,
+        "it goes beyond a later life of its own"
+    );
 }
 
 #[test]
@@ -129,26 +149,49 @@ fn a_peer_that_accuses_everyone_keeps_few_members_suspect() {
     for ((node_id, peer), sender) in peers.iter().skip(10).zip((10..20).cycle()) {
         let life = peer.local_node();
         let (epoch, incarnation, accuser) = (life.epoch, life.incarnation, id("p10"));
-        let accusation = Accusation { node_id: node_id.clone(), epoch, incarnation, dead: false, accuser };
-        a.handle_message(&id(&format!("p{sender}")), &message(kind::ACCUSATION, &accusation), at(1_500));
+        let accusation = Accusation {
+            node_id: node_id.clone(),
+            epoch,
+            incarnation,
+            dead: false,
+            accuser,
+        };
+        a.handle_message(
+            &id(&format!("p{sender}")),
+            &message(kind::ACCUSATION, &accusation),
+            at(1_500),
+        );
     }
-    let suspects =
-        |a: &Protocol| a.nodes().values().filter(|node| node.status == NodeStatus::Suspect).count();
+    let suspects = |a: &Protocol| {
+        a.nodes()
+            .values()
+            .filter(|node| node.status == NodeStatus::Suspect)
+            .count()
+    };
     assert!(suspects(&a) > 20);
     for ms in 1_500..1_700 {
         a.handle_timeout(at(ms));
         // Pings only: other messages would cause answers for other reasons.
         for (to, bytes) in sent(&drain(&mut a)) {
             let is_ping = kinds(&[(to.clone(), bytes.clone())]).contains(&kind::PING);
-            let Some(peer) = peers.get_mut(&to).filter(|_| is_ping) else { continue };
+            let Some(peer) = peers.get_mut(&to).filter(|_| is_ping) else {
+                continue;
+            };
             drain(peer);
             peer.handle_message(&id("a"), &bytes, at(ms));
-            for (_, bytes) in sent(&drain(peer)).into_iter().filter(|(to, _)| *to == id("a")) {
+            for (_, bytes) in sent(&drain(peer))
+                .into_iter()
+                .filter(|(to, _)| *to == id("a"))
+            {
                 a.handle_message(&to, &bytes, at(ms));
             }
         }
     }
-    assert!((1..=8).contains(&suspects(&a)), "{} are still suspected", suspects(&a));
+    assert!(
+        (1..=8).contains(&suspects(&a)),
+        "{} are still suspected",
+        suspects(&a)
+    );
     assert_eq!(a.counters().deaths, 0);
 }
 
@@ -157,11 +200,21 @@ fn a_zone_that_would_forge_lines_of_a_log_is_refused() {
     let mut a = core("a");
     connect(&mut a, &mut core("c"), at(0));
     for zone in ["x\n\u{1b}[2J", "fra\u{202e}"] {
-        tell_as(&mut a, "c", &claim(|body| body.zone = Some(zone.into()), "b"), 1);
+        tell_as(
+            &mut a,
+            "c",
+            &claim(|body| body.zone = Some(zone.into()), "b"),
+            1,
+        );
         assert_eq!(status(&a), None, "{zone:?}");
     }
     assert_eq!(a.counters().claims_refused, 2);
-    tell_as(&mut a, "c", &claim(|body| body.zone = Some("Köln 2".into()), "b"), 1);
+    tell_as(
+        &mut a,
+        "c",
+        &claim(|body| body.zone = Some("Köln 2".into()), "b"),
+        1,
+    );
     assert_eq!(status(&a), Some(NodeStatus::Alive));
 }
 
@@ -195,7 +248,11 @@ fn asking_over(rtt: Duration) -> (Protocol, NodeId, PingReq, u64) {
 fn only_a_chosen_helper_can_acknowledge_an_indirect_ping() {
     let (mut a, helper, request, ms) = asking();
     let reached = message(kind::REACHED, &Reached { seq: request.seq });
-    for peer in ["b", "c", "d"].map(id).iter().filter(|peer| **peer != helper) {
+    for peer in ["b", "c", "d"]
+        .map(id)
+        .iter()
+        .filter(|peer| **peer != helper)
+    {
         a.handle_message(peer, &reached, at(ms));
     }
     assert_eq!(a.counters().probes_saved, 0);
@@ -208,11 +265,21 @@ fn a_nack_for_an_indirect_ping_spares_local_health() {
     // Only a nack from a chosen helper counts (Lifeguard, LHA-Probe).
     for (teller_is_helper, worse) in [(true, 0), (false, 1)] {
         let (mut a, helper, request, ms) = asking();
-        let other =
-            ["b", "c", "d"].map(id).into_iter().find(|peer| *peer != helper && *peer != request.target);
-        let sender = if teller_is_helper { helper } else { other.unwrap() };
+        let other = ["b", "c", "d"]
+            .map(id)
+            .into_iter()
+            .find(|peer| *peer != helper && *peer != request.target);
+        let sender = if teller_is_helper {
+            helper
+        } else {
+            other.unwrap()
+        };
         let (before, failed) = (a.counters().health_score, a.counters().probes_failed);
-        a.handle_message(&sender, &message(kind::NACK, &Nack { seq: request.seq }), at(ms));
+        a.handle_message(
+            &sender,
+            &message(kind::NACK, &Nack { seq: request.seq }),
+            at(ms),
+        );
         let mut later = ms;
         while a.counters().probes_failed == failed {
             later += 1;
@@ -228,7 +295,11 @@ fn the_timeout_and_nack_of_an_indirect_ping_follow_the_round_trip_times() {
     let took = |ms: u64| Duration::from_millis(ms);
     for (rtt_ms, shortest, longest) in [(1, 150, 150), (40, 240, 250), (400, 500, 500)] {
         let (mut a, helper, request, asked_ms) = asking_over(took(rtt_ms));
-        a.handle_message(&helper, &message(kind::NACK, &Nack { seq: request.seq }), at(asked_ms));
+        a.handle_message(
+            &helper,
+            &message(kind::NACK, &Nack { seq: request.seq }),
+            at(asked_ms),
+        );
         // A period may begin in between, so that other probes end as well.
         let runs = |a: &Protocol| a.cx.io.timers.at(&Timer::ProbeEnd(request.seq)).is_some();
         let mut later = asked_ms;
@@ -237,7 +308,10 @@ fn the_timeout_and_nack_of_an_indirect_ping_follow_the_round_trip_times() {
             a.handle_timeout(at(later));
         }
         let given = later - asked_ms;
-        assert!((shortest..=longest).contains(&given), "{given} ms where a round trip takes {rtt_ms}");
+        assert!(
+            (shortest..=longest).contains(&given),
+            "{given} ms where a round trip takes {rtt_ms}"
+        );
 
         // The helper has time for its own round trip, and its nack still arrives in time.
         let mut b = core(helper.as_str());
@@ -250,14 +324,21 @@ fn the_timeout_and_nack_of_an_indirect_ping_follow_the_round_trip_times() {
             nacked += 1;
             b.handle_timeout(at(nacked));
         }
-        assert!(nacked + rtt_ms.min(100) < given, "nacked after {nacked} ms of {given}");
+        assert!(
+            nacked + rtt_ms.min(100) < given,
+            "nacked after {nacked} ms of {given}"
+        );
         assert!(nacked > rtt_ms.min(200), "{nacked}");
     }
 }
 
 /// The kinds of all parts of these messages.
 fn kinds(messages: &[(NodeId, Bytes)]) -> Vec<u8> {
-    messages.iter().flat_map(|(_, bytes)| codec::parts(bytes).unwrap()).map(|(kind, _)| kind).collect()
+    messages
+        .iter()
+        .flat_map(|(_, bytes)| codec::parts(bytes).unwrap())
+        .map(|(kind, _)| kind)
+        .collect()
 }
 
 #[test]
@@ -265,7 +346,11 @@ fn a_helper_caps_the_wait_for_an_indirect_ping() {
     let mut b = core("b");
     connect(&mut b, &mut core("a"), at(0));
     connect(&mut b, &mut core("c"), at(0));
-    let request = PingReq { seq: 1, target: id("c"), nack_ms: u32::MAX };
+    let request = PingReq {
+        seq: 1,
+        target: id("c"),
+        nack_ms: u32::MAX,
+    };
     b.handle_message(&id("a"), &message(kind::PING_REQ, &request), at(0));
     drain(&mut b);
     b.handle_timeout(at(1_000));
@@ -284,7 +369,10 @@ fn an_accused_member_is_warned_once_a_gossip_tick() {
         a.handle_message(&id("b"), &message(kind::NACK, &Nack { seq: 0 }), at(ms)); // it is heard
         drain(&mut a);
         (0..20).for_each(|_| accuse(&mut a, 0, false, "c", ms));
-        sent(&drain(&mut a)).iter().filter(|(to, _)| to.as_str() == "b").count()
+        sent(&drain(&mut a))
+            .iter()
+            .filter(|(to, _)| to.as_str() == "b")
+            .count()
     };
     assert_eq!([100, 250, 310].map(&mut warnings), [1, 0, 1]);
 }
@@ -296,13 +384,22 @@ fn handoff(records: usize, number: u64) -> Bytes {
     drain(&mut b);
     for record in 0..records {
         let (key, value) = (format!("k{record}"), Value::encode(&1).unwrap());
-        b.broadcast(&StateType::shared("routes"), &key, value, Options::default(), at(1)).unwrap();
+        b.broadcast(
+            &StateType::shared("routes"),
+            &key,
+            value,
+            Options::default(),
+            at(1),
+        )
+        .unwrap();
     }
     b.handle_timeout(at(3));
     let mut last = (0, Bytes::new());
     for (_, bytes) in sent(&drain(&mut b)) {
-        if let Some((_, body)) =
-            codec::parts(&bytes).unwrap().into_iter().find(|(kind, _)| *kind == kind::SPREAD)
+        if let Some((_, body)) = codec::parts(&bytes)
+            .unwrap()
+            .into_iter()
+            .find(|(kind, _)| *kind == kind::SPREAD)
         {
             let (head, payload) = codec::head_and_rest(&body).unwrap();
             let mut head: SpreadHead = codec::decode(&head).unwrap();
@@ -333,9 +430,27 @@ fn a_batch_arrives_although_its_number_was_used_for_another() {
 fn more_acknowledgements_than_a_message_can_call_for_are_refused() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
-    a.handle_message(&id("b"), &message(kind::TOOK, &Took { handoffs: (0..1_024).collect() }), at(1));
+    a.handle_message(
+        &id("b"),
+        &message(
+            kind::TOOK,
+            &Took {
+                handoffs: (0..1_024).collect(),
+            },
+        ),
+        at(1),
+    );
     assert_eq!(a.counters().malformed, 0);
-    a.handle_message(&id("b"), &message(kind::TOOK, &Took { handoffs: (0..1_025).collect() }), at(1));
+    a.handle_message(
+        &id("b"),
+        &message(
+            kind::TOOK,
+            &Took {
+                handoffs: (0..1_025).collect(),
+            },
+        ),
+        at(1),
+    );
     assert_eq!(a.counters().malformed, 1);
 }
 
@@ -348,7 +463,8 @@ fn a_duplicate_id_is_reported_to_all_and_at_most_once_a_minute() {
         drain(core);
     }
     assert!(
-        a.meet_conflict(&id("b"), "both answered", at(10)) && !a.meet_conflict(&id("b"), "again", at(11))
+        a.meet_conflict(&id("b"), "both answered", at(10))
+            && !a.meet_conflict(&id("b"), "again", at(11))
     );
     a.handle_timeout(at(20));
     let outputs = drain(&mut a);
@@ -364,14 +480,18 @@ fn a_duplicate_id_is_reported_to_all_and_at_most_once_a_minute() {
             let lie = Conflict { node_id: id(node) };
             b.handle_message(&id("a"), &message(kind::CONFLICT, &lie), at(ms));
         }
-        let conflicts =
-            events(&drain(&mut b)).into_iter().filter(|(kind, _)| *kind == EventKind::NodeConflict);
+        let conflicts = events(&drain(&mut b))
+            .into_iter()
+            .filter(|(kind, _)| *kind == EventKind::NodeConflict);
         told += conflicts.count();
     }
     // Two a minute: of itself and of the other.
     assert!((2..=4).contains(&told), "{told}");
     let lives = |nodes: &std::collections::BTreeMap<NodeId, crate::NodeInfo>| {
-        nodes.values().map(|node| (node.node_id.clone(), node.epoch, node.incarnation)).collect::<Vec<_>>()
+        nodes
+            .values()
+            .map(|node| (node.node_id.clone(), node.epoch, node.incarnation))
+            .collect::<Vec<_>>()
     };
     assert_eq!(lives(&b.nodes()), lives(&before), "and nothing changes");
 }
@@ -389,7 +509,15 @@ mod slow {
             let mut source = core(name);
             connect(a, &mut source, at(ms));
             let value = Value::encode(&1).unwrap();
-            source.broadcast(&StateType::shared("routes"), name, value, Options::default(), at(ms)).unwrap();
+            source
+                .broadcast(
+                    &StateType::shared("routes"),
+                    name,
+                    value,
+                    Options::default(),
+                    at(ms),
+                )
+                .unwrap();
             source.handle_timeout(at(ms + 20));
             let outputs = drain(&mut source);
             for (_, bytes) in sent(&outputs) {
@@ -408,7 +536,11 @@ mod slow {
                 for (kind, body) in codec::parts(&bytes).unwrap() {
                     if kind == kind::NEWS && told.is_empty() {
                         let list: DotList = codec::decode(&body).unwrap();
-                        told = list.dots.iter().map(|dots| dots.source.to_string()).collect();
+                        told = list
+                            .dots
+                            .iter()
+                            .map(|dots| dots.source.to_string())
+                            .collect();
                     }
                 }
             }
@@ -422,10 +554,16 @@ mod slow {
         type Drive<'a> = &'a dyn Fn(&mut Protocol, &mut Protocol, u64, u64);
         let news = |epoch| {
             let state_type = (&StateType::DRAIN).into();
-            let dots = vec![Dots { state_type, source: id("b"), epoch, ranges: vec![(1, 9)] }];
+            let dots = vec![Dots {
+                state_type,
+                source: id("b"),
+                epoch,
+                ranges: vec![(1, 9)],
+            }];
             message(kind::NEWS, &DotList { dots })
         };
-        let by_news: Drive<'_> = &|_, b, epoch, ms| b.handle_message(&id("a"), &news(epoch), at(ms));
+        let by_news: Drive<'_> =
+            &|_, b, epoch, ms| b.handle_message(&id("a"), &news(epoch), at(ms));
         let by_hello: Drive<'_> = &|a, b, epoch, ms| {
             let mut introduction = a.introduction(Some(&id("b")));
             introduction.your_epoch = epoch + 1;
@@ -449,7 +587,9 @@ mod slow {
             // The remembered epoch is still exceeded, only later.
             let epoch = b.local_node().epoch;
             by_hello(&mut a, &mut b, epoch, 400_000);
-            (400_000..440_000).step_by(500).for_each(|ms| b.handle_timeout(at(ms)));
+            (400_000..440_000)
+                .step_by(500)
+                .for_each(|ms| b.handle_timeout(at(ms)));
             assert!(b.local_node().epoch > epoch + 1);
         }
     }

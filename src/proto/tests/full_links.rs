@@ -26,7 +26,10 @@ fn until(
 
 /// A transport on which packets arrive all the time. Its round trip is no whole number of the core's microseconds.
 fn busy() -> PathReport {
-    PathReport { answer_within: Duration::from_nanos(10_000_500), ..PathReport::default() }
+    PathReport {
+        answer_within: Duration::from_nanos(10_000_500),
+        ..PathReport::default()
+    }
 }
 
 fn status(a: &Protocol) -> NodeStatus {
@@ -36,14 +39,27 @@ fn status(a: &Protocol) -> NodeStatus {
 #[test]
 fn a_peer_whose_packets_arrive_is_neither_accused_nor_redialled_until_its_grace_ends() {
     let (mut a, _) = pair();
-    let is_redialled = |a: &Protocol| a.cx.io.outputs.iter().any(|it| matches!(it, Output::Redial { .. }));
-    let blamed = until(&mut a, |_| Some(busy()), |a| status(a) != NodeStatus::Alive || is_redialled(a));
+    let is_redialled = |a: &Protocol| {
+        a.cx.io
+            .outputs
+            .iter()
+            .any(|it| matches!(it, Output::Redial { .. }))
+    };
+    let blamed = until(
+        &mut a,
+        |_| Some(busy()),
+        |a| status(a) != NodeStatus::Alive || is_redialled(a),
+    );
     assert!((10_000..12_000).contains(&blamed), "{blamed}");
 }
 
 #[test]
 fn a_hung_core_above_a_running_transport_dies() {
-    let dead = until(&mut pair().0, |_| Some(busy()), |a| status(a) == NodeStatus::Dead);
+    let dead = until(
+        &mut pair().0,
+        |_| Some(busy()),
+        |a| status(a) == NodeStatus::Dead,
+    );
     assert!((13_000..16_000).contains(&dead), "{dead}");
 }
 
@@ -51,19 +67,32 @@ fn a_hung_core_above_a_running_transport_dies() {
 fn a_silent_host_gets_no_grace() {
     let silent = |ms| {
         let since = Duration::from_millis(ms);
-        Some(PathReport { since_arrival: since, since_ack: since, since_delivery: since, ..busy() })
+        Some(PathReport {
+            since_arrival: since,
+            since_ack: since,
+            since_delivery: since,
+            ..busy()
+        })
     };
     let is_dead = |a: &Protocol| status(a) == NodeStatus::Dead;
-    assert_eq!(until(&mut pair().0, silent, is_dead), until(&mut pair().0, |_| None, is_dead));
+    assert_eq!(
+        until(&mut pair().0, silent, is_dead),
+        until(&mut pair().0, |_| None, is_dead)
+    );
 }
 
 #[test]
 fn a_streamed_hand_off_to_a_hung_core_times_out_although_packets_are_delivered() {
     let (mut a, _) = pair();
     let value = Value::encode(&"x".repeat(8_000)).unwrap();
-    a.broadcast(&routes(), "large", value, Options::default(), at(100)).unwrap();
+    a.broadcast(&routes(), "large", value, Options::default(), at(100))
+        .unwrap();
     let before = a.cx.io.counters.handoffs_lost;
-    let lost = until(&mut a, |_| Some(busy()), |a| a.cx.io.counters.handoffs_lost > before);
+    let lost = until(
+        &mut a,
+        |_| Some(busy()),
+        |a| a.cx.io.counters.handoffs_lost > before,
+    );
     assert!((2_000..2_500).contains(&lost), "{lost}");
 }
 
@@ -71,7 +100,14 @@ fn a_streamed_hand_off_to_a_hung_core_times_out_although_packets_are_delivered()
 fn endless_notices_of_a_backlog_do_not_end_repairs() {
     let (mut a, _) = pair();
     let place = a.cx.members.me().place;
-    let notice = message(kind::IN_TRANSIT, &Span { zone: None, lo: place, hi: place });
+    let notice = message(
+        kind::IN_TRANSIT,
+        &Span {
+            zone: None,
+            lo: place,
+            hi: place,
+        },
+    );
     let mut free = Vec::new();
     for second in 1..=200 {
         a.handle_message(&id("b"), &notice, at(second * 1_000));
@@ -81,5 +117,8 @@ fn endless_notices_of_a_backlog_do_not_end_repairs() {
     }
     assert_eq!(free, (121..=150).collect::<Vec<_>>());
     a.cx.now = at(203_000);
-    assert!(!a.spreader.in_transit.separates(&a.cx, &id("b")), "the last notice has expired");
+    assert!(
+        !a.spreader.in_transit.separates(&a.cx, &id("b")),
+        "the last notice has expired"
+    );
 }

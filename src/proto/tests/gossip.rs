@@ -19,7 +19,12 @@ impl QuietMesh {
         let mut cores = fleet(&[0; NODES], &BTreeSet::new());
         let ids: Vec<_> = cores.keys().cloned().collect();
         for (seed, core) in (0..).zip(cores.values_mut()) {
-            let took = message(kind::TOOK, &Took { handoffs: core.spreader.waits().0.collect() });
+            let took = message(
+                kind::TOOK,
+                &Took {
+                    handoffs: core.spreader.waits().0.collect(),
+                },
+            );
             for id in &ids {
                 core.handle_message(id, &took, at(3));
             }
@@ -34,7 +39,15 @@ impl QuietMesh {
     fn write(&mut self, key: &str, ms: u64) -> u64 {
         let writer = self.0.values_mut().next().unwrap();
         let before = writer.counters().handoffs;
-        writer.broadcast(&"t".into(), key, Value::encode(&1).unwrap(), Options::default(), at(ms)).unwrap();
+        writer
+            .broadcast(
+                &"t".into(),
+                key,
+                Value::encode(&1).unwrap(),
+                Options::default(),
+                at(ms),
+            )
+            .unwrap();
         writer.counters().handoffs - before
     }
 
@@ -43,7 +56,10 @@ impl QuietMesh {
         while let Some(from) = senders.pop() {
             for (to, bytes) in sent(&drain(self.0.get_mut(&from).unwrap())) {
                 if !except_to.contains(&to) {
-                    self.0.get_mut(&to).unwrap().handle_message(&from, &bytes, at(ms));
+                    self.0
+                        .get_mut(&to)
+                        .unwrap()
+                        .handle_message(&from, &bytes, at(ms));
                     senders.push(to);
                 }
             }
@@ -55,7 +71,13 @@ impl QuietMesh {
         let ms = WRITTEN + 200 * interval;
         let mut ticks = 0;
         for core in self.0.values_mut() {
-            if core.cx.io.timers.at(&Timer::Gossip).is_some_and(|due| due <= at(ms).time) {
+            if core
+                .cx
+                .io
+                .timers
+                .at(&Timer::Gossip)
+                .is_some_and(|due| due <= at(ms).time)
+            {
                 core.cx.io.timers.clear(&Timer::Gossip);
                 core.as_of(at(ms)).gossip();
                 ticks += 1;
@@ -66,17 +88,29 @@ impl QuietMesh {
     }
 
     fn holders(&self) -> usize {
-        self.0.values().filter(|core| core.get(&"t".into(), "k").is_some()).count()
+        self.0
+            .values()
+            .filter(|core| core.get(&"t".into(), "k").is_some())
+            .count()
     }
 
     fn digests(&self) -> u64 {
-        self.0.values().map(|core| core.counters().gossip_sent).sum()
+        self.0
+            .values()
+            .map(|core| core.counters().gossip_sent)
+            .sum()
     }
 
     /// The nodes other than the writer, in the order of the ring.
     fn ring(&mut self) -> Vec<NodeId> {
         let writer = self.0.values_mut().next().unwrap();
-        writer.cx.members.ring().iter().map(|place| place.node_id.clone()).collect()
+        writer
+            .cx
+            .members
+            .ring()
+            .iter()
+            .map(|place| place.node_id.clone())
+            .collect()
     }
 }
 

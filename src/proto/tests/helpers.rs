@@ -22,27 +22,50 @@ fn helper() -> Protocol {
     a.handle_message(&id("b"), &packet.into_bytes(), at(1));
     a.handle_timeout(at(5));
     drain(&mut a);
-    a.broadcast(&StateType::DRAIN, "x", Value::encode(&1).unwrap(), Options::default(), at(10)).unwrap();
+    a.broadcast(
+        &StateType::DRAIN,
+        "x",
+        Value::encode(&1).unwrap(),
+        Options::default(),
+        at(10),
+    )
+    .unwrap();
     a
 }
 
 /// The bodies of the parts of a kind that a core has sent to a peer.
 fn parts_to(core: &mut Protocol, peer: &str, wanted: u8) -> Vec<Bytes> {
-    let messages = sent(&drain(core)).into_iter().filter(|(to, _)| *to == id(peer));
+    let messages = sent(&drain(core))
+        .into_iter()
+        .filter(|(to, _)| *to == id(peer));
     let parts = messages.flat_map(|(_, bytes)| codec::parts(&bytes).unwrap());
-    parts.filter(|(kind, _)| *kind == wanted).map(|(_, body)| body).collect()
+    parts
+        .filter(|(kind, _)| *kind == wanted)
+        .map(|(_, body)| body)
+        .collect()
 }
 
 #[test]
 fn an_origin_takes_back_a_range_of_its_own_batch_but_relays_no_forgery_in_its_name() {
     let mut a = helper();
-    let (head, payload) = codec::head_and_rest(&parts_to(&mut a, "b", kind::SPREAD).pop().unwrap()).unwrap();
+    let (head, payload) =
+        codec::head_and_rest(&parts_to(&mut a, "b", kind::SPREAD).pop().unwrap()).unwrap();
     let place = a.cx.members.place_of(&id("c"));
-    let span = Span { zone: None, lo: place, hi: place };
-    let head = codec::encode(&SpreadHead { span, ..codec::decode(&head).unwrap() });
+    let span = Span {
+        zone: None,
+        lo: place,
+        hi: place,
+    };
+    let head = codec::encode(&SpreadHead {
+        span,
+        ..codec::decode(&head).unwrap()
+    });
     for (more, relayed) in [(&[codec::OPTIONAL_FROM, 0][..], 0), (&[], 1)] {
         let mut packet = Packet::new();
-        packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, &payload, more]);
+        packet.push_raw(
+            kind::SPREAD,
+            &[&codec::prefix(head.len()), &head, &payload, more],
+        );
         a.handle_message(&id("b"), &packet.into_bytes(), at(11));
         assert_eq!(parts_to(&mut a, "c", kind::SPREAD).len(), relayed);
     }
@@ -51,42 +74,99 @@ fn an_origin_takes_back_a_range_of_its_own_batch_but_relays_no_forgery_in_its_na
 #[test]
 fn a_second_hand_answer_that_was_not_asked_for_confirms_nothing() {
     let mut a = helper();
-    a.confirm(&StateType::DRAIN, "x", std::time::Duration::from_millis(5), 7, at(10));
+    a.confirm(
+        &StateType::DRAIN,
+        "x",
+        std::time::Duration::from_millis(5),
+        7,
+        at(10),
+    );
     a.handle_timeout(at(14));
-    let lie = HeldBy { ticket: 7, node_id: id("c"), holds: true };
+    let lie = HeldBy {
+        ticket: 7,
+        node_id: id("c"),
+        holds: true,
+    };
     a.handle_message(&id("b"), &message(kind::HELD_BY, &lie), at(14));
     a.handle_timeout(at(15));
-    let is_silent =
-        |output: &Output| matches!(output, Output::Confirmed { holders, .. } if holders.silent.contains("c"));
+    let is_silent = |output: &Output| matches!(output, Output::Confirmed { holders, .. } if holders.silent.contains("c"));
     assert!(drain(&mut a).iter().any(is_silent));
 }
 
 #[test]
 fn a_helper_passes_back_only_the_answer_of_the_member_it_polled() {
     let mut a = helper();
-    let ask =
-        AskHeld { ticket: 7, state_type: (&StateType::DRAIN).into(), source: id("b"), epoch: 1, seq: 1 };
-    a.handle_message(&id("b"), &message(kind::ASK_HELD_OF, &AskHeldOf { target: id("c"), ask }), at(11));
+    let ask = AskHeld {
+        ticket: 7,
+        state_type: (&StateType::DRAIN).into(),
+        source: id("b"),
+        epoch: 1,
+        seq: 1,
+    };
+    a.handle_message(
+        &id("b"),
+        &message(
+            kind::ASK_HELD_OF,
+            &AskHeldOf {
+                target: id("c"),
+                ask,
+            },
+        ),
+        at(11),
+    );
     let AskHeld { ticket, .. } = codec::decode(&parts_to(&mut a, "c", kind::ASK_HELD)[0]).unwrap();
     a.handle_message(&id("d"), &message(kind::HELD, &Held { ticket }), at(12));
     a.handle_message(
         &id("d"),
-        &message(kind::HELD_BY, &HeldBy { ticket, node_id: id("c"), holds: true }),
+        &message(
+            kind::HELD_BY,
+            &HeldBy {
+                ticket,
+                node_id: id("c"),
+                holds: true,
+            },
+        ),
         at(12),
     );
     a.handle_message(&id("c"), &message(kind::LACKED, &Held { ticket }), at(12));
-    let [answer] = &parts_to(&mut a, "b", kind::HELD_BY)[..] else { panic!("one answer") };
-    assert_eq!(codec::decode(answer), Ok(HeldBy { ticket: 7, node_id: id("c"), holds: false }));
+    let [answer] = &parts_to(&mut a, "b", kind::HELD_BY)[..] else {
+        panic!("one answer")
+    };
+    assert_eq!(
+        codec::decode(answer),
+        Ok(HeldBy {
+            ticket: 7,
+            node_id: id("c"),
+            holds: false
+        })
+    );
 }
 
 #[test]
 fn forwarded_polls_are_limited_for_each_peer() {
     let mut a = helper();
-    let ask =
-        AskHeld { ticket: 7, state_type: (&StateType::DRAIN).into(), source: id("b"), epoch: 1, seq: 1 };
-    let request = message(kind::ASK_HELD_OF, &AskHeldOf { target: id("c"), ask });
+    let ask = AskHeld {
+        ticket: 7,
+        state_type: (&StateType::DRAIN).into(),
+        source: id("b"),
+        epoch: 1,
+        seq: 1,
+    };
+    let request = message(
+        kind::ASK_HELD_OF,
+        &AskHeldOf {
+            target: id("c"),
+            ask,
+        },
+    );
     for _ in 0..2_001 {
         a.handle_message(&id("b"), &request, at(11));
     }
-    assert_eq!((parts_to(&mut a, "c", kind::ASK_HELD).len(), a.cx.io.counters.helps_refused), (2_000, 1));
+    assert_eq!(
+        (
+            parts_to(&mut a, "c", kind::ASK_HELD).len(),
+            a.cx.io.counters.helps_refused
+        ),
+        (2_000, 1)
+    );
 }

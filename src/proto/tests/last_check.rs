@@ -22,7 +22,9 @@ fn a_node_that_misses_messages_needs_repeated_acks_from_its_control_group() {
         assert_eq!(a.counters().self_checks_void, 1);
         a.as_of(at(700)).begin_check(&id("b"));
         for (to, ping) in sent(&drain(&mut a)) {
-            let Some((other, left @ 1..)) = others.get_mut(&to) else { continue };
+            let Some((other, left @ 1..)) = others.get_mut(&to) else {
+                continue;
+            };
             *left -= 1;
             drain(other);
             other.handle_message(&id("a"), &ping, at(700));

@@ -16,7 +16,8 @@ use crate::{
         CloseCode, Judgement, codec,
         hello::Introduction,
         message::{
-            Accusation, Ack, ClaimBody, CoreHello, Digests, Ping, RowStatus, Signed, SignedClaim, kind,
+            Accusation, Ack, ClaimBody, CoreHello, Digests, Ping, RowStatus, Signed, SignedClaim,
+            kind,
         },
     },
 };
@@ -37,14 +38,21 @@ pub(super) fn claim(change: impl FnOnce(&mut ClaimBody), signer: &str) -> Signed
     let seal = Seal(id(signer));
     let chain = crate::proto::CoreCrypto::chain(&seal);
     let mut signing = core(signer);
-    SignedClaim { chain: Some(chain.clone()), ..signing.sign(&body, &chain) }
+    SignedClaim {
+        chain: Some(chain.clone()),
+        ..signing.sign(&body, &chain)
+    }
 }
 
 /// `a`, connected with `c`, and with `b` known to it by a claim with that incarnation.
 pub(super) fn a_knowing_b(incarnation: u64) -> Protocol {
     let (mut a, mut c) = (core("a"), core("c"));
     connect(&mut a, &mut c, at(0));
-    tell(&mut a, &claim(|body| body.incarnation = incarnation, "b"), 0);
+    tell(
+        &mut a,
+        &claim(|body| body.incarnation = incarnation, "b"),
+        0,
+    );
     assert_eq!(a.node(&id("b")).unwrap().status, NodeStatus::Alive);
     drain(&mut a);
     a
@@ -60,13 +68,22 @@ pub(super) fn tell_as(a: &mut Protocol, sender: &str, claim: &SignedClaim, ms: u
 
 pub(super) fn accuse(a: &mut Protocol, incarnation: u64, dead: bool, accuser: &str, ms: u64) {
     let epoch = config("b").epoch;
-    let accusation = Accusation { node_id: id("b"), epoch, incarnation, dead, accuser: id(accuser) };
+    let accusation = Accusation {
+        node_id: id("b"),
+        epoch,
+        incarnation,
+        dead,
+        accuser: id(accuser),
+    };
     a.handle_message(&id("c"), &message(kind::ACCUSATION, &accusation), at(ms));
 }
 
 pub(super) fn run(a: &mut Protocol, to_ms: u64) -> Vec<Output> {
     let mut outputs = drain(a);
-    while let Some(due) = a.poll_timeout().filter(|due| due.as_micros() <= to_ms * 1_000) {
+    while let Some(due) = a
+        .poll_timeout()
+        .filter(|due| due.as_micros() <= to_ms * 1_000)
+    {
         a.handle_timeout(at(due.as_micros().div_ceil(1_000)));
         outputs.extend(drain(a));
     }
@@ -94,7 +111,10 @@ fn a_claim_whose_certificate_is_not_known_is_asked_for() {
     let (mut a, mut c) = (core("a"), core("c"));
     connect(&mut a, &mut c, at(0));
     drain(&mut a);
-    let bare = SignedClaim { chain: None, ..claim(|_| (), "b") };
+    let bare = SignedClaim {
+        chain: None,
+        ..claim(|_| (), "b")
+    };
     tell(&mut a, &bare, 1);
     assert_eq!(status(&a), None);
     let asked = sent(&drain(&mut a));
@@ -110,10 +130,20 @@ fn a_claim_whose_certificate_is_not_known_is_asked_for() {
 #[test]
 fn claims_are_ordered_by_epoch_then_incarnation_then_leave() {
     let epoch = config("b").epoch;
-    let claims =
-        [(0, 1, true), (0, 2, false), (0, 2, true), (1, 0, false), (1, 0, true), (1, 1, false), (1, 1, true)];
+    let claims = [
+        (0, 1, true),
+        (0, 2, false),
+        (0, 2, true),
+        (1, 0, false),
+        (1, 0, true),
+        (1, 1, false),
+        (1, 1, true),
+    ];
     let signed = |(life, incarnation, left)| {
-        claim(|body| (body.epoch, body.incarnation, body.left) = (epoch + life, incarnation, left), "b")
+        claim(
+            |body| (body.epoch, body.incarnation, body.left) = (epoch + life, incarnation, left),
+            "b",
+        )
     };
     for (at_first, first) in claims.iter().enumerate() {
         for (at_second, second) in claims.iter().enumerate() {
@@ -123,7 +153,11 @@ fn claims_are_ordered_by_epoch_then_incarnation_then_leave() {
             tell(&mut a, &signed(*second), 2);
             let (life, incarnation, left) = claims[at_first.max(at_second)];
             let node = a.node(&id("b")).unwrap();
-            let expected = if left { NodeStatus::Left } else { NodeStatus::Alive };
+            let expected = if left {
+                NodeStatus::Left
+            } else {
+                NodeStatus::Alive
+            };
             assert_eq!(
                 (node.epoch, node.incarnation, node.status),
                 (epoch + life, incarnation, expected),
@@ -136,12 +170,20 @@ fn claims_are_ordered_by_epoch_then_incarnation_then_leave() {
 #[test]
 fn no_earlier_claim_supersedes_a_leave() {
     let mut a = a_knowing_b(0);
-    tell(&mut a, &claim(|body| (body.incarnation, body.left) = (7, true), "b"), 1);
+    tell(
+        &mut a,
+        &claim(|body| (body.incarnation, body.left) = (7, true), "b"),
+        1,
+    );
     assert_eq!(events(&drain(&mut a)), [(EventKind::NodeLeave, "b".into())]);
     tell(&mut a, &claim(|body| body.incarnation = 7, "b"), 2);
     accuse(&mut a, 7, true, "c", 3);
     let told = events(&run(&mut a, 30_000));
-    assert!(told.iter().all(|(kind, node)| node != "b" || *kind == EventKind::NodeConflict), "{told:?}");
+    assert!(
+        told.iter()
+            .all(|(kind, node)| node != "b" || *kind == EventKind::NodeConflict),
+        "{told:?}"
+    );
     assert_eq!(status(&a), Some(NodeStatus::Left));
     tell(&mut a, &claim(|body| body.epoch += 1, "b"), 30_001);
     assert!(events(&drain(&mut a)).contains(&(EventKind::NodeJoin, "b".into())));
@@ -151,11 +193,26 @@ fn no_earlier_claim_supersedes_a_leave() {
 fn a_leave_with_a_lower_incarnation_is_ignored() {
     // From another process with the same epoch, or signed with a stolen key.
     let mut a = a_knowing_b(2);
-    tell(&mut a, &claim(|body| (body.incarnation, body.left) = (1, true), "b"), 1);
-    assert_eq!((a.node(&id("b")).unwrap().incarnation, status(&a)), (2, Some(NodeStatus::Alive)));
+    tell(
+        &mut a,
+        &claim(|body| (body.incarnation, body.left) = (1, true), "b"),
+        1,
+    );
+    assert_eq!(
+        (a.node(&id("b")).unwrap().incarnation, status(&a)),
+        (2, Some(NodeStatus::Alive))
+    );
     // Nor does a claim from before the leave revive a forgotten member.
-    tell(&mut a, &claim(|body| (body.incarnation, body.left) = (3, true), "b"), 2);
-    tell(&mut a, &claim(|body| (body.incarnation, body.left) = (1, true), "b"), 3);
+    tell(
+        &mut a,
+        &claim(|body| (body.incarnation, body.left) = (3, true), "b"),
+        2,
+    );
+    tell(
+        &mut a,
+        &claim(|body| (body.incarnation, body.left) = (1, true), "b"),
+        3,
+    );
     a.forget(&id("b"), at(4)).unwrap();
     tell(&mut a, &claim(|body| body.incarnation = 2, "b"), 5);
     assert_eq!(status(&a), None);
@@ -165,21 +222,44 @@ fn a_leave_with_a_lower_incarnation_is_ignored() {
 fn an_epoch_or_incarnation_more_than_a_day_ahead_is_refused() {
     let mut a = a_knowing_b(0);
     let day = 24 * 3_600 * 1_000;
-    tell(&mut a, &claim(|body| body.epoch = WALL_MS + day + 10, "b"), 1);
+    tell(
+        &mut a,
+        &claim(|body| body.epoch = WALL_MS + day + 10, "b"),
+        1,
+    );
     tell(&mut a, &claim(|body| body.incarnation = u64::MAX, "b"), 1);
-    assert_eq!((a.counters().claims_refused, a.node(&id("b")).unwrap().incarnation), (2, 0));
+    assert_eq!(
+        (
+            a.counters().claims_refused,
+            a.node(&id("b")).unwrap().incarnation
+        ),
+        (2, 0)
+    );
 }
 
 #[test]
 fn an_accusation_counts_by_its_incarnation() {
-    for (said, expected) in [(4, NodeStatus::Alive), (5, NodeStatus::Suspect), (6, NodeStatus::Alive)] {
+    for (said, expected) in [
+        (4, NodeStatus::Alive),
+        (5, NodeStatus::Suspect),
+        (6, NodeStatus::Alive),
+    ] {
         let mut a = a_knowing_b(5);
         accuse(&mut a, said, false, "c", 1);
         assert_eq!(status(&a), Some(expected), "incarnation {said}");
-        let kinds: Vec<_> = sent(&drain(&mut a)).iter().map(|(_, m)| codec::parts(m).unwrap()[0].0).collect();
+        let kinds: Vec<_> = sent(&drain(&mut a))
+            .iter()
+            .map(|(_, m)| codec::parts(m).unwrap()[0].0)
+            .collect();
         match said {
-            4 => assert!(kinds.contains(&kind::CLAIM), "the accuser is told the newer claim"),
-            6 => assert!(kinds.contains(&kind::NEED_CLAIM), "the newer claim is asked for"),
+            4 => assert!(
+                kinds.contains(&kind::CLAIM),
+                "the accuser is told the newer claim"
+            ),
+            6 => assert!(
+                kinds.contains(&kind::NEED_CLAIM),
+                "the newer claim is asked for"
+            ),
             _ => {}
         }
     }
@@ -208,7 +288,10 @@ fn an_accusation_never_outweighs_a_packet_just_received() {
     assert_eq!(status(&a), Some(NodeStatus::Alive));
     // The accusation is forwarded, so that the member can refute it.
     let told = sent(&drain(&mut a));
-    assert_eq!(told.iter().map(|(to, _)| to.as_str()).collect::<Vec<_>>(), ["b"]);
+    assert_eq!(
+        told.iter().map(|(to, _)| to.as_str()).collect::<Vec<_>>(),
+        ["b"]
+    );
     b.handle_message(&id("a"), &told[0].1, at(501));
     assert_eq!(b.local_node().incarnation, 1);
     accuse(&mut a, 0, false, "c", 5_000);
@@ -255,7 +338,11 @@ fn an_accused_node_refutes_at_most_once_a_gossip_tick() {
             dead: round % 2 == 0,
             accuser: id("c"),
         };
-        b.handle_message(&id("c"), &message(kind::ACCUSATION, &accusation), at(1_000 + round));
+        b.handle_message(
+            &id("c"),
+            &message(kind::ACCUSATION, &accusation),
+            at(1_000 + round),
+        );
     }
     assert_eq!(b.local_node().incarnation, 1);
     b.handle_timeout(at(1_200));
@@ -274,7 +361,10 @@ fn a_silent_member_is_suspected_then_declared_dead_then_dialled() {
         for (to, bytes) in sent(&outputs) {
             if to.as_str() == "c" {
                 c.handle_message(&id("a"), &bytes, at(ms));
-                for (_, bytes) in sent(&drain(&mut c)).iter().filter(|(to, _)| to.as_str() == "a") {
+                for (_, bytes) in sent(&drain(&mut c))
+                    .iter()
+                    .filter(|(to, _)| to.as_str() == "a")
+                {
                     a.handle_message(&id("c"), bytes, at(ms));
                 }
             }
@@ -285,12 +375,24 @@ fn a_silent_member_is_suspected_then_declared_dead_then_dialled() {
         }
         all.extend(outputs);
     }
-    let of_b: Vec<_> =
-        events(&all).into_iter().filter(|(_, node)| node == "b").map(|(kind, _)| kind).collect();
-    assert_eq!(of_b, [EventKind::NodeJoin, EventKind::NodeSuspect, EventKind::NodeDead]);
+    let of_b: Vec<_> = events(&all)
+        .into_iter()
+        .filter(|(_, node)| node == "b")
+        .map(|(kind, _)| kind)
+        .collect();
+    assert_eq!(
+        of_b,
+        [
+            EventKind::NodeJoin,
+            EventKind::NodeSuspect,
+            EventKind::NodeDead
+        ]
+    );
     assert!(all.contains(&Output::NodeFailed(id("b"))));
-    let dials =
-        all.iter().filter(|output| matches!(output, Output::Dial { to, .. } if to.as_str() == "b")).count();
+    let dials = all
+        .iter()
+        .filter(|output| matches!(output, Output::Dial { to, .. } if to.as_str() == "b"))
+        .count();
     assert!(dials >= 2, "dialled {dials} times");
     let why = a.explain(&id("b")).unwrap();
     assert!(why.cause.contains("reported by a"), "{}", why.cause);
@@ -320,8 +422,21 @@ fn a_member_falsely_reported_dead_survives_a_short_pause() {
             }
         }
     }
-    assert_eq!((status(&a), a.counters().self_checks), (Some(NodeStatus::Suspect), 1));
-    a.handle_datagram(&id("b"), &message(kind::ACK, &Ack { seq: 0, digests: Digests::default() }), at(2_900));
+    assert_eq!(
+        (status(&a), a.counters().self_checks),
+        (Some(NodeStatus::Suspect), 1)
+    );
+    a.handle_datagram(
+        &id("b"),
+        &message(
+            kind::ACK,
+            &Ack {
+                seq: 0,
+                digests: Digests::default(),
+            },
+        ),
+        at(2_900),
+    );
     assert_eq!(status(&a), Some(NodeStatus::Alive));
 }
 
@@ -332,7 +447,11 @@ fn a_probe_without_any_sign_of_life_accuses_nobody() {
     connect(&mut a, &mut c, at(0));
     // No peer answers, so the fault is local.
     let all = run(&mut a, 15_000);
-    assert!(!events(&all).iter().any(|(kind, _)| *kind == EventKind::NodeSuspect));
+    assert!(
+        !events(&all)
+            .iter()
+            .any(|(kind, _)| *kind == EventKind::NodeSuspect)
+    );
     assert!(a.counters().probes_void > 3);
     assert!(a.counters().health_score >= 3);
 }
@@ -342,14 +461,29 @@ fn a_node_that_hears_no_peer_reports_isolation_and_dials_the_dead() {
     let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
-    let kinds = |outputs: &[Output]| events(outputs).into_iter().map(|(kind, _)| kind).collect::<Vec<_>>();
+    let kinds = |outputs: &[Output]| {
+        events(outputs)
+            .into_iter()
+            .map(|(kind, _)| kind)
+            .collect::<Vec<_>>()
+    };
     let early = kinds(&run(&mut a, 17_000));
     assert!(!early.contains(&EventKind::IsolationSuspected));
     let late = kinds(&run(&mut a, 90_000));
     let place = |kind| late.iter().position(|of| *of == kind).unwrap();
     assert!(place(EventKind::IsolationSuspected) < place(EventKind::NodeSuspect));
-    assert_eq!(late.iter().filter(|kind| **kind == EventKind::NodeDead).count(), 2);
-    assert_eq!(late.iter().filter(|kind| **kind == EventKind::IsolationSuspected).count(), 1);
+    assert_eq!(
+        late.iter()
+            .filter(|kind| **kind == EventKind::NodeDead)
+            .count(),
+        2
+    );
+    assert_eq!(
+        late.iter()
+            .filter(|kind| **kind == EventKind::IsolationSuspected)
+            .count(),
+        1
+    );
     assert!(a.is_isolated());
     let mut again = core_with("b", |config| config.epoch += 100);
     connect(&mut a, &mut again, at(91_000));
@@ -371,13 +505,19 @@ fn a_paused_process_does_not_blame_its_peers_for_the_silence() {
 fn a_pause_is_noticed_by_whichever_input_comes_first() {
     type Input = fn(&mut Protocol, Now);
     let inputs: [(&str, Input); 7] = [
-        ("confirm", |a, now| a.confirm(&StateType::DRAIN, "x", Duration::ZERO, 1, now)),
-        ("set_tags", |a, now| a.set_tags([("rack".into(), "7".into())].into(), now)),
+        ("confirm", |a, now| {
+            a.confirm(&StateType::DRAIN, "x", Duration::ZERO, 1, now)
+        }),
+        ("set_tags", |a, now| {
+            a.set_tags([("rack".into(), "7".into())].into(), now)
+        }),
         ("forget", |a, now| drop(a.forget(&id("c"), now))),
         ("survey_roles", |a, now| drop(a.survey_roles(now))),
         ("record_to_sign", |a, now| drop(a.record_to_sign(now))),
         ("take_lists", |a, now| a.take_lists(Vec::new(), now)),
-        ("list_judged", |a, now| a.list_judged(&id("c"), ListVerdict::Known, now)),
+        ("list_judged", |a, now| {
+            a.list_judged(&id("c"), ListVerdict::Known, now)
+        }),
     ];
     let mut unnoticed = Vec::new();
     for (name, input) in inputs {
@@ -388,35 +528,54 @@ fn a_pause_is_noticed_by_whichever_input_comes_first() {
             unnoticed.push(name);
         }
         a.handle_timeout(at(60_000));
-        assert_eq!((status(&a), a.counters().late_wakeups), (Some(NodeStatus::Suspect), 1), "{name}");
+        assert_eq!(
+            (status(&a), a.counters().late_wakeups),
+            (Some(NodeStatus::Suspect), 1),
+            "{name}"
+        );
     }
     assert_eq!(unnoticed, [""; 0]);
 }
 
 #[test]
 fn a_close_with_the_code_left_is_a_leave_and_any_other_a_reason_to_probe() {
-    for (code, expected) in [(CloseCode::LEFT, NodeStatus::Left), (CloseCode::UNSPECIFIED, NodeStatus::Alive)]
-    {
+    for (code, expected) in [
+        (CloseCode::LEFT, NodeStatus::Left),
+        (CloseCode::UNSPECIFIED, NodeStatus::Alive),
+    ] {
         let (mut a, mut b) = (core("a"), core("b"));
         connect(&mut a, &mut b, at(0));
         let probes = a.counters().probes;
         a.handle_disconnected(&id("b"), code, true, at(10));
         assert_eq!(status(&a), Some(expected));
-        assert_eq!(a.counters().probes - probes, u64::from(code == CloseCode::UNSPECIFIED));
+        assert_eq!(
+            a.counters().probes - probes,
+            u64::from(code == CloseCode::UNSPECIFIED)
+        );
     }
 }
 
 #[test]
 fn a_peer_at_its_connection_limit_is_dialled_only_on_demand() {
-    for (code, dials) in [(CloseCode::TOO_MANY_CONNECTIONS, 0), (CloseCode::UNSPECIFIED, 1)] {
+    for (code, dials) in [
+        (CloseCode::TOO_MANY_CONNECTIONS, 0),
+        (CloseCode::UNSPECIFIED, 1),
+    ] {
         let (mut a, mut b) = (core("a"), core("b"));
         connect(&mut a, &mut b, at(0));
         let probes = a.counters().probes;
         a.handle_disconnected(&id("b"), code, true, at(10));
         let next = a.poll_timeout().unwrap().as_micros() / 1_000;
         let outputs = run(&mut a, next.clamp(11, 500));
-        let dialled = outputs.iter().filter(|output| matches!(output, Output::Dial { .. })).count();
-        assert_eq!((dialled, a.counters().probes - probes), (dials, dials as u64), "{code:?}");
+        let dialled = outputs
+            .iter()
+            .filter(|output| matches!(output, Output::Dial { .. }))
+            .count();
+        assert_eq!(
+            (dialled, a.counters().probes - probes),
+            (dials, dials as u64),
+            "{code:?}"
+        );
         assert_eq!(status(&a), Some(NodeStatus::Alive));
     }
 }
@@ -425,11 +584,25 @@ fn a_peer_at_its_connection_limit_is_dialled_only_on_demand() {
 fn only_dead_or_left_members_can_be_forgotten_and_old_claims_do_not_revive_them() {
     let mut a = a_knowing_b(0);
     let error = a.forget(&id("b"), at(1)).unwrap_err().to_string();
-    assert_eq!(error, "node b is alive; only dead and left nodes can be forgotten");
-    assert!(matches!(a.forget(&id("nobody"), at(1)), Err(Error::NotForgettable { .. })));
-    tell(&mut a, &claim(|body| (body.incarnation, body.left) = (1, true), "b"), 2);
+    assert_eq!(
+        error,
+        "node b is alive; only dead and left nodes can be forgotten"
+    );
+    assert!(matches!(
+        a.forget(&id("nobody"), at(1)),
+        Err(Error::NotForgettable { .. })
+    ));
+    tell(
+        &mut a,
+        &claim(|body| (body.incarnation, body.left) = (1, true), "b"),
+        2,
+    );
     a.forget(&id("b"), at(3)).unwrap();
-    tell(&mut a, &claim(|body| (body.incarnation, body.left) = (1, true), "b"), 4);
+    tell(
+        &mut a,
+        &claim(|body| (body.incarnation, body.left) = (1, true), "b"),
+        4,
+    );
     tell(&mut a, &claim(|_| (), "b"), 4);
     assert_eq!(status(&a), None);
     tell(&mut a, &claim(|body| body.epoch += 1, "b"), 5);
@@ -445,7 +618,10 @@ fn two_processes_with_one_key_are_reported() {
     let twin = claim(|body| body.tags = [("x".into(), "y".into())].into(), "b");
     b.handle_message(&id("a"), &message(kind::CLAIM, &twin), at(1));
     let epoch = b.local_node().epoch;
-    assert!(epoch > config("b").epoch, "both would number their records alike");
+    assert!(
+        epoch > config("b").epoch,
+        "both would number their records alike"
+    );
     // Peers prefer the later epoch, so this node raises its own, but does not race the other process.
     let tell_later = |b: &mut Protocol, by, ms| {
         let later = claim(|body| body.epoch += by, "b");
@@ -453,11 +629,18 @@ fn two_processes_with_one_key_are_reported() {
         b.local_node().epoch - config("b").epoch
     };
     assert_eq!(tell_later(&mut b, 10_000, 2), epoch - config("b").epoch);
-    assert_eq!(tell_later(&mut b, 50_000, 29_000), epoch - config("b").epoch);
+    assert_eq!(
+        tell_later(&mut b, 50_000, 29_000),
+        epoch - config("b").epoch
+    );
     let beyond = tell_later(&mut b, 50_000, 31_000);
     assert!(beyond > 50_000, "{beyond}");
     assert_eq!(tell_later(&mut b, 90_000, 32_000), beyond);
-    assert_eq!(events(&drain(&mut b)), [(EventKind::NodeConflict, "b".into())], "told once a minute");
+    assert_eq!(
+        events(&drain(&mut b)),
+        [(EventKind::NodeConflict, "b".into())],
+        "told once a minute"
+    );
     assert_eq!(b.counters().conflicts, 5);
 }
 
@@ -475,8 +658,14 @@ fn two_claims_under_one_incarnation_are_reported_and_the_greater_is_kept() {
     let (mut one, mut other) = (hear(&["1", "2", "1"]), hear(&["2", "1", "2"]));
     for a in [&mut one, &mut other] {
         let outputs = drain(a);
-        let named = events(&outputs).into_iter().filter(|event| event.0 == EventKind::NodeConflict);
-        assert_eq!(named.collect::<Vec<_>>(), [(EventKind::NodeConflict, "b".into())], "named once a minute");
+        let named = events(&outputs)
+            .into_iter()
+            .filter(|event| event.0 == EventKind::NodeConflict);
+        assert_eq!(
+            named.collect::<Vec<_>>(),
+            [(EventKind::NodeConflict, "b".into())],
+            "named once a minute"
+        );
         assert_eq!(a.node(&id("b")).unwrap().tags["x"], "2");
         assert_eq!(a.counters().signed_twice, 1);
     }
@@ -486,18 +675,27 @@ fn two_claims_under_one_incarnation_are_reported_and_the_greater_is_kept() {
     forged.chain = said("1").chain;
     let mut a = hear(&["1"]);
     tell(&mut a, &forged, 9);
-    assert_eq!((a.counters().signed_twice, a.counters().claims_forged), (0, 1));
+    assert_eq!(
+        (a.counters().signed_twice, a.counters().claims_forged),
+        (0, 1)
+    );
 }
 
 #[test]
 fn a_member_table_that_has_just_changed_is_not_compared() {
     let mut a = a_knowing_b(0);
     let mut told = |ms| {
-        let ping = Ping { seq: 1, digests: Digests::default() };
+        let ping = Ping {
+            seq: 1,
+            digests: Digests::default(),
+        };
         a.handle_datagram(&id("c"), &message(kind::PING, &ping), at(ms));
-        let parts = sent(&drain(&mut a)).into_iter().flat_map(|(_, bytes)| codec::parts(&bytes).unwrap());
+        let parts = sent(&drain(&mut a))
+            .into_iter()
+            .flat_map(|(_, bytes)| codec::parts(&bytes).unwrap());
         let acks = parts.filter(|(kind, _)| *kind == kind::ACK);
-        acks.map(|(_, body)| codec::decode::<Ack>(&body).unwrap().digests.members).collect::<Vec<_>>()
+        acks.map(|(_, body)| codec::decode::<Ack>(&body).unwrap().digests.members)
+            .collect::<Vec<_>>()
     };
     // Others hear of a death or a joiner some moments later; each would begin a push-pull.
     assert_eq!(told(900), [0]);
@@ -509,9 +707,13 @@ fn differing_claims_under_one_incarnation_are_rate_limited() {
     let mut a = a_knowing_b(0);
     let mut believed = 0;
     for number in 0..3_000 {
-        let said = claim(|body| body.tags = [("x".into(), format!("{number:04}"))].into(), "b");
+        let said = claim(
+            |body| body.tags = [("x".into(), format!("{number:04}"))].into(),
+            "b",
+        );
         let told = ClaimOrigin::Row(RowStatus::Alive, Duration::ZERO);
-        believed += usize::from(a.as_of(at(1)).on_claim(&id("c"), &said, told) == ClaimOutcome::News);
+        believed +=
+            usize::from(a.as_of(at(1)).on_claim(&id("c"), &said, told) == ClaimOutcome::News);
     }
     assert!(believed <= 2_000, "{believed}");
 }
@@ -522,7 +724,12 @@ fn a_node_learns_of_a_later_epoch_under_its_id_by_push_pull() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(1, 20_000);
-    tell_as(&mut a, "b", &claim(|body| body.epoch += 100_000, "b"), 20_001);
+    tell_as(
+        &mut a,
+        "b",
+        &claim(|body| body.epoch += 100_000, "b"),
+        20_001,
+    );
     let believed = a.node(&id("b")).unwrap().epoch;
     assert_eq!(believed, config("b").epoch + 100_000);
     wire(&mut a, &mut b, &[]).run(20_002, 40_000);
@@ -535,7 +742,15 @@ fn a_node_below_an_epoch_that_left_is_sent_that_leave_claim() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(1, 1_000);
-    tell_as(&mut a, "b", &claim(|body| (body.epoch, body.left) = (body.epoch + 100_000, true), "b"), 1_001);
+    tell_as(
+        &mut a,
+        "b",
+        &claim(
+            |body| (body.epoch, body.left) = (body.epoch + 100_000, true),
+            "b",
+        ),
+        1_001,
+    );
     assert_eq!(status(&a), Some(NodeStatus::Left));
     wire(&mut a, &mut b, &[]).run(1_002, 4_000);
     assert_eq!(status(&a), Some(NodeStatus::Alive));
@@ -554,7 +769,13 @@ fn a_node_whose_clock_went_back_goes_beyond_the_epoch_that_peers_remember() {
 type Change = Box<dyn Fn(&mut Introduction)>;
 
 fn core_of(claim: SignedClaim) -> Bytes {
-    codec::encode(&CoreHello { claim, clock: 0, disabled: Vec::new(), signed: Signed::None }).into()
+    codec::encode(&CoreHello {
+        claim,
+        clock: 0,
+        disabled: Vec::new(),
+        signed: Signed::None,
+    })
+    .into()
 }
 
 #[test]
@@ -599,7 +820,9 @@ fn a_peer_is_judged_by_its_introduction() {
         (
             CloseCode::PROTOCOL_VIOLATION,
             "a day ahead",
-            Box::new(|i: &mut Introduction| i.core = core_of(claim(|body| body.epoch = u64::MAX, "b"))),
+            Box::new(|i: &mut Introduction| {
+                i.core = core_of(claim(|body| body.epoch = u64::MAX, "b"))
+            }),
         ),
     ] {
         let (got, reason) = refused(&change);
@@ -618,7 +841,13 @@ fn a_second_process_must_find_the_incumbent_silent_whatever_address_it_claims() 
             config.address.set_port(port);
         });
         let verdict = a.judge(&twin.introduction(None), at(10));
-        assert_eq!(verdict, Judgement::Incumbent { epoch: known.epoch, address: known.address });
+        assert_eq!(
+            verdict,
+            Judgement::Incumbent {
+                epoch: known.epoch,
+                address: known.address
+            }
+        );
     }
 }
 
@@ -658,11 +887,17 @@ fn a_ping_is_answered_and_measures_the_path() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     drain(&mut a);
-    let ping = Ping { seq: 5, digests: Digests::default() };
+    let ping = Ping {
+        seq: 5,
+        digests: Digests::default(),
+    };
     a.handle_message(&id("b"), &message(kind::PING, &ping), at(1));
     let answer = sent(&drain(&mut a));
     assert_eq!(codec::parts(&answer[0].1).unwrap()[0].0, kind::ACK);
-    assert_eq!(b.node(&id("a")).unwrap().rtt, Some(Duration::from_micros(500)));
+    assert_eq!(
+        b.node(&id("a")).unwrap().rtt,
+        Some(Duration::from_micros(500))
+    );
 }
 
 #[test]
@@ -678,7 +913,10 @@ fn how_the_last_probe_of_a_member_ended_is_kept_though_it_was_heard_since() {
     let failed = last(&a).unwrap();
     assert_eq!(failed.outcome, ProbeOutcome::Failed);
     let heard = a.node(&id("b")).unwrap().last_seen;
-    assert!(answered.at < failed.at && failed.at <= heard, "{failed:?}, heard {heard:?}");
+    assert!(
+        answered.at < failed.at && failed.at <= heard,
+        "{failed:?}, heard {heard:?}"
+    );
 }
 
 #[test]
@@ -705,9 +943,15 @@ fn a_forgotten_node_that_is_still_connected_must_say_hello_again() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     drain(&mut a);
-    tell_as(&mut a, "b", &claim(|body| (body.incarnation, body.left) = (1, true), "b"), 1);
+    tell_as(
+        &mut a,
+        "b",
+        &claim(|body| (body.incarnation, body.left) = (1, true), "b"),
+        1,
+    );
     a.forget(&id("b"), at(2)).unwrap();
-    let closes = |output: &Output| matches!(output, Output::Close { peer, .. } if peer.as_str() == "b");
+    let closes =
+        |output: &Output| matches!(output, Output::Close { peer, .. } if peer.as_str() == "b");
     assert!(drain(&mut a).iter().any(closes));
     a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(3));
     let mut again = core_with("b", |config| config.epoch += 10);
@@ -745,8 +989,8 @@ fn solicited_peers_ping_a_suspect_and_confirm_the_suspicion() {
             b.handle_timeout(at(ms));
         }
         let outputs = drain(&mut b);
-        accused |=
-            kinds(&outputs).contains(&kind::SPREAD) && b.node(&id("c")).unwrap().status != NodeStatus::Alive;
+        accused |= kinds(&outputs).contains(&kind::SPREAD)
+            && b.node(&id("c")).unwrap().status != NodeStatus::Alive;
         for (to, bytes) in sent(&outputs) {
             if to.as_str() == "a" {
                 a.handle_message(&id("b"), &bytes, at(ms));
@@ -759,18 +1003,34 @@ fn solicited_peers_ping_a_suspect_and_confirm_the_suspicion() {
 #[test]
 fn a_peer_that_dials_from_an_unadvertised_address_is_informed() {
     let (mut a, mut b) = (core("a"), core("b"));
-    let (outside, rtt) = (([203, 0, 113, 7], 40_000).into(), Duration::from_micros(500));
+    let (outside, rtt) = (
+        ([203, 0, 113, 7], 40_000).into(),
+        Duration::from_micros(500),
+    );
     let (from_a, from_b) = (a.introduction(None), b.introduction(None));
     a.handle_connected(&id("b"), &from_b, None, rtt, at(0));
     b.handle_connected(&id("a"), &from_a, Some(outside), rtt, at(0));
     let mut seen = Vec::new();
     for (_, bytes) in sent(&drain(&mut b)) {
         a.handle_datagram(&id("b"), &bytes, at(1));
-        seen.extend(drain(&mut a).into_iter().filter(|output| matches!(output, Output::SeenAt { .. })));
+        seen.extend(
+            drain(&mut a)
+                .into_iter()
+                .filter(|output| matches!(output, Output::SeenAt { .. })),
+        );
     }
-    assert_eq!(seen, [Output::SeenAt { by: id("b"), address: outside }]);
+    assert_eq!(
+        seen,
+        [Output::SeenAt {
+            by: id("b"),
+            address: outside
+        }]
+    );
     assert_eq!(a.seen_elsewhere(), Some(outside));
-    assert_eq!(a.explain(&id("b")).unwrap().sees_this_node_at, Some(outside));
+    assert_eq!(
+        a.explain(&id("b")).unwrap().sees_this_node_at,
+        Some(outside)
+    );
     assert_eq!(b.seen_elsewhere(), None);
     // It advertises that IP from now on; the port is irrelevant.
     a.move_to((outside.ip(), 7_946).into(), at(2));
@@ -801,9 +1061,16 @@ mod slow {
         tell_as(&mut b, "a", &said("2"), 1_001);
         wire(&mut a, &mut b, &[kind::CLAIM]).run(1_002, 30_000);
         assert_eq!(
-            [a.node(&id("c")).unwrap().tags["x"].clone(), b.node(&id("c")).unwrap().tags["x"].clone()],
+            [
+                a.node(&id("c")).unwrap().tags["x"].clone(),
+                b.node(&id("c")).unwrap().tags["x"].clone()
+            ],
             ["2", "2"]
         );
-        assert_eq!((a.counters().signed_twice, b.counters().signed_twice), (1, 1), "both have heard both");
+        assert_eq!(
+            (a.counters().signed_twice, b.counters().signed_twice),
+            (1, 1),
+            "both have heard both"
+        );
     }
 }

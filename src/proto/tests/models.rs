@@ -16,7 +16,13 @@ type Said = (&'static str, u64, u64, bool, u8);
 
 fn said() -> impl Strategy<Value = Said> {
     let word = prop_oneof![4 => Just(0), 1 => 1..3_u8];
-    (prop::sample::select(vec!["x", "y"]), 0..3_u64, 0..3_u64, prop::bool::weighted(0.3), word)
+    (
+        prop::sample::select(vec!["x", "y"]),
+        0..3_u64,
+        0..3_u64,
+        prop::bool::weighted(0.3),
+        word,
+    )
 }
 
 /// Orders claims by epoch, incarnation, leave flag, then bytes.
@@ -31,12 +37,23 @@ fn signed((name, life, incarnation, left, word): Said) -> SignedClaim {
         incarnation,
         left,
         // Each claim has distinct content.
-        address: ([10, 0, 1, u8::from(left)], 7_000 + u16::try_from(life * 10 + incarnation).unwrap()).into(),
+        address: (
+            [10, 0, 1, u8::from(left)],
+            7_000 + u16::try_from(life * 10 + incarnation).unwrap(),
+        )
+            .into(),
         zone: None,
-        tags: [("claim".to_owned(), format!("{life}/{incarnation}/{left}/{word}"))].into(),
+        tags: [(
+            "claim".to_owned(),
+            format!("{life}/{incarnation}/{left}/{word}"),
+        )]
+        .into(),
     };
     let chain = Seal(id(name)).chain();
-    SignedClaim { chain: Some(chain.clone()), ..core(name).sign(&body, &chain) }
+    SignedClaim {
+        chain: Some(chain.clone()),
+        ..core(name).sign(&body, &chain)
+    }
 }
 
 /// A core that received these claims from two senders in turn.
@@ -47,7 +64,11 @@ fn hearer(claims: &[Said]) -> Protocol {
     }
     for (number, said) in claims.iter().enumerate() {
         let sender = id(["b", "c"][number % 2]);
-        a.handle_message(&sender, &message(kind::CLAIM, &signed(*said)), at(1 + number as u64));
+        a.handle_message(
+            &sender,
+            &message(kind::CLAIM, &signed(*said)),
+            at(1 + number as u64),
+        );
         drain(&mut a);
     }
     a

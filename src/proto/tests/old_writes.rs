@@ -32,16 +32,29 @@ fn meet(a: &mut Protocol, b: &mut Protocol, ms: u64) {
 }
 
 fn idle(core: &mut Protocol, from: u64, to: u64) {
-    (from..to).step_by(50).for_each(|ms| core.handle_timeout(at(ms)));
+    (from..to)
+        .step_by(50)
+        .for_each(|ms| core.handle_timeout(at(ms)));
     drain(core);
 }
 
 fn write(core: &mut Protocol, key: &str, ms: u64) -> SyncableState {
-    core.broadcast(&weights(), key, Value::encode(&ms).unwrap(), Options::default(), at(ms)).unwrap()
+    core.broadcast(
+        &weights(),
+        key,
+        Value::encode(&ms).unwrap(),
+        Options::default(),
+        at(ms),
+    )
+    .unwrap()
 }
 
 fn keys(core: &Protocol) -> Vec<String> {
-    let mut keys: Vec<_> = core.states(&weights()).into_iter().map(|record| record.key).collect();
+    let mut keys: Vec<_> = core
+        .states(&weights())
+        .into_iter()
+        .map(|record| record.key)
+        .collect();
     keys.sort();
     keys
 }
@@ -59,8 +72,11 @@ fn after_a_deletion(keys: &[&str]) -> (Protocol, Vec<SyncableState>) {
 
 #[test]
 fn a_provider_does_not_bring_back_what_was_deleted_while_its_node_was_off() {
-    let loaders: [fn(&mut SyncableState); 3] =
-        [|_| (), |record| record.timestamp = at(LATER).wall(), |record| record.version = 7];
+    let loaders: [fn(&mut SyncableState); 3] = [
+        |_| (),
+        |record| record.timestamp = at(LATER).wall(),
+        |record| record.version = 7,
+    ];
     for load in loaders {
         let (mut b, mut stored) = after_a_deletion(&["deleted", "kept"]);
         stored.iter_mut().for_each(load);
@@ -74,21 +90,37 @@ fn a_provider_does_not_bring_back_what_was_deleted_while_its_node_was_off() {
 #[test]
 fn a_provider_learns_of_the_deletion_from_a_node_that_never_saw_the_tombstone() {
     let (mut b, stored) = after_a_deletion(&["only"]);
-    let (mut c, mut a, ms) = (started("c", LATER), started("a", LATER + 5_000), LATER + 10_000);
+    let (mut c, mut a, ms) = (
+        started("c", LATER),
+        started("a", LATER + 5_000),
+        LATER + 10_000,
+    );
     meet(&mut c, &mut b, LATER);
     c.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(LATER + 5_000));
     meet(&mut a, &mut c, LATER + 5_000);
     assert_eq!(a.broadcast_many(stored.clone(), at(ms)).unwrap(), 0);
     assert!(drain(&mut a).contains(&Output::Apply(stored[0].gone().into())));
-    let again = SyncableState { version: 1, timestamp: at(ms).wall(), ..stored[0].clone() };
-    let other_type = SyncableState { state_type: "routes".into(), ..stored[0].clone() };
-    assert_eq!(a.broadcast_many(vec![again, other_type], at(ms)).unwrap(), 2);
+    let again = SyncableState {
+        version: 1,
+        timestamp: at(ms).wall(),
+        ..stored[0].clone()
+    };
+    let other_type = SyncableState {
+        state_type: "routes".into(),
+        ..stored[0].clone()
+    };
+    assert_eq!(
+        a.broadcast_many(vec![again, other_type], at(ms)).unwrap(),
+        2
+    );
 }
 
 #[test]
 fn a_cluster_that_restarts_from_its_providers_keeps_its_data_even_of_a_late_node() {
     let mut earlier = started("a", 0);
-    let of_a = (0..5_000).map(|key| write(&mut earlier, &key.to_string(), 0)).collect();
+    let of_a = (0..5_000)
+        .map(|key| write(&mut earlier, &key.to_string(), 0))
+        .collect();
     let of_b = vec![write(&mut started("b", 0), "late", 0)];
     let (mut a, mut b) = (started("a", LATER), started("b", 2 * LATER));
     a.broadcast_many(of_a, at(LATER)).unwrap();

@@ -16,7 +16,11 @@ use crate::{
 fn solicited() -> Protocol {
     let mut a = a_knowing_b(0);
     a.cx.io.timers.clear(&Timer::Period);
-    let solicit = Solicit { node_id: id("b"), epoch: config("b").epoch, incarnation: 0 };
+    let solicit = Solicit {
+        node_id: id("b"),
+        epoch: config("b").epoch,
+        incarnation: 0,
+    };
     a.handle_message(&id("c"), &message(kind::SOLICIT, &solicit), at(1));
     a.handle_message(&id("c"), &message(codec::OPTIONAL_FROM, &()), at(2));
     a
@@ -26,7 +30,11 @@ fn solicited() -> Protocol {
 fn a_ping_sent_before_a_refutation_does_not_accuse_the_new_incarnation() {
     for (incarnation, expected) in [(0, NodeStatus::Suspect), (1, NodeStatus::Alive)] {
         let mut a = solicited();
-        tell(&mut a, &claim(|body| body.incarnation = incarnation, "b"), 3);
+        tell(
+            &mut a,
+            &claim(|body| body.incarnation = incarnation, "b"),
+            3,
+        );
         run(&mut a, 600);
         assert_eq!(status(&a), Some(expected));
     }
@@ -37,7 +45,9 @@ fn a_solicited_ping_waits_longer_while_acks_are_slow() {
     let mut a = solicited();
     connect(&mut a, &mut core("d"), at(3));
     for peer in ["c", "d"] {
-        a.swim.timeouts.note_ack(&mut a.cx, &id(peer), Duration::from_millis(200));
+        a.swim
+            .timeouts
+            .note_ack(&mut a.cx, &id(peer), Duration::from_millis(200));
     }
     run(&mut a, 700);
     assert_eq!(status(&a), Some(NodeStatus::Alive));

@@ -20,7 +20,9 @@ fn precheck(core: &mut Protocol, batch: &RecordBatch) -> (VerifiedSignatures, us
 }
 
 fn deliver(core: &mut Protocol, batch: &RecordBatch, mut verified: VerifiedSignatures) {
-    verified.lend(core, |core| core.handle_message(&id("a"), &message(kind::RECORDS, batch), at(20)));
+    verified.lend(core, |core| {
+        core.handle_message(&id("a"), &message(kind::RECORDS, batch), at(20))
+    });
 }
 
 fn forged(mut batch: RecordBatch) -> RecordBatch {
@@ -55,13 +57,20 @@ fn a_record_is_refused_if_its_root_is_distrusted_after_the_precheck() {
     let (mut a, ..) = three();
     let (mut c, keys) = renewable("c", Signed::All);
     connect(&mut a, &mut c, at(0));
-    deliver(&mut c, &written(&mut a, "x", 4, 5), VerifiedSignatures::default());
+    deliver(
+        &mut c,
+        &written(&mut a, "x", 4, 5),
+        VerifiedSignatures::default(),
+    );
     let batch = written(&mut a, "x", 5, 10);
     let (verified, selected) = precheck(&mut c, &batch);
     keys.distrust_all();
     c.on_new_certificate(at(20));
     deliver(&mut c, &batch, verified);
-    assert_eq!((selected, number(&c, "x"), c.counters().records_unproved), (1, Some(4), 1));
+    assert_eq!(
+        (selected, number(&c, "x"), c.counters().records_unproved),
+        (1, Some(4), 1)
+    );
 }
 
 #[test]

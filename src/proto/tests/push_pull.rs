@@ -28,15 +28,29 @@ fn of_the_gone(seqs: impl Iterator<Item = u64>) -> RecordBatch {
         proof: Bytes::new(),
     };
     let records = seqs.map(record).collect();
-    RecordBatch { state_type: name(), source: id("gone"), epoch: 5, records, carried: Vec::new() }
+    RecordBatch {
+        state_type: name(),
+        source: id("gone"),
+        epoch: 5,
+        records,
+        carried: Vec::new(),
+    }
 }
 
 fn name() -> TypeName {
-    TypeName { name: "routes".into(), per_node: false }
+    TypeName {
+        name: "routes".into(),
+        per_node: false,
+    }
 }
 
 fn dots(source: &str, ranges: &[(u64, u64)]) -> Dots {
-    Dots { state_type: name(), source: id(source), epoch: 5, ranges: ranges.to_vec() }
+    Dots {
+        state_type: name(),
+        source: id(source),
+        epoch: 5,
+        ranges: ranges.to_vec(),
+    }
 }
 
 fn known(core: &Protocol, source: &str) -> Ranges {
@@ -47,16 +61,28 @@ fn known(core: &Protocol, source: &str) -> Ranges {
 fn a_push_pull_delta_includes_records_that_arrive_below_those_already_sent() {
     const LATE: u64 = 5;
     let (mut a, mut b) = pair();
-    a.as_of(at(100)).take_records(&id("b"), of_the_gone((1..=600).filter(|seq| *seq != LATE)));
+    a.as_of(at(100))
+        .take_records(&id("b"), of_the_gone((1..=600).filter(|seq| *seq != LATE)));
     b.as_of(at(100)).begin_exchange(&id("a"));
     let mut between = wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]);
     while between.cores[1].states(&routes()).is_empty() {
-        assert!(between.pass(0, 100) | between.pass(1, 100), "it ends without a record");
+        assert!(
+            between.pass(0, 100) | between.pass(1, 100),
+            "it ends without a record"
+        );
     }
-    assert!(between.cores[1].states(&routes()).len() < 500, "it has begun");
-    between.cores[0].as_of(at(100)).take_records(&id("b"), of_the_gone([LATE].into_iter()));
+    assert!(
+        between.cores[1].states(&routes()).len() < 500,
+        "it has begun"
+    );
+    between.cores[0]
+        .as_of(at(100))
+        .take_records(&id("b"), of_the_gone([LATE].into_iter()));
     while between.pass(0, 100) | between.pass(1, 100) {}
-    assert_eq!((b.states(&routes()).len(), known(&b, "gone").to_wire()), (600, vec![(1, 600)]));
+    assert_eq!(
+        (b.states(&routes()).len(), known(&b, "gone").to_wire()),
+        (600, vec![(1, 600)])
+    );
 }
 
 #[test]
@@ -65,13 +91,33 @@ fn bygone_dots_without_records_block_no_exchange() {
     put(&mut a, 1, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
     connect(&mut b, &mut core("c"), at(400));
-    let (other, open) =
-        (StreamId(2_000), ExchangeOpen { clock: 0, members: 0, types: Vec::new(), disabled: Vec::new() });
+    let (other, open) = (
+        StreamId(2_000),
+        ExchangeOpen {
+            clock: 0,
+            members: 0,
+            types: Vec::new(),
+            disabled: Vec::new(),
+        },
+    );
     b.handle_stream(&id("c"), other, StreamEvent::Opened, at(400));
-    b.handle_stream(&id("c"), other, StreamEvent::Frame(message(kind::OPEN, &open)), at(400));
+    b.handle_stream(
+        &id("c"),
+        other,
+        StreamEvent::Frame(message(kind::OPEN, &open)),
+        at(400),
+    );
     drain(&mut b);
-    let invented = (0..1_000).map(|number| dots(&format!("n{number:04}"), &[(1, 9)])).collect();
-    hear(&mut b, "a", 3_000, vec![message(kind::BYGONE, &Bygone { dots: invented })], 500);
+    let invented = (0..1_000)
+        .map(|number| dots(&format!("n{number:04}"), &[(1, 9)]))
+        .collect();
+    hear(
+        &mut b,
+        "a",
+        3_000,
+        vec![message(kind::BYGONE, &Bygone { dots: invented })],
+        500,
+    );
     assert!(!b.sync_state.is_purging(&routes()));
     assert!(!drain(&mut b).contains(&Output::Reset { stream: other }));
 }
@@ -82,9 +128,17 @@ fn invented_types_cause_no_violation_between_honest_peers() {
     put(&mut a, 6, 50); // a type of which there is a record has room
     for (core, peer, first) in [(&mut a, "b", 0), (&mut b, "a", 1_000)] {
         for number in first..first + 300 {
-            let state_type = TypeName { name: format!("t{number}"), per_node: false };
-            core.as_of(at(100))
-                .take_records(&id(peer), RecordBatch { state_type, ..of_the_gone([1].into_iter()) });
+            let state_type = TypeName {
+                name: format!("t{number}"),
+                per_node: false,
+            };
+            core.as_of(at(100)).take_records(
+                &id(peer),
+                RecordBatch {
+                    state_type,
+                    ..of_the_gone([1].into_iter())
+                },
+            );
         }
     }
     a.as_of(at(200)).begin_exchange(&id("b"));
@@ -92,29 +146,66 @@ fn invented_types_cause_no_violation_between_honest_peers() {
     assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
     put(&mut a, 7, 400);
     wire(&mut a, &mut b, &[]).run(400, 5_000);
-    assert_eq!(a.counters().exchanges_stalled + b.counters().exchanges_stalled, 0);
+    assert_eq!(
+        a.counters().exchanges_stalled + b.counters().exchanges_stalled,
+        0
+    );
 }
 
 #[test]
 fn a_joiner_learns_of_dead_members_from_a_busy_seed() {
     let mut a = a_knowing_b(0);
-    a.cx.members.update(&id("b"), at(0).time, |member| member.status = NodeStatus::Dead);
+    a.cx.members.update(&id("b"), at(0).time, |member| {
+        member.status = NodeStatus::Dead
+    });
     // It has just asked another, and asks the joiner later.
-    let asked = *a.running_exchanges().next().expect("it began one when it connected");
+    let asked = *a
+        .running_exchanges()
+        .next()
+        .expect("it began one when it connected");
     let types = vec![(name(), 7)];
-    let open = ExchangeOpen { clock: 0, members: 0, types, disabled: Vec::new() };
-    a.handle_stream(&id("c"), asked, StreamEvent::Frame(message(kind::OPEN, &open)), at(2));
+    let open = ExchangeOpen {
+        clock: 0,
+        members: 0,
+        types,
+        disabled: Vec::new(),
+    };
+    a.handle_stream(
+        &id("c"),
+        asked,
+        StreamEvent::Frame(message(kind::OPEN, &open)),
+        at(2),
+    );
     let mut joiner = core("joiner");
     connect(&mut a, &mut joiner, at(3));
     wire(&mut a, &mut joiner, &[]).run(3, 500);
-    assert_eq!(joiner.node(&id("b")).map(|node| node.status), Some(NodeStatus::Dead));
+    assert_eq!(
+        joiner.node(&id("b")).map(|node| node.status),
+        Some(NodeStatus::Dead)
+    );
 }
 
 #[test]
 fn only_ascending_parts_of_a_coverage_count() {
     let (_, mut b) = pair();
-    let vectors = vec![dots("n", &[(5, 9)]), dots("n", &[(1, 2)]), dots("n", &[(11, 12)])];
-    hear(&mut b, "a", 3_000, vec![message(kind::COVERS, &Covers { vectors, floors: vec![0; 3] })], 100);
+    let vectors = vec![
+        dots("n", &[(5, 9)]),
+        dots("n", &[(1, 2)]),
+        dots("n", &[(11, 12)]),
+    ];
+    hear(
+        &mut b,
+        "a",
+        3_000,
+        vec![message(
+            kind::COVERS,
+            &Covers {
+                vectors,
+                floors: vec![0; 3],
+            },
+        )],
+        100,
+    );
     assert_eq!(known(&b, "n").to_wire(), [(5, 9), (11, 12)]);
 }
 
@@ -141,7 +232,12 @@ fn peers_that_never_finish_do_not_keep_a_node_to_themselves() {
     for ms in (0..40_000).step_by(5_000) {
         for (peer, stream) in [("b", 101), ("c", 102)] {
             let nothing = message(kind::NEXT + 73, &()); // a part of a later version
-            a.handle_stream(&id(peer), StreamId(stream), StreamEvent::Frame(nothing), at(ms));
+            a.handle_stream(
+                &id(peer),
+                StreamId(stream),
+                StreamEvent::Frame(nothing),
+                at(ms),
+            );
         }
         if ms == 25_000 {
             resets(&mut a);
@@ -165,9 +261,19 @@ fn fetching_from_b() -> (Protocol, StreamId) {
 }
 
 fn open_from(a: &mut Protocol, peer: &str, stream: StreamId, ms: u64) {
-    let open = ExchangeOpen { clock: 0, members: 0, types: vec![(name(), 7)], disabled: Vec::new() };
+    let open = ExchangeOpen {
+        clock: 0,
+        members: 0,
+        types: vec![(name(), 7)],
+        disabled: Vec::new(),
+    };
     a.handle_stream(&id(peer), stream, StreamEvent::Opened, at(ms));
-    a.handle_stream(&id(peer), stream, StreamEvent::Frame(message(kind::OPEN, &open)), at(ms));
+    a.handle_stream(
+        &id(peer),
+        stream,
+        StreamEvent::Frame(message(kind::OPEN, &open)),
+        at(ms),
+    );
 }
 
 #[test]
@@ -188,7 +294,10 @@ fn a_peer_that_sends_useless_bytes_slowly_loses_its_turn() {
         }
         drain(&mut a).contains(&Output::Reset { stream: first })
     });
-    assert!(lost_at.is_some_and(|second| (120..190).contains(&second)), "{lost_at:?}");
+    assert!(
+        lost_at.is_some_and(|second| (120..190).contains(&second)),
+        "{lost_at:?}"
+    );
     assert!(trials <= 5, "{trials} trials");
 }
 
@@ -198,7 +307,10 @@ fn a_slow_transfer_keeps_its_place_and_an_idle_exchange_yields() {
     open_from(&mut a, "c", StreamId(102), 1);
     a.handle_stream(&id("b"), slow, StreamEvent::Receiving(50_000), at(31_000));
     open_from(&mut a, "d", StreamId(104), 31_000);
-    assert_eq!(a.running_exchanges().copied().collect::<Vec<_>>(), [slow, StreamId(104)]);
+    assert_eq!(
+        a.running_exchanges().copied().collect::<Vec<_>>(),
+        [slow, StreamId(104)]
+    );
 }
 
 #[test]
@@ -207,10 +319,21 @@ fn a_joiner_stops_a_slow_delta_that_a_complete_one_has_overtaken() {
         let (mut a, slow) = fetching_from_b();
         a.handle_stream(&id("b"), slow, StreamEvent::Receiving(partial), at(2_000));
         open_from(&mut a, "c", StreamId(102), 2_000);
-        for frame in [message(kind::NEXT + 73, &"x".repeat(5_000)), message(kind::DONE, &())] {
-            a.handle_stream(&id("c"), StreamId(102), StreamEvent::Frame(frame), at(2_100));
+        for frame in [
+            message(kind::NEXT + 73, &"x".repeat(5_000)),
+            message(kind::DONE, &()),
+        ] {
+            a.handle_stream(
+                &id("c"),
+                StreamId(102),
+                StreamEvent::Frame(frame),
+                at(2_100),
+            );
         }
-        assert_eq!(drain(&mut a).contains(&Output::Reset { stream: slow }), is_stopped);
+        assert_eq!(
+            drain(&mut a).contains(&Output::Reset { stream: slow }),
+            is_stopped
+        );
     }
 }
 
@@ -219,7 +342,12 @@ fn bytes_in_either_direction_keep_an_exchange_from_stalling() {
     for event in [StreamEvent::Receiving(2_000), StreamEvent::Sending] {
         let (mut a, stream) = fetching_from_b();
         a.handle_stream(&id("b"), stream, event, at(9_000));
-        assert_eq!(a.cx.io.timers.at(&crate::proto::timers::Timer::Stalled(stream)), Some(at(19_000).time));
+        assert_eq!(
+            a.cx.io
+                .timers
+                .at(&crate::proto::timers::Timer::Stalled(stream)),
+            Some(at(19_000).time)
+        );
     }
 }
 
@@ -231,14 +359,22 @@ mod slow {
         let (mut a, mut b) = pair();
         // Under other names, and under its own.
         let invented = (0..70_000).map(|number| match number % 20 {
-            0 => Dots { epoch: 5 + number, ..dots("a", &[(1, 1)]) },
+            0 => Dots {
+                epoch: 5 + number,
+                ..dots("a", &[(1, 1)])
+            },
             _ => dots(&format!("n{number}"), &[(1, 1)]),
         });
-        let covers = Covers { vectors: invented.collect(), floors: vec![0; 70_000] };
+        let covers = Covers {
+            vectors: invented.collect(),
+            floors: vec![0; 70_000],
+        };
         // The exchange is aborted, since its end would retire most of them.
-        for event in
-            [StreamEvent::Opened, StreamEvent::Frame(message(kind::COVERS, &covers)), StreamEvent::Lost]
-        {
+        for event in [
+            StreamEvent::Opened,
+            StreamEvent::Frame(message(kind::COVERS, &covers)),
+            StreamEvent::Lost,
+        ] {
             b.handle_stream(&id("a"), StreamId(3_000), event, at(100));
         }
         assert!(b.store.is_crowded());
@@ -250,7 +386,14 @@ mod slow {
         wire(&mut a, &mut b, &[]).run(300, 310);
         assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
         assert!(!b.store.is_crowded());
-        b.broadcast(&routes(), "y", Value::encode(&8).unwrap(), Options::default(), at(400)).unwrap();
+        b.broadcast(
+            &routes(),
+            "y",
+            Value::encode(&8).unwrap(),
+            Options::default(),
+            at(400),
+        )
+        .unwrap();
         wire(&mut a, &mut b, &[]).run(400, 410);
         assert!(a.get(&routes(), "y").is_some());
     }

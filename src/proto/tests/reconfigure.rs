@@ -10,9 +10,13 @@ use crate::{
 };
 
 fn pings(outputs: &[Output]) -> usize {
-    let is_ping =
-        |bytes| codec::parts(bytes).is_ok_and(|parts| parts.iter().any(|(of, _)| *of == kind::PING));
-    sent(outputs).iter().filter(|(_, bytes)| is_ping(bytes)).count()
+    let is_ping = |bytes| {
+        codec::parts(bytes).is_ok_and(|parts| parts.iter().any(|(of, _)| *of == kind::PING))
+    };
+    sent(outputs)
+        .iter()
+        .filter(|(_, bytes)| is_ping(bytes))
+        .count()
 }
 
 fn reconfigured(a: &mut Protocol, ms: u64, change: impl FnOnce(&mut crate::proto::ProtocolConfig)) {
@@ -23,19 +27,30 @@ fn reconfigured(a: &mut Protocol, ms: u64, change: impl FnOnce(&mut crate::proto
 
 #[test]
 fn a_shorter_interval_begins_at_once_and_a_longer_one_with_the_next_tick() {
-    let slow = |config: &mut crate::proto::ProtocolConfig| config.ping_interval = Duration::from_secs(3_600);
+    let slow = |config: &mut crate::proto::ProtocolConfig| {
+        config.ping_interval = Duration::from_secs(3_600)
+    };
     let (mut a, mut b) = (core_with("a", slow), core("b"));
     connect(&mut a, &mut b, at(0));
     run(&mut a, 100);
-    reconfigured(&mut a, 100, |new| new.ping_interval = Duration::from_millis(200));
+    reconfigured(&mut a, 100, |new| {
+        new.ping_interval = Duration::from_millis(200)
+    });
     b.handle_timeout(at(100));
     let quick = pings(&run(&mut a, 300));
-    assert!(quick >= 1, "a ping within the new interval, not within the old one's hour");
+    assert!(
+        quick >= 1,
+        "a ping within the new interval, not within the old one's hour"
+    );
     reconfigured(&mut a, 300, slow);
     let last = pings(&run(&mut a, 1_000));
     run(&mut a, 60_000);
     assert!(last >= 1, "the period that was due still comes");
-    assert!(a.counters().probes <= 4, "{} probes within a minute", a.counters().probes);
+    assert!(
+        a.counters().probes <= 4,
+        "{} probes within a minute",
+        a.counters().probes
+    );
 }
 
 #[test]
@@ -50,19 +65,33 @@ fn a_running_suspicion_goes_by_the_new_settings() {
         });
         let ends = a.explain(&id("b")).unwrap().suspicion_ends_in.unwrap();
         // Three nodes: the longest suspicion is 6 · 3 intervals.
-        assert_eq!(ends.as_millis().div_ceil(10), u128::from(interval_ms * 18).div_ceil(10), "{ends:?}");
-        let looked = a.cx.io.timers.at(&crate::proto::timers::Timer::Suspicion(id("b"))).unwrap();
+        assert_eq!(
+            ends.as_millis().div_ceil(10),
+            u128::from(interval_ms * 18).div_ceil(10),
+            "{ends:?}"
+        );
+        let looked =
+            a.cx.io
+                .timers
+                .at(&crate::proto::timers::Timer::Suspicion(id("b")))
+                .unwrap();
         assert!(looked <= at(dead_by_ms).time, "{looked:?}");
     }
 }
 
 #[test]
 fn room_for_more_connections_is_used() {
-    let (mut a, mut c) = (core_with("a", |config| config.max_connections = 1), core("c"));
+    let (mut a, mut c) = (
+        core_with("a", |config| config.max_connections = 1),
+        core("c"),
+    );
     connect(&mut a, &mut c, at(0));
     super::membership::tell(&mut a, &super::membership::claim(|_| (), "b"), 0);
     let dials = |outputs: Vec<Output>| {
-        outputs.iter().filter(|output| matches!(output, Output::Dial { to, .. } if *to == id("b"))).count()
+        outputs
+            .iter()
+            .filter(|output| matches!(output, Output::Dial { to, .. } if *to == id("b")))
+            .count()
     };
     assert_eq!(dials(drain(&mut a)), 0);
     reconfigured(&mut a, 1, |new| new.max_connections = 8);
@@ -74,8 +103,13 @@ fn reconfiguration_keeps_the_nodes_identity() {
     let mut a = core_with("a", |config| config.zone = Some("fra".into()));
     a.set_sync(&crate::StateType::HEALTH, false, at(0));
     let before = a.local_node();
-    reconfigured(&mut a, 1, |new| (new.epoch, new.cluster) = (7, "other".into()));
+    reconfigured(&mut a, 1, |new| {
+        (new.epoch, new.cluster) = (7, "other".into())
+    });
     assert_eq!(a.local_node(), before);
-    assert_eq!((&*a.cx.config.cluster, a.cx.config.epoch), ("edge", config("a").epoch));
+    assert_eq!(
+        (&*a.cx.config.cluster, a.cx.config.epoch),
+        ("edge", config("a").epoch)
+    );
     assert!(!a.store.is_kept(&crate::StateType::HEALTH));
 }

@@ -11,14 +11,19 @@ use crate::{
 };
 
 /// A fleet whose members all know and are connected to one another, but for some pairs that never met.
-pub(super) fn fleet(zones: &[u8], strangers: &BTreeSet<(usize, usize)>) -> BTreeMap<NodeId, Protocol> {
+pub(super) fn fleet(
+    zones: &[u8],
+    strangers: &BTreeSet<(usize, usize)>,
+) -> BTreeMap<NodeId, Protocol> {
     let mut cores: Vec<_> = zones
         .iter()
         .enumerate()
         .map(|(number, zone)| {
             core_with(&format!("n{number:02}"), |config| {
                 config.zone = (*zone > 0).then(|| format!("zone-{zone}"));
-                config.address.set_port(8_000 + u16::try_from(number).unwrap());
+                config
+                    .address
+                    .set_port(8_000 + u16::try_from(number).unwrap());
             })
         })
         .collect();
@@ -35,27 +40,44 @@ pub(super) fn fleet(zones: &[u8], strangers: &BTreeSet<(usize, usize)>) -> BTree
         core.handle_timeout(at(2));
         drain(core);
     }
-    cores.into_iter().map(|core| (core.id().clone(), core)).collect()
+    cores
+        .into_iter()
+        .map(|core| (core.id().clone(), core))
+        .collect()
 }
 
 /// Broadcasts from the first node; returns the receivers and the number of hand-offs.
 fn broadcast(fleet: &mut BTreeMap<NodeId, Protocol>) -> (BTreeSet<NodeId>, u64) {
-    let handoffs =
-        |fleet: &BTreeMap<NodeId, Protocol>| fleet.values().map(|core| core.counters().handoffs).sum::<u64>();
+    let handoffs = |fleet: &BTreeMap<NodeId, Protocol>| {
+        fleet
+            .values()
+            .map(|core| core.counters().handoffs)
+            .sum::<u64>()
+    };
     let before = handoffs(fleet);
     let first = fleet.first_key_value().unwrap().0.clone();
     let value = Value::encode(&"x".repeat(2_000)).unwrap(); // too long for second copies
     let origin = fleet.get_mut(&first).unwrap();
-    origin.broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000)).unwrap();
+    origin
+        .broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000))
+        .unwrap();
     let mut waiting = vec![first];
     while let Some(from) = waiting.pop() {
         for (to, bytes) in sent(&drain(fleet.get_mut(&from).unwrap())) {
-            fleet.get_mut(&to).unwrap().handle_message(&from, &bytes, at(1_000));
+            fleet
+                .get_mut(&to)
+                .unwrap()
+                .handle_message(&from, &bytes, at(1_000));
             waiting.push(to);
         }
     }
-    let got = fleet.iter().filter(|(_, core)| core.get(&StateType::DRAIN, "x").is_some());
-    (got.map(|(id, _)| id.clone()).collect(), handoffs(fleet) - before)
+    let got = fleet
+        .iter()
+        .filter(|(_, core)| core.get(&StateType::DRAIN, "x").is_some());
+    (
+        got.map(|(id, _)| id.clone()).collect(),
+        handoffs(fleet) - before,
+    )
 }
 
 #[test]
@@ -89,21 +111,39 @@ fn a_connected_neighbour_is_chosen_as_relay_for_an_unconnected_range() {
         let before: u64 = fleet.values().map(|core| core.counters().handoffs).sum();
         let value = Value::encode(&1).unwrap();
         let origin = fleet.get_mut(&names[0]).unwrap();
-        origin.broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000)).unwrap();
+        origin
+            .broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000))
+            .unwrap();
         let mut waiting = vec![names[0].clone()];
         while let Some(from) = waiting.pop() {
             for (to, bytes) in sent(&drain(fleet.get_mut(&from).unwrap())) {
-                let passes = ![(&names[0], &names[cut]), (&names[cut], &names[0])].contains(&(&from, &to));
+                let passes =
+                    ![(&names[0], &names[cut]), (&names[cut], &names[0])].contains(&(&from, &to));
                 if passes {
-                    fleet.get_mut(&to).unwrap().handle_message(&from, &bytes, at(1_000));
+                    fleet
+                        .get_mut(&to)
+                        .unwrap()
+                        .handle_message(&from, &bytes, at(1_000));
                     waiting.push(to);
                 }
             }
         }
-        let got = fleet.values().filter(|core| core.get(&StateType::DRAIN, "x").is_some()).count();
+        let got = fleet
+            .values()
+            .filter(|core| core.get(&StateType::DRAIN, "x").is_some())
+            .count();
         let sum = |of: fn(&Protocol) -> u64| fleet.values().map(of).sum::<u64>();
-        assert_eq!((got, sum(|core| core.counters().detours)), (9, 1), "{} is cut off", names[cut]);
-        assert_eq!(sum(|core| core.counters().handoffs) - before, 9, "one copy more than there are others");
+        assert_eq!(
+            (got, sum(|core| core.counters().detours)),
+            (9, 1),
+            "{} is cut off",
+            names[cut]
+        );
+        assert_eq!(
+            sum(|core| core.counters().handoffs) - before,
+            9,
+            "one copy more than there are others"
+        );
     }
 }
 
@@ -119,7 +159,13 @@ fn a_detour_is_not_detoured_again() {
     }
     let (got, copies) = broadcast(&mut fleet);
     assert_eq!((got.len(), copies), (9, 9));
-    assert_eq!(fleet.values().map(|core| core.counters().detours).sum::<u64>(), 1);
+    assert_eq!(
+        fleet
+            .values()
+            .map(|core| core.counters().detours)
+            .sum::<u64>(),
+        1
+    );
 }
 
 #[test]
@@ -132,11 +178,21 @@ fn a_copy_that_comes_again_is_neither_delivered_nor_handed_on() {
         drain(core);
     }
     // `b` knows nobody but `a`, which knows `c`.
-    b.broadcast(&StateType::DRAIN, "x", Value::encode(&1).unwrap(), Options::default(), at(1_000)).unwrap();
+    b.broadcast(
+        &StateType::DRAIN,
+        "x",
+        Value::encode(&1).unwrap(),
+        Options::default(),
+        at(1_000),
+    )
+    .unwrap();
     let copy = sent(&drain(&mut b)).remove(0).1;
     let receivers = |a: &mut Protocol| {
         a.handle_message(&id("b"), &copy, at(1_000));
-        let mut receivers: Vec<_> = sent(&drain(a)).into_iter().map(|(to, _)| to.to_string()).collect();
+        let mut receivers: Vec<_> = sent(&drain(a))
+            .into_iter()
+            .map(|(to, _)| to.to_string())
+            .collect();
         receivers.sort();
         receivers
     };
@@ -144,7 +200,10 @@ fn a_copy_that_comes_again_is_neither_delivered_nor_handed_on() {
     assert!(receivers(&mut a).contains(&"c".to_owned()));
     assert_eq!(a.counters().handoffs, handoffs + 1);
     assert_eq!(receivers(&mut a), ["b"], "only the acknowledgement");
-    assert_eq!((a.counters().handoffs, a.counters().duplicates), (handoffs + 1, 1));
+    assert_eq!(
+        (a.counters().handoffs, a.counters().duplicates),
+        (handoffs + 1, 1)
+    );
 }
 
 mod slow {
@@ -175,7 +234,9 @@ mod slow {
             let first = &names[0];
             let value = Value::encode(&1).unwrap();
             let origin = fleet.get_mut(first).unwrap();
-            origin.broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000)).unwrap();
+            origin
+                .broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000))
+                .unwrap();
             // Several ack timeouts, but too early for gossip.
             for ms in 1_000..1_028 {
                 for name in &names {
@@ -185,7 +246,10 @@ mod slow {
                 while let Some(from) = waiting.pop() {
                     for (to, bytes) in sent(&drain(fleet.get_mut(&from).unwrap())) {
                         if to != *silent && from != *silent {
-                            fleet.get_mut(&to).unwrap().handle_message(&from, &bytes, at(ms));
+                            fleet
+                                .get_mut(&to)
+                                .unwrap()
+                                .handle_message(&from, &bytes, at(ms));
                             waiting.push(to);
                         }
                     }
@@ -208,18 +272,25 @@ mod slow {
             let mut has_lost = BTreeSet::from([names[0].clone()]);
             let value = Value::encode(&1).unwrap();
             let origin = fleet.get_mut(&names[0]).unwrap();
-            origin.broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000)).unwrap();
+            origin
+                .broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000))
+                .unwrap();
             for ms in 1_000..1_028 {
                 for name in &names {
                     fleet.get_mut(name).unwrap().handle_timeout(at(ms));
                     for (to, bytes) in sent(&drain(fleet.get_mut(name).unwrap())) {
                         if to != *dead && name != dead && !has_lost.insert(to.clone()) {
-                            fleet.get_mut(&to).unwrap().handle_message(name, &bytes, at(ms));
+                            fleet
+                                .get_mut(&to)
+                                .unwrap()
+                                .handle_message(name, &bytes, at(ms));
                         }
                     }
                 }
             }
-            let missing = fleet.iter().filter(|(_, core)| core.get(&StateType::DRAIN, "x").is_none());
+            let missing = fleet
+                .iter()
+                .filter(|(_, core)| core.get(&StateType::DRAIN, "x").is_none());
             assert_eq!(missing.map(|(id, _)| id).collect::<Vec<_>>(), [dead]);
         }
     }

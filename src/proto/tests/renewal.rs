@@ -18,7 +18,11 @@ fn after_a_new_certificate_live_records_are_signed_anew_under_the_same_dots() {
         put(&mut a, &format!("k{key}"), key, 50);
     }
     wire(&mut a, &mut b, &[]).run(50, 400);
-    let before = (b.store.vector(&routes()), b.store.digest(&routes()), b.get(&routes(), "k7"));
+    let before = (
+        b.store.vector(&routes()),
+        b.store.digest(&routes()),
+        b.get(&routes(), "k7"),
+    );
     let (held, signed) = (b.counters().records_held, a.counters().records_signed);
     assert_eq!((held, signed), (1_500, 1_500));
     let old = a.own_chain_hash();
@@ -29,10 +33,23 @@ fn after_a_new_certificate_live_records_are_signed_anew_under_the_same_dots() {
     assert_eq!(a.counters().records_signed, 3_000);
     for core in [&a, &b] {
         assert!(core.store.has_signer(&id("a"), a.own_chain_hash()));
-        assert!(!core.store.has_signer(&id("a"), old), "nothing is left that was signed by the old one");
+        assert!(
+            !core.store.has_signer(&id("a"), old),
+            "nothing is left that was signed by the old one"
+        );
     }
-    assert_eq!((b.store.vector(&routes()), b.store.digest(&routes()), b.get(&routes(), "k7")), before);
-    assert_eq!(b.counters().records_forged + b.counters().records_unsigned, 0);
+    assert_eq!(
+        (
+            b.store.vector(&routes()),
+            b.store.digest(&routes()),
+            b.get(&routes(), "k7")
+        ),
+        before
+    );
+    assert_eq!(
+        b.counters().records_forged + b.counters().records_unsigned,
+        0
+    );
     b.check();
 }
 
@@ -64,7 +81,10 @@ fn an_unsent_record_is_sent_once_under_the_new_certificate() {
         3,
         "the other two were told before, and are told again"
     );
-    assert!(told.iter().all(|batch| batch.carried.is_empty()), "no dot was superseded: {told:?}");
+    assert!(
+        told.iter().all(|batch| batch.carried.is_empty()),
+        "no dot was superseded: {told:?}"
+    );
 }
 
 /// A writer that has just been renewed, a replica with its records, and the hash of the chain that signed those.
@@ -85,12 +105,24 @@ fn renewed_at_400(records: u64) -> (Protocol, Protocol, u64) {
 #[test]
 fn a_record_that_is_signed_again_for_one_peer_is_still_spread() {
     let (mut a, mut b, old) = renewed_at_400(10);
-    let dots = Dots { state_type: (&routes()).into(), source: id("a"), epoch: WALL_MS, ranges: vec![(1, 4)] };
-    a.handle_message(&id("b"), &message(kind::PULL, &DotList { dots: vec![dots] }), at(400));
+    let dots = Dots {
+        state_type: (&routes()).into(),
+        source: id("a"),
+        epoch: WALL_MS,
+        ranges: vec![(1, 4)],
+    };
+    a.handle_message(
+        &id("b"),
+        &message(kind::PULL, &DotList { dots: vec![dots] }),
+        at(400),
+    );
     assert_eq!(a.counters().records_signed, 14);
     wire(&mut a, &mut b, &[kind::RECORDS]).run(400, 500);
     assert!(!b.has_records_by(&id("a"), old));
-    assert_eq!((a.counters().records_signed, b.counters().records_renewed), (20, 10));
+    assert_eq!(
+        (a.counters().records_signed, b.counters().records_renewed),
+        (20, 10)
+    );
 }
 
 #[test]
@@ -111,13 +143,25 @@ fn an_old_signature_is_found_behind_pages_of_new_ones() {
     let (mut a, mut b, old) = renewed_at_400(1_500);
     b.handle_message(
         &id("a"),
-        &message(kind::CLAIM, &a.cx.members.claim_with_chain(&id("a")).unwrap()),
+        &message(
+            kind::CLAIM,
+            &a.cx.members.claim_with_chain(&id("a")).unwrap(),
+        ),
         at(400),
     );
     for first in (1..1_500).step_by(64) {
         let ranges = vec![(first, (first + 63).min(1_499))];
-        let dots = Dots { state_type: (&routes()).into(), source: id("a"), epoch: WALL_MS, ranges };
-        a.handle_message(&id("b"), &message(kind::PULL, &DotList { dots: vec![dots] }), at(400));
+        let dots = Dots {
+            state_type: (&routes()).into(),
+            source: id("a"),
+            epoch: WALL_MS,
+            ranges,
+        };
+        a.handle_message(
+            &id("b"),
+            &message(kind::PULL, &DotList { dots: vec![dots] }),
+            at(400),
+        );
     }
     wire(&mut a, &mut b, &[kind::SPREAD, kind::PULL]).run(400, 5_000);
     assert_eq!(b.counters().records_renewed, 1_499);

@@ -13,7 +13,9 @@ use crate::{
     },
     wire::{
         StreamEvent, StreamId, codec,
-        message::{Bygone, Covers, Dots, ExchangeOpen, RecordBatch, TypeName, Wants, WireRecord, kind},
+        message::{
+            Bygone, Covers, Dots, ExchangeOpen, RecordBatch, TypeName, Wants, WireRecord, kind,
+        },
     },
 };
 
@@ -36,11 +38,19 @@ pub(super) fn pair() -> (Protocol, Protocol) {
 }
 
 pub(super) fn put(core: &mut Protocol, number: u32, ms: u64) {
-    core.broadcast(&routes(), "x", Value::encode(&number).unwrap(), Options::default(), at(ms)).unwrap();
+    core.broadcast(
+        &routes(),
+        "x",
+        Value::encode(&number).unwrap(),
+        Options::default(),
+        at(ms),
+    )
+    .unwrap();
 }
 
 pub(super) fn number(core: &Protocol) -> Option<u32> {
-    core.get(&routes(), "x").map(|record| record.value.decode().unwrap())
+    core.get(&routes(), "x")
+        .map(|record| record.value.decode().unwrap())
 }
 
 #[test]
@@ -51,7 +61,10 @@ fn gossip_brings_on_the_tick_what_the_spread_has_lost() {
     wire(&mut a, &mut b, &[kind::SPREAD]).run(100, 600);
     assert_eq!(number(&b), Some(1));
     assert_eq!(b.counters().gossip_useful, 1);
-    assert_eq!(a.counters().exchanges_begun + b.counters().exchanges_begun, exchanges);
+    assert_eq!(
+        a.counters().exchanges_begun + b.counters().exchanges_begun,
+        exchanges
+    );
 }
 
 #[test]
@@ -71,12 +84,27 @@ fn a_long_write_waits_for_acknowledgements_and_not_for_the_silent() {
     let (mut a, mut b) = pair();
     for number in 0..100 {
         let value = Value::encode(&"x".repeat(8 * 1024)).unwrap();
-        a.broadcast(&routes(), &number.to_string(), value, Options::default(), at(100)).unwrap();
+        a.broadcast(
+            &routes(),
+            &number.to_string(),
+            value,
+            Options::default(),
+            at(100),
+        )
+        .unwrap();
     }
     wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(100, 101);
-    assert!(a.store.unspread_bytes() > 500_000, "{} bytes wait", a.store.unspread_bytes());
+    assert!(
+        a.store.unspread_bytes() > 500_000,
+        "{} bytes wait",
+        a.store.unspread_bytes()
+    );
     wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(101, 300);
-    assert!(!a.store.has_unspread(), "{} bytes wait", a.store.unspread_bytes());
+    assert!(
+        !a.store.has_unspread(),
+        "{} bytes wait",
+        a.store.unspread_bytes()
+    );
     wire(&mut a, &mut b, &[]).run(300, 5_000);
     assert_eq!(b.states(&routes()).len(), 100);
 }
@@ -97,7 +125,8 @@ fn an_exchange_leaves_no_gap_where_a_record_was_superseded() {
         // Each is spread by itself and lost, so that the first four have no record any more.
         put(&mut a, round, 100 + u64::from(round) * 10);
         let mut nobody = core("nobody");
-        wire(&mut a, &mut nobody, &[]).run(100 + u64::from(round) * 10, 110 + u64::from(round) * 10);
+        wire(&mut a, &mut nobody, &[])
+            .run(100 + u64::from(round) * 10, 110 + u64::from(round) * 10);
     }
     wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(200, 5_000);
     assert_eq!(number(&b), Some(4));
@@ -113,20 +142,41 @@ fn an_exchange_leaves_no_gap_where_a_record_was_superseded() {
 }
 
 /// Has `peer` open an exchange with `core` and send the given content.
-pub(super) fn hear(core: &mut Protocol, peer: &str, stream: u64, frames: Vec<bytes::Bytes>, ms: u64) {
-    let open = ExchangeOpen { clock: 0, members: 0, types: Vec::new(), disabled: Vec::new() };
-    let wants = Wants { last: true, ..Wants::default() };
+pub(super) fn hear(
+    core: &mut Protocol,
+    peer: &str,
+    stream: u64,
+    frames: Vec<bytes::Bytes>,
+    ms: u64,
+) {
+    let open = ExchangeOpen {
+        clock: 0,
+        members: 0,
+        types: Vec::new(),
+        disabled: Vec::new(),
+    };
+    let wants = Wants {
+        last: true,
+        ..Wants::default()
+    };
     let stream = StreamId(stream);
     core.handle_stream(&id(peer), stream, StreamEvent::Opened, at(ms));
     let first = [message(kind::OPEN, &open), message(kind::WANTS, &wants)];
-    for frame in first.into_iter().chain(frames).chain([message(kind::DONE, &())]) {
+    for frame in first
+        .into_iter()
+        .chain(frames)
+        .chain([message(kind::DONE, &())])
+    {
         core.handle_stream(&id(peer), stream, StreamEvent::Frame(frame), at(ms));
     }
 }
 
 fn dots(per_node: bool, source: &Protocol, ranges: &[(u64, u64)]) -> Dots {
     Dots {
-        state_type: TypeName { name: "routes".into(), per_node },
+        state_type: TypeName {
+            name: "routes".into(),
+            per_node,
+        },
         source: source.id().clone(),
         epoch: source.local_node().epoch,
         ranges: ranges.to_vec(),
@@ -138,7 +188,10 @@ fn a_record_whose_dot_was_falsely_covered_is_resent() {
     let (mut a, mut b) = pair();
     let mut liar = core("c");
     connect(&mut b, &mut liar, at(50));
-    let covers = Covers { vectors: vec![dots(false, &a, &[(1, 1)])], floors: vec![0] };
+    let covers = Covers {
+        vectors: vec![dots(false, &a, &[(1, 1)])],
+        floors: vec![0],
+    };
     hear(&mut b, "c", 3_000, vec![message(kind::COVERS, &covers)], 60);
     drain(&mut liar);
     b.handle_disconnected(&id("c"), crate::wire::CloseCode::LEFT, true, at(70));
@@ -161,9 +214,23 @@ fn compares(
     ms: u64,
 ) -> bool {
     let (peer, stream, types) = (id(peer), StreamId(stream), vec![(TypeName::from(of), 99)]);
-    let open = ExchangeOpen { clock: 0, members: 0, types, disabled: Vec::new() };
-    let wants = Wants { types: vec![of.into()], digests: vec![99], vectors: told.0, ..Wants::default() };
-    let wants = Wants { stays: told.1, last: true, ..wants };
+    let open = ExchangeOpen {
+        clock: 0,
+        members: 0,
+        types,
+        disabled: Vec::new(),
+    };
+    let wants = Wants {
+        types: vec![of.into()],
+        digests: vec![99],
+        vectors: told.0,
+        ..Wants::default()
+    };
+    let wants = Wants {
+        stays: told.1,
+        last: true,
+        ..wants
+    };
     core.handle_stream(&peer, stream, StreamEvent::Opened, at(ms));
     for frame in [message(kind::OPEN, &open), message(kind::WANTS, &wants)] {
         core.handle_stream(&peer, stream, StreamEvent::Frame(frame), at(ms));
@@ -187,9 +254,19 @@ fn a_lasting_divergence_of_one_source_is_found_while_others_keep_writing() {
     put(&mut a, 7, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
     // While another source keeps writing.
-    let said = [(5, 1_000), (5, 3_000), (6, 7_000), (6, 9_000), (6, 12_500), (6, 13_000)];
+    let said = [
+        (5, 1_000),
+        (5, 3_000),
+        (6, 7_000),
+        (6, 9_000),
+        (6, 12_500),
+        (6, 13_000),
+    ];
     let answers = (1..).zip(said).map(|(number, (stays, ms))| {
-        let more = Dots { source: id("s"), ..dots(false, &a, &[(1, number)]) };
+        let more = Dots {
+            source: id("s"),
+            ..dots(false, &a, &[(1, number)])
+        };
         let told = (vec![dots(false, &a, &[(1, 1)]), more], vec![stays, 0]);
         compares(&mut b, ("a", 3_000 + 2 * number), &routes(), told, ms)
     });
@@ -207,12 +284,29 @@ fn a_divergent_register_is_found_at_once_however_fast_its_owner_writes() {
     let (mut a, mut b) = pair();
     let mut answers = Vec::new();
     for number in 1..4 {
-        a.broadcast(&of, "x", Value::encode(&number).unwrap(), Options::default(), at(100 * number)).unwrap();
+        a.broadcast(
+            &of,
+            "x",
+            Value::encode(&number).unwrap(),
+            Options::default(),
+            at(100 * number),
+        )
+        .unwrap();
         wire(&mut a, &mut b, &[]).run(100 * number, 100 * number + 50);
         let told = (vec![dots(true, &a, &[(1, number)])], vec![number]);
-        answers.push(compares(&mut b, ("a", 3_000 + 2 * number), &of, told, 100 * number + 60));
+        answers.push(compares(
+            &mut b,
+            ("a", 3_000 + 2 * number),
+            &of,
+            told,
+            100 * number + 60,
+        ));
     }
-    assert_eq!(answers, [false, true, false], "what was seen is asked in the next exchange");
+    assert_eq!(
+        answers,
+        [false, true, false],
+        "what was seen is asked in the next exchange"
+    );
 }
 
 #[test]
@@ -220,12 +314,22 @@ fn a_full_comparison_with_a_liar_does_not_prevent_others() {
     let (mut a, mut b) = pair();
     put(&mut a, 7, 100);
     drain(&mut a);
-    let known = [((a.id().clone(), a.local_node().epoch), Ranges::from_wire(&[(1, 1)]).unwrap())].into();
+    let known = [(
+        (a.id().clone(), a.local_node().epoch),
+        Ranges::from_wire(&[(1, 1)]).unwrap(),
+    )]
+    .into();
     b.store.cover(&routes(), &known, at(200));
     let mut liar = core("c");
     connect(&mut b, &mut liar, at(200));
     let answers = [3_001, 3_003].map(|stream| {
-        compares(&mut b, ("c", stream), &routes(), (vec![dots(false, &a, &[(1, 1)])], vec![5]), 300)
+        compares(
+            &mut b,
+            ("c", stream),
+            &routes(),
+            (vec![dots(false, &a, &[(1, 1)])], vec![5]),
+            300,
+        )
     });
     assert_eq!((answers, number(&b)), ([false, true], None));
     wire(&mut a, &mut b, &[]).run(300, 15_000);
@@ -236,18 +340,36 @@ fn a_full_comparison_with_a_liar_does_not_prevent_others() {
 fn only_its_live_owner_repairs_a_register() {
     let of = StateType::per_node("routes");
     let (mut a, mut b) = pair();
-    a.broadcast(&of, "x", Value::encode(&1).unwrap(), Options::default(), at(100)).unwrap();
+    a.broadcast(
+        &of,
+        "x",
+        Value::encode(&1).unwrap(),
+        Options::default(),
+        at(100),
+    )
+    .unwrap();
     wire(&mut a, &mut b, &[]).run(100, 400);
     // The owner removes it, and a liar has already covered that dot at `b`.
     a.remove(&of, "x", at(500));
     drain(&mut a);
-    let gone = [((a.id().clone(), a.local_node().epoch), Ranges::from_wire(&[(2, 2)]).unwrap())].into();
+    let gone = [(
+        (a.id().clone(), a.local_node().epoch),
+        Ranges::from_wire(&[(2, 2)]).unwrap(),
+    )]
+    .into();
     b.store.cover(&of, &gone, at(500));
     a.store.collect(at(200_000_000));
     let mut c = core("c");
     connect(&mut b, &mut c, at(600));
     wire(&mut b, &mut c, &[]).run(600, 2_000);
-    assert_eq!((a.states(&of).len(), b.states(&of).len(), c.states(&of).len()), (0, 1, 1));
+    assert_eq!(
+        (
+            a.states(&of).len(),
+            b.states(&of).len(),
+            c.states(&of).len()
+        ),
+        (0, 1, 1)
+    );
     connect(&mut a, &mut c, at(2_000));
     wire(&mut a, &mut c, &[]).run(2_000, 40_000);
     assert_eq!(c.states(&of).len(), 0, "its owner has told it");
@@ -260,7 +382,14 @@ fn an_owner_restores_a_register_hidden_by_a_forged_tombstone() {
     let of = StateType::per_node("routes");
     let (mut a, mut b) = pair();
     for (key, ms) in [("x", 100), ("y", 200), ("y", 300)] {
-        a.broadcast(&of, key, Value::encode(&ms).unwrap(), Options::default(), at(ms)).unwrap();
+        a.broadcast(
+            &of,
+            key,
+            Value::encode(&ms).unwrap(),
+            Options::default(),
+            at(ms),
+        )
+        .unwrap();
         wire(&mut a, &mut b, &[]).run(ms, ms + 50);
     }
     // Under a dot that the owner used for a record since superseded.
@@ -275,7 +404,13 @@ fn an_owner_restores_a_register_hidden_by_a_forged_tombstone() {
         proof: Bytes::new(),
     };
     let (state_type, source, epoch) = (TypeName::from(&of), a.id().clone(), a.local_node().epoch);
-    let batch = RecordBatch { state_type, source, epoch, records: vec![record], carried: Vec::new() };
+    let batch = RecordBatch {
+        state_type,
+        source,
+        epoch,
+        records: vec![record],
+        carried: Vec::new(),
+    };
     b.store.heal(&batch, at(400), &mut Vec::new());
     assert_eq!(b.states(&of).len(), 1);
     wire(&mut a, &mut b, &[]).run(400, 80_000);
@@ -300,13 +435,45 @@ fn a_forged_later_epoch_hides_none_of_a_members_writes() {
     let of = StateType::per_node("routes");
     let epoch = a.local_node().epoch + 1;
     let (state_type, source) = (TypeName::from(&of), a.id().clone());
-    let batch = RecordBatch { state_type, source, epoch, records: vec![record], carried: Vec::new() };
-    let covers = Covers { vectors: vec![Dots { epoch, ..dots(true, &a, &[(1, 9)]) }], floors: vec![0] };
-    hear(&mut b, "c", 3_000, vec![message(kind::RECORDS, &batch), message(kind::COVERS, &covers)], 60);
+    let batch = RecordBatch {
+        state_type,
+        source,
+        epoch,
+        records: vec![record],
+        carried: Vec::new(),
+    };
+    let covers = Covers {
+        vectors: vec![Dots {
+            epoch,
+            ..dots(true, &a, &[(1, 9)])
+        }],
+        floors: vec![0],
+    };
+    hear(
+        &mut b,
+        "c",
+        3_000,
+        vec![
+            message(kind::RECORDS, &batch),
+            message(kind::COVERS, &covers),
+        ],
+        60,
+    );
     assert!(b.store.ranges(&of, a.id(), epoch).is_empty());
-    a.broadcast(&of, "x", Value::encode(&7).unwrap(), Options::default(), at(100)).unwrap();
+    a.broadcast(
+        &of,
+        "x",
+        Value::encode(&7).unwrap(),
+        Options::default(),
+        at(100),
+    )
+    .unwrap();
     wire(&mut a, &mut b, &[]).run(100, 400);
-    let values: Vec<u32> = b.states(&of).iter().map(|record| record.value.decode().unwrap()).collect();
+    let values: Vec<u32> = b
+        .states(&of)
+        .iter()
+        .map(|record| record.value.decode().unwrap())
+        .collect();
     assert_eq!(values, [7]);
 }
 
@@ -317,8 +484,16 @@ fn an_own_shared_record_falsely_reported_as_deleted_is_restored() {
     wire(&mut a, &mut b, &[]).run(100, 400);
     let mut liar = core("c");
     connect(&mut a, &mut liar, at(400));
-    let bygone = Bygone { dots: vec![dots(false, &a, &[(1, 1)])] };
-    hear(&mut a, "c", 3_000, vec![message(kind::BYGONE, &bygone)], 500);
+    let bygone = Bygone {
+        dots: vec![dots(false, &a, &[(1, 1)])],
+    };
+    hear(
+        &mut a,
+        "c",
+        3_000,
+        vec![message(kind::BYGONE, &bygone)],
+        500,
+    );
     a.handle_disconnected(&id("c"), crate::wire::CloseCode::LEFT, true, at(510));
     assert_eq!((number(&a), number(&b)), (None, Some(7)));
     wire(&mut a, &mut b, &[]).run(510, 30_000);
@@ -330,18 +505,27 @@ fn only_its_live_owner_can_report_a_register_as_bygone() {
     let (mut a, mut b) = pair();
     let of = StateType::per_node("routes");
     let value = || Value::encode(&1).unwrap();
-    a.broadcast(&of, "x", value(), Options::default(), at(100)).unwrap();
-    b.broadcast(&of, "x", value(), Options::default(), at(100)).unwrap();
+    a.broadcast(&of, "x", value(), Options::default(), at(100))
+        .unwrap();
+    b.broadcast(&of, "x", value(), Options::default(), at(100))
+        .unwrap();
     wire(&mut a, &mut b, &[]).run(100, 400);
     let mut liar = core("c");
     connect(&mut b, &mut liar, at(400));
     drain(&mut b);
-    let both = Bygone { dots: vec![dots(true, &a, &[(1, 1)]), dots(true, &b, &[(1, 1)])] };
+    let both = Bygone {
+        dots: vec![dots(true, &a, &[(1, 1)]), dots(true, &b, &[(1, 1)])],
+    };
     hear(&mut b, "c", 3_000, vec![message(kind::BYGONE, &both)], 500);
     b.handle_timeout(at(600));
     assert_eq!(b.states(&of).len(), 2, "both owners live");
-    assert_eq!((b.counters().bygone_refused, b.counters().records_bygone), (2, 0));
-    let own = Bygone { dots: vec![dots(true, &a, &[(1, 1)])] };
+    assert_eq!(
+        (b.counters().bygone_refused, b.counters().records_bygone),
+        (2, 0)
+    );
+    let own = Bygone {
+        dots: vec![dots(true, &a, &[(1, 1)])],
+    };
     hear(&mut b, "a", 3_002, vec![message(kind::BYGONE, &own)], 700);
     b.handle_timeout(at(800));
     assert_eq!((b.states(&of).len(), b.counters().records_bygone), (1, 1));
@@ -352,10 +536,21 @@ fn a_purge_up_to_the_greatest_dot_terminates() {
     let (mut a, mut b) = pair();
     put(&mut a, 1, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
-    let bygone = Bygone { dots: vec![dots(false, &a, &[(1, u64::MAX)])] };
-    hear(&mut b, "a", 3_000, vec![message(kind::BYGONE, &bygone)], 500);
+    let bygone = Bygone {
+        dots: vec![dots(false, &a, &[(1, u64::MAX)])],
+    };
+    hear(
+        &mut b,
+        "a",
+        3_000,
+        vec![message(kind::BYGONE, &bygone)],
+        500,
+    );
     (501..520).for_each(|ms| b.handle_timeout(at(ms)));
-    assert_eq!((number(&b), b.sync_state.is_purging(&routes())), (None, false));
+    assert_eq!(
+        (number(&b), b.sync_state.is_purging(&routes())),
+        (None, false)
+    );
 }
 
 #[test]
@@ -363,12 +558,30 @@ fn an_owner_learns_dots_of_its_earlier_epochs_from_peers() {
     let (mut a, mut b) = pair();
     let of = StateType::per_node("routes");
     let value = Value::encode(&1).unwrap();
-    b.broadcast(&of, "x", value, Options::default(), at(100)).unwrap();
+    b.broadcast(&of, "x", value, Options::default(), at(100))
+        .unwrap();
     wire(&mut a, &mut b, &[]).run(100, 400);
-    let earlier = Dots { epoch: 5, ..dots(true, &b, &[(1, 9)]) };
-    let bygone = Bygone { dots: vec![dots(true, &b, &[(1, 1)])] };
-    let covers = Covers { vectors: vec![earlier], floors: vec![9] };
-    hear(&mut b, "a", 3_000, vec![message(kind::BYGONE, &bygone), message(kind::COVERS, &covers)], 500);
+    let earlier = Dots {
+        epoch: 5,
+        ..dots(true, &b, &[(1, 9)])
+    };
+    let bygone = Bygone {
+        dots: vec![dots(true, &b, &[(1, 1)])],
+    };
+    let covers = Covers {
+        vectors: vec![earlier],
+        floors: vec![9],
+    };
+    hear(
+        &mut b,
+        "a",
+        3_000,
+        vec![
+            message(kind::BYGONE, &bygone),
+            message(kind::COVERS, &covers),
+        ],
+        500,
+    );
     b.handle_timeout(at(600));
     assert_eq!(b.store.ranges(&of, &id("b"), 5).to_wire(), [(1, 9)]);
     assert_eq!(b.states(&of).len(), 1, "what it wrote is its own");
@@ -379,11 +592,30 @@ fn bygone_dots_apply_only_when_the_peer_is_done() {
     let (mut a, mut b) = pair();
     put(&mut a, 1, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
-    let bygone = message(kind::BYGONE, &Bygone { dots: vec![dots(false, &a, &[(1, 1)])] });
-    let more = Dots { source: id("c"), ..dots(false, &a, &[(1, 9)]) };
-    let covers = message(kind::COVERS, &Covers { vectors: vec![more.clone()], floors: vec![u64::MAX] });
+    let bygone = message(
+        kind::BYGONE,
+        &Bygone {
+            dots: vec![dots(false, &a, &[(1, 1)])],
+        },
+    );
+    let more = Dots {
+        source: id("c"),
+        ..dots(false, &a, &[(1, 9)])
+    };
+    let covers = message(
+        kind::COVERS,
+        &Covers {
+            vectors: vec![more.clone()],
+            floors: vec![u64::MAX],
+        },
+    );
     let stream = StreamId(3_000);
-    let open = ExchangeOpen { clock: 0, members: 0, types: Vec::new(), disabled: Vec::new() };
+    let open = ExchangeOpen {
+        clock: 0,
+        members: 0,
+        types: Vec::new(),
+        disabled: Vec::new(),
+    };
     b.handle_stream(&id("a"), stream, StreamEvent::Opened, at(500));
     for frame in [message(kind::OPEN, &open), bygone.clone(), covers.clone()] {
         b.handle_stream(&id("a"), stream, StreamEvent::Frame(frame), at(500));
@@ -391,22 +623,41 @@ fn bygone_dots_apply_only_when_the_peer_is_done() {
     b.handle_stream(&id("a"), stream, StreamEvent::Lost, at(510));
     b.handle_timeout(at(600));
     let known = |b: &Protocol| b.store.ranges(&routes(), &id("c"), more.epoch).to_wire();
-    assert_eq!((number(&b), known(&b)), (Some(1), Vec::new()), "cut before the end");
+    assert_eq!(
+        (number(&b), known(&b)),
+        (Some(1), Vec::new()),
+        "cut before the end"
+    );
     hear(&mut b, "a", 3_002, vec![bygone, covers], 700);
     b.handle_timeout(at(800));
     assert_eq!((number(&b), known(&b)), (None, vec![(1, 9)]));
-    assert_eq!(b.store.floor(&routes(), &id("c"), more.epoch), 9, "no floor beyond what is known");
+    assert_eq!(
+        b.store.floor(&routes(), &id("c"), more.epoch),
+        9,
+        "no floor beyond what is known"
+    );
 }
 
 #[test]
 fn bygone_dots_that_do_not_ascend_and_claims_without_floors_are_malformed() {
     let bygone = |ranges: &[(u64, u64)]| {
         let source = core("a");
-        message(kind::BYGONE, &Bygone { dots: vec![dots(false, &source, ranges)] })
+        message(
+            kind::BYGONE,
+            &Bygone {
+                dots: vec![dots(false, &source, ranges)],
+            },
+        )
     };
     let covers = |floors: Vec<u64>| {
         let source = core("a");
-        message(kind::COVERS, &Covers { vectors: vec![dots(false, &source, &[(1, 1)])], floors })
+        message(
+            kind::COVERS,
+            &Covers {
+                vectors: vec![dots(false, &source, &[(1, 1)])],
+                floors,
+            },
+        )
     };
     for frames in [
         vec![bygone(&[(1, 5)]), bygone(&[(5, 6)])],
@@ -427,7 +678,10 @@ fn bygone_dots_that_do_not_ascend_and_claims_without_floors_are_malformed() {
 fn refused_records_stay_unknown_despite_coverage() {
     let (mut a, _b) = pair();
     let stream = StreamId(2_000);
-    let state_type = TypeName { name: "routes".into(), per_node: false };
+    let state_type = TypeName {
+        name: "routes".into(),
+        per_node: false,
+    };
     let record = |seq, version| WireRecord {
         seq,
         key: format!("k{seq}"),
@@ -438,7 +692,11 @@ fn refused_records_stay_unknown_despite_coverage() {
         value: Value::encode(&seq).unwrap().into_bytes(),
         proof: bytes::Bytes::new(),
     };
-    let records = vec![record(1, 7), record(2, lamport::bound(WALL_MS) + (1 << 40)), record(3, 8)];
+    let records = vec![
+        record(1, 7),
+        record(2, lamport::bound(WALL_MS) + (1 << 40)),
+        record(3, 8),
+    ];
     let batch = RecordBatch {
         state_type: state_type.clone(),
         source: id("c"),
@@ -446,20 +704,51 @@ fn refused_records_stay_unknown_despite_coverage() {
         records,
         carried: Vec::new(),
     };
-    let dots = Dots { state_type, source: id("c"), epoch: 5, ranges: vec![(1, 9)] };
+    let dots = Dots {
+        state_type,
+        source: id("c"),
+        epoch: 5,
+        ranges: vec![(1, 9)],
+    };
     let frames = [
-        message(kind::OPEN, &ExchangeOpen { clock: 0, members: 0, types: Vec::new(), disabled: Vec::new() }),
-        message(kind::WANTS, &Wants { last: true, ..Wants::default() }),
+        message(
+            kind::OPEN,
+            &ExchangeOpen {
+                clock: 0,
+                members: 0,
+                types: Vec::new(),
+                disabled: Vec::new(),
+            },
+        ),
+        message(
+            kind::WANTS,
+            &Wants {
+                last: true,
+                ..Wants::default()
+            },
+        ),
         message(kind::RECORDS, &batch),
-        message(kind::COVERS, &Covers { vectors: vec![dots], floors: vec![0] }),
+        message(
+            kind::COVERS,
+            &Covers {
+                vectors: vec![dots],
+                floors: vec![0],
+            },
+        ),
         message(kind::DONE, &()),
     ];
     a.handle_stream(&id("b"), stream, StreamEvent::Opened, at(100));
     for frame in frames {
         a.handle_stream(&id("b"), stream, StreamEvent::Frame(frame), at(100));
     }
-    assert_eq!(a.store.ranges(&routes(), &id("c"), 5).to_wire(), [(1, 1), (3, 9)]);
-    assert_eq!((a.counters().records_refused, a.counters().malformed), (1, 0));
+    assert_eq!(
+        a.store.ranges(&routes(), &id("c"), 5).to_wire(),
+        [(1, 1), (3, 9)]
+    );
+    assert_eq!(
+        (a.counters().records_refused, a.counters().malformed),
+        (1, 0)
+    );
 }
 
 mod slow {
@@ -471,25 +760,54 @@ mod slow {
         let ranges: Vec<_> = (1..=32_768).map(|gap| (gap * 2, gap * 2)).collect();
         for source in 0..40 {
             // Enough ranges to exceed the peer's limit, so the list is truncated.
-            let told = Dots { source: id(&format!("s{source:02}")), ..dots(false, &a, &ranges) };
-            let vector = [((told.source, told.epoch), Ranges::from_wire(&ranges).unwrap())];
+            let told = Dots {
+                source: id(&format!("s{source:02}")),
+                ..dots(false, &a, &ranges)
+            };
+            let vector = [(
+                (told.source, told.epoch),
+                Ranges::from_wire(&ranges).unwrap(),
+            )];
             b.store.cover(&routes(), &vector.into(), at(60));
         }
         put(&mut a, 7, 100);
-        b.broadcast(&routes(), "y", Value::encode(&8).unwrap(), Options::default(), at(100)).unwrap();
+        b.broadcast(
+            &routes(),
+            "y",
+            Value::encode(&8).unwrap(),
+            Options::default(),
+            at(100),
+        )
+        .unwrap();
         wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(100, 30_000);
         assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
-        assert_eq!((number(&b), a.get(&routes(), "y").is_some()), (Some(7), true));
+        assert_eq!(
+            (number(&b), a.get(&routes(), "y").is_some()),
+            (Some(7), true)
+        );
         assert_eq!(b.store.vector(&routes()), a.store.vector(&routes()));
     }
 
     #[test]
     fn a_long_removed_register_stays_removed_when_its_owner_restarts_with_a_stale_peer() {
         let of = StateType::per_node("routes");
-        let set = |config: &mut crate::proto::ProtocolConfig| config.tombstone_ttl = Duration::from_secs(5);
-        let (mut a, mut b, mut c) = (core_with("a", set), core_with("b", set), core_with("c", set));
+        let set = |config: &mut crate::proto::ProtocolConfig| {
+            config.tombstone_ttl = Duration::from_secs(5)
+        };
+        let (mut a, mut b, mut c) = (
+            core_with("a", set),
+            core_with("b", set),
+            core_with("c", set),
+        );
         connect(&mut a, &mut c, at(0));
-        a.broadcast(&of, "x", Value::encode(&1).unwrap(), Options::default(), at(10)).unwrap();
+        a.broadcast(
+            &of,
+            "x",
+            Value::encode(&1).unwrap(),
+            Options::default(),
+            at(10),
+        )
+        .unwrap();
         wire(&mut a, &mut c, &[]).run(10, 500);
         assert_eq!(c.states(&of).len(), 1);
         // From here on the third is away.

@@ -27,13 +27,18 @@ fn looking(name: &str, seeds: u64) -> Protocol {
 fn synced_at(core: &mut Protocol, from: u64) -> Option<u64> {
     (from..from + 60_000).step_by(50).find(|ms| {
         let outputs = run(core, *ms);
-        outputs.iter().any(|output| matches!(output, Output::Synced { .. }))
+        outputs
+            .iter()
+            .any(|output| matches!(output, Output::Synced { .. }))
     })
 }
 
 #[test]
 fn a_node_is_the_first_only_if_nobody_comes_and_no_seed_could_lead_to_anybody() {
-    assert!(synced_at(&mut core("a"), 0).is_none(), "nobody looks for others");
+    assert!(
+        synced_at(&mut core("a"), 0).is_none(),
+        "nobody looks for others"
+    );
     let first = synced_at(&mut looking("a", 0), 0).unwrap();
     assert!((3_000..3_500).contains(&first), "{first}");
     for (answer, is_first) in [
@@ -49,7 +54,10 @@ fn a_node_is_the_first_only_if_nobody_comes_and_no_seed_could_lead_to_anybody() 
     let mut a = looking("a", 1);
     assert!(synced_at(&mut a, 0).is_none(), "it is still asked");
     a.drop_seed(0);
-    assert!(synced_at(&mut a, 60_000).is_some(), "it is no seed any more");
+    assert!(
+        synced_at(&mut a, 60_000).is_some(),
+        "it is no seed any more"
+    );
 }
 
 #[test]
@@ -72,7 +80,10 @@ fn a_peer_in_sync_puts_a_newcomer_in_sync_at_once() {
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 20);
     assert!(b.sync_state.is_synced());
-    assert!(!a.cx.members.get(&id("b")).unwrap().unsynced, "which it has told");
+    assert!(
+        !a.cx.members.get(&id("b")).unwrap().unsynced,
+        "which it has told"
+    );
 }
 
 #[test]
@@ -97,13 +108,29 @@ fn a_node_that_knows_no_members_yet_confirms_nothing() {
             Output::Confirmed { holders, .. } => Some(Spread::from(holders)),
             _ => None,
         };
-        run(core, from + 1_000).into_iter().find_map(spread).unwrap()
+        run(core, from + 1_000)
+            .into_iter()
+            .find_map(spread)
+            .unwrap()
     };
     let (mut a, me) = (looking("a", 0), [id("a")]);
     let spread = confirmed(&mut a, 0);
-    assert_eq!(spread, Spread { missing: me.clone().into(), ..Spread::default() }, "it may not be alone");
+    assert_eq!(
+        spread,
+        Spread {
+            missing: me.clone().into(),
+            ..Spread::default()
+        },
+        "it may not be alone"
+    );
     synced_at(&mut a, 1_000).unwrap();
-    assert_eq!(confirmed(&mut a, 10_000), Spread { reached: me.into(), ..Spread::default() });
+    assert_eq!(
+        confirmed(&mut a, 10_000),
+        Spread {
+            reached: me.into(),
+            ..Spread::default()
+        }
+    );
 }
 
 #[test]
@@ -116,14 +143,21 @@ fn the_last_synced_node_leaves_once_a_newcomer_has_the_state() {
     wired.pass(1, 0); // it has asked
     wired.cores[0].leave(at(0));
     wired.run(0, 1_000);
-    assert!(b.sync_state.is_synced() && a.has_left(), "it waits no longer than that takes");
+    assert!(
+        b.sync_state.is_synced() && a.has_left(),
+        "it waits no longer than that takes"
+    );
     assert_eq!(number(&b), Some(7));
 }
 
 /// When a member is called between two moments.
 fn calls(core: &mut Protocol, member: &str, from: u64, to: u64) -> Vec<u64> {
-    let is_call = |output: &Output| matches!(output, Output::DialMissing { to, .. } if to.as_str() == member);
-    (from..to).step_by(10).filter(|ms| run(core, *ms).iter().any(is_call)).collect()
+    let is_call =
+        |output: &Output| matches!(output, Output::DialMissing { to, .. } if to.as_str() == member);
+    (from..to)
+        .step_by(10)
+        .filter(|ms| run(core, *ms).iter().any(is_call))
+        .collect()
 }
 
 #[test]
@@ -133,7 +167,10 @@ fn a_member_that_left_is_called_at_once_and_every_second_until_it_is_forgotten()
     run(&mut a, 1);
     a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(10));
     let calls = calls(&mut a, "b", 10, 120_000);
-    assert!(calls[0] <= 100 && calls.windows(2).all(|two| two[1] - two[0] <= 1_060), "{calls:?}");
+    assert!(
+        calls[0] <= 100 && calls.windows(2).all(|two| two[1] - two[0] <= 1_060),
+        "{calls:?}"
+    );
     assert!((118..=122).contains(&calls.len()), "{calls:?}");
     a.forget(&id("b"), at(120_000)).unwrap();
     assert_eq!(self::calls(&mut a, "b", 120_000, 125_000), [0; 0]);
@@ -149,14 +186,21 @@ fn a_member_is_called_no_more_once_it_is_back_or_another_serves_there() {
         a
     };
     let mut a = gone();
-    connect(&mut a, &mut core_with("b", |config| config.epoch += 900), at(900));
+    connect(
+        &mut a,
+        &mut core_with("b", |config| config.epoch += 900),
+        at(900),
+    );
     assert_eq!(calls(&mut a, "b", 900, 1_500), [0; 0], "it is back");
     let mut a = gone();
     a.handle_dial_failed(&id("b"), Some(CloseCode::IDENTITY_MISMATCH), at(900));
     assert_eq!(calls(&mut a, "b", 900, 1_500), [0; 0], "another answers");
     let mut a = gone();
     a.handle_dial_failed(&id("b"), Some(CloseCode::LEFT), at(900));
-    assert!(!calls(&mut a, "b", 900, 1_500).is_empty(), "it is only on its way out");
+    assert!(
+        !calls(&mut a, "b", 900, 1_500).is_empty(),
+        "it is only on its way out"
+    );
 }
 
 #[test]
@@ -176,7 +220,10 @@ fn asked(answer: &Answer, seconds: u64) -> Vec<u64> {
     let mut a = looking("a", 1);
     let mut times = Vec::new();
     for ms in (0..seconds * 1_000).step_by(10) {
-        if run(&mut a, ms).iter().any(|output| matches!(output, Output::AskSeed { .. })) {
+        if run(&mut a, ms)
+            .iter()
+            .any(|output| matches!(output, Output::AskSeed { .. }))
+        {
             times.push(ms);
             a.seed_answered(0, answer.clone(), at(ms));
         }
@@ -187,7 +234,12 @@ fn asked(answer: &Answer, seconds: u64) -> Vec<u64> {
 #[test]
 fn a_seed_that_is_silent_is_asked_every_second_and_one_that_refuses_ever_less() {
     let silent = asked(&Answer::Silence, 60);
-    assert!(silent.windows(2).all(|two| (1_000..=1_270).contains(&(two[1] - two[0]))), "{silent:?}");
+    assert!(
+        silent
+            .windows(2)
+            .all(|two| (1_000..=1_270).contains(&(two[1] - two[0]))),
+        "{silent:?}"
+    );
     let refused = asked(&Answer::Refused, 120);
     assert!((6..=8).contains(&refused.len()), "{refused:?}");
 }
@@ -197,7 +249,11 @@ fn a_seed_is_asked_at_once_when_the_member_it_led_to_is_gone() {
     let (mut a, mut b) = (looking("a", 1), core("b"));
     connect(&mut a, &mut b, at(0));
     a.seed_answered(0, Answer::Member(id("b")), at(1));
-    let asks = |outputs: &[Output]| outputs.iter().any(|output| matches!(output, Output::AskSeed { .. }));
+    let asks = |outputs: &[Output]| {
+        outputs
+            .iter()
+            .any(|output| matches!(output, Output::AskSeed { .. }))
+    };
     run(&mut a, 2);
     a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(500));
     assert!(asks(&run(&mut a, 600)));
@@ -211,13 +267,19 @@ fn a_seeds_member_is_pinged_often_enough_to_find_a_restart_at_once() {
     run(&mut a, 1);
     let to_b = |ms: &u64| !sent(&run(&mut a, *ms)).is_empty();
     let looks: Vec<_> = (10..1_000).step_by(10).filter(to_b).collect();
-    assert!(looks.windows(2).all(|two| two[1] - two[0] <= 500), "{looks:?}");
+    assert!(
+        looks.windows(2).all(|two| two[1] - two[0] <= 500),
+        "{looks:?}"
+    );
 }
 
 #[test]
 fn the_first_node_reports_that_it_is_synced() {
     let mut a = looking("a", 0);
-    assert_eq!(events(&run(&mut a, 4_000)), [(EventKind::Synced, String::new())]);
+    assert_eq!(
+        events(&run(&mut a, 4_000)),
+        [(EventKind::Synced, String::new())]
+    );
 }
 
 #[test]
@@ -228,7 +290,10 @@ fn a_sole_survivor_calls_members_that_it_cannot_suspect_yet() {
     }
     a.as_of(at(1)).probe_now(&id("b"));
     let calls = calls(&mut a, "b", 10, 10_000);
-    assert!(a.alive().contains(&id("b")) && calls.len() >= 9, "{calls:?}");
+    assert!(
+        a.alive().contains(&id("b")) && calls.len() >= 9,
+        "{calls:?}"
+    );
 }
 
 #[test]
@@ -238,6 +303,10 @@ fn a_node_that_leaves_before_its_first_dials_connects_to_say_so() {
     drain(&mut a);
     a.leave(at(2));
     let outputs = drain(&mut a);
-    assert!(outputs.iter().any(|output| matches!(output, Output::Dial { to, .. } if *to == id("b"))));
+    assert!(
+        outputs
+            .iter()
+            .any(|output| matches!(output, Output::Dial { to, .. } if *to == id("b")))
+    );
     assert!(!a.has_left());
 }

@@ -40,7 +40,10 @@ impl Lockstep {
     /// Has two groups lose sight of each other.
     fn part(&mut self, one: &[usize], other: &[usize]) {
         let now = self.now();
-        for (a, b) in one.iter().flat_map(|a| other.iter().flat_map(move |b| [(*a, *b), (*b, *a)])) {
+        for (a, b) in one
+            .iter()
+            .flat_map(|a| other.iter().flat_map(move |b| [(*a, *b), (*b, *a)]))
+        {
             let gone = self.cores[b].me.clone();
             self.cores[a].as_of(now).note_left(&gone, "out of reach");
         }
@@ -75,14 +78,24 @@ impl Lockstep {
 
     fn values(&self, node: usize, of: &StateType) -> BTreeMap<String, u64> {
         let records = self.cores[node].states(of).into_iter();
-        records.map(|record| (record.key, record.value.decode().unwrap())).collect()
+        records
+            .map(|record| (record.key, record.value.decode().unwrap()))
+            .collect()
     }
 
     fn assert_keys(&self, of: &StateType, keys: &[&str]) {
         for (node, core) in self.cores.iter().enumerate() {
             core.store.check();
-            assert_eq!(self.values(node, of).keys().collect::<Vec<_>>(), keys, "{of} at node {node}");
-            assert_eq!(core.store.digest(of), self.cores[0].store.digest(of), "{of} at node {node}");
+            assert_eq!(
+                self.values(node, of).keys().collect::<Vec<_>>(),
+                keys,
+                "{of} at node {node}"
+            );
+            assert_eq!(
+                core.store.digest(of),
+                self.cores[0].store.digest(of),
+                "{of} at node {node}"
+            );
         }
     }
 }
@@ -102,7 +115,12 @@ fn a_sentinel_has_a_floor_only_if_a_tombstone_was_collected() {
         }
         cluster.live(3, &[&[0, 1]]);
         assert_eq!(cluster.entries(0), 2, "the current epoch, and the sentinel");
-        assert_eq!(cluster.cores[0].store.is_below_floor(&routes(), &Vector::default()), has_deleted);
+        assert_eq!(
+            cluster.cores[0]
+                .store
+                .is_below_floor(&routes(), &Vector::default()),
+            has_deleted
+        );
     }
 }
 
@@ -146,8 +164,16 @@ fn a_record_that_an_absent_node_may_have_deleted_is_not_adopted() {
 fn observations_go_with_a_forgotten_node_unless_they_have_time_left_and_return_with_it() {
     let mut cluster = cluster(2);
     cluster.write(1, &StateType::HEALTH, "web-1", Some(1));
-    let (now, open) = (cluster.now(), Options { ttl: Some(DAY * 4), ..Options::default() });
-    cluster.cores[1].broadcast(&StateType::CIRCUIT_BREAKER, "web-1", Value::NIL, open, now).unwrap();
+    let (now, open) = (
+        cluster.now(),
+        Options {
+            ttl: Some(DAY * 4),
+            ..Options::default()
+        },
+    );
+    cluster.cores[1]
+        .broadcast(&StateType::CIRCUIT_BREAKER, "web-1", Value::NIL, open, now)
+        .unwrap();
     cluster.agree(&[0, 1]);
     cluster.part(&[0], &[1]);
     cluster.live(3, &[&[0], &[1]]);
@@ -207,15 +233,37 @@ fn steps() -> impl Strategy<Value = Vec<(usize, Step)>> {
 
 fn lie(cluster: &mut Lockstep, node: usize, of: &StateType, wall_ms: u64) {
     let (now, core) = (cluster.now(), &mut cluster.cores[node]);
-    let dots = |(source, epoch)| Dots { state_type: of.into(), source, epoch, ranges: Vec::new() };
+    let dots = |(source, epoch)| Dots {
+        state_type: of.into(),
+        source,
+        epoch,
+        ranges: Vec::new(),
+    };
     let vectors: Vec<_> = core.store.vector(of).into_keys().map(dots).collect();
-    core.retirement.on_absence(&mut core.store, Absence { wall_ms, now_ms: wall_ms }, now);
-    core.store.take_spent(&vectors, &SpentDates { wall_ms: vec![Some(wall_ms); vectors.len()] }, now);
+    core.retirement.on_absence(
+        &mut core.store,
+        Absence {
+            wall_ms,
+            now_ms: wall_ms,
+        },
+        now,
+    );
+    core.store.take_spent(
+        &vectors,
+        &SpentDates {
+            wall_ms: vec![Some(wall_ms); vectors.len()],
+        },
+        now,
+    );
 }
 
 /// Each key is written once, so the model is the set of keys that nobody has removed.
 fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
-    let of = if per_node { StateType::per_node("weights") } else { routes() };
+    let of = if per_node {
+        StateType::per_node("weights")
+    } else {
+        routes()
+    };
     let (mut cluster, mut model) = (cluster(4), BTreeMap::new());
     let mut groups: &[&[usize]] = &[&[0, 1, 2, 3]];
     for (number, (node, step)) in (0..).zip(steps) {
@@ -225,7 +273,9 @@ fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
                 model.insert(number.to_string(), node);
             }
             Step::Remove(rank) => {
-                let own = model.iter().filter(|(key, _)| cluster.cores[node].get(&of, key).is_some());
+                let own = model
+                    .iter()
+                    .filter(|(key, _)| cluster.cores[node].get(&of, key).is_some());
                 if let Some(key) = own.map(|(key, _)| key.clone()).cycle().nth(rank) {
                     cluster.write(node, &of, &key, None);
                     model.remove(&key);
@@ -277,9 +327,17 @@ mod slow {
                 cluster.agree(&[0, 1]);
                 cluster.pass(DAY / 4);
             }
-            assert!(cluster.entries(0) <= 3 * 8, "{} of 180 are left", cluster.entries(0));
+            assert!(
+                cluster.entries(0) <= 3 * 8,
+                "{} of 180 are left",
+                cluster.entries(0)
+            );
             cluster.live(2, &[&[0, 1]]);
-            assert_eq!(cluster.entries(0), 2 * 3 + 1, "the running epochs, and a sentinel");
+            assert_eq!(
+                cluster.entries(0),
+                2 * 3 + 1,
+                "the running epochs, and a sentinel"
+            );
             cluster.assert_keys(&routes(), &["k"]);
         }
     }
@@ -318,7 +376,10 @@ mod slow {
         cluster.write(0, &of(0), "again", Some(1));
         cluster.live(1, &[&[0, 1]]);
         cluster.assert_keys(&of(0), &["again"]);
-        assert_eq!(cluster.cores[0].fingerprint(), cluster.cores[1].fingerprint());
+        assert_eq!(
+            cluster.cores[0].fingerprint(),
+            cluster.cores[1].fingerprint()
+        );
         assert_eq!(cluster.cores[0].counters().impersonations, 0);
     }
 
@@ -351,7 +412,11 @@ mod slow {
                 }
                 cluster.rejoin(1, 0);
                 cluster.live(3, &[&[0, 1]]);
-                assert_eq!(cluster.entries(0), 3, "the two that the absent node knows, and a sentinel");
+                assert_eq!(
+                    cluster.entries(0),
+                    3,
+                    "the two that the absent node knows, and a sentinel"
+                );
                 if has_restarted {
                     cluster.restart_from_file(2);
                 }

@@ -18,8 +18,8 @@ use crate::{
         CloseCode, StreamEvent, StreamId,
         codec::{self, Packet},
         message::{
-            ClaimBody, ExchangeOpen, MemberRow, Nack, RowStatus, SignedClaim, Solicit, Span, SpreadHead,
-            Wants, kind,
+            ClaimBody, ExchangeOpen, MemberRow, Nack, RowStatus, SignedClaim, Solicit, Span,
+            SpreadHead, Wants, kind,
         },
     },
 };
@@ -29,16 +29,48 @@ use super::membership::{a_knowing_b, claim, run, status, tell};
 /// Has `c` send `a` a row of `b` with this status in a push-pull, then its claim.
 fn told_on_a_stream(a: &mut Protocol, epochs: u64, standing: RowStatus, ms: u64) {
     let epoch = config("b").epoch + epochs;
-    tell_on_a_stream(a, epoch, standing, &claim(|body| body.epoch = epoch, "b"), ms);
+    tell_on_a_stream(
+        a,
+        epoch,
+        standing,
+        &claim(|body| body.epoch = epoch, "b"),
+        ms,
+    );
 }
 
-fn tell_on_a_stream(a: &mut Protocol, epoch: u64, standing: RowStatus, claim: &SignedClaim, ms: u64) {
+fn tell_on_a_stream(
+    a: &mut Protocol,
+    epoch: u64,
+    standing: RowStatus,
+    claim: &SignedClaim,
+    ms: u64,
+) {
     let stream = StreamId(ms * 2);
-    let row = MemberRow { node_id: id("b"), epoch, incarnation: 0, claim: 0, standing, since_ms: 700 };
-    let open = ExchangeOpen { clock: 0, members: 1, types: Vec::new(), disabled: Vec::new() };
-    let wants = Wants { members: Some(vec![row]), last: true, ..Wants::default() };
+    let row = MemberRow {
+        node_id: id("b"),
+        epoch,
+        incarnation: 0,
+        claim: 0,
+        standing,
+        since_ms: 700,
+    };
+    let open = ExchangeOpen {
+        clock: 0,
+        members: 1,
+        types: Vec::new(),
+        disabled: Vec::new(),
+    };
+    let wants = Wants {
+        members: Some(vec![row]),
+        last: true,
+        ..Wants::default()
+    };
     a.handle_stream(&id("c"), stream, StreamEvent::Opened, at(ms));
-    for frame in [message(kind::OPEN, &open), message(kind::WANTS, &wants), message(kind::CLAIM, claim)] {
+    for frame in [
+        message(kind::OPEN, &open),
+        message(kind::WANTS, &wants),
+        message(kind::CLAIM, claim),
+    ] {
         a.handle_stream(&id("c"), stream, StreamEvent::Frame(frame), at(ms));
     }
     a.handle_stream(&id("c"), stream, StreamEvent::Lost, at(ms));
@@ -58,7 +90,12 @@ fn spread(outputs: &[Output]) -> Vec<u8> {
         for (kind, body) in codec::parts(&bytes).unwrap() {
             if kind == kind::SPREAD {
                 let (_, payload) = codec::head_and_rest(&body).unwrap();
-                kinds.extend(codec::bare_parts(&payload).unwrap().into_iter().map(|(kind, _)| kind));
+                kinds.extend(
+                    codec::bare_parts(&payload)
+                        .unwrap()
+                        .into_iter()
+                        .map(|(kind, _)| kind),
+                );
             }
         }
     }
@@ -75,13 +112,25 @@ fn a_later_epoch_reported_dead_does_not_revive_a_member() {
     let outputs = run(&mut a, 110);
     assert_eq!(events(&outputs), []);
     let node = a.node(&id("b")).unwrap();
-    assert_eq!((node.status, node.epoch), (NodeStatus::Dead, config("b").epoch + 5));
-    assert!(!spread(&outputs).contains(&kind::CLAIM), "a bare claim would make it live elsewhere");
+    assert_eq!(
+        (node.status, node.epoch),
+        (NodeStatus::Dead, config("b").epoch + 5)
+    );
+    assert!(
+        !spread(&outputs).contains(&kind::CLAIM),
+        "a bare claim would make it live elsewhere"
+    );
     told_on_a_stream(&mut a, 6, RowStatus::Alive, 120);
     let outputs = run(&mut a, 130);
     assert_eq!(events(&outputs), [(EventKind::NodeJoin, "b".into())]);
-    assert!(!spread(&outputs).contains(&kind::CLAIM), "others may have told it by then");
-    assert!(spread(&run(&mut a, 2_200)).contains(&kind::CLAIM), "what one half learns all of it must");
+    assert!(
+        !spread(&outputs).contains(&kind::CLAIM),
+        "others may have told it by then"
+    );
+    assert!(
+        spread(&run(&mut a, 2_200)).contains(&kind::CLAIM),
+        "what one half learns all of it must"
+    );
 }
 
 #[test]
@@ -92,7 +141,10 @@ fn a_member_that_died_meanwhile_is_not_announced() {
     told_on_a_stream(&mut a, 6, RowStatus::Alive, 120);
     run(&mut a, 125);
     kill(&mut a, &id("b"), 130);
-    assert!(!spread(&run(&mut a, 2_200)).contains(&kind::CLAIM), "a bare claim would make it live elsewhere");
+    assert!(
+        !spread(&run(&mut a, 2_200)).contains(&kind::CLAIM),
+        "a bare claim would make it live elsewhere"
+    );
 }
 
 #[test]
@@ -104,12 +156,18 @@ fn an_established_member_is_not_announced_by_every_new_peer() {
         let mut newcomer = core(name);
         if knows {
             let claim = a.cx.members.claim_with_chain(&id("a")).unwrap();
-            newcomer.as_of(at(ms)).on_claim(&id("b"), &claim, ClaimOrigin::Relayed);
+            newcomer
+                .as_of(at(ms))
+                .on_claim(&id("b"), &claim, ClaimOrigin::Relayed);
         }
         let before = a.counters().batches_spread;
         connect(&mut a, &mut newcomer, at(ms));
         a.handle_timeout(at(ms + 2));
-        assert_eq!(a.counters().batches_spread - before, u64::from(!knows), "{name}");
+        assert_eq!(
+            a.counters().batches_spread - before,
+            u64::from(!knows),
+            "{name}"
+        );
     }
 }
 
@@ -121,11 +179,27 @@ fn an_announcement_by_another_node_suppresses_ours() {
     told_on_a_stream(&mut a, 6, RowStatus::Alive, 120);
     run(&mut a, 125);
     let mut payload = Packet::new();
-    payload.push(kind::CLAIM, &claim(|body| body.epoch = config("b").epoch + 6, "b"));
-    let span = Span { zone: None, lo: 0, hi: 0 };
-    let head = codec::encode(&SpreadHead { handoff: 1, origin: id("c"), epoch: 1, number: 1, span });
+    payload.push(
+        kind::CLAIM,
+        &claim(|body| body.epoch = config("b").epoch + 6, "b"),
+    );
+    let span = Span {
+        zone: None,
+        lo: 0,
+        hi: 0,
+    };
+    let head = codec::encode(&SpreadHead {
+        handoff: 1,
+        origin: id("c"),
+        epoch: 1,
+        number: 1,
+        span,
+    });
     let mut packet = Packet::new();
-    packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, &payload.into_parts()]);
+    packet.push_raw(
+        kind::SPREAD,
+        &[&codec::prefix(head.len()), &head, &payload.into_parts()],
+    );
     a.handle_message(&id("c"), &packet.into_bytes(), at(130));
     drain(&mut a);
     assert!(!spread(&run(&mut a, 2_200)).contains(&kind::CLAIM));
@@ -138,34 +212,70 @@ fn the_last_claim_of_a_revoked_node_is_stored_without_reviving_it() {
         let (signed, chain) = (claim(change, "b"), Bytes::from_static(b"b#revoked"));
         let signature = seal("b#revoked", &signed_message("edge", &signed.body)).to_be_bytes();
         let signature = Bytes::copy_from_slice(&signature);
-        SignedClaim { signature, chain_hash: chain_hash(&chain), chain: Some(chain), ..signed }
+        SignedClaim {
+            signature,
+            chain_hash: chain_hash(&chain),
+            chain: Some(chain),
+            ..signed
+        }
     };
     let mut a = a_knowing_b(0);
     a.sync_state.set_synced();
     run(&mut a, 40); // flush earlier updates
     let epoch = config("b").epoch;
     let hears = |a: &mut Protocol, epochs, standing, left, ms| {
-        tell_on_a_stream(a, epoch + epochs, standing, &revoked(epoch + epochs, left), ms);
+        tell_on_a_stream(
+            a,
+            epoch + epochs,
+            standing,
+            &revoked(epoch + epochs, left),
+            ms,
+        );
         let outputs = run(a, ms + 5);
         assert_eq!(events(&outputs), []);
-        assert!(!spread(&outputs).contains(&kind::CLAIM), "whoever hears it so believes it not");
+        assert!(
+            !spread(&outputs).contains(&kind::CLAIM),
+            "whoever hears it so believes it not"
+        );
         let node = a.node(&id("b")).unwrap();
         (node.status, node.epoch - epoch)
     };
-    assert_eq!(hears(&mut a, 1, RowStatus::Dead, false, 50), (NodeStatus::Alive, 0), "here it lives");
+    assert_eq!(
+        hears(&mut a, 1, RowStatus::Dead, false, 50),
+        (NodeStatus::Alive, 0),
+        "here it lives"
+    );
     kill(&mut a, &id("b"), 100);
     run(&mut a, 100);
-    assert_eq!(hears(&mut a, 2, RowStatus::Alive, false, 110), (NodeStatus::Dead, 0));
-    assert_eq!(hears(&mut a, 3, RowStatus::Dead, false, 120), (NodeStatus::Dead, 3));
-    assert_eq!(hears(&mut a, 4, RowStatus::Closed, false, 130), (NodeStatus::Left, 4));
-    assert_eq!(hears(&mut a, 5, RowStatus::Dead, false, 140), (NodeStatus::Dead, 5));
-    assert_eq!(hears(&mut a, 6, RowStatus::Left, true, 150), (NodeStatus::Left, 6));
+    assert_eq!(
+        hears(&mut a, 2, RowStatus::Alive, false, 110),
+        (NodeStatus::Dead, 0)
+    );
+    assert_eq!(
+        hears(&mut a, 3, RowStatus::Dead, false, 120),
+        (NodeStatus::Dead, 3)
+    );
+    assert_eq!(
+        hears(&mut a, 4, RowStatus::Closed, false, 130),
+        (NodeStatus::Left, 4)
+    );
+    assert_eq!(
+        hears(&mut a, 5, RowStatus::Dead, false, 140),
+        (NodeStatus::Dead, 5)
+    );
+    assert_eq!(
+        hears(&mut a, 6, RowStatus::Left, true, 150),
+        (NodeStatus::Left, 6)
+    );
     assert_eq!(a.counters().claims_forged, 0);
     // A node that never knew it learns the same.
     let (mut a, mut c) = (core("a"), core("c"));
     connect(&mut a, &mut c, at(0));
     wire(&mut a, &mut c, &[]).run(1, 8);
-    assert_eq!(hears(&mut a, 7, RowStatus::Dead, false, 10), (NodeStatus::Dead, 7));
+    assert_eq!(
+        hears(&mut a, 7, RowStatus::Dead, false, 10),
+        (NodeStatus::Dead, 7)
+    );
 }
 
 #[test]
@@ -205,12 +315,22 @@ fn an_unsigned_leave_corrects_a_peer_that_declared_the_node_dead() {
     let outputs = run(&mut a, 20);
     assert_eq!(
         (status(&a), events(&outputs)),
-        (Some(NodeStatus::Left), vec![(EventKind::NodeLeave, "b".into())])
+        (
+            Some(NodeStatus::Left),
+            vec![(EventKind::NodeLeave, "b".into())]
+        )
     );
-    assert_ne!(a.cx.members.hash(), dead, "who holds it dead still must see that there is something to tell");
+    assert_ne!(
+        a.cx.members.hash(),
+        dead,
+        "who holds it dead still must see that there is something to tell"
+    );
     // Nobody takes it back.
     told_on_a_stream(&mut a, 0, RowStatus::Dead, 30);
-    assert_eq!((status(&a), events(&run(&mut a, 40))), (Some(NodeStatus::Left), vec![]));
+    assert_eq!(
+        (status(&a), events(&run(&mut a, 40))),
+        (Some(NodeStatus::Left), vec![])
+    );
 }
 
 #[test]
@@ -221,7 +341,10 @@ fn a_leave_that_nobody_has_signed_ends_when_the_node_is_heard() {
     a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(1));
     drain(&mut a);
     let mut ms = 1;
-    while !drain(&mut a).iter().any(|output| matches!(output, Output::Dial { to, .. } if *to == id("b"))) {
+    while !drain(&mut a)
+        .iter()
+        .any(|output| matches!(output, Output::Dial { to, .. } if *to == id("b")))
+    {
         ms += 100;
         assert!(ms < 60_000, "it is never dialled");
         a.handle_timeout(at(ms));
@@ -246,8 +369,15 @@ fn the_status_of_the_latest_epoch_wins() {
         }
         run(&mut a, 6);
         told_on_a_stream(&mut a, 1, standing, 10);
-        let events: Vec<_> = events(&run(&mut a, 20)).into_iter().map(|(kind, _)| kind).collect();
-        assert_eq!((status(&a), events), (Some(becomes), Vec::from_iter(told)), "{was} {standing:?}");
+        let events: Vec<_> = events(&run(&mut a, 20))
+            .into_iter()
+            .map(|(kind, _)| kind)
+            .collect();
+        assert_eq!(
+            (status(&a), events),
+            (Some(becomes), Vec::from_iter(told)),
+            "{was} {standing:?}"
+        );
         assert_eq!(a.node(&id("b")).unwrap().epoch, config("b").epoch + 1);
     }
 }
@@ -273,7 +403,10 @@ fn a_probe_of_a_node_that_leaves_is_forgotten() {
         a.handle_timeout(at(ms));
     }
     for name in ["b", "c"] {
-        let goodbye = claim(|body| (body.node_id, body.incarnation, body.left) = (id(name), 1, true), name);
+        let goodbye = claim(
+            |body| (body.node_id, body.incarnation, body.left) = (id(name), 1, true),
+            name,
+        );
         tell(&mut a, &goodbye, ms);
     }
     assert!(a.swim.prober.running_probes().next().is_none());
@@ -282,7 +415,11 @@ fn a_probe_of_a_node_that_leaves_is_forgotten() {
 #[test]
 fn a_solicited_ping_does_not_accuse_a_later_epoch() {
     let mut a = a_knowing_b(0);
-    let asked = Solicit { node_id: id("b"), epoch: config("b").epoch, incarnation: 0 };
+    let asked = Solicit {
+        node_id: id("b"),
+        epoch: config("b").epoch,
+        incarnation: 0,
+    };
     a.handle_message(&id("c"), &message(kind::SOLICIT, &asked), at(10));
     tell(&mut a, &claim(|body| body.epoch += 1_000, "b"), 100);
     run(&mut a, 100);
@@ -306,7 +443,11 @@ fn lonely() -> Protocol {
         a.handle_disconnected(&id, CloseCode::UNSPECIFIED, false, at(10));
         kill(&mut a, &id, 10);
     }
-    assert!(events(&drain(&mut a)).iter().any(|(kind, _)| *kind == EventKind::IsolationSuspected));
+    assert!(
+        events(&drain(&mut a))
+            .iter()
+            .any(|(kind, _)| *kind == EventKind::IsolationSuspected)
+    );
     assert!(a.is_isolated());
     a
 }
@@ -315,7 +456,11 @@ fn lonely() -> Protocol {
 fn a_node_that_lost_the_others_is_no_longer_cut_off_once_half_are_back_or_all_are_forgotten() {
     let mut a = lonely();
     for (number, still) in [(0, true), (1, true), (2, true), (3, false)] {
-        connect(&mut a, &mut core_with(&format!("n{number}"), |config| config.epoch += 9), at(1_000));
+        connect(
+            &mut a,
+            &mut core_with(&format!("n{number}"), |config| config.epoch += 9),
+            at(1_000),
+        );
         assert_eq!(a.is_isolated(), still, "after {number}");
     }
     let mut a = lonely();
@@ -323,7 +468,10 @@ fn a_node_that_lost_the_others_is_no_longer_cut_off_once_half_are_back_or_all_ar
         assert!(a.is_isolated());
         a.forget(&id(&format!("n{number}")), at(1_000)).unwrap();
     }
-    run(&mut a, 1_000 + u64::try_from(Duration::from_secs(30).as_millis()).unwrap());
+    run(
+        &mut a,
+        1_000 + u64::try_from(Duration::from_secs(30).as_millis()).unwrap(),
+    );
     assert!(!a.is_isolated());
 }
 
@@ -335,19 +483,40 @@ fn the_end_of_an_isolation_is_reported_once_with_the_live_count() {
             Output::Event(event) => Some(event.data.clone()),
             _ => None,
         };
-        outputs.iter().filter(is_end).filter_map(data).collect::<Vec<_>>()
+        outputs
+            .iter()
+            .filter(is_end)
+            .filter_map(data)
+            .collect::<Vec<_>>()
     };
     let mut a = lonely();
     for (number, told) in [(0, false), (1, false), (2, false), (3, true), (4, false)] {
-        connect(&mut a, &mut core_with(&format!("n{number}"), |config| config.epoch += 9), at(1_000));
-        let expected: &[_] = if told { &[EventData::Isolation { alive: 5, before: 9 }] } else { &[] };
+        connect(
+            &mut a,
+            &mut core_with(&format!("n{number}"), |config| config.epoch += 9),
+            at(1_000),
+        );
+        let expected: &[_] = if told {
+            &[EventData::Isolation {
+                alive: 5,
+                before: 9,
+            }]
+        } else {
+            &[]
+        };
         assert_eq!(ends(&drain(&mut a)), expected, "after {number}");
     }
     let mut a = lonely();
     for number in 0..8 {
         a.forget(&id(&format!("n{number}")), at(1_000)).unwrap();
     }
-    assert_eq!(ends(&run(&mut a, 31_000)), [EventData::Isolation { alive: 1, before: 9 }]);
+    assert_eq!(
+        ends(&run(&mut a, 31_000)),
+        [EventData::Isolation {
+            alive: 1,
+            before: 9
+        }]
+    );
 }
 
 #[test]
@@ -362,7 +531,11 @@ fn an_exchange_with_a_forgotten_member_ends_with_its_connection() {
     let mut a = a_knowing_b(0);
     connect(&mut a, &mut core("b"), at(0));
     a.handle_stream(&id("b"), StreamId(2), StreamEvent::Opened, at(1));
-    a.handle_message(&id("c"), &message(kind::CLAIM, &claim(|body| body.left = true, "b")), at(2));
+    a.handle_message(
+        &id("c"),
+        &message(kind::CLAIM, &claim(|body| body.left = true, "b")),
+        at(2),
+    );
     a.forget(&id("b"), at(3)).unwrap();
     a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(4));
     let with_c = a.running_exchanges().len();
@@ -378,8 +551,14 @@ fn a_ping_that_went_into_a_dead_connection_is_sent_again() {
     drain(&mut a);
     // The old process is gone, and its successor has reset the connection.
     a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(11));
-    let to_b = sent(&drain(&mut a)).into_iter().filter(|(to, _)| *to == id("b"));
+    let to_b = sent(&drain(&mut a))
+        .into_iter()
+        .filter(|(to, _)| *to == id("b"));
     let pings = to_b.filter(|(_, bytes)| codec::parts(bytes).unwrap()[0].0 == kind::PING);
     assert_eq!(pings.count(), 1);
-    assert_eq!(a.swim.prober.running_probes().len(), 1, "the one before proves nothing");
+    assert_eq!(
+        a.swim.prober.running_probes().len(),
+        1,
+        "the one before proves nothing"
+    );
 }

@@ -15,22 +15,50 @@ use crate::{
 };
 
 fn list(number: u8) -> List {
-    List { issuer: 1, age: vec![number].into(), bytes: vec![number; 100].into(), is_alias: false }
+    List {
+        issuer: 1,
+        age: vec![number].into(),
+        bytes: vec![number; 100].into(),
+        is_alias: false,
+    }
 }
 
 fn heads(ages: &[(u64, u8)]) -> Bytes {
-    let head = |(issuer, age): &(u64, u8)| ListHead { issuer: *issuer, age: vec![*age].into() };
-    message(kind::LISTS, &ListHeads { heads: ages.iter().map(head).collect() })
+    let head = |(issuer, age): &(u64, u8)| ListHead {
+        issuer: *issuer,
+        age: vec![*age].into(),
+    };
+    message(
+        kind::LISTS,
+        &ListHeads {
+            heads: ages.iter().map(head).collect(),
+        },
+    )
 }
 
 fn brought(number: u8) -> Bytes {
-    message(kind::LIST, &TheList { issuer: 1, list: vec![number; 100].into() })
+    message(
+        kind::LIST,
+        &TheList {
+            issuer: 1,
+            list: vec![number; 100].into(),
+        },
+    )
 }
 
 /// The receivers of parts of a kind.
 fn told(outputs: &[Output], wanted: u8) -> Vec<String> {
-    let is = |bytes: &Bytes| codec::parts(bytes).unwrap().iter().any(|(kind, _)| *kind == wanted);
-    sent(outputs).iter().filter(|(_, bytes)| is(bytes)).map(|(to, _)| to.to_string()).collect()
+    let is = |bytes: &Bytes| {
+        codec::parts(bytes)
+            .unwrap()
+            .iter()
+            .any(|(kind, _)| *kind == wanted)
+    };
+    sent(outputs)
+        .iter()
+        .filter(|(_, bytes)| is(bytes))
+        .map(|(to, _)| to.to_string())
+        .collect()
 }
 
 fn handed(outputs: &[Output]) -> Vec<List> {
@@ -57,16 +85,47 @@ fn a_reloaded_crl_is_advertised_to_all_and_sent_on_request() {
     assert_eq!(told(&drain(&mut a), kind::LISTS).len(), 2);
     a.take_lists(vec![list(7)], at(2));
     assert_eq!(told(&drain(&mut a), kind::LISTS).len(), 0, "it is no news");
-    a.handle_message(&id("b"), &message(kind::NEED_LIST, &NeedList { issuer: 1 }), at(3));
+    a.handle_message(
+        &id("b"),
+        &message(kind::NEED_LIST, &NeedList { issuer: 1 }),
+        at(3),
+    );
     assert_eq!(told(&drain(&mut a), kind::LIST), ["b"]);
-    a.handle_message(&id("b"), &message(kind::NEED_LIST, &NeedList { issuer: 1 }), at(4));
-    a.handle_message(&id("b"), &message(kind::NEED_LIST, &NeedList { issuer: 2 }), at(4));
-    assert_eq!(told(&drain(&mut a), kind::LIST).len(), 0, "not so soon again, nor what there is not");
-    assert_eq!((a.counters().lists_served, a.counters().lists_withheld), (1, 1));
-    let long = List { age: vec![8].into(), bytes: vec![0; limits::LIST_LEN_MAX + 1].into(), ..list(8) };
+    a.handle_message(
+        &id("b"),
+        &message(kind::NEED_LIST, &NeedList { issuer: 1 }),
+        at(4),
+    );
+    a.handle_message(
+        &id("b"),
+        &message(kind::NEED_LIST, &NeedList { issuer: 2 }),
+        at(4),
+    );
+    assert_eq!(
+        told(&drain(&mut a), kind::LIST).len(),
+        0,
+        "not so soon again, nor what there is not"
+    );
+    assert_eq!(
+        (a.counters().lists_served, a.counters().lists_withheld),
+        (1, 1)
+    );
+    let long = List {
+        age: vec![8].into(),
+        bytes: vec![0; limits::LIST_LEN_MAX + 1].into(),
+        ..list(8)
+    };
     a.take_lists(vec![long], at(2_000));
-    a.handle_message(&id("b"), &message(kind::NEED_LIST, &NeedList { issuer: 1 }), at(2_000));
-    assert_eq!(told(&drain(&mut a), kind::LIST).len(), 0, "too long for one frame");
+    a.handle_message(
+        &id("b"),
+        &message(kind::NEED_LIST, &NeedList { issuer: 1 }),
+        at(2_000),
+    );
+    assert_eq!(
+        told(&drain(&mut a), kind::LIST).len(),
+        0,
+        "too long for one frame"
+    );
 }
 
 #[test]
@@ -80,10 +139,21 @@ fn only_a_newer_crl_of_a_trusted_issuer_is_requested_from_one_peer_at_a_time() {
     a.handle_message(&id("c"), &heads(&[(1, 8)]), at(4));
     assert_eq!(told(&drain(&mut a), kind::NEED_LIST), ["b"]);
     a.handle_message(&id("c"), &heads(&[(1, 8)]), at(600));
-    assert_eq!(told(&drain(&mut a), kind::NEED_LIST), ["c"], "b has had its time");
+    assert_eq!(
+        told(&drain(&mut a), kind::NEED_LIST),
+        ["c"],
+        "b has had its time"
+    );
     a.handle_message(&id("b"), &brought(8), at(700));
     let lists = handed(&drain(&mut a));
-    assert_eq!(lists, [List { bytes: vec![8; 100].into(), ..list(8) }], "late, but asked for");
+    assert_eq!(
+        lists,
+        [List {
+            bytes: vec![8; 100].into(),
+            ..list(8)
+        }],
+        "late, but asked for"
+    );
     a.list_judged(&id("b"), ListVerdict::News, at(701));
     a.take_lists(vec![list(8)], at(701));
     a.handle_message(&id("c"), &brought(8), at(702));
@@ -115,7 +185,11 @@ fn an_unsolicited_crl_is_ignored() {
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(2));
     a.handle_message(&id("c"), &brought(8), at(3));
     a.handle_message(&id("b"), &brought(8), at(40_000));
-    assert_eq!(handed(&drain(&mut a)), [], "not of another, nor half a minute later");
+    assert_eq!(
+        handed(&drain(&mut a)),
+        [],
+        "not of another, nor half a minute later"
+    );
     assert_eq!(a.counters().lists_unasked, 3);
 }
 
@@ -160,7 +234,11 @@ fn a_crl_that_arrives_slowly_is_requested_once_and_accepted() {
     }
     assert!(told(&drain(&mut a), kind::NEED_LIST).is_empty());
     a.handle_message(&id("c"), &heads(&[(1, 7)]), at(60_300));
-    assert_eq!(told(&drain(&mut a), kind::NEED_LIST), ["c"], "a slow peer does not shut out others");
+    assert_eq!(
+        told(&drain(&mut a), kind::NEED_LIST),
+        ["c"],
+        "a slow peer does not shut out others"
+    );
     a.handle_message(&id("b"), &brought(7), at(60_400));
     assert_eq!(handed(&drain(&mut a)), [list(7)]);
 }
@@ -168,11 +246,20 @@ fn a_crl_that_arrives_slowly_is_requested_once_and_accepted() {
 #[test]
 fn more_heads_than_there_are_issuers_end_the_connection() {
     let many: Vec<_> = (0..65).map(|issuer| (issuer, 1)).collect();
-    let long = ListHeads { heads: vec![ListHead { issuer: 1, age: vec![1; 65].into() }] };
+    let long = ListHeads {
+        heads: vec![ListHead {
+            issuer: 1,
+            age: vec![1; 65].into(),
+        }],
+    };
     for bad in [heads(&many), message(kind::LISTS, &long)] {
         let mut a = of_three();
         a.handle_message(&id("b"), &bad, at(1));
-        assert!(drain(&mut a).iter().any(|output| matches!(output, Output::Close { .. })));
+        assert!(
+            drain(&mut a)
+                .iter()
+                .any(|output| matches!(output, Output::Close { .. }))
+        );
         assert_eq!(a.counters().malformed, 1);
     }
 }
@@ -182,7 +269,10 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     let bytes: Vec<_> = (0..=250).collect();
-    let long = List { bytes: bytes.repeat(12_000).into(), ..list(8) };
+    let long = List {
+        bytes: bytes.repeat(12_000).into(),
+        ..list(8)
+    };
     a.take_lists(vec![long.clone()], at(0));
     let mut pieces = 0;
     let arrived = (0..5_000).find_map(|ms| {
@@ -208,7 +298,16 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
 fn pieces_of_a_crl_are_refused_if_unrequested_of_another_edition_or_endless() {
     let piece = |age: u8, index, last| {
         let (age, bytes) = (vec![age].into(), vec![0; 10].into());
-        message(kind::LIST_PIECE, &ListPiece { issuer: 1, age, index, last, bytes })
+        message(
+            kind::LIST_PIECE,
+            &ListPiece {
+                issuer: 1,
+                age,
+                index,
+                last,
+                bytes,
+            },
+        )
     };
     let mut a = of_three();
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
@@ -216,5 +315,12 @@ fn pieces_of_a_crl_are_refused_if_unrequested_of_another_edition_or_endless() {
     a.handle_message(&id("b"), &piece(8, 1, true), at(2));
     a.handle_message(&id("b"), &piece(9, 0, true), at(2));
     (0..=64).for_each(|index| a.handle_message(&id("b"), &piece(8, index, false), at(3)));
-    assert_eq!((handed(&drain(&mut a)).len(), a.counters().lists_unasked, a.counters().lists_bad), (0, 2, 1));
+    assert_eq!(
+        (
+            handed(&drain(&mut a)).len(),
+            a.counters().lists_unasked,
+            a.counters().lists_bad
+        ),
+        (0, 2, 1)
+    );
 }

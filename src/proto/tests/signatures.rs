@@ -21,7 +21,8 @@ use crate::{
         StreamEvent, StreamId,
         codec::{self, Packet},
         message::{
-            Chain, ExchangeOpen, Lease, NeedChain, Proof, RecordBatch, Span, SpreadHead, WireRecord, kind,
+            Chain, ExchangeOpen, Lease, NeedChain, Proof, RecordBatch, Span, SpreadHead,
+            WireRecord, kind,
         },
     },
 };
@@ -65,7 +66,13 @@ impl CoreCrypto for Renewable {
         self.slow.load(SeqCst) > 0
     }
 
-    fn verify(&self, who: (&NodeId, Option<&str>), chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
+    fn verify(
+        &self,
+        who: (&NodeId, Option<&str>),
+        chain: &[u8],
+        message: &[u8],
+        signature: &[u8],
+    ) -> bool {
         self.seal.verify(who, chain, message, signature)
     }
 
@@ -108,17 +115,25 @@ fn renewable_in(cluster: &str, name: &str, signed: Signed) -> (Protocol, Arc<Ren
     };
     let keys = Arc::new(keys);
     let mut config = config(name);
-    config.address.set_port(7_000 + u16::from(name.bytes().fold(0_u8, u8::wrapping_add)));
+    config
+        .address
+        .set_port(7_000 + u16::from(name.bytes().fold(0_u8, u8::wrapping_add)));
     config.push_pull_interval = Duration::from_secs(3_600);
     config.signed = signed;
     config.cluster = cluster.into();
-    (Protocol::new(config, Arc::clone(&keys) as Arc<dyn CoreCrypto>, 7, at(0)), keys)
+    (
+        Protocol::new(config, Arc::clone(&keys) as Arc<dyn CoreCrypto>, 7, at(0)),
+        keys,
+    )
 }
 
 pub(super) fn with_slow_key(name: &str) -> (Protocol, Arc<Renewable>) {
     let (core, keys) = renewable(name, Signed::All);
     keys.slow.store(1, SeqCst);
-    (Protocol::new(core.cx.config, Arc::clone(&keys) as _, 7, at(0)), keys)
+    (
+        Protocol::new(core.cx.config, Arc::clone(&keys) as _, 7, at(0)),
+        keys,
+    )
 }
 
 pub(super) fn signing(name: &str) -> Protocol {
@@ -130,11 +145,19 @@ pub(super) fn routes() -> StateType {
 }
 
 pub(super) fn put(core: &mut Protocol, key: &str, number: u64, ms: u64) {
-    core.broadcast(&routes(), key, Value::encode(&number).unwrap(), Options::default(), at(ms)).unwrap();
+    core.broadcast(
+        &routes(),
+        key,
+        Value::encode(&number).unwrap(),
+        Options::default(),
+        at(ms),
+    )
+    .unwrap();
 }
 
 pub(super) fn number(core: &Protocol, key: &str) -> Option<u64> {
-    core.get(&routes(), key).map(|record| record.value.decode().unwrap())
+    core.get(&routes(), key)
+        .map(|record| record.value.decode().unwrap())
 }
 
 /// The records in a core's outgoing messages, including hand-offs.
@@ -159,7 +182,10 @@ pub(super) fn written(a: &mut Protocol, key: &str, number: u64, ms: u64) -> Reco
     drain(a);
     put(a, key, number, ms);
     a.handle_timeout(at(ms + 2));
-    batches(&drain(a)).into_iter().next().expect("it is told at once")
+    batches(&drain(a))
+        .into_iter()
+        .next()
+        .expect("it is told at once")
 }
 
 fn tell(to: &mut Protocol, from: &str, batch: &RecordBatch, ms: u64) {
@@ -168,7 +194,10 @@ fn tell(to: &mut Protocol, from: &str, batch: &RecordBatch, ms: u64) {
 
 fn named(core: &mut Protocol) -> Vec<String> {
     let events = events(&drain(core)).into_iter();
-    events.filter(|(kind, _)| *kind == EventKind::RecordForged).map(|(_, node)| node).collect()
+    events
+        .filter(|(kind, _)| *kind == EventKind::RecordForged)
+        .map(|(_, node)| node)
+        .collect()
 }
 
 /// Cores `a`, `b` and the relay `m`, all requiring signatures.
@@ -195,12 +224,19 @@ fn a_signed_record_is_accepted_from_any_peer_and_an_altered_one_from_none() {
         ("key", |batch| batch.records[0].key = "other".into()),
         ("version", |batch| batch.records[0].version += 1),
         ("timestamp", |batch| batch.records[0].timestamp_ms += 1),
-        ("deleted", |batch| (batch.records[0].deleted, batch.records[0].value) = (true, Bytes::new())),
+        ("deleted", |batch| {
+            (batch.records[0].deleted, batch.records[0].value) = (true, Bytes::new())
+        }),
         ("ttl", |batch| batch.records[0].ttl_ms = Some(1)),
-        ("value", |batch| batch.records[0].value = Value::encode(&6).unwrap().into_bytes()),
+        ("value", |batch| {
+            batch.records[0].value = Value::encode(&6).unwrap().into_bytes()
+        }),
         ("signature", |batch| {
             let mut proof: Proof = codec::decode(&batch.records[0].proof).unwrap();
-            proof.lease = Some(Lease { ends_ms: 1, value: Bytes::new() });
+            proof.lease = Some(Lease {
+                ends_ms: 1,
+                value: Bytes::new(),
+            });
             batch.records[0].proof = codec::encode(&proof).into();
         }),
     ];
@@ -216,7 +252,11 @@ fn a_signed_record_is_accepted_from_any_peer_and_an_altered_one_from_none() {
             // The certificate that it names is not the other's: that one's is asked for.
             assert_eq!((counters.records_unproved, counters.records_forged), (1, 0));
         } else {
-            assert_eq!((counters.records_unproved, counters.records_forged), (0, 1), "{what}");
+            assert_eq!(
+                (counters.records_unproved, counters.records_forged),
+                (0, 1),
+                "{what}"
+            );
             assert_eq!(named(&mut b), ["m"], "{what}");
         }
         assert_eq!(number(&b, "x"), None, "{what}");
@@ -250,11 +290,21 @@ fn a_record_without_a_signature_is_refused_only_of_a_type_that_wants_one() {
     bare.carried = vec![(7, 9)];
     tell(&mut b, "a", &bare, 20);
     assert_eq!((b.counters().records_unsigned, number(&b, "x")), (1, None));
-    assert!(b.store.ranges(&routes(), &id("a"), bare.epoch).is_empty(), "nor is what it carries known");
+    assert!(
+        b.store.ranges(&routes(), &id("a"), bare.epoch).is_empty(),
+        "nor is what it carries known"
+    );
     assert_eq!(named(&mut b), ["a"]);
     a.handle_timeout(at(30));
     drain(&mut a);
-    a.broadcast(&StateType::DRAIN, "x", Value::encode(&1).unwrap(), Options::default(), at(30)).unwrap();
+    a.broadcast(
+        &StateType::DRAIN,
+        "x",
+        Value::encode(&1).unwrap(),
+        Options::default(),
+        at(30),
+    )
+    .unwrap();
     let plain = batches(&drain(&mut a)).remove(0);
     assert!(plain.records[0].proof.is_empty());
     tell(&mut b, "a", &plain, 31);
@@ -277,9 +327,20 @@ fn unsigned_types_cost_no_cryptography() {
         value: Bytes::from_static(b"\x01"),
         proof: Bytes::new(),
     };
-    let before = (1_u64, "k", 2_u64, 3_u64, false, None::<u64>, Bytes::from_static(b"\x01"));
+    let before = (
+        1_u64,
+        "k",
+        2_u64,
+        3_u64,
+        false,
+        None::<u64>,
+        Bytes::from_static(b"\x01"),
+    );
     assert_eq!(codec::encode(&record), codec::encode(&before));
-    assert_eq!(codec::decode::<WireRecord>(&codec::encode(&before)), Ok(record));
+    assert_eq!(
+        codec::decode::<WireRecord>(&codec::encode(&before)),
+        Ok(record)
+    );
     let (a, _) = renewable("a", Signed::None);
     let hello: crate::wire::message::CoreHello = codec::decode(&a.introduction(None).core).unwrap();
     let before = (hello.claim.clone(), hello.clock, hello.disabled.clone());
@@ -301,18 +362,32 @@ fn known_records_are_not_verified_and_forgeries_are_rate_limited() {
         tell(&mut c, "a", &good, ms);
         tell(&mut c, "a", &again, ms);
     }
-    assert_eq!((keys.verified.load(SeqCst), c.counters().records_forged), (verified, 0));
+    assert_eq!(
+        (keys.verified.load(SeqCst), c.counters().records_forged),
+        (verified, 0)
+    );
     // Forged records under new dots.
     for round in 0..5_000 {
         let mut bad = good.clone();
         bad.records[0].seq = 100 + round;
         tell(&mut c, "b", &bad, 50);
     }
-    assert_eq!(keys.verified.load(SeqCst) - verified, 2_000, "the burst of its share");
-    assert_eq!((c.counters().records_forged, c.counters().records_unproved), (2_000, 3_000));
+    assert_eq!(
+        keys.verified.load(SeqCst) - verified,
+        2_000,
+        "the burst of its share"
+    );
+    assert_eq!(
+        (c.counters().records_forged, c.counters().records_unproved),
+        (2_000, 3_000)
+    );
     assert_eq!(named(&mut c), ["b"], "once, though it told many");
     tell(&mut c, "a", &written(&mut a, "y", 6, 60), 60);
-    assert_eq!(number(&c, "y"), Some(6), "who tells the truth is listened to");
+    assert_eq!(
+        number(&c, "y"),
+        Some(6),
+        "who tells the truth is listened to"
+    );
 }
 
 #[test]
@@ -323,28 +398,51 @@ fn a_chain_is_judged_once_and_again_under_another_identity() {
     let judged = |keys: &Renewable| keys.judged.swap(0, SeqCst);
     judged(&keys);
     for number in 0..9 {
-        tell(&mut c, "a", &written(&mut a, &format!("k{number}"), number, 10 + 5 * number), 100);
+        tell(
+            &mut c,
+            "a",
+            &written(&mut a, &format!("k{number}"), number, 10 + 5 * number),
+            100,
+        );
     }
     assert_eq!((judged(&keys), c.counters().records_accepted), (1, 9));
     c.on_new_certificate(at(101));
     judged(&keys);
     for number in 0..9 {
-        tell(&mut c, "a", &written(&mut a, &format!("k{number}"), number, 110 + 5 * number), 200);
+        tell(
+            &mut c,
+            "a",
+            &written(&mut a, &format!("k{number}"), number, 110 + 5 * number),
+            200,
+        );
     }
     assert_eq!((judged(&keys), c.counters().records_accepted), (1, 18));
 }
 
 /// A hand-off of those batches by `m`.
 fn handoff(batches: &[&RecordBatch], number: u64) -> Bytes {
-    let span = Span { zone: None, lo: 0, hi: u64::MAX };
-    let head = SpreadHead { handoff: number, origin: id("a"), epoch: WALL_MS, number, span };
+    let span = Span {
+        zone: None,
+        lo: 0,
+        hi: u64::MAX,
+    };
+    let head = SpreadHead {
+        handoff: number,
+        origin: id("a"),
+        epoch: WALL_MS,
+        number,
+        span,
+    };
     let head = codec::encode(&head);
     let mut payload = Packet::new();
     for batch in batches {
         payload.push(kind::RECORDS, batch);
     }
     let mut packet = Packet::new();
-    packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, &payload.into_parts()]);
+    packet.push_raw(
+        kind::SPREAD,
+        &[&codec::prefix(head.len()), &head, &payload.into_parts()],
+    );
     packet.into_bytes()
 }
 
@@ -355,16 +453,33 @@ fn an_unverified_record_is_not_relayed() {
     drain(&mut b);
     let kinds = |outputs: &[Output]| -> Vec<u8> {
         let sent = sent(outputs);
-        sent.iter().flat_map(|(_, bytes)| codec::parts(bytes).unwrap()).map(|(kind, _)| kind).collect()
+        sent.iter()
+            .flat_map(|(_, bytes)| codec::parts(bytes).unwrap())
+            .map(|(kind, _)| kind)
+            .collect()
     };
     let (good, other) = (written(&mut a, "x", 5, 10), written(&mut a, "y", 6, 20));
     let mut bad = other.clone();
     bad.records[0].version += 1;
     b.handle_message(&id("m"), &handoff(&[&good, &bad], 1), at(30));
     let outputs = drain(&mut b);
-    assert_eq!(kinds(&outputs), [0_u8; 0], "neither passed on nor acknowledged");
-    assert_eq!(events(&outputs).iter().filter(|(kind, _)| *kind == EventKind::RecordForged).count(), 1);
-    assert_eq!((number(&b, "x"), number(&b, "y")), (Some(5), None), "what is good of it is taken");
+    assert_eq!(
+        kinds(&outputs),
+        [0_u8; 0],
+        "neither passed on nor acknowledged"
+    );
+    assert_eq!(
+        events(&outputs)
+            .iter()
+            .filter(|(kind, _)| *kind == EventKind::RecordForged)
+            .count(),
+        1
+    );
+    assert_eq!(
+        (number(&b, "x"), number(&b, "y")),
+        (Some(5), None),
+        "what is good of it is taken"
+    );
     assert_eq!(b.counters().batches_withheld, 1);
     b.handle_message(&id("m"), &handoff(&[&good, &other], 1), at(31));
     let outputs = drain(&mut b);
@@ -372,7 +487,10 @@ fn an_unverified_record_is_not_relayed() {
     // An altered copy of a known record is not relayed either, or peers would blame this node.
     b.handle_message(&id("m"), &handoff(&[&bad], 2), at(32));
     assert_eq!(kinds(&drain(&mut b)), [0_u8; 0]);
-    assert_eq!((b.counters().records_forged, b.counters().batches_withheld), (2, 2));
+    assert_eq!(
+        (b.counters().records_forged, b.counters().batches_withheld),
+        (2, 2)
+    );
 }
 
 #[test]
@@ -388,11 +506,17 @@ fn a_joiner_receives_the_certificates_of_a_departed_writer() {
     wire(&mut a, &mut b, &[kind::SPREAD]).run(100, 101);
     b.handle_message(
         &id("a"),
-        &message(kind::CLAIM, &a.cx.members.claim_with_chain(&id("a")).unwrap()),
+        &message(
+            kind::CLAIM,
+            &a.cx.members.claim_with_chain(&id("a")).unwrap(),
+        ),
         at(101),
     );
     b.handle_disconnected(&id("a"), crate::wire::CloseCode::LEFT, true, at(102));
-    assert!(!b.store.has_signer(&id("a"), a.own_chain_hash()), "the record is signed by the one before");
+    assert!(
+        !b.store.has_signer(&id("a"), a.own_chain_hash()),
+        "the record is signed by the one before"
+    );
     let mut c = signing("c");
     connect(&mut b, &mut c, at(110));
     wire(&mut b, &mut c, &[kind::NEED_CHAIN]).run(110, 200);
@@ -407,15 +531,22 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     connect(&mut b, &mut c, at(1));
     wire(&mut b, &mut c, &[]).run(1, 9);
     c.cx.members.remove(&id("a"), at(9).time); // as if it had never heard of it
-    c.cx.members.keep_chain(a.own_chain_hash(), &Bytes::from_static(b"b#0"));
+    c.cx.members
+        .keep_chain(a.own_chain_hash(), &Bytes::from_static(b"b#0"));
     drain(&mut c);
     drain(&mut b);
     let batch = written(&mut a, "x", 5, 10);
-    let chain = Chain { node_id: id("a"), chain: Bytes::from_static(b"a#0") };
+    let chain = Chain {
+        node_id: id("a"),
+        chain: Bytes::from_static(b"a#0"),
+    };
     c.handle_message(&id("b"), &message(kind::CHAIN, &chain), at(15));
     tell(&mut c, "b", &batch, 20);
     tell(&mut c, "b", &batch, 21);
-    let need = NeedChain { node_id: id("a"), chain_hash: a.own_chain_hash() };
+    let need = NeedChain {
+        node_id: id("a"),
+        chain_hash: a.own_chain_hash(),
+    };
     let asked = sent(&drain(&mut c));
     let in_version_2 = |packet: Bytes| Bytes::from([&[2], &packet[1..]].concat());
     assert_eq!(
@@ -428,7 +559,10 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     drain(&mut b);
     b.handle_message(&id("c"), &message(kind::NEED_CHAIN, &need), at(22));
     let answer = sent(&drain(&mut b));
-    assert_eq!(answer, [(id("c"), in_version_2(message(kind::CHAIN, &chain)))]);
+    assert_eq!(
+        answer,
+        [(id("c"), in_version_2(message(kind::CHAIN, &chain)))]
+    );
     c.handle_message(&id("b"), &answer[0].1, at(23));
     assert_eq!(c.counters().early_syncs, 1, "what was refused is brought");
     tell(&mut c, "b", &batch, 24);
@@ -447,7 +581,17 @@ fn untrusted_certificates_are_refused_and_their_sender_is_reported() {
     batch.records[0].proof = codec::encode(&proof).into();
     tell(&mut c, "m", &batch, 20);
     drain(&mut c);
-    c.handle_message(&id("m"), &message(kind::CHAIN, &Chain { node_id: id("a"), chain }), at(21));
+    c.handle_message(
+        &id("m"),
+        &message(
+            kind::CHAIN,
+            &Chain {
+                node_id: id("a"),
+                chain,
+            },
+        ),
+        at(21),
+    );
     assert_eq!((c.counters().records_forged, number(&c, "x")), (1, None));
     assert_eq!(named(&mut c), ["m"]);
 }
@@ -462,26 +606,57 @@ fn a_record_signed_under_an_unknown_root_names_nobody_and_its_certificates_are_a
     let mut proof: Proof = codec::decode(&batch.records[0].proof).unwrap();
     proof.chain_hash = crate::proto::membership::table::stored_claim::chain_hash(&chain);
     batch.records[0].proof = codec::encode(&proof).into();
-    let need = message(kind::NEED_CHAIN, &NeedChain { node_id: id("a"), chain_hash: proof.chain_hash });
-    let asked =
-        |c: &mut Protocol| sent(&drain(c)).iter().filter(|(_, bytes)| bytes[1..] == need[1..]).count();
+    let need = message(
+        kind::NEED_CHAIN,
+        &NeedChain {
+            node_id: id("a"),
+            chain_hash: proof.chain_hash,
+        },
+    );
+    let asked = |c: &mut Protocol| {
+        sent(&drain(c))
+            .iter()
+            .filter(|(_, bytes)| bytes[1..] == need[1..])
+            .count()
+    };
     tell(&mut c, "m", &batch, 20);
     assert_eq!(asked(&mut c), 1);
-    c.handle_message(&id("m"), &message(kind::CHAIN, &Chain { node_id: id("a"), chain }), at(21));
+    c.handle_message(
+        &id("m"),
+        &message(
+            kind::CHAIN,
+            &Chain {
+                node_id: id("a"),
+                chain,
+            },
+        ),
+        at(21),
+    );
     for ms in [1_000, 2_000, 3_000] {
         tell(&mut c, "m", &batch, ms);
         assert_eq!((named(&mut c), asked(&mut c)), (Vec::new(), 0));
     }
     let counters = c.counters();
-    assert_eq!((counters.records_forged, counters.records_unknown, number(&c, "x")), (0, 1, None));
+    assert_eq!(
+        (
+            counters.records_forged,
+            counters.records_unknown,
+            number(&c, "x")
+        ),
+        (0, 1, None)
+    );
 }
 
 /// A write of `a` with a time to live, in wire form.
 fn leased(a: &mut Protocol, ttl: Duration, ms: u64) -> RecordBatch {
     a.handle_timeout(at(ms));
     drain(a);
-    let options = Options { ttl: Some(ttl), ..Options::default() };
-    a.broadcast(&routes(), "x", Value::encode(&5).unwrap(), options, at(ms)).unwrap();
+    let options = Options {
+        ttl: Some(ttl),
+        ..Options::default()
+    };
+    a.broadcast(&routes(), "x", Value::encode(&5).unwrap(), options, at(ms))
+        .unwrap();
     a.handle_timeout(at(ms + 2));
     batches(&drain(a)).remove(0)
 }
@@ -503,16 +678,30 @@ fn a_relay_cannot_have_a_record_live_longer_than_its_writer_said_nor_end_sooner(
     let mut bad = batch.clone();
     bad.records[0].value = Value::encode(&6).unwrap().into_bytes();
     tell(&mut b, "m", &bad, 200);
-    assert_eq!((number(&b, "x"), b.counters().records_forged), (None, 1), "nor say anything else");
+    assert_eq!(
+        (number(&b, "x"), b.counters().records_forged),
+        (None, 1),
+        "nor say anything else"
+    );
     // An expired record has no value, but verifies once its expiry has passed.
     a.handle_timeout(at(10_150));
     drain(&mut a);
     let ranges = a.store.ranges(&routes(), &id("a"), batch.epoch);
-    let ended = a.store.records_at(&routes(), &id("a"), batch.epoch, ranges, 9_999, at(10_150)).0.unwrap();
+    let ended = a
+        .store
+        .records_at(&routes(), &id("a"), batch.epoch, ranges, 9_999, at(10_150))
+        .0
+        .unwrap();
     assert!(ended.records[0].deleted && ended.records[0].value.is_empty());
     tell(&mut b, "m", &ended, 10_099);
-    assert!(b.store.ranges(&routes(), &id("a"), batch.epoch).is_empty(), "not yet");
-    assert_eq!((b.counters().records_unproved, b.counters().records_forged), (1, 1));
+    assert!(
+        b.store.ranges(&routes(), &id("a"), batch.epoch).is_empty(),
+        "not yet"
+    );
+    assert_eq!(
+        (b.counters().records_unproved, b.counters().records_forged),
+        (1, 1)
+    );
     tell(&mut b, "m", &ended, 10_100);
     assert_eq!(b.store.ranges(&routes(), &id("a"), batch.epoch), ranges);
     let mut other = ended.clone();
@@ -525,11 +714,24 @@ fn a_relay_cannot_have_a_record_live_longer_than_its_writer_said_nor_end_sooner(
 #[test]
 fn a_record_from_a_clock_far_ahead_expires_at_its_signed_time() {
     let (mut a, mut b, mut m) = three();
-    let ahead = |ms| Now { wall_ms: at(ms).wall_ms + 60_000, ..at(ms) };
+    let ahead = |ms| Now {
+        wall_ms: at(ms).wall_ms + 60_000,
+        ..at(ms)
+    };
     a.handle_timeout(ahead(100));
     drain(&mut a);
-    let options = Options { ttl: Some(Duration::from_secs(1)), ..Options::default() };
-    a.broadcast(&routes(), "x", Value::encode(&5).unwrap(), options, ahead(100)).unwrap();
+    let options = Options {
+        ttl: Some(Duration::from_secs(1)),
+        ..Options::default()
+    };
+    a.broadcast(
+        &routes(),
+        "x",
+        Value::encode(&5).unwrap(),
+        options,
+        ahead(100),
+    )
+    .unwrap();
     a.handle_timeout(ahead(102));
     let batch = batches(&drain(&mut a)).remove(0);
     tell(&mut b, "a", &batch, 200);
@@ -538,7 +740,11 @@ fn a_record_from_a_clock_far_ahead_expires_at_its_signed_time() {
     b.handle_timeout(at(61_100));
     assert_eq!(number(&b, "x"), None);
     let ranges = b.store.ranges(&routes(), &id("a"), batch.epoch);
-    let ended = b.store.records_at(&routes(), &id("a"), batch.epoch, ranges, 9_999, at(61_100)).0.unwrap();
+    let ended = b
+        .store
+        .records_at(&routes(), &id("a"), batch.epoch, ranges, 9_999, at(61_100))
+        .0
+        .unwrap();
     tell(&mut m, "b", &ended, 61_100);
     assert_eq!(m.store.ranges(&routes(), &id("a"), batch.epoch), ranges);
 }
@@ -549,7 +755,11 @@ fn a_relay_cannot_turn_a_time_to_live_into_that_of_a_tombstone() {
     let mut batch = leased(&mut a, Duration::from_secs(10), 100);
     batch.records[0].deleted = true;
     tell(&mut b, "m", &batch, 200);
-    assert_eq!((b.counters().records_forged, b.counters().records_unproved), (0, 1), "it is early");
+    assert_eq!(
+        (b.counters().records_forged, b.counters().records_unproved),
+        (0, 1),
+        "it is early"
+    );
     assert!(b.store.ranges(&routes(), &id("a"), batch.epoch).is_empty());
 }
 
@@ -565,7 +775,11 @@ fn peers_compare_only_the_types_that_they_sign_alike() {
     put(&mut b, "of b", 2, 50);
     wire(&mut a, &mut b, &[kind::SPREAD]).run(50, 5_000);
     assert_eq!((number(&a, "of b"), number(&b, "of a")), (None, None));
-    assert_eq!(a.counters().early_syncs + b.counters().early_syncs, 0, "nor does it trouble them");
+    assert_eq!(
+        a.counters().early_syncs + b.counters().early_syncs,
+        0,
+        "nor does it trouble them"
+    );
     assert_eq!(a.counters().records_unsigned, 0);
     // Only a node that requires no signatures accepts it; the other does not blame the sender.
     drain(&mut a);
@@ -591,12 +805,17 @@ fn a_disabled_type_is_relayed_unverified_and_without_blame() {
     }
     let verified = keys.verified.load(SeqCst);
     c.handle_message(&id("a"), &handoff(&[&bad], 1), at(20));
-    let passed = sent(&drain(&mut c)).into_iter().filter(|(to, _)| *to == id("b"));
+    let passed = sent(&drain(&mut c))
+        .into_iter()
+        .filter(|(to, _)| *to == id("b"));
     assert_eq!(keys.verified.load(SeqCst), verified);
     for (_, bytes) in passed {
         b.handle_message(&id("c"), &bytes, at(21));
     }
-    assert_eq!((b.counters().records_forged, named(&mut b)), (1, Vec::new()));
+    assert_eq!(
+        (b.counters().records_forged, named(&mut b)),
+        (1, Vec::new())
+    );
 }
 
 #[test]
@@ -610,7 +829,12 @@ fn a_key_that_refuses_for_a_while_delays_what_is_written_and_loses_nothing() {
     assert_eq!((number(&a, "x"), number(&b, "x")), (Some(5), None));
     assert!(a.counters().sign_failures > 0);
     assert_eq!(b.counters().records_unsigned, 0, "it was not told unsigned");
-    assert!(b.store.ranges(&routes(), &id("a"), a.local_node().epoch).is_empty(), "nor claimed to be told");
+    assert!(
+        b.store
+            .ranges(&routes(), &id("a"), a.local_node().epoch)
+            .is_empty(),
+        "nor claimed to be told"
+    );
     keys.refuses.store(0, SeqCst);
     wire(&mut a, &mut b, &[]).run(3_000, 6_000);
     assert_eq!(number(&b, "x"), Some(5));
@@ -623,8 +847,12 @@ fn a_key_that_refuses_is_asked_once_a_second_whatever_there_is_to_sign() {
     keys.refuses.store(1, SeqCst);
     for ms in 0..10_000 {
         if ms % 100 == 0 {
-            let (of, value) = (StateType::shared(format!("type-{}", ms % 500)), Value::encode(&ms).unwrap());
-            a.broadcast(&of, "k", value, Options::default(), at(ms)).unwrap();
+            let (of, value) = (
+                StateType::shared(format!("type-{}", ms % 500)),
+                Value::encode(&ms).unwrap(),
+            );
+            a.broadcast(&of, "k", value, Options::default(), at(ms))
+                .unwrap();
         }
         a.handle_timeout(at(ms));
         drain(&mut a);
@@ -657,8 +885,14 @@ fn an_unsigned_forgery_does_not_raise_this_nodes_epoch() {
     let mut lie = good.clone();
     lie.records[0].seq += 7;
     tell(&mut a, "m", &lie, 20);
-    assert_eq!((a.local_node().epoch, a.counters().impersonations), (before, 0));
-    assert_eq!((a.counters().records_forged, named(&mut a)), (1, vec!["m".to_owned()]));
+    assert_eq!(
+        (a.local_node().epoch, a.counters().impersonations),
+        (before, 0)
+    );
+    assert_eq!(
+        (a.counters().records_forged, named(&mut a)),
+        (1, vec!["m".to_owned()])
+    );
 }
 
 #[test]
@@ -668,12 +902,19 @@ fn after_another_epoch_own_records_are_signed_under_their_new_dots() {
     a.as_of(at(20)).begin_epoch(WALL_MS + 500);
     drain(&mut a);
     let ranges = a.store.ranges(&routes(), &id("a"), WALL_MS + 500);
-    let mut batch = a.store.records_at(&routes(), &id("a"), WALL_MS + 500, ranges, 9_999, at(30)).0.unwrap();
+    let mut batch = a
+        .store
+        .records_at(&routes(), &id("a"), WALL_MS + 500, ranges, 9_999, at(30))
+        .0
+        .unwrap();
     assert!(a.as_of(at(30)).sign_batch(&mut batch));
     let claim = a.cx.members.claim_with_chain(&id("a")).unwrap();
     b.handle_message(&id("m"), &message(kind::CLAIM, &claim), at(31));
     tell(&mut b, "m", &batch, 31);
-    assert_eq!((b.counters().records_accepted, b.counters().records_forged), (2, 0));
+    assert_eq!(
+        (b.counters().records_accepted, b.counters().records_forged),
+        (2, 0)
+    );
 }
 
 #[test]
@@ -683,7 +924,12 @@ fn a_resent_record_is_verified_although_its_dot_is_known() {
     b.store.cover(&routes(), &a.store.vector(&routes()), at(20));
     let compares = |b: &mut Protocol, batch: &RecordBatch, stream: u64| {
         b.handle_stream(&id("m"), StreamId(stream), StreamEvent::Opened, at(30));
-        let open = ExchangeOpen { clock: 0, members: 0, types: Vec::new(), disabled: Vec::new() };
+        let open = ExchangeOpen {
+            clock: 0,
+            members: 0,
+            types: Vec::new(),
+            disabled: Vec::new(),
+        };
         let open = StreamEvent::Frame(message(kind::OPEN, &open));
         b.handle_stream(&id("m"), StreamId(stream), open, at(30));
         b.expect_resent(StreamId(stream), &routes());
@@ -694,7 +940,10 @@ fn a_resent_record_is_verified_although_its_dot_is_known() {
     let mut bad = batch.clone();
     bad.records[0].value = Bytes::from_static(b"\x06");
     compares(&mut b, &bad, 2_001);
-    assert_eq!((b.counters().records_healed, b.counters().records_forged), (0, 1));
+    assert_eq!(
+        (b.counters().records_healed, b.counters().records_forged),
+        (0, 1)
+    );
     compares(&mut b, &batch, 2_003);
     assert_eq!((b.counters().records_healed, number(&b, "x")), (1, Some(5)));
 }

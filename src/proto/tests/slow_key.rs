@@ -19,7 +19,12 @@ struct Pair {
 impl Pair {
     fn new() -> Self {
         let (a, key) = with_slow_key("a");
-        let mut pair = Self { a, b: signing("b"), key, ms: 0 };
+        let mut pair = Self {
+            a,
+            b: signing("b"),
+            key,
+            ms: 0,
+        };
         assert!(!pair.a.has_signed_claim());
         pair.sign_claim();
         connect(&mut pair.a, &mut pair.b, at(pair.ms));
@@ -32,7 +37,14 @@ impl Pair {
         self.ms += ms;
         self.a.check();
         let counted = self.b.counters();
-        assert_eq!([counted.records_unsigned, counted.records_forged, counted.claims_forged], [0; 3]);
+        assert_eq!(
+            [
+                counted.records_unsigned,
+                counted.records_forged,
+                counted.claims_forged
+            ],
+            [0; 3]
+        );
     }
 
     fn put(&mut self, key: &str, number: u64) {
@@ -57,7 +69,9 @@ impl Pair {
 
     /// Signs up to `most` records, and returns how many there were.
     fn sign_records(&mut self, most: usize) -> usize {
-        (0..most).map_while(|_| self.next_record().map(|message| self.answer(&message))).count()
+        (0..most)
+            .map_while(|_| self.next_record().map(|message| self.answer(&message)))
+            .count()
     }
 }
 
@@ -67,11 +81,22 @@ fn a_key_that_changes_faster_than_it_is_signed_still_spreads() {
     pair.put("x", 1);
     let first = pair.next_record().unwrap();
     (2..=50).for_each(|number| pair.put("x", number));
-    assert_eq!((number(&pair.a, "x"), number(&pair.b, "x"), pair.next_record()), (Some(50), None, None));
+    assert_eq!(
+        (
+            number(&pair.a, "x"),
+            number(&pair.b, "x"),
+            pair.next_record()
+        ),
+        (Some(50), None, None)
+    );
     pair.answer(&first);
     assert_eq!(number(&pair.b, "x"), Some(1));
     assert_eq!((pair.sign_records(99), number(&pair.b, "x")), (1, Some(50)));
-    assert_eq!(pair.a.fingerprint(), pair.b.fingerprint(), "the skipped dots are known too");
+    assert_eq!(
+        pair.a.fingerprint(),
+        pair.b.fingerprint(),
+        "the skipped dots are known too"
+    );
 }
 
 #[test]
@@ -84,21 +109,41 @@ fn a_push_pull_completes_without_the_records_that_wait_for_the_key() {
     connect(&mut pair.a, &mut pair.b, at(pair.ms));
     pair.run(50);
     assert!(pair.b.counters().exchanges_completed > 0);
-    assert_eq!((number(&pair.b, "signed"), number(&pair.b, "waits")), (Some(1), None));
-    assert_eq!((pair.sign_records(99), number(&pair.b, "waits")), (1, Some(2)));
+    assert_eq!(
+        (number(&pair.b, "signed"), number(&pair.b, "waits")),
+        (Some(1), None)
+    );
+    assert_eq!(
+        (pair.sign_records(99), number(&pair.b, "waits")),
+        (1, Some(2))
+    );
 }
 
 #[test]
 fn an_urgent_record_is_signed_first_and_the_wait_counts_against_its_time_to_live() {
     let mut pair = Pair::new();
     pair.put("plain", 1);
-    let options = Options { ttl: Some(Duration::from_secs(1)), urgent: true };
-    pair.a.broadcast(&routes(), "urgent", Value::encode(&2).unwrap(), options, at(pair.ms)).unwrap();
+    let options = Options {
+        ttl: Some(Duration::from_secs(1)),
+        urgent: true,
+    };
+    pair.a
+        .broadcast(
+            &routes(),
+            "urgent",
+            Value::encode(&2).unwrap(),
+            options,
+            at(pair.ms),
+        )
+        .unwrap();
     pair.run(400);
     let message = pair.next_record().unwrap();
     pair.run(500);
     pair.answer(&message);
-    assert_eq!((number(&pair.b, "plain"), number(&pair.b, "urgent")), (None, Some(2)));
+    assert_eq!(
+        (number(&pair.b, "plain"), number(&pair.b, "urgent")),
+        (None, Some(2))
+    );
     pair.run(110);
     assert_eq!(number(&pair.b, "urgent"), None);
 }
@@ -107,30 +152,51 @@ fn an_urgent_record_is_signed_first_and_the_wait_counts_against_its_time_to_live
 fn a_failed_signature_is_tried_again_after_a_second() {
     let mut pair = Pair::new();
     pair.put("x", 1);
-    pair.a.set_tags([("rack".into(), "r1".into())].into(), at(pair.ms));
+    pair.a
+        .set_tags([("rack".into(), "r1".into())].into(), at(pair.ms));
     assert!(pair.next_record().is_some() && pair.a.claim_to_sign().is_some());
     pair.a.record_signed(None, at(pair.ms));
     pair.a.claim_signed(None, at(pair.ms));
     assert_eq!(
-        (pair.next_record(), pair.a.claim_to_sign(), pair.a.counters().sign_failures),
+        (
+            pair.next_record(),
+            pair.a.claim_to_sign(),
+            pair.a.counters().sign_failures
+        ),
         (None, None, 2)
     );
     pair.run(1_001);
     pair.sign_claim();
-    assert_eq!((pair.sign_records(99), pair.a.fingerprint()), (1, pair.b.fingerprint()));
+    assert_eq!(
+        (pair.sign_records(99), pair.a.fingerprint()),
+        (1, pair.b.fingerprint())
+    );
 }
 
 #[test]
 fn a_claim_that_is_outdated_while_it_is_signed_is_spread_before_the_next() {
     let mut pair = Pair::new();
     let rack = |pair: &Pair| pair.b.node(&id("a")).unwrap().tags.remove("rack");
-    pair.a.set_tags([("rack".into(), "r1".into())].into(), at(pair.ms));
+    pair.a
+        .set_tags([("rack".into(), "r1".into())].into(), at(pair.ms));
     let first = pair.a.claim_to_sign().unwrap();
-    pair.a.set_tags([("rack".into(), "r2".into())].into(), at(pair.ms));
+    pair.a
+        .set_tags([("rack".into(), "r2".into())].into(), at(pair.ms));
     pair.run(2_000);
-    assert_eq!((rack(&pair), pair.a.claim_to_sign(), pair.a.counters().sign_failures), (None, None, 0));
+    assert_eq!(
+        (
+            rack(&pair),
+            pair.a.claim_to_sign(),
+            pair.a.counters().sign_failures
+        ),
+        (None, None, 0)
+    );
     pair.run(2_000);
-    assert_eq!(pair.a.counters().sign_failures, 1, "a key that takes so long is counted");
+    assert_eq!(
+        pair.a.counters().sign_failures,
+        1,
+        "a key that takes so long is counted"
+    );
     pair.a.claim_signed(pair.key.sign(&first), at(pair.ms));
     pair.run(5);
     assert_eq!(rack(&pair).unwrap(), "r1");
@@ -166,7 +232,10 @@ fn a_new_key_signs_its_claim_then_new_records_then_the_old_ones_again() {
     assert_eq!(pair.next_record(), None);
     pair.sign_claim();
     pair.sign_records(2);
-    assert_eq!((number(&pair.b, "under way"), number(&pair.b, "new")), (Some(2), Some(3)));
+    assert_eq!(
+        (number(&pair.b, "under way"), number(&pair.b, "new")),
+        (Some(2), Some(3))
+    );
     pair.b = signing("c");
     connect(&mut pair.a, &mut pair.b, at(pair.ms));
     pair.run(50);
@@ -183,9 +252,20 @@ mod slow {
         let value = Value::encode(&"x".repeat(250_000)).unwrap();
         let mut write = |of: StateType, key: usize| {
             pair.run(2);
-            pair.a.broadcast(&of, &key.to_string(), value.clone(), Options::default(), at(pair.ms)).err()
+            pair.a
+                .broadcast(
+                    &of,
+                    &key.to_string(),
+                    value.clone(),
+                    Options::default(),
+                    at(pair.ms),
+                )
+                .err()
         };
-        assert!(matches!((0..70).find_map(|key| write(routes(), key)), Some(Error::Overloaded { .. })));
+        assert!(matches!(
+            (0..70).find_map(|key| write(routes(), key)),
+            Some(Error::Overloaded { .. })
+        ));
         assert!(write(StateType::DRAIN, 0).is_none());
     }
 }

@@ -36,7 +36,10 @@ fn routes() -> StateType {
 }
 
 fn place(id: &NodeId) -> usize {
-    NAMES.iter().position(|name| *name == id.as_str()).expect("there are three nodes")
+    NAMES
+        .iter()
+        .position(|name| *name == id.as_str())
+        .expect("there are three nodes")
 }
 
 /// A message: sender, receiver and bytes.
@@ -104,7 +107,10 @@ impl World {
         world.connect_all();
         world.pass();
         world.ms = 2;
-        world.cores.iter_mut().for_each(|core| core.handle_timeout(at(2)));
+        world
+            .cores
+            .iter_mut()
+            .for_each(|core| core.handle_timeout(at(2)));
         world.pass();
         assert!(world.is_agreed());
         world.ms = BEGIN_MS;
@@ -121,7 +127,11 @@ impl World {
     }
 
     fn is_linked(&self, one: usize, other: usize) -> bool {
-        self.cores[one].cx.members.get(&id(NAMES[other])).is_some_and(|member| member.linked)
+        self.cores[one]
+            .cx
+            .members
+            .get(&id(NAMES[other]))
+            .is_some_and(|member| member.linked)
     }
 
     fn connect(&mut self, one: usize, other: usize) {
@@ -185,7 +195,10 @@ impl World {
                 self.stream(from, stream, StreamEvent::Opened);
             }
             Output::Frame { stream, bytes } => {
-                let peer = self.streams.get(&(from, stream)).map_or(from, |(peer, _)| *peer);
+                let peer = self
+                    .streams
+                    .get(&(from, stream))
+                    .map_or(from, |(peer, _)| *peer);
                 let now = self.now();
                 self.cores[from].handle_stream(&id(NAMES[peer]), stream, StreamEvent::Sent, now);
                 self.stream(from, stream, StreamEvent::Frame(bytes));
@@ -206,16 +219,28 @@ impl World {
     fn stream(&mut self, from: usize, stream: StreamId, input: StreamEvent) {
         let now = self.now();
         match self.streams.get(&(from, stream)) {
-            Some((to, there)) => self.cores[*to].handle_stream(&id(NAMES[from]), *there, input, now),
-            None => self.cores[from].handle_stream(&id(NAMES[from]), stream, StreamEvent::Lost, now),
+            Some((to, there)) => {
+                self.cores[*to].handle_stream(&id(NAMES[from]), *there, input, now)
+            }
+            None => {
+                self.cores[from].handle_stream(&id(NAMES[from]), stream, StreamEvent::Lost, now)
+            }
         }
     }
 
     fn send(&mut self, from: usize, to: usize, bytes: &Bytes) {
-        let kinds: Vec<_> = codec::parts(bytes).unwrap().into_iter().map(|(kind, _)| kind).collect();
-        let is_answer = kinds.iter().all(|kind| matches!(*kind, kind::TOOK | kind::ACK));
+        let kinds: Vec<_> = codec::parts(bytes)
+            .unwrap()
+            .into_iter()
+            .map(|(kind, _)| kind)
+            .collect();
+        let is_answer = kinds
+            .iter()
+            .all(|kind| matches!(*kind, kind::TOOK | kind::ACK));
         // A probe takes time, and there is none here.
-        let is_probe = kinds.iter().any(|kind| matches!(*kind, kind::SOLICIT | kind::PING | kind::PING_REQ));
+        let is_probe = kinds
+            .iter()
+            .any(|kind| matches!(*kind, kind::SOLICIT | kind::PING | kind::PING_REQ));
         if !self.exploring || is_answer {
             self.deliver(from, to, bytes);
         } else if !is_probe {
@@ -238,7 +263,9 @@ impl World {
         }
         for (from, to, bytes) in &self.letters {
             let mut world = self.clone();
-            world.course.push(Event::Letter((*from, *to, bytes.clone())));
+            world
+                .course
+                .push(Event::Letter((*from, *to, bytes.clone())));
             world.deliver(*from, *to, bytes);
             courses.push(world);
         }
@@ -254,7 +281,9 @@ impl World {
             core.as_of(now).flush();
             core.skip_refutation_wait();
             for name in NAMES {
-                core.cx.members.note(&id(name), |member| member.notes_mut().warned = None);
+                core.cx
+                    .members
+                    .note(&id(name), |member| member.notes_mut().warned = None);
             }
         }
         self.pass();
@@ -281,12 +310,14 @@ impl World {
                 );
             }
             let epoch = config("a").epoch;
-            let known = self
-                .written
-                .iter()
-                .filter(|(source, seq, ..)| core.store.holds(&routes(), &id(NAMES[*source]), epoch, *seq));
+            let known = self.written.iter().filter(|(source, seq, ..)| {
+                core.store
+                    .holds(&routes(), &id(NAMES[*source]), epoch, *seq)
+            });
             let winner = known.max_by_key(|(source, _, version, _)| (*version, *source));
-            let shows = core.get(&routes(), KEY).map(|record| record.value.decode().unwrap());
+            let shows = core
+                .get(&routes(), KEY)
+                .map(|record| record.value.decode().unwrap());
             assert_eq!(
                 shows,
                 winner.and_then(|(.., value)| *value),
@@ -302,12 +333,27 @@ impl World {
         let mut hasher = DefaultHasher::new();
         for core in &self.cores {
             for (id, member) in core.cx.members.iter() {
-                let accusers: Vec<_> = member.suspicion.iter().flat_map(|s| s.accusers().cloned()).collect();
+                let accusers: Vec<_> = member
+                    .suspicion
+                    .iter()
+                    .flat_map(|s| s.accusers().cloned())
+                    .collect();
                 let heard = member.heard == Some(self.now().time);
-                (id, rank(&member.body), member.status, accusers, heard, member.linked).hash(&mut hasher);
+                (
+                    id,
+                    rank(&member.body),
+                    member.status,
+                    accusers,
+                    heard,
+                    member.linked,
+                )
+                    .hash(&mut hasher);
             }
             (core.pending_refutation(), core.has_left()).hash(&mut hasher);
-            core.swim.piggyback.updates().for_each(|update| update.hash(&mut hasher));
+            core.swim
+                .piggyback
+                .updates()
+                .for_each(|update| update.hash(&mut hasher));
             for ((source, epoch), ranges) in core.store.vector(&routes()) {
                 (source, epoch, ranges.to_wire()).hash(&mut hasher);
             }
@@ -327,7 +373,11 @@ impl World {
             core.cx.members.hash() == first.cx.members.hash()
                 && core.store.digest(&routes()) == first.store.digest(&routes())
                 && (0..NAMES.len()).all(|node| {
-                    let expected = if stays(&node) { NodeStatus::Alive } else { NodeStatus::Left };
+                    let expected = if stays(&node) {
+                        NodeStatus::Alive
+                    } else {
+                        NodeStatus::Left
+                    };
                     status(node) == Some(expected)
                 })
         })
@@ -340,25 +390,47 @@ impl World {
         self.pass();
         let mut since = None;
         while since.is_none_or(|since| self.ms < since + REST_MS) {
-            let running: Vec<_> = (0..NAMES.len()).filter(|node| !self.gone.contains(node)).collect();
-            let due = running.iter().filter_map(|node| self.cores[*node].poll_timeout()).min().unwrap();
+            let running: Vec<_> = (0..NAMES.len())
+                .filter(|node| !self.gone.contains(node))
+                .collect();
+            let due = running
+                .iter()
+                .filter_map(|node| self.cores[*node].poll_timeout())
+                .min()
+                .unwrap();
             self.ms = self.ms.max(due.as_micros().div_ceil(1_000));
-            assert!(self.ms < BEGIN_MS + AGREE_MS, "they do not agree: {}", self.show());
+            assert!(
+                self.ms < BEGIN_MS + AGREE_MS,
+                "they do not agree: {}",
+                self.show()
+            );
             let now = self.now();
             for node in running {
                 self.cores[node].handle_timeout(now);
             }
             self.pass();
             self.check();
-            since = if self.is_agreed() { since.or(Some(self.ms)) } else { None };
+            since = if self.is_agreed() {
+                since.or(Some(self.ms))
+            } else {
+                None
+            };
         }
     }
 
     fn show(&self) -> String {
         let rows = self.cores.iter().map(|core| {
-            let rows: Vec<_> =
-                core.cx.members.iter().map(|(id, m)| (id.clone(), rank(&m.body), m.status)).collect();
-            format!("\n{}: {rows:?} {:?}", core.id(), core.store.vector(&routes()))
+            let rows: Vec<_> = core
+                .cx
+                .members
+                .iter()
+                .map(|(id, m)| (id.clone(), rank(&m.body), m.status))
+                .collect();
+            format!(
+                "\n{}: {rows:?} {:?}",
+                core.id(),
+                core.store.vector(&routes())
+            )
         });
         rows.chain([format!("\n{:#?}", self.course)]).collect()
     }
@@ -368,7 +440,11 @@ impl World {
 fn tell(states_min: usize, deeds: &[Deed]) {
     let (mut seen, mut ended) = (BTreeSet::new(), BTreeSet::new());
     let mut worlds = vec![World::new()];
-    let enough = if cases::all() { usize::MAX } else { states_min.min(250) };
+    let enough = if cases::all() {
+        usize::MAX
+    } else {
+        states_min.min(250)
+    };
     while let Some(world) = worlds.pop().filter(|_| seen.len() < enough) {
         if seen.insert(world.state(true)) {
             worlds.extend(world.courses(deeds));
@@ -377,13 +453,21 @@ fn tell(states_min: usize, deeds: &[Deed]) {
             }
         }
     }
-    assert!(seen.len() >= states_min.min(enough), "only {} states and {} ends", seen.len(), ended.len());
+    assert!(
+        seen.len() >= states_min.min(enough),
+        "only {} states and {} ends",
+        seen.len(),
+        ended.len()
+    );
 }
 
 fn put(world: &mut World, node: usize, value: u8) {
     let now = world.now();
     let encoded = Value::encode(&value).unwrap();
-    let record = world.core(node).broadcast(&routes(), KEY, encoded, Options::default(), now).unwrap();
+    let record = world
+        .core(node)
+        .broadcast(&routes(), KEY, encoded, Options::default(), now)
+        .unwrap();
     note(world, node, record.version, Some(value));
 }
 
@@ -396,13 +480,20 @@ fn remove(world: &mut World, node: usize) {
 }
 
 fn note(world: &mut World, node: usize, version: u64, value: Option<u8>) {
-    let seq = 1 + world.written.iter().filter(|(source, ..)| *source == node).count() as u64;
+    let seq = 1 + world
+        .written
+        .iter()
+        .filter(|(source, ..)| *source == node)
+        .count() as u64;
     world.written.push((node, seq, version, value));
 }
 
 fn accuse(world: &mut World, accuser: usize) {
     let now = world.now();
-    world.core(accuser).as_of(now).accuse(&id("b"), "the test says so");
+    world
+        .core(accuser)
+        .as_of(now)
+        .accuse(&id("b"), "the test says so");
 }
 
 fn declare_dead(world: &mut World, accuser: usize) {
@@ -418,7 +509,9 @@ fn leave(world: &mut World) {
 fn restart(world: &mut World) {
     let now = world.now();
     for other in [A, C] {
-        world.core(other).handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, now);
+        world
+            .core(other)
+            .handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, now);
     }
     world.cores[B] = core_with("b", |config| config.epoch += 5);
     world.ranks.retain(|(node, _), _| *node != B);
@@ -441,14 +534,26 @@ mod slow {
 
     #[test]
     fn a_leave_is_final_despite_accusations_and_losses() {
-        tell(500, &[(B, leave), (C, |world| accuse(world, C)), (C, |world| declare_dead(world, C))]);
+        tell(
+            500,
+            &[
+                (B, leave),
+                (C, |world| accuse(world, C)),
+                (C, |world| declare_dead(world, C)),
+            ],
+        );
     }
 
     #[test]
     fn a_node_that_returns_after_leaving_is_alive_to_all_in_the_end() {
         tell(
             500,
-            &[(B, leave), (B, restart), (B, |world| world.connect(A, B)), (C, |world| accuse(world, C))],
+            &[
+                (B, leave),
+                (B, restart),
+                (B, |world| world.connect(A, B)),
+                (C, |world| accuse(world, C)),
+            ],
         );
     }
 

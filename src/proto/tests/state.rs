@@ -16,7 +16,8 @@ fn value(number: u32) -> Value {
 }
 
 fn put(core: &mut Protocol, of: &StateType, key: &str, number: u32, ms: u64) {
-    core.broadcast(of, key, value(number), Options::default(), at(ms)).unwrap();
+    core.broadcast(of, key, value(number), Options::default(), at(ms))
+        .unwrap();
 }
 
 /// Hands everything `from` sends to `to`.
@@ -43,9 +44,14 @@ fn a_broadcast_arrives_with_one_message_and_is_applied_once() {
     put(&mut b, &StateType::DRAIN, "x", 1, 10);
     pass(&mut b, &mut a, 10);
     let outputs = drain(&mut a);
-    let applied = outputs.iter().filter(|output| matches!(output, Output::Apply(_))).count();
+    let applied = outputs
+        .iter()
+        .filter(|output| matches!(output, Output::Apply(_)))
+        .count();
     assert_eq!(applied, 1);
-    let changed = outputs.iter().filter(|output| matches!(output, Output::Change(StateChange::Put { .. })));
+    let changed = outputs
+        .iter()
+        .filter(|output| matches!(output, Output::Change(StateChange::Put { .. })));
     assert_eq!(changed.count(), 1);
     assert_eq!(a.get(&StateType::DRAIN, "x").unwrap().value, value(1));
     assert_eq!(a.remote_states(&StateType::DRAIN).len(), 1);
@@ -55,18 +61,29 @@ fn a_broadcast_arrives_with_one_message_and_is_applied_once() {
 #[test]
 fn a_batch_with_one_bad_record_is_refused_whole() {
     let (mut a, _) = pair();
-    let state =
-        |key: &str, version, source: &str| SyncableState::new("routes", key, value(1), version, id(source));
+    let state = |key: &str, version, source: &str| {
+        SyncableState::new("routes", key, value(1), version, id(source))
+    };
     let bound = lamport::bound(WALL_MS);
-    let error = a.broadcast_many(vec![state("x", 1, "a"), state("y", 1, "b")], at(0)).unwrap_err();
+    let error = a
+        .broadcast_many(vec![state("x", 1, "a"), state("y", 1, "b")], at(0))
+        .unwrap_err();
     assert_eq!(
         error.to_string(),
         "record 1 of the batch (\"y\") names b as its source; a node writes only its own records (a)"
     );
-    let error = a.broadcast_many(vec![state("x", 1, "a"), state("y", bound + 1, "a")], at(0)).unwrap_err();
-    assert!(matches!(error, Error::VersionTooHigh { bound: told, .. } if told == bound), "{error}");
+    let error = a
+        .broadcast_many(vec![state("x", 1, "a"), state("y", bound + 1, "a")], at(0))
+        .unwrap_err();
+    assert!(
+        matches!(error, Error::VersionTooHigh { bound: told, .. } if told == bound),
+        "{error}"
+    );
     assert_eq!(a.states(&"routes".into()), []);
-    let taken = a.broadcast_many(vec![state("x", 5, "a"), state("x", 4, "a"), state("y", 1, "a")], at(0));
+    let taken = a.broadcast_many(
+        vec![state("x", 5, "a"), state("x", 4, "a"), state("y", 1, "a")],
+        at(0),
+    );
     assert_eq!(taken.unwrap(), 2);
     assert_eq!(a.states(&"routes".into()).len(), 2);
 }
@@ -77,7 +94,12 @@ fn an_owners_death_hides_its_observations_but_not_its_orders() {
     let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
-    for of in [StateType::HEALTH, StateType::CIRCUIT_BREAKER, StateType::DRAIN, StateType::per_node("own")] {
+    for of in [
+        StateType::HEALTH,
+        StateType::CIRCUIT_BREAKER,
+        StateType::DRAIN,
+        StateType::per_node("own"),
+    ] {
         put(&mut b, &of, "x", 1, 1);
     }
     for ms in 1..8 {
@@ -104,7 +126,13 @@ fn an_owners_death_hides_its_observations_but_not_its_orders() {
     changes.sort();
     assert_eq!(changes, ["circuit-breaker", "health"]);
     assert_eq!(a.states(&StateType::HEALTH), []);
-    assert_eq!((a.states(&StateType::DRAIN).len(), a.states(&StateType::per_node("own")).len()), (1, 1));
+    assert_eq!(
+        (
+            a.states(&StateType::DRAIN).len(),
+            a.states(&StateType::per_node("own")).len()
+        ),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -125,8 +153,10 @@ fn an_isolated_node_keeps_the_registers_of_the_lost_majority() {
     for ms in (10..60_000).step_by(10) {
         a.handle_timeout(at(ms));
         let outputs = drain(&mut a);
-        isolated +=
-            events(&outputs).iter().filter(|(kind, _)| *kind == EventKind::IsolationSuspected).count();
+        isolated += events(&outputs)
+            .iter()
+            .filter(|(kind, _)| *kind == EventKind::IsolationSuspected)
+            .count();
         for (to, bytes) in sent(&outputs) {
             if to.as_str() == "e" {
                 others[3].handle_message(&id("a"), &bytes, at(ms));
@@ -134,13 +164,20 @@ fn an_isolated_node_keeps_the_registers_of_the_lost_majority() {
             }
         }
     }
-    let dead = a.nodes().values().filter(|node| node.status == NodeStatus::Dead).count();
+    let dead = a
+        .nodes()
+        .values()
+        .filter(|node| node.status == NodeStatus::Dead)
+        .count();
     assert_eq!((dead, isolated), (3, 1));
     assert_eq!(a.states(&StateType::HEALTH).len(), 4);
     // One of them is heard again: most are there, so the rest are taken for dead after all.
     a.handle_message(
         &id("b"),
-        &message(crate::wire::message::kind::HELD, &crate::wire::message::Held { ticket: 0 }),
+        &message(
+            crate::wire::message::kind::HELD,
+            &crate::wire::message::Held { ticket: 0 },
+        ),
         at(60_001),
     );
     assert_eq!(a.states(&StateType::HEALTH).len(), 2);
@@ -153,17 +190,36 @@ fn an_overloaded_writer_is_refused_but_urgent_writes_pass() {
     let mut written = 0;
     let error = loop {
         let key = format!("k{written}");
-        match a.broadcast(&"bulk".into(), &key, big.clone(), Options::default(), at(10)) {
+        match a.broadcast(
+            &"bulk".into(),
+            &key,
+            big.clone(),
+            Options::default(),
+            at(10),
+        ) {
             Ok(_) => written += 1,
             Err(error) => break error,
         }
         assert!(written < 1_000, "never refused");
     };
-    assert!(matches!(error, Error::Overloaded { limit: 16_777_216, .. }), "{error}");
+    assert!(
+        matches!(
+            error,
+            Error::Overloaded {
+                limit: 16_777_216,
+                ..
+            }
+        ),
+        "{error}"
+    );
     assert!(error.to_string().contains("slow down"));
     assert_eq!(a.states(&"bulk".into()).len(), written);
-    let urgent = Options { urgent: true, ..Options::default() };
-    a.broadcast(&StateType::DRAIN, "x", value(1), urgent, at(10)).unwrap();
+    let urgent = Options {
+        urgent: true,
+        ..Options::default()
+    };
+    a.broadcast(&StateType::DRAIN, "x", value(1), urgent, at(10))
+        .unwrap();
 }
 
 #[test]
@@ -176,8 +232,7 @@ fn a_confirmation_waits_for_no_timer_even_if_its_poll_overtakes_the_record() {
         b.handle_message(&id("a"), &bytes, at(10));
     }
     pass(&mut b, &mut a, 10);
-    let is_complete =
-        |output: &Output| matches!(output, Output::Confirmed { holders, .. } if holders.confirmed.len() == 2);
+    let is_complete = |output: &Output| matches!(output, Output::Confirmed { holders, .. } if holders.confirmed.len() == 2);
     assert!(drain(&mut a).iter().any(is_complete));
 }
 
@@ -189,7 +244,13 @@ fn a_confirmation_separates_confirmed_lacking_and_silent_members() {
     connect(&mut a, &mut c, at(0));
     connect(&mut a, &mut d, at(0));
     put(&mut a, &StateType::DRAIN, "x", 1, 10);
-    a.confirm(&StateType::DRAIN, "x", Duration::from_millis(300), 7, at(10));
+    a.confirm(
+        &StateType::DRAIN,
+        "x",
+        Duration::from_millis(300),
+        7,
+        at(10),
+    );
     let mut confirmed = None;
     for ms in 10..400 {
         a.handle_timeout(at(ms));
@@ -200,7 +261,10 @@ fn a_confirmation_separates_confirmed_lacking_and_silent_members() {
                 pass(&mut b, &mut a, ms);
             }
             // The record itself is lost on its way there, and the question is not.
-            let asks = codec::parts(&bytes).unwrap().iter().any(|(part, _)| *part == kind::ASK_HELD);
+            let asks = codec::parts(&bytes)
+                .unwrap()
+                .iter()
+                .any(|(part, _)| *part == kind::ASK_HELD);
             if to.as_str() == "d" && asks {
                 d.handle_message(&id("a"), &bytes, at(ms));
                 pass(&mut d, &mut a, ms);
@@ -216,20 +280,31 @@ fn a_confirmation_separates_confirmed_lacking_and_silent_members() {
     let (ms, holders) = confirmed.expect("it ends");
     assert_eq!(ms, 310);
     assert_eq!(holders.confirmed, [id("a"), id("b")].into());
-    assert_eq!((&holders.silent, &holders.lacking), (&[id("c")].into(), &[id("d")].into()));
+    assert_eq!(
+        (&holders.silent, &holders.lacking),
+        (&[id("c")].into(), &[id("d")].into())
+    );
 }
 
 #[test]
 fn a_record_with_a_time_to_live_is_gone_when_it_is_over() {
     let (mut a, _) = pair();
-    let options = Options { ttl: Some(Duration::from_secs(2)), ..Options::default() };
-    a.broadcast(&StateType::DRAIN, "x", value(1), options, at(10)).unwrap();
+    let options = Options {
+        ttl: Some(Duration::from_secs(2)),
+        ..Options::default()
+    };
+    a.broadcast(&StateType::DRAIN, "x", value(1), options, at(10))
+        .unwrap();
     a.handle_timeout(at(2_009));
     assert!(a.get(&StateType::DRAIN, "x").is_some());
     drain(&mut a);
     a.handle_timeout(at(2_010));
     assert!(a.get(&StateType::DRAIN, "x").is_none());
-    assert!(drain(&mut a).iter().any(|output| matches!(output, Output::Change(StateChange::Expired { .. }))));
+    assert!(
+        drain(&mut a)
+            .iter()
+            .any(|output| matches!(output, Output::Change(StateChange::Expired { .. })))
+    );
 }
 
 #[test]
@@ -249,10 +324,19 @@ fn foreign_records_under_this_nodes_id_raise_its_epoch() {
         proof: bytes::Bytes::new(),
     }];
     let state_type = (&StateType::HEALTH).into();
-    let forged = RecordBatch { state_type, source: id("a"), epoch: used, records, carried: Vec::new() };
+    let forged = RecordBatch {
+        state_type,
+        source: id("a"),
+        epoch: used,
+        records,
+        carried: Vec::new(),
+    };
     a.handle_message(&id("b"), &message(kind::RECORDS, &forged), at(20));
     assert!((used + 1..=used + 1_024).contains(&a.local_node().epoch));
-    assert_eq!((a.counters().impersonations, a.counters().epochs_begun), (1, 1));
+    assert_eq!(
+        (a.counters().impersonations, a.counters().epochs_begun),
+        (1, 1)
+    );
     assert_eq!(a.get(&StateType::HEALTH, "x").unwrap().value, value(1));
     let outputs = drain(&mut a);
     assert!(events(&outputs).contains(&(EventKind::NodeConflict, "a".into())));
@@ -265,7 +349,10 @@ fn foreign_records_under_this_nodes_id_raise_its_epoch() {
     }
     assert_eq!(b.states(&StateType::HEALTH)[0].value, value(1));
     // An epoch that no clock allows is no reason to follow it there.
-    let forged = RecordBatch { epoch: u64::MAX, ..forged };
+    let forged = RecordBatch {
+        epoch: u64::MAX,
+        ..forged
+    };
     a.handle_message(&id("b"), &message(kind::RECORDS, &forged), at(5_000));
     assert!((used + 1..=used + 1_024).contains(&a.local_node().epoch));
 }
@@ -291,7 +378,13 @@ mod slow {
         // `a` holds it and does not know `b`, as after an operator had it forgotten.
         let (epoch, carried) = (WALL_MS + 5_000, Vec::new());
         let state_type = (&StateType::CONNTRACK).into();
-        let batch = RecordBatch { state_type, source: id("b"), epoch, records: vec![record], carried };
+        let batch = RecordBatch {
+            state_type,
+            source: id("b"),
+            epoch,
+            records: vec![record],
+            carried,
+        };
         a.handle_message(&id("c"), &message(kind::RECORDS, &batch), at(1));
         connect(&mut a, &mut b, at(2));
         wire(&mut a, &mut b, &[]).run(3, 40_000);
@@ -299,7 +392,12 @@ mod slow {
         assert_eq!(a.fingerprint().1, b.fingerprint().1);
         for core in [&a, &b] {
             let held = core.store.ranges(&StateType::CONNTRACK, &id("b"), epoch);
-            assert_eq!((held.count(), core.states(&StateType::CONNTRACK).len()), (1, 1), "{}", core.id());
+            assert_eq!(
+                (held.count(), core.states(&StateType::CONNTRACK).len()),
+                (1, 1),
+                "{}",
+                core.id()
+            );
         }
     }
 }

@@ -32,9 +32,12 @@ fn with_old_tombstone(signed: Signed) -> Lockstep {
 
 #[test]
 fn a_tombstone_keeps_its_remaining_time_in_an_exchange_and_in_the_state_file() {
-    for (signed, has_file) in
-        [(Signed::None, false), (Signed::All, false), (Signed::None, true), (Signed::All, true)]
-    {
+    for (signed, has_file) in [
+        (Signed::None, false),
+        (Signed::All, false),
+        (Signed::None, true),
+        (Signed::All, true),
+    ] {
         let mut cluster = with_old_tombstone(signed);
         let saved = cluster.cores[1].save(cluster.now());
         cluster.pass(HOUR / 2);
@@ -54,7 +57,9 @@ fn a_tombstone_keeps_its_remaining_time_in_an_exchange_and_in_the_state_file() {
 #[test]
 fn a_signed_tombstone_goes_to_wire_version_1_without_its_remaining_time() {
     let mut cluster = with_old_tombstone(Signed::All);
-    cluster.cores[1] = core_with("old", |config| (config.versions, config.signed) = ((1, 1), Signed::All));
+    cluster.cores[1] = core_with("old", |config| {
+        (config.versions, config.signed) = ((1, 1), Signed::All)
+    });
     cluster.exchange(1, 0);
     cluster.pass(HOUR * 2);
     assert_eq!(stored(&mut cluster, 1), 1);
@@ -63,8 +68,16 @@ fn a_signed_tombstone_goes_to_wire_version_1_without_its_remaining_time() {
 #[test]
 fn a_newcomer_forgets_expired_flows_as_soon_as_the_others() {
     let mut cluster = Lockstep::new(2, |_| ());
-    let (now, brief) = (cluster.now(), Options { ttl: Some(HOUR), ..Options::default() });
-    cluster.cores[0].broadcast(&StateType::CONNTRACK, "flow", Value::NIL, brief, now).unwrap();
+    let (now, brief) = (
+        cluster.now(),
+        Options {
+            ttl: Some(HOUR),
+            ..Options::default()
+        },
+    );
+    cluster.cores[0]
+        .broadcast(&StateType::CONNTRACK, "flow", Value::NIL, brief, now)
+        .unwrap();
     cluster.pass(HOUR);
     cluster.sweep(0);
     cluster.exchange(1, 0);
@@ -77,7 +90,8 @@ fn a_newcomer_forgets_expired_flows_as_soon_as_the_others() {
 fn observations_are_withdrawn_although_their_type_was_disabled_during_a_cut() {
     let (mut a, mut b, of) = (core("a"), core("b"), StateType::HEALTH);
     connect(&mut a, &mut b, at(0));
-    a.broadcast(&of, "web-1", Value::NIL, Options::default(), at(1)).unwrap();
+    a.broadcast(&of, "web-1", Value::NIL, Options::default(), at(1))
+        .unwrap();
     wire(&mut a, &mut b, &[]).run(1, 5_000);
     a.set_sync(&of, false, at(5_000));
     for ms in 5_000..7_000 {
@@ -91,7 +105,8 @@ fn observations_are_withdrawn_although_their_type_was_disabled_during_a_cut() {
     assert_eq!(b.states(&of).len(), 0);
 
     a.set_sync(&of, true, at(30_000));
-    a.broadcast(&of, "web-2", Value::NIL, Options::default(), at(30_000)).unwrap();
+    a.broadcast(&of, "web-2", Value::NIL, Options::default(), at(30_000))
+        .unwrap();
     wire(&mut a, &mut b, &[]).run(30_000, 45_000);
     assert_eq!((b.states(&of).len(), b.fingerprint()), (1, a.fingerprint()));
 }
@@ -100,7 +115,8 @@ fn observations_are_withdrawn_although_their_type_was_disabled_during_a_cut() {
 fn a_key_removed_while_its_writer_had_the_type_off_stays_removed() {
     let (of, mut a, mut b) = (StateType::DRAIN, core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
-    a.broadcast(&of, "k", Value::NIL, Options::default(), at(1)).unwrap();
+    a.broadcast(&of, "k", Value::NIL, Options::default(), at(1))
+        .unwrap();
     wire(&mut a, &mut b, &[]).run(1, 5_000);
     a.set_sync(&of, false, at(5_000));
     assert_eq!(a.drop_page(&of, 0, at(5_000)), None);
@@ -122,8 +138,16 @@ fn an_absent_node_does_not_restore_a_value_whose_successor_has_expired() {
         let mut cluster = Lockstep::new(3, |_| ());
         cluster.write(writer, &of, "k", Some(1));
         cluster.agree(&[0, 1, 2]);
-        let (now, options) = (cluster.now(), Options { ttl: Some(Duration::from_secs(1)), urgent: false });
-        cluster.cores[1].broadcast(&of, "k", Value::NIL, options, now).unwrap();
+        let (now, options) = (
+            cluster.now(),
+            Options {
+                ttl: Some(Duration::from_secs(1)),
+                urgent: false,
+            },
+        );
+        cluster.cores[1]
+            .broadcast(&of, "k", Value::NIL, options, now)
+            .unwrap();
         cluster.agree(&[0, 1]);
         for seconds in [20, 1_000] {
             cluster.pass(Duration::from_secs(seconds));
@@ -131,18 +155,27 @@ fn an_absent_node_does_not_restore_a_value_whose_successor_has_expired() {
         }
         assert!(cluster.cores[2].get(&of, "k").is_some());
         cluster.agree(&[0, 1, 2]);
-        assert!(cluster.cores.iter().all(|core| core.get(&of, "k").is_none()), "writer {writer}");
+        assert!(
+            cluster
+                .cores
+                .iter()
+                .all(|core| core.get(&of, "k").is_none()),
+            "writer {writer}"
+        );
     }
 }
 
 #[test]
 fn with_equal_vectors_an_old_unsigned_record_counts_as_deleted_and_a_young_or_signed_one_as_lost() {
     let of = StateType::from("routes");
-    for (signed, age, is_kept) in
-        [(Signed::None, HOUR, false), (Signed::All, HOUR, true), (Signed::None, HOUR / 60, true)]
-    {
-        let mut cluster =
-            Lockstep::new(2, |config| (config.signed, config.tombstone_ttl) = (signed.clone(), HOUR / 2));
+    for (signed, age, is_kept) in [
+        (Signed::None, HOUR, false),
+        (Signed::All, HOUR, true),
+        (Signed::None, HOUR / 60, true),
+    ] {
+        let mut cluster = Lockstep::new(2, |config| {
+            (config.signed, config.tombstone_ttl) = (signed.clone(), HOUR / 2)
+        });
         cluster.write(0, &of, "other", Some(1));
         cluster.write(0, &of, "other", None);
         cluster.agree(&[0, 1]);
@@ -152,11 +185,17 @@ fn with_equal_vectors_an_old_unsigned_record_counts_as_deleted_and_a_young_or_si
         cluster.pass(age);
         (0..2).for_each(|node| cluster.sweep(node));
         let (source, epoch, seq, _) = cluster.cores[1].store.held(&of, "k").unwrap();
-        cluster.cores[1].store.drop_bygone(&of, (&source, epoch), (seq, seq), false);
+        cluster.cores[1]
+            .store
+            .drop_bygone(&of, (&source, epoch), (seq, seq), false);
         cluster.agree(&[0, 1]);
         cluster.agree(&[0, 1]);
         assert_eq!(
-            cluster.cores.iter().filter(|core| core.get(&of, "k").is_some()).count(),
+            cluster
+                .cores
+                .iter()
+                .filter(|core| core.get(&of, "k").is_some())
+                .count(),
             2 * usize::from(is_kept)
         );
     }

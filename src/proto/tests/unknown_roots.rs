@@ -16,24 +16,56 @@ fn a_claim_signed_under_an_unknown_root_is_not_forged_and_counts_once() {
     for ms in 1..4 {
         tell(&mut a, &unknown, ms);
     }
-    assert_eq!((a.counters().claims_forged, a.counters().claims_unknown, status(&a)), (0, 1, None));
+    assert_eq!(
+        (
+            a.counters().claims_forged,
+            a.counters().claims_unknown,
+            status(&a)
+        ),
+        (0, 1, None)
+    );
     drain(&mut a);
-    tell(&mut a, &SignedClaim { chain: None, ..unknown.clone() }, 600);
-    assert!(sent(&drain(&mut a)).is_empty(), "its certificates were looked at");
+    tell(
+        &mut a,
+        &SignedClaim {
+            chain: None,
+            ..unknown.clone()
+        },
+        600,
+    );
+    assert!(
+        sent(&drain(&mut a)).is_empty(),
+        "its certificates were looked at"
+    );
     // What such a certificate did not sign, or was not issued for, is forged all the same.
-    tell(&mut a, &SignedClaim { signature: Bytes::from_static(b"12345678"), ..unknown }, 601);
+    tell(
+        &mut a,
+        &SignedClaim {
+            signature: Bytes::from_static(b"12345678"),
+            ..unknown
+        },
+        601,
+    );
     tell(&mut a, &claim(|body| body.left = true, "d.gone"), 602);
-    assert_eq!((a.counters().claims_forged, a.counters().claims_unknown), (2, 1));
+    assert_eq!(
+        (a.counters().claims_forged, a.counters().claims_unknown),
+        (2, 1)
+    );
 }
 
 #[test]
 fn a_member_that_left_under_a_removed_root_is_forgotten() {
     let mut a = a_knowing_b(0);
-    tell(&mut a, &claim(|body| (body.incarnation, body.left) = (1, true), "b"), 1);
+    tell(
+        &mut a,
+        &claim(|body| (body.incarnation, body.left) = (1, true), "b"),
+        1,
+    );
     a.on_new_certificate(at(2));
     assert!(status(&a).is_some(), "its root is there");
     let signed = a.cx.members.get(&id("b")).unwrap().signed.chain_hash;
-    a.cx.members.keep_chain(signed, &Bytes::from_static(b"b.gone"));
+    a.cx.members
+        .keep_chain(signed, &Bytes::from_static(b"b.gone"));
     a.on_new_certificate(at(3));
     assert_eq!(status(&a), None);
     a.check();

@@ -36,7 +36,12 @@ fn members() -> Members {
         tags: BTreeMap::from([("rack".into(), "r1".into())]),
     };
     let text = codec::encode(&body).into();
-    let signed = SignedClaim { body: text, signature: Bytes::new(), chain_hash: 0, chain: None };
+    let signed = SignedClaim {
+        body: text,
+        signature: Bytes::new(),
+        chain_hash: 0,
+        chain: None,
+    };
     let mut members = Members::new(id("lb-1"), key_of("edge"));
     members.insert(Member::new(body, &signed, 0, Time::ZERO, 0), Time::ZERO);
     members
@@ -96,6 +101,9 @@ fn the_hashes_of_the_specification_are_those_that_nodes_compute() {
         steps(5, 4),
         steps(100, 2),
     ] {
-        assert!(page.contains(&format!("| `{value}` |")), "docs/internals/protocol.md lacks {value}");
+        assert!(
+            page.contains(&format!("| `{value}` |")),
+            "docs/internals/protocol.md lacks {value}"
+        );
     }
 }

@@ -26,7 +26,11 @@ fn the_wire_version_of_an_unconnected_member_follows_upgrades_and_downgrades() {
             config.epoch += restarts;
             config.versions.1 = version;
         });
-        tell(&mut a, &b.cx.members.claim_with_chain(b.id()).unwrap(), restarts);
+        tell(
+            &mut a,
+            &b.cx.members.claim_with_chain(b.id()).unwrap(),
+            restarts,
+        );
         assert_eq!(a.cx.members.get(b.id()).unwrap().speaks_v2(), version == 2);
         assert!(a.node(b.id()).unwrap().tags.is_empty());
     }
@@ -40,29 +44,50 @@ fn a_claim_with_unknown_fields_is_relayed_as_signed_unless_it_is_too_long() {
         body[2] += 1;
         body.extend(codec::encode(&"x".repeat(len)));
         let signature = Seal(id("b")).sign(&signed_message("edge", &body)).unwrap();
-        let later = SignedClaim { body: body.into(), signature, ..known };
+        let later = SignedClaim {
+            body: body.into(),
+            signature,
+            ..known
+        };
         let mut a = a_knowing_b(0);
         tell(&mut a, &later, 1);
-        assert_eq!(a.cx.members.claim_with_chain(&id("b")) == Some(later), is_taken);
+        assert_eq!(
+            a.cx.members.claim_with_chain(&id("b")) == Some(later),
+            is_taken
+        );
     }
 }
 
 /// The head and the records of the first hand-off that has any.
 fn handoff(core: &mut Protocol) -> (SpreadHead, Bytes) {
-    let parts = sent(&drain(core)).into_iter().flat_map(|(_, bytes)| codec::parts(&bytes).unwrap());
-    let found = parts.filter(|(part, _)| *part == kind::SPREAD).find_map(|(_, body)| {
-        let (head, payload) = codec::head_and_rest(&body).unwrap();
-        let records =
-            codec::bare_parts(&payload).unwrap().into_iter().find(|part| part.0 == kind::RECORDS)?;
-        Some((codec::decode(&head).unwrap(), records.1))
-    });
+    let parts = sent(&drain(core))
+        .into_iter()
+        .flat_map(|(_, bytes)| codec::parts(&bytes).unwrap());
+    let found = parts
+        .filter(|(part, _)| *part == kind::SPREAD)
+        .find_map(|(_, body)| {
+            let (head, payload) = codec::head_and_rest(&body).unwrap();
+            let records = codec::bare_parts(&payload)
+                .unwrap()
+                .into_iter()
+                .find(|part| part.0 == kind::RECORDS)?;
+            Some((codec::decode(&head).unwrap(), records.1))
+        });
     found.expect("a hand-off with records")
 }
 
 /// Connects two cores and returns the hand-off of a write.
 fn write(writer: &mut Protocol, to: &mut Protocol) -> (SpreadHead, RecordBatch) {
     connect(writer, to, at(0));
-    writer.broadcast(&"routes".into(), "k", Value::encode(&1).unwrap(), Options::default(), at(1)).unwrap();
+    writer
+        .broadcast(
+            &"routes".into(),
+            "k",
+            Value::encode(&1).unwrap(),
+            Options::default(),
+            at(1),
+        )
+        .unwrap();
     writer.handle_timeout(at(5));
     let (head, records) = handoff(writer);
     (head, codec::decode(&records).unwrap())
@@ -72,15 +97,33 @@ fn write(writer: &mut Protocol, to: &mut Protocol) -> (SpreadHead, RecordBatch) 
 fn unknown_fields_of_records_are_relayed_to_version_2_but_not_to_version_1() {
     for version in [1, 2] {
         let (mut writer, mut relay) = (core("a"), core("b"));
-        connect(&mut relay, &mut core_with("c", |config| config.versions.1 = version), at(0));
+        connect(
+            &mut relay,
+            &mut core_with("c", |config| config.versions.1 = version),
+            at(0),
+        );
         let (head, batch) = write(&mut writer, &mut relay);
-        let head = with_more_fields(&SpreadHead { span: Span { zone: None, lo: 0, hi: u64::MAX }, ..head });
+        let head = with_more_fields(&SpreadHead {
+            span: Span {
+                zone: None,
+                lo: 0,
+                hi: u64::MAX,
+            },
+            ..head
+        });
         let (mut payload, mut packet) = (Packet::new(), Packet::new());
         payload.push_raw(kind::RECORDS, &[&with_more_fields(&batch)]);
-        packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, &payload.into_parts()]);
+        packet.push_raw(
+            kind::SPREAD,
+            &[&codec::prefix(head.len()), &head, &payload.into_parts()],
+        );
         relay.handle_message(writer.id(), &packet.into_bytes(), at(6));
         assert!(relay.get(&"routes".into(), "k").is_some());
-        let expected = if version == 1 { codec::encode(&batch) } else { with_more_fields(&batch) };
+        let expected = if version == 1 {
+            codec::encode(&batch)
+        } else {
+            with_more_fields(&batch)
+        };
         assert_eq!(handoff(&mut relay).1, expected);
     }
 }
@@ -108,7 +151,11 @@ fn a_hand_off_whose_ack_an_older_node_would_wait_for_is_acknowledged_at_once() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     drain(&mut b);
-    let span = Span { zone: None, lo: 0, hi: u64::MAX };
+    let span = Span {
+        zone: None,
+        lo: 0,
+        hi: u64::MAX,
+    };
     let head = codec::encode(&SpreadHead {
         handoff: 77,
         origin: id("a"),
@@ -120,7 +167,9 @@ fn a_hand_off_whose_ack_an_older_node_would_wait_for_is_acknowledged_at_once() {
     packet.push_raw(kind::ACK_LATER, &[]);
     packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head]);
     b.handle_message(&id("a"), &packet.into_bytes(), at(2));
-    let mut parts = sent(&drain(&mut b)).into_iter().flat_map(|(_, bytes)| codec::parts(&bytes).unwrap());
+    let mut parts = sent(&drain(&mut b))
+        .into_iter()
+        .flat_map(|(_, bytes)| codec::parts(&bytes).unwrap());
     assert!(parts.any(|(kind, _)| kind == kind::TOOK));
     assert_eq!(b.cx.io.counters.parts_skipped, 0);
 }

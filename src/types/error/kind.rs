@@ -91,9 +91,10 @@ impl Error {
 impl DirectFault {
     const fn kind(&self) -> ErrorKind {
         match self {
-            Self::UnknownNode | Self::NotAlive(_) | Self::Unreachable { .. } | Self::Lost { .. } => {
-                ErrorKind::Unreachable
-            }
+            Self::UnknownNode
+            | Self::NotAlive(_)
+            | Self::Unreachable { .. }
+            | Self::Lost { .. } => ErrorKind::Unreachable,
             Self::Unsupported | Self::NoHandler | Self::Failed { .. } => ErrorKind::Refused,
             Self::Busy => ErrorKind::Overloaded,
             Self::TimedOut { .. } => ErrorKind::TimedOut,

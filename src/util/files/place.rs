@@ -30,7 +30,9 @@ const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 const HANDLE: OFlags = OFlags::RDONLY.union(OFlags::CLOEXEC);
 const FOLDER: OFlags = HANDLE.union(OFlags::DIRECTORY);
 /// Without `NONBLOCK`, a FIFO in a file's place would wait for its other end.
-const FILE: OFlags = OFlags::NOFOLLOW.union(OFlags::NONBLOCK).union(OFlags::CLOEXEC);
+const FILE: OFlags = OFlags::NOFOLLOW
+    .union(OFlags::NONBLOCK)
+    .union(OFlags::CLOEXEC);
 
 /// A name in an open folder. The file need not exist.
 #[derive(Debug)]
@@ -79,7 +81,11 @@ impl Place {
     }
 
     pub(super) fn sibling(&self, name: &OsStr) -> Self {
-        Self { folder: Arc::clone(&self.folder), name: name.into(), path: self.path.with_file_name(name) }
+        Self {
+            folder: Arc::clone(&self.folder),
+            name: name.into(),
+            path: self.path.with_file_name(name),
+        }
     }
 
     pub(super) fn open(&self) -> io::Result<File> {
@@ -91,7 +97,10 @@ impl Place {
     }
 
     pub(super) fn create_new(&self, mode: u32) -> io::Result<File> {
-        self.open_with(OFlags::RDWR | OFlags::APPEND | OFlags::CREATE | OFlags::EXCL, mode)
+        self.open_with(
+            OFlags::RDWR | OFlags::APPEND | OFlags::CREATE | OFlags::EXCL,
+            mode,
+        )
     }
 
     fn open_with(&self, flags: OFlags, mode: u32) -> io::Result<File> {
@@ -107,11 +116,22 @@ impl Place {
     }
 
     pub(super) fn rename_to(&self, to: &Self) -> io::Result<()> {
-        Ok(fs::renameat(&self.folder, &self.name, &to.folder, &to.name)?)
+        Ok(fs::renameat(
+            &self.folder,
+            &self.name,
+            &to.folder,
+            &to.name,
+        )?)
     }
 
     pub(super) fn link_to(&self, to: &Self) -> io::Result<()> {
-        Ok(fs::linkat(&self.folder, &self.name, &to.folder, &to.name, AtFlags::empty())?)
+        Ok(fs::linkat(
+            &self.folder,
+            &self.name,
+            &to.folder,
+            &to.name,
+            AtFlags::empty(),
+        )?)
     }
 
     #[cfg(feature = "control")]
@@ -122,7 +142,13 @@ impl Place {
     #[cfg(feature = "control")]
     pub(super) fn set_group(&self, group: u32) -> io::Result<()> {
         let group = Some(fs::Gid::from_raw(group));
-        Ok(fs::chownat(&self.folder, &self.name, None, group, AtFlags::SYMLINK_NOFOLLOW)?)
+        Ok(fs::chownat(
+            &self.folder,
+            &self.name,
+            None,
+            group,
+            AtFlags::SYMLINK_NOFOLLOW,
+        )?)
     }
 
     /// Sets the mode of a socket or a folder, and refuses a link.
@@ -135,13 +161,23 @@ impl Place {
         {
             use std::os::fd::AsRawFd as _;
 
-            let file = fs::openat(&self.folder, &self.name, HANDLE | OFlags::NOFOLLOW, Mode::empty())?;
+            let file = fs::openat(
+                &self.folder,
+                &self.name,
+                HANDLE | OFlags::NOFOLLOW,
+                Mode::empty(),
+            )?;
             match fs::chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), mode_of(mode)) {
                 Err(Errno::NOENT) => {} // `/proc` is not mounted
                 changed => return Ok(changed?),
             }
         }
-        Ok(fs::chmodat(&self.folder, &self.name, mode_of(mode), AtFlags::empty())?)
+        Ok(fs::chmodat(
+            &self.folder,
+            &self.name,
+            mode_of(mode),
+            AtFlags::empty(),
+        )?)
     }
 
     /// Creates `draft` with this file's mode, owner, group and extended attributes, as far as this user may set them.
@@ -149,7 +185,9 @@ impl Place {
     pub(super) fn create_successor(&self, draft: &Self, mode: u32) -> io::Result<File> {
         use std::os::unix::fs::fchown;
 
-        let Some(old) = self.stat().ok().filter(|old| !is_link(old)) else { return draft.create_new(mode) };
+        let Some(old) = self.stat().ok().filter(|old| !is_link(old)) else {
+            return draft.create_new(mode);
+        };
         let file = draft.create_new(0o600)?;
         // Apart, since a member of the group may set it, but only root may set the owner.
         let _ = fchown(&file, None, Some(old.st_gid));
@@ -169,7 +207,11 @@ impl Place {
     }
 
     fn stat(&self) -> io::Result<Stat> {
-        Ok(fs::statat(&self.folder, &self.name, AtFlags::SYMLINK_NOFOLLOW)?)
+        Ok(fs::statat(
+            &self.folder,
+            &self.name,
+            AtFlags::SYMLINK_NOFOLLOW,
+        )?)
     }
 }
 
@@ -178,11 +220,20 @@ impl Walk {
         // An absolute path must work even if this user may not enter the working directory.
         let first = if path.is_absolute() { "/" } else { "." };
         let folder = fs::openat(CWD, first, FOLDER, Mode::empty())?;
-        Ok(Self { folder, path: PathBuf::new(), links: 0, creates_folders: false })
+        Ok(Self {
+            folder,
+            path: PathBuf::new(),
+            links: 0,
+            creates_folders: false,
+        })
     }
 
     fn end_at(self, name: OsString) -> Place {
-        Place { folder: Arc::new(self.folder), path: self.path.join(&name), name }
+        Place {
+            folder: Arc::new(self.folder),
+            path: self.path.join(&name),
+            name,
+        }
     }
 
     /// Enters the folder that has the last name of `path`, and returns that name.
@@ -195,7 +246,10 @@ impl Walk {
     }
 
     fn enter(&mut self, path: &Path) -> io::Result<()> {
-        for component in path.components().filter(|component| *component != Component::CurDir) {
+        for component in path
+            .components()
+            .filter(|component| *component != Component::CurDir)
+        {
             let name = component.as_os_str();
             match self.link_target(name)? {
                 // The text of a link such as `/proc/PID/root` does not say where it leads. Only the kernel makes those.
@@ -211,7 +265,9 @@ impl Walk {
         let mut opened = fs::openat(&self.folder, name, flags, Mode::empty());
         if self.creates_folders && matches!(opened, Err(Errno::NOENT)) {
             match fs::mkdirat(&self.folder, name, mode_of(0o775)) {
-                Ok(()) | Err(Errno::EXIST) => opened = fs::openat(&self.folder, name, flags, Mode::empty()),
+                Ok(()) | Err(Errno::EXIST) => {
+                    opened = fs::openat(&self.folder, name, flags, Mode::empty())
+                }
                 Err(error) => return Err(error.into()),
             }
         }
@@ -222,7 +278,9 @@ impl Walk {
 
     /// Reads a link that may be followed. `None` if `name` is missing or no link.
     fn link_target(&mut self, name: &OsStr) -> io::Result<Option<PathBuf>> {
-        let Some((owner, target)) = read_link(&self.folder, name)? else { return Ok(None) };
+        let Some((owner, target)) = read_link(&self.folder, name)? else {
+            return Ok(None);
+        };
         let me = geteuid().as_raw();
         if owner != 0 && owner != me {
             let link = shown::path(&self.path.join(name));
@@ -262,7 +320,10 @@ fn read_link(folder: &OwnedFd, name: &OsStr) -> io::Result<Option<(u32, PathBuf)
         return Ok(None);
     }
     let target = fs::readlinkat(&file, "", Vec::new())?;
-    Ok(Some((stat.st_uid, OsStr::from_bytes(target.as_bytes()).into())))
+    Ok(Some((
+        stat.st_uid,
+        OsStr::from_bytes(target.as_bytes()).into(),
+    )))
 }
 
 /// Returns the owner and the target of a link.
@@ -276,14 +337,21 @@ fn read_link(folder: &OwnedFd, name: &OsStr) -> io::Result<Option<(u32, PathBuf)
         return Ok(None);
     }
     let target = fs::readlinkat(folder, name, Vec::new())?;
-    Ok(Some((stat.st_uid, OsStr::from_bytes(target.as_bytes()).into())))
+    Ok(Some((
+        stat.st_uid,
+        OsStr::from_bytes(target.as_bytes()).into(),
+    )))
 }
 
 fn is_link(stat: &Stat) -> bool {
     FileType::from_raw_mode(stat.st_mode) == FileType::Symlink
 }
 
-#[allow(clippy::unnecessary_cast, clippy::cast_possible_truncation, reason = "macOS has modes of 16 bits")]
+#[allow(
+    clippy::unnecessary_cast,
+    clippy::cast_possible_truncation,
+    reason = "macOS has modes of 16 bits"
+)]
 fn mode_of(bits: u32) -> Mode {
     Mode::from_raw_mode(bits as fs::RawMode)
 }
@@ -299,7 +367,10 @@ fn copy_attributes(from: &File, to: &File) {
     let mut names = vec![0_u8; LEN_MAX];
     let mut value = vec![0_u8; LEN_MAX];
     let names_len = flistxattr(from, &mut names[..]).unwrap_or(0);
-    for name in names[..names_len].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
+    for name in names[..names_len]
+        .split(|byte| *byte == 0)
+        .filter(|name| !name.is_empty())
+    {
         if let Ok(len) = fgetxattr(from, name, &mut value[..]) {
             let _ = fsetxattr(to, name, &value[..len], XattrFlags::empty());
         }

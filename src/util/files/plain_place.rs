@@ -38,7 +38,11 @@ impl PlainPlace {
     }
 
     pub(super) fn open_or_create(&self, _mode: u32) -> io::Result<File> {
-        File::options().write(true).create(true).truncate(false).open(&self.0)
+        File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&self.0)
     }
 
     pub(super) fn create_new(&self, _mode: u32) -> io::Result<File> {

@@ -14,7 +14,12 @@ enum Shape {
     Unit,
     Newtype(SocketAddr),
     Tuple(i64, f32),
-    Struct { text: Option<String>, bytes: Bytes, list: Vec<bool>, map: BTreeMap<u32, u32> },
+    Struct {
+        text: Option<String>,
+        bytes: Bytes,
+        list: Vec<bool>,
+        map: BTreeMap<u32, u32>,
+    },
 }
 
 fn shapes(len: u32) -> Vec<Shape> {
@@ -25,7 +30,12 @@ fn shapes(len: u32) -> Vec<Shape> {
         map: (0..len).map(|key| (key, len - key)).collect(),
     };
     let address = "[2001:db8::7]:443".parse().unwrap();
-    vec![Shape::Unit, Shape::Newtype(address), Shape::Tuple(-i64::from(len), 0.5), of_len]
+    vec![
+        Shape::Unit,
+        Shape::Newtype(address),
+        Shape::Tuple(-i64::from(len), 0.5),
+        of_len,
+    ]
 }
 
 #[test]
@@ -59,8 +69,14 @@ fn a_value_that_is_cut_short_is_refused() {
 
 #[test]
 fn a_bare_variant_does_not_take_the_next_value_for_its_contents() {
-    assert_eq!(from_slice(b"\x81\xa5Tuple\x92\x01\x02"), Ok(Shape::Tuple(1, 2.0)));
-    assert_eq!(from_slice::<Shape>(b"\xa5Tuple\x92\x01\x02"), Err(Undecodable));
+    assert_eq!(
+        from_slice(b"\x81\xa5Tuple\x92\x01\x02"),
+        Ok(Shape::Tuple(1, 2.0))
+    );
+    assert_eq!(
+        from_slice::<Shape>(b"\xa5Tuple\x92\x01\x02"),
+        Err(Undecodable)
+    );
 }
 
 #[test]
@@ -70,9 +86,15 @@ fn appended_fields_are_skipped_and_noticed() {
         first: u8,
     }
     let with_extension = b"\x92\x92\x01\xd4\x05\x00\x07";
-    assert_eq!(if_extended(with_extension), Some((Known { first: 1 }, 7_u8)));
+    assert_eq!(
+        if_extended(with_extension),
+        Some((Known { first: 1 }, 7_u8))
+    );
     assert_eq!(if_extended::<Known>(b"\x91\x01"), None);
-    assert_eq!(from_slice::<Known>(b"\xdd\xff\xff\xff\xff\x01\x02"), Err(Undecodable));
+    assert_eq!(
+        from_slice::<Known>(b"\xdd\xff\xff\xff\xff\x01\x02"),
+        Err(Undecodable)
+    );
 }
 
 #[test]

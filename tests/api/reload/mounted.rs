@@ -15,7 +15,10 @@ struct Mount {
 
 impl Mount {
     fn new(identity: &Identity) -> Self {
-        let mut mount = Self { dir: tempfile::tempdir().unwrap(), version: 0 };
+        let mut mount = Self {
+            dir: tempfile::tempdir().unwrap(),
+            version: 0,
+        };
         mount.swap(|dir| drop(identity.write_to(dir).unwrap()));
         for name in ["ca.pem", "cert.pem", "key.pem", "crl.pem"] {
             std::os::unix::fs::symlink(format!("..data/{name}"), mount.path(name)).unwrap();
@@ -30,7 +33,10 @@ impl Mount {
     /// Lays out the next version and swaps it in.
     fn swap(&mut self, write: impl FnOnce(&Path)) {
         self.version += 1;
-        let (next, link) = (self.path(&format!("..v{}", self.version)), self.path("..data_tmp"));
+        let (next, link) = (
+            self.path(&format!("..v{}", self.version)),
+            self.path("..data_tmp"),
+        );
         fs::create_dir(&next).unwrap();
         write(&next);
         std::os::unix::fs::symlink(next.file_name().unwrap(), &link).unwrap();
@@ -62,22 +68,37 @@ async fn watched_files_that_are_swapped_are_taken_over_and_bad_ones_are_told_onc
     let next = ours.issue_for(&id("a"), Validity::days(30)).unwrap();
     mount.swap(|dir| drop(next.write_to(dir).unwrap()));
     until("it is taken over", || stats().renewals == 1).await;
-    assert_eq!((stats().not_after, stats().days_left), (Some(next.not_after()), Some(29)));
+    assert_eq!(
+        (stats().not_after, stats().days_left),
+        (Some(next.not_after()), Some(29))
+    );
 
     // Each has a different fault, which is reported once although the files are polled repeatedly.
     let other = ours.issue(&id("a")).unwrap();
     let far = clock() + Duration::from_secs(300 * 86_400);
-    let early = ours.issue_for(&id("a"), Validity::between(far, far + Duration::from_secs(60))).unwrap();
+    let early = ours
+        .issue_for(
+            &id("a"),
+            Validity::between(far, far + Duration::from_secs(60)),
+        )
+        .unwrap();
     let bad: [(&str, Writes<'_>); 7] = [
         (
             "does not belong to the",
             Box::new(|dir| {
                 next.write_to(dir).unwrap();
                 let from = tempfile::tempdir().unwrap();
-                fs::copy(other.write_to(from.path()).unwrap().cert, dir.join("cert.pem")).unwrap();
+                fs::copy(
+                    other.write_to(from.path()).unwrap().cert,
+                    dir.join("cert.pem"),
+                )
+                .unwrap();
             }),
         ),
-        ("this node runs as", Box::new(|dir| drop(ours.issue(&id("b")).unwrap().write_to(dir).unwrap()))),
+        (
+            "this node runs as",
+            Box::new(|dir| drop(ours.issue(&id("b")).unwrap().write_to(dir).unwrap())),
+        ),
         (
             "it is for zone \"fra\"",
             Box::new(|dir| {
@@ -86,14 +107,26 @@ async fn watched_files_that_are_swapped_are_taken_over_and_bad_ones_are_told_onc
                 ours.pin_zone(&id("a"), None).unwrap();
             }),
         ),
-        ("it is valid from", Box::new(|dir| drop(early.write_to(dir).unwrap()))),
-        ("check the path", Box::new(|dir| fs::remove_file(other.write_to(dir).unwrap().key).unwrap())),
+        (
+            "it is valid from",
+            Box::new(|dir| drop(early.write_to(dir).unwrap())),
+        ),
+        (
+            "check the path",
+            Box::new(|dir| fs::remove_file(other.write_to(dir).unwrap().key).unwrap()),
+        ),
         (
             "not a regular file",
             Box::new(|dir| {
                 let paths = other.write_to(dir).unwrap();
                 fs::remove_file(&paths.ca).unwrap();
-                assert!(std::process::Command::new("mkfifo").arg(&paths.ca).status().unwrap().success());
+                assert!(
+                    std::process::Command::new("mkfifo")
+                        .arg(&paths.ca)
+                        .status()
+                        .unwrap()
+                        .success()
+                );
             }),
         ),
         (
@@ -110,10 +143,17 @@ async fn watched_files_that_are_swapped_are_taken_over_and_bad_ones_are_told_onc
         until(says, || failed() == count + 1).await;
         let reasons = log.reasons(EventKind::IdentityReloadFailed);
         assert!(reasons[count].contains(says), "{says}: {reasons:?}");
-        assert_eq!(stats().not_after, Some(next.not_after()), "keeping the old identity");
+        assert_eq!(
+            stats().not_after,
+            Some(next.not_after()),
+            "keeping the old identity"
+        );
     }
     let looks = stats().looks;
-    until("the last is looked at again and again", || stats().looks >= looks + 3).await;
+    until("the last is looked at again and again", || {
+        stats().looks >= looks + 3
+    })
+    .await;
     assert_eq!(failed(), bad.len());
     assert_eq!(stats().failed_renewals, bad.len() as u64);
     mount.swap(|dir| drop(other.write_to(dir).unwrap()));
@@ -134,8 +174,17 @@ async fn a_list_put_beside_watched_files_reaches_the_whole_cluster() {
     let peer = started(node(&ours, "peer", &[&cluster])).await;
     until("they are connected", || connected(&peer, "a")).await;
     ours.revoke(&ours.issue(&id("y")).unwrap()).unwrap();
-    let entries = |node: &Cluster| node.stats().identity.revocation_lists.first().map(|list| list.entries);
+    let entries = |node: &Cluster| {
+        node.stats()
+            .identity
+            .revocation_lists
+            .first()
+            .map(|list| list.entries)
+    };
     assert_eq!((entries(&cluster), entries(&peer)), (Some(1), Some(1)));
     mount.swap(|dir| drop(ours.issue(&id("a")).unwrap().write_to(dir).unwrap()));
-    until("both have it", || entries(&cluster) == Some(2) && entries(&peer) == Some(2)).await;
+    until("both have it", || {
+        entries(&cluster) == Some(2) && entries(&peer) == Some(2)
+    })
+    .await;
 }

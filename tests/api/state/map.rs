@@ -13,7 +13,10 @@ use super::{lasting, ready, secs};
 use crate::support::lines::Lines;
 
 fn prices(nodes: &TestCluster) -> Vec<Map<u32>> {
-    nodes.iter().map(|node| node.map("prices").unwrap()).collect()
+    nodes
+        .iter()
+        .map(|node| node.map("prices").unwrap())
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -47,18 +50,51 @@ async fn addresses_are_read_under_tag_flatten_and_untagged_and_from_a_broadcast(
     }
     let nodes = TestCluster::start(2).await.unwrap();
     let address: SocketAddr = "192.0.2.7:80".parse().unwrap();
-    let value = Endpoint::V2 { address, origin: Origin::Address { ip: address.ip() } };
-    let spread = nodes[0].map("endpoints").unwrap().insert_confirmed("api", &value, secs(5)).await.unwrap();
+    let value = Endpoint::V2 {
+        address,
+        origin: Origin::Address { ip: address.ip() },
+    };
+    let spread = nodes[0]
+        .map("endpoints")
+        .unwrap()
+        .insert_confirmed("api", &value, secs(5))
+        .await
+        .unwrap();
     assert_eq!(spread.reached.len(), 2);
-    assert_eq!(nodes[1].map("endpoints").unwrap().get("api").as_deref(), Some(&value));
-    assert_eq!(nodes[1].get(&"endpoints".into(), "api").unwrap().value.decode::<Endpoint>().unwrap(), value);
+    assert_eq!(
+        nodes[1].map("endpoints").unwrap().get("api").as_deref(),
+        Some(&value)
+    );
+    assert_eq!(
+        nodes[1]
+            .get(&"endpoints".into(), "api")
+            .unwrap()
+            .value
+            .decode::<Endpoint>()
+            .unwrap(),
+        value
+    );
 
-    let compact = nodes[0].broadcast("plain", "old", &address).unwrap().unwrap();
-    assert_eq!(compact.value.as_bytes(), b"\x81\xa2V4\x92\x94\xcc\xc0\x00\x02\x07\x50");
+    let compact = nodes[0]
+        .broadcast("plain", "old", &address)
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        compact.value.as_bytes(),
+        b"\x81\xa2V4\x92\x94\xcc\xc0\x00\x02\x07\x50"
+    );
     let plain = nodes[0].map("plain").unwrap();
     assert_eq!(plain.get("old").as_deref(), Some(&address));
     plain.insert("new", &address).unwrap();
-    assert_eq!(nodes[0].get(&"plain".into(), "new").unwrap().value.decode::<SocketAddr>().unwrap(), address);
+    assert_eq!(
+        nodes[0]
+            .get(&"plain".into(), "new")
+            .unwrap()
+            .value
+            .decode::<SocketAddr>()
+            .unwrap(),
+        address
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -68,9 +104,16 @@ async fn an_entry_that_does_not_decode_is_absent_counted_and_logged_without_its_
     let prices = nodes[1].map("prices").unwrap();
     prices.insert_confirmed("7", &1, secs(5)).await.unwrap();
     nodes[0].broadcast("prices", "7", "hunter2").unwrap();
-    nodes.until("it is counted", |_| prices.unreadable() == 1).await;
+    nodes
+        .until("it is counted", |_| prices.unreadable() == 1)
+        .await;
     assert!(prices.is_empty() && nodes[1].get(&"prices".into(), "7").is_some());
-    assert_eq!(lines.with(&["does not decode", "map=prices key=\"7\""]).len(), 1);
+    assert_eq!(
+        lines
+            .with(&["does not decode", "map=prices key=\"7\""])
+            .len(),
+        1
+    );
     assert!(lines.with(&["hunter2"]).is_empty());
     prices.insert("7", &2).unwrap();
     assert_eq!(prices.unreadable(), 0);
@@ -89,9 +132,15 @@ async fn a_decoder_that_panics_loses_only_its_entry() {
     let nodes = TestCluster::start(1).await.unwrap();
     let shares: Map<Share> = nodes[0].map("shares").unwrap();
     for parts in 0..3 {
-        nodes[0].broadcast("shares", parts.to_string(), &parts).unwrap();
+        nodes[0]
+            .broadcast("shares", parts.to_string(), &parts)
+            .unwrap();
     }
-    nodes.until("the others are there", |_| (shares.len(), shares.unreadable()) == (2, 1)).await;
+    nodes
+        .until("the others are there", |_| {
+            (shares.len(), shares.unreadable()) == (2, 1)
+        })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -107,9 +156,16 @@ async fn a_slow_reader_gets_the_newest_state_of_each_key_and_nothing_of_keys_tha
         prices.remove(&number.to_string()).unwrap();
     }
     prices.remove("old").unwrap();
-    assert_eq!(ready(&mut changes), [("hot".into(), Some(Arc::new(1_999))), ("old".into(), None)]);
+    assert_eq!(
+        ready(&mut changes),
+        [("hot".into(), Some(Arc::new(1_999))), ("old".into(), None)]
+    );
     sleep(secs(1)).await;
-    assert_eq!(ready(&mut changes), [], "the store's reports of the same writes");
+    assert_eq!(
+        ready(&mut changes),
+        [],
+        "the store's reports of the same writes"
+    );
     drop(nodes);
     assert_eq!(changes.next().await, None);
     assert!(matches!(prices.insert("late", &1), Err(Error::NotRunning)));
@@ -141,12 +197,30 @@ async fn a_stopped_node_refuses_writes_and_has_the_clusters_entries_once_it_is_s
 #[tokio::test(start_paused = true)]
 async fn without_a_cluster_maps_are_local_and_their_entries_expire() {
     let node = Cluster::new(Config::default()).unwrap();
-    node.map("prices").unwrap().insert_with("brief", &1, lasting(5)).unwrap();
-    node.node_map("online").unwrap().insert_with("alice", &(), lasting(5)).unwrap();
-    let (prices, online) = (node.map("prices").unwrap(), node.node_map::<()>("online").unwrap());
-    prices.insert_with("endless", &1, lasting(u64::MAX)).unwrap();
+    node.map("prices")
+        .unwrap()
+        .insert_with("brief", &1, lasting(5))
+        .unwrap();
+    node.node_map("online")
+        .unwrap()
+        .insert_with("alice", &(), lasting(5))
+        .unwrap();
+    let (prices, online) = (
+        node.map("prices").unwrap(),
+        node.node_map::<()>("online").unwrap(),
+    );
+    prices
+        .insert_with("endless", &1, lasting(u64::MAX))
+        .unwrap();
     prices.insert_with("renewed", &1, lasting(5)).unwrap();
-    assert!(prices.insert_confirmed("renewed", &2, secs(1)).await.unwrap().missing.is_empty());
+    assert!(
+        prices
+            .insert_confirmed("renewed", &2, secs(1))
+            .await
+            .unwrap()
+            .missing
+            .is_empty()
+    );
     assert_eq!((prices.len(), online.len()), (3, 1));
     sleep(secs(6)).await;
     assert!(prices.entries().keys().eq(["endless", "renewed"]) && online.is_empty());
@@ -155,7 +229,10 @@ async fn without_a_cluster_maps_are_local_and_their_entries_expire() {
 #[tokio::test(start_paused = true)]
 async fn a_read_allocates_nothing() {
     let nodes = TestCluster::start(1).await.unwrap();
-    let (prices, online) = (nodes[0].map("prices").unwrap(), nodes[0].node_map("online").unwrap());
+    let (prices, online) = (
+        nodes[0].map("prices").unwrap(),
+        nodes[0].node_map("online").unwrap(),
+    );
     prices.insert("7", &"seven".to_owned()).unwrap();
     online.insert("alice", &()).unwrap();
     let counted = allocation_counter::measure(|| {
@@ -174,7 +251,9 @@ async fn a_map_stays_open_without_handles_and_goes_with_its_cluster() {
         [0, 1].map(|_| Arc::downgrade(&nodes[0].map::<i32>("prices").unwrap().get("7").unwrap()));
     assert!(first.ptr_eq(&second));
     nodes[0].map::<()>("unused").unwrap();
-    nodes[0].node_map::<()>("unused").expect("a map without handles or entries claims no name");
+    nodes[0]
+        .node_map::<()>("unused")
+        .expect("a map without handles or entries claims no name");
     drop(nodes);
     assert!(first.upgrade().is_none());
 }
@@ -186,7 +265,11 @@ async fn maps_of_one_name_and_different_types_see_the_writes_of_each_other() {
     let wide: Map<u64> = nodes[0].map("prices").unwrap();
     narrow.insert("7", &1).unwrap();
     wide.insert("8", &1_000).unwrap();
-    nodes.until("both have both", |_| (wide.len(), narrow.len(), narrow.unreadable()) == (2, 1, 1)).await;
+    nodes
+        .until("both have both", |_| {
+            (wide.len(), narrow.len(), narrow.unreadable()) == (2, 1, 1)
+        })
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,7 +281,11 @@ async fn the_later_write_wins_in_a_test_cluster() {
         maps[0].insert(&key.to_string(), &2).unwrap();
     }
     sleep(secs(5)).await;
-    assert!(maps.iter().flat_map(Map::entries).all(|(_, price)| *price == 2));
+    assert!(
+        maps.iter()
+            .flat_map(Map::entries)
+            .all(|(_, price)| *price == 2)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -208,21 +295,35 @@ async fn a_reader_of_many_entries_gives_way_to_other_tasks() {
     for key in 0..2_000 {
         prices.insert(&key.to_string(), &key).unwrap();
     }
-    for stream in [prices.changes().map(drop).boxed(), nodes[0].watch(&"prices".into()).map(drop).boxed()] {
+    for stream in [
+        prices.changes().map(drop).boxed(),
+        nodes[0].watch(&"prices".into()).map(drop).boxed(),
+    ] {
         let other = tokio::spawn(async {});
         stream.take(2_000).count().await;
         assert!(other.is_finished());
     }
-    assert_eq!(ready(&mut prices.changes()).len(), 2_000, "a reader without a task gets all at once");
+    assert_eq!(
+        ready(&mut prices.changes()).len(),
+        2_000,
+        "a reader without a task gets all at once"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_debug_form_of_an_event_has_no_value() {
     let nodes = TestCluster::start(1).await.unwrap();
     let mut events = nodes[0].events();
-    nodes[0].map("tokens").unwrap().insert("alice", &"hunter2".to_owned()).unwrap();
+    nodes[0]
+        .map("tokens")
+        .unwrap()
+        .insert("alice", &"hunter2".to_owned())
+        .unwrap();
     let shown = format!("{:?}", ready(&mut events));
-    assert!(shown.contains("alice") && !shown.contains("hunter2"), "{shown}");
+    assert!(
+        shown.contains("alice") && !shown.contains("hunter2"),
+        "{shown}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -234,12 +335,27 @@ async fn a_bad_key_or_value_is_refused_and_changes_nothing() {
     }
     let nodes = TestCluster::start(1).await.unwrap();
     let texts = nodes[0].map("texts").unwrap();
-    let large = texts.insert("k", &"x".repeat(300_000)).unwrap_err().to_string();
-    assert!(large.ends_with("the limit is 262144; split it, or share a reference to it"), "{large}");
-    assert!(matches!(texts.insert("", &String::new()), Err(Error::InvalidKey { .. })));
-    assert!(matches!(texts.remove(&"k".repeat(513)), Err(Error::InvalidKey { .. })));
+    let large = texts
+        .insert("k", &"x".repeat(300_000))
+        .unwrap_err()
+        .to_string();
+    assert!(
+        large.ends_with("the limit is 262144; split it, or share a reference to it"),
+        "{large}"
+    );
     assert!(matches!(
-        nodes[0].map("odd").unwrap().insert("k", &OneWay { read: 1 }),
+        texts.insert("", &String::new()),
+        Err(Error::InvalidKey { .. })
+    ));
+    assert!(matches!(
+        texts.remove(&"k".repeat(513)),
+        Err(Error::InvalidKey { .. })
+    ));
+    assert!(matches!(
+        nodes[0]
+            .map("odd")
+            .unwrap()
+            .insert("k", &OneWay { read: 1 }),
         Err(Error::Decode { .. })
     ));
     assert!(texts.is_empty() && nodes[0].state_types().is_empty());
@@ -248,26 +364,57 @@ async fn a_bad_key_or_value_is_refused_and_changes_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_reserved_name_and_a_name_of_the_other_kind_are_refused() {
     let nodes = TestCluster::start(3).await.unwrap();
-    for name in ["health", "drain", "backend", "lb-anything", "haproxy-stick-table"] {
-        assert!(matches!(nodes[0].map::<()>(name), Err(Error::ReservedName { .. })), "{name}");
-        assert!(matches!(nodes[0].node_map::<()>(name), Err(Error::ReservedName { .. })), "{name}");
+    for name in [
+        "health",
+        "drain",
+        "backend",
+        "lb-anything",
+        "haproxy-stick-table",
+    ] {
+        assert!(
+            matches!(nodes[0].map::<()>(name), Err(Error::ReservedName { .. })),
+            "{name}"
+        );
+        assert!(
+            matches!(
+                nodes[0].node_map::<()>(name),
+                Err(Error::ReservedName { .. })
+            ),
+            "{name}"
+        );
     }
-    assert!(matches!(nodes[0].map::<()>(""), Err(Error::InvalidStateType { .. })));
+    assert!(matches!(
+        nodes[0].map::<()>(""),
+        Err(Error::InvalidStateType { .. })
+    ));
 
     let early = nodes[2].map("online").unwrap();
     let online = nodes[0].node_map("online").unwrap();
     let mut errors = vec![nodes[0].map::<()>("online").unwrap_err()];
     errors.push(nodes[0].broadcast("online", "bob", &()).unwrap_err());
-    online.insert_confirmed("alice", &(), secs(5)).await.unwrap();
+    online
+        .insert_confirmed("alice", &(), secs(5))
+        .await
+        .unwrap();
     errors.push(nodes[1].map::<()>("online").unwrap_err());
     errors.push(early.insert("bob", &()).unwrap_err());
     errors.push(early.remove("alice").unwrap_err());
     for error in errors {
         assert!(
-            error.to_string().contains("use StateType::per_node(\"online\") or Cluster::node_map"),
+            error
+                .to_string()
+                .contains("use StateType::per_node(\"online\") or Cluster::node_map"),
             "{error}"
         );
     }
-    nodes[1].broadcast(StateType::shared("prices"), "7", &1).unwrap();
-    assert!(matches!(nodes[1].node_map::<u8>("prices"), Err(Error::WrongKind { is_per_node: false, .. })));
+    nodes[1]
+        .broadcast(StateType::shared("prices"), "7", &1)
+        .unwrap();
+    assert!(matches!(
+        nodes[1].node_map::<u8>("prices"),
+        Err(Error::WrongKind {
+            is_per_node: false,
+            ..
+        })
+    ));
 }

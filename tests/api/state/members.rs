@@ -6,7 +6,9 @@ use phalanx::{Cluster, Config, EventKind, Membership, NodeId, testing::TestClust
 use crate::support::{lines::Lines, nodes::id};
 
 fn owners(members: &Membership) -> Vec<NodeId> {
-    (0..30).map(|key| members.owner(key.to_string()).unwrap().clone()).collect()
+    (0..30)
+        .map(|key| members.owner(key.to_string()).unwrap().clone())
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -20,7 +22,9 @@ async fn the_members_agree_with_each_event_and_only_a_death_moves_keys() {
     assert!(!nodes[0].is_alive(&id("n2")) && nodes[0].cluster_size() == 2);
     assert_eq!(owners(&nodes[0].members()), owners(&before));
     assert_eq!(events.next().await.unwrap().kind, EventKind::NodeDead);
-    assert!(!owners(&nodes[0].members()).contains(&id("n2")) && owners(&before).contains(&id("n2")));
+    assert!(
+        !owners(&nodes[0].members()).contains(&id("n2")) && owners(&before).contains(&id("n2"))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -28,7 +32,9 @@ async fn a_snapshot_awaits_the_next_until_the_cluster_is_dropped() {
     let nodes = TestCluster::start(2).await.unwrap();
     let first = nodes[0].members();
     assert!(first.changed().now_or_never().is_none());
-    nodes[1].set_tags([("role".into(), "cache".into())].into()).unwrap();
+    nodes[1]
+        .set_tags([("role".into(), "cache".into())].into())
+        .unwrap();
     let tagged = first.changed().await.unwrap();
     assert_eq!(tagged.get(&id("n1")).unwrap().tags["role"], "cache");
     nodes[0].stop().await.unwrap();
@@ -40,12 +46,25 @@ async fn a_snapshot_awaits_the_next_until_the_cluster_is_dropped() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_takes_its_jobs_only_between_its_sync_and_its_stop() {
-    let jobs = |members: &Membership| (0..30).filter(|job| members.is_mine(job.to_string())).count();
+    let jobs = |members: &Membership| {
+        (0..30)
+            .filter(|job| members.is_mine(job.to_string()))
+            .count()
+    };
     let nodes = TestCluster::start(3).await.unwrap();
-    assert_eq!(nodes.iter().map(|node| jobs(&node.members())).sum::<usize>(), 30);
+    assert_eq!(
+        nodes
+            .iter()
+            .map(|node| jobs(&node.members()))
+            .sum::<usize>(),
+        30
+    );
     let node = &nodes[2];
     let share = jobs(&node.members());
-    assert!(node.members().is_mine_where("any", |member| member.node_id == id("n2")));
+    assert!(
+        node.members()
+            .is_mine_where("any", |member| member.node_id == id("n2"))
+    );
     node.stop().await.unwrap();
     assert!(!node.is_synced());
     let first_jobs = async {
@@ -64,6 +83,12 @@ async fn a_node_that_is_not_enabled_names_the_setting_and_takes_every_job() {
     let node = Cluster::new(Config::default()).unwrap();
     node.start().await.unwrap();
     assert_eq!(lines.with(&["runs alone", "enabled"]).len(), 1);
-    assert!(node.wait_synced(super::secs(1)).await.unwrap_err().to_string().contains("`enabled`"));
+    assert!(
+        node.wait_synced(super::secs(1))
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("`enabled`")
+    );
     assert!(node.members().is_mine("renew") && !node.is_synced());
 }

@@ -10,7 +10,10 @@ use super::{lasting, ready, secs};
 use crate::support::lines::Lines;
 
 fn puts(changes: &[StateChange]) -> usize {
-    changes.iter().filter(|change| matches!(change, StateChange::Put { .. })).count()
+    changes
+        .iter()
+        .filter(|change| matches!(change, StateChange::Put { .. }))
+        .count()
 }
 
 #[tokio::test(start_paused = true)]
@@ -18,7 +21,9 @@ async fn a_watcher_gets_the_whole_initial_sync() {
     let mut nodes = TestCluster::start(2).await.unwrap();
     nodes.crash(1);
     for number in 0..3_000 {
-        nodes[0].broadcast("users", number.to_string(), &number).unwrap();
+        nodes[0]
+            .broadcast("users", number.to_string(), &number)
+            .unwrap();
     }
     let mut watch = nodes[1].watch(&"users".into());
     nodes.restart(1).await.unwrap();
@@ -32,13 +37,20 @@ async fn a_slow_watcher_has_had_every_removal_when_it_learns_that_it_has_lagged(
     let nodes = TestCluster::start(1).await.unwrap();
     let mut watch = nodes[0].watch(&"users".into());
     for number in 0..3_000 {
-        nodes[0].broadcast("users", number.to_string(), &number).unwrap();
+        nodes[0]
+            .broadcast("users", number.to_string(), &number)
+            .unwrap();
     }
     for number in 1..3_000 {
         nodes[0].remove("users", number.to_string()).unwrap();
     }
     let mut changes = ready(&mut watch);
-    assert_eq!(changes.pop(), Some(StateChange::Lagged { missed: 2 * (3_000 - 1_024) }));
+    assert_eq!(
+        changes.pop(),
+        Some(StateChange::Lagged {
+            missed: 2 * (3_000 - 1_024)
+        })
+    );
     let mut keys = BTreeSet::new();
     for change in changes {
         match change {
@@ -55,10 +67,17 @@ async fn a_plain_name_that_misses_a_per_node_type_fails_or_is_logged() {
     let nodes = TestCluster::start(1).await.unwrap();
     let node = &nodes[0];
     for name in ["online", "get", "states", "watch", "write"] {
-        node.broadcast(StateType::per_node(name), "alice", &()).unwrap();
+        node.broadcast(StateType::per_node(name), "alice", &())
+            .unwrap();
     }
-    assert!(matches!(node.remove("online", "alice"), Err(Error::WrongKind { .. })));
-    assert!(matches!(node.holders("online", "alice", secs(1)).await, Err(Error::WrongKind { .. })));
+    assert!(matches!(
+        node.remove("online", "alice"),
+        Err(Error::WrongKind { .. })
+    ));
+    assert!(matches!(
+        node.holders("online", "alice", secs(1)).await,
+        Err(Error::WrongKind { .. })
+    ));
     assert!(node.get(&"get".into(), "alice").is_none() && node.states(&"states".into()).is_empty());
     drop(node.watch(&"watch".into()));
     node.broadcast("write", "bob", &()).unwrap();
@@ -75,14 +94,22 @@ mod slow {
     /// Waits until the frequent push-pulls of new nodes end, which goes by the wall clock.
     async fn until_push_pulls_end(nodes: &TestCluster) {
         let deadline = Instant::now() + secs(60);
-        let begun = || nodes.iter().map(|node| node.stats().gossip.counters.exchanges_begun).sum::<u64>();
+        let begun = || {
+            nodes
+                .iter()
+                .map(|node| node.stats().gossip.counters.exchanges_begun)
+                .sum::<u64>()
+        };
         loop {
             let before = begun();
             sleep(secs(2)).await;
             if begun() == before {
                 return;
             }
-            assert!(Instant::now() < deadline, "the nodes keep starting push-pulls");
+            assert!(
+                Instant::now() < deadline,
+                "the nodes keep starting push-pulls"
+            );
         }
     }
 
@@ -99,7 +126,9 @@ mod slow {
             until_push_pulls_end(&nodes).await;
             let mut watch = nodes[1].watch(&"purges".into());
             for page in 0..400 {
-                nodes[0].write("purges", page.to_string(), &page, lasting(0)).unwrap();
+                nodes[0]
+                    .write("purges", page.to_string(), &page, lasting(0))
+                    .unwrap();
             }
             nodes[0].broadcast("purges", "399", "kept").unwrap();
             sleep(secs(30)).await;

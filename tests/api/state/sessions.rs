@@ -13,9 +13,16 @@ const IDLE: u64 = 20;
 /// Three nodes that have the session of alice.
 async fn logged_in() -> (TestCluster, Vec<Map<u32>>) {
     let nodes = TestCluster::start(3).await.unwrap();
-    let maps: Vec<Map<u32>> = nodes.iter().map(|node| node.map("sessions").unwrap()).collect();
+    let maps: Vec<Map<u32>> = nodes
+        .iter()
+        .map(|node| node.map("sessions").unwrap())
+        .collect();
     maps[0].insert_with("alice", &1, lasting(IDLE)).unwrap();
-    nodes.until("all have it", |_| maps.iter().all(|map| map.contains_key("alice"))).await;
+    nodes
+        .until("all have it", |_| {
+            maps.iter().all(|map| map.contains_key("alice"))
+        })
+        .await;
     (nodes, maps)
 }
 
@@ -32,11 +39,20 @@ async fn prolonging_undoes_neither_a_removal_nor_a_newer_value() {
     for newer in [None, Some(2)] {
         let (nodes, maps) = logged_in().await;
         nodes.partition(&[&[0]]);
-        newer.map_or_else(|| maps[0].remove("alice"), |value| maps[0].insert("alice", &value)).unwrap();
+        newer
+            .map_or_else(
+                || maps[0].remove("alice"),
+                |value| maps[0].insert("alice", &value),
+            )
+            .unwrap();
         visit(&maps[2], 3 * IDLE).await;
         maps[2].touch("alice", secs(3_600)).unwrap();
         nodes.heal();
-        nodes.until("all agree", |_| maps.iter().all(|map| map.entries() == maps[0].entries())).await;
+        nodes
+            .until("all agree", |_| {
+                maps.iter().all(|map| map.entries() == maps[0].entries())
+            })
+            .await;
         assert_eq!(maps[2].get("alice").as_deref(), newer.as_ref());
     }
 }
@@ -61,12 +77,21 @@ async fn with_and_without_a_cluster_prolonging_shortens_no_entry() {
         for (key, ttl) in [("alice", IDLE), ("endless", IDLE), ("long", 3_600)] {
             sessions.insert_with(key, &1, lasting(ttl)).unwrap();
         }
-        for (key, ttl) in [("endless", Duration::MAX), ("long", Duration::ZERO), ("permanent", secs(1))] {
+        for (key, ttl) in [
+            ("endless", Duration::MAX),
+            ("long", Duration::ZERO),
+            ("permanent", secs(1)),
+        ] {
             assert!(sessions.touch(key, ttl).unwrap());
         }
         visit(&sessions, 2 * IDLE).await;
         sleep(secs(IDLE + 1)).await;
-        assert!(sessions.entries().keys().eq(["endless", "long", "permanent"]));
+        assert!(
+            sessions
+                .entries()
+                .keys()
+                .eq(["endless", "long", "permanent"])
+        );
     }
 }
 
@@ -74,12 +99,32 @@ async fn with_and_without_a_cluster_prolonging_shortens_no_entry() {
 async fn a_node_that_is_cut_off_neither_confirms_a_removal_nor_is_said_to_lack_the_entry() {
     let (nodes, maps) = logged_in().await;
     nodes.partition(&[&[2]]);
-    let spread = maps[0].remove_confirmed("alice", Duration::from_millis(300)).await.unwrap();
-    assert_eq!((spread.reached.len(), &spread.missing), (2, &[id("n2")].into()));
-    let holders = nodes[0].holders("sessions", "alice", Duration::from_millis(300)).await.unwrap();
+    let spread = maps[0]
+        .remove_confirmed("alice", Duration::from_millis(300))
+        .await
+        .unwrap();
+    assert_eq!(
+        (spread.reached.len(), &spread.missing),
+        (2, &[id("n2")].into())
+    );
+    let holders = nodes[0]
+        .holders("sessions", "alice", Duration::from_millis(300))
+        .await
+        .unwrap();
     assert!(holders.confirmed.is_empty());
-    assert_eq!((holders.lacking, holders.silent), (spread.reached, spread.missing));
+    assert_eq!(
+        (holders.lacking, holders.silent),
+        (spread.reached, spread.missing)
+    );
     nodes.heal();
-    assert_eq!(maps[0].remove_confirmed("alice", secs(10)).await.unwrap().reached.len(), 3);
+    assert_eq!(
+        maps[0]
+            .remove_confirmed("alice", secs(10))
+            .await
+            .unwrap()
+            .reached
+            .len(),
+        3
+    );
     assert!(nodes[2].get(&"sessions".into(), "alice").is_none());
 }

@@ -17,7 +17,10 @@ mod slow {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn concurrent_writers_read_their_own_writes_and_agree_in_the_end() {
         let nodes = fleet(&authority(), 2).await;
-        let maps: Vec<Map<u32>> = nodes.iter().map(|node| node.map("prices").unwrap()).collect();
+        let maps: Vec<Map<u32>> = nodes
+            .iter()
+            .map(|node| node.map("prices").unwrap())
+            .collect();
         std::thread::scope(|scope| {
             for writer in 0..4 {
                 let (map, own) = (&maps[writer % 2], format!("own-{writer}"));
@@ -33,7 +36,9 @@ mod slow {
         });
         until("both maps equal a store", || {
             let stored = nodes[0].states(&"prices".into()).into_iter();
-            let stored = stored.map(|record| (record.key, record.value.decode().unwrap())).collect();
+            let stored = stored
+                .map(|record| (record.key, record.value.decode().unwrap()))
+                .collect();
             maps.iter().all(|map| map.entries() == stored)
         })
         .await;
@@ -58,14 +63,30 @@ mod slow {
         let dir = tempfile::tempdir().unwrap();
         let config = node(&authority(), "lb-1", &[]);
         let processes = [0, 1].map(|_| Cluster::new(config.clone()).unwrap());
-        let [old, new] = processes.each_ref().map(|process| process.map("prices").unwrap());
-        processes[0].take_over(dir.path().join("upgrade")).await.unwrap();
+        let [old, new] = processes
+            .each_ref()
+            .map(|process| process.map("prices").unwrap());
+        processes[0]
+            .take_over(dir.path().join("upgrade"))
+            .await
+            .unwrap();
         processes[0].wait_synced(LIMIT).await.unwrap();
         fill(&old, 2_000);
-        processes[1].take_over(dir.path().join("upgrade")).await.unwrap();
+        processes[1]
+            .take_over(dir.path().join("upgrade"))
+            .await
+            .unwrap();
         processes[1].wait_synced(LIMIT).await.unwrap();
-        assert!(matches!(old.insert("late", &1), Err(phalanx::Error::NotRunning)));
+        assert!(matches!(
+            old.insert("late", &1),
+            Err(phalanx::Error::NotRunning)
+        ));
         assert_eq!((old.len(), new.len()), (2_000, 2_000));
-        assert_eq!(processes.each_ref().map(|process| process.members().is_mine("job")), [false, true]);
+        assert_eq!(
+            processes
+                .each_ref()
+                .map(|process| process.members().is_mine("job")),
+            [false, true]
+        );
     }
 }

@@ -7,7 +7,9 @@ use std::{
 
 use phalanx::{
     Error, EventKind, NodeId,
-    lb::{Change, Conntrack, ConntrackRules, Counters, DrainState, Drains, Flow, Health, HealthTable},
+    lb::{
+        Change, Conntrack, ConntrackRules, Counters, DrainState, Drains, Flow, Health, HealthTable,
+    },
     testing::TestCluster,
 };
 use tokio::time::sleep;
@@ -21,7 +23,10 @@ async fn after_the_death_of_most(
     forgets: bool,
 ) -> Result<(u64, usize, usize), Error> {
     let mut fleet = TestCluster::start(all).await?;
-    let (counters, drains) = (attached(&fleet, Counters::attach), attached(&fleet, Drains::attach));
+    let (counters, drains) = (
+        attached(&fleet, Counters::attach),
+        attached(&fleet, Drains::attach),
+    );
     let flows = attached(&fleet, |node| {
         let mut rules = ConntrackRules::default();
         rules.ttl = secs(7_200);
@@ -35,9 +40,13 @@ async fn after_the_death_of_most(
     }
     drains[0].start("web-1", order())?;
     fleet
-        .until("all know", |_| flows[0].all().len() == 100 && drains[left - 1].complete("web-1").is_ok())
+        .until("all know", |_| {
+            flows[0].all().len() == 100 && drains[left - 1].complete("web-1").is_ok()
+        })
         .await;
-    drains[..left].iter().try_for_each(|table| table.complete("web-1"))?;
+    drains[..left]
+        .iter()
+        .try_for_each(|table| table.complete("web-1"))?;
     for at in left..all {
         fleet.crash(at);
     }
@@ -49,7 +58,11 @@ async fn after_the_death_of_most(
         sleep(secs(60)).await;
     }
     let own = flows[..left].iter().map(|table| table.stats().own).sum();
-    Ok((counters[0].sum("connections"), own, drains[0].status("web-1").waiting_for.len()))
+    Ok((
+        counters[0].sum("connections"),
+        own,
+        drains[0].status("web-1").waiting_for.len(),
+    ))
 }
 
 #[tokio::test(start_paused = true)]
@@ -69,14 +82,36 @@ async fn the_end_of_an_isolation_is_an_event_and_every_change_of_who_counts_reac
     drains[0].complete("web-1")?;
     fleet.crash(1);
     fleet.crash(2);
-    fleet.until("both are dead", |nodes| (1..3).all(|at| nodes[0].is_dead(&nodes[at].node_id()))).await;
-    let count = |kind| told.lock().unwrap().iter().filter(|told| **told == kind).count();
-    assert_eq!((count(EventKind::IsolationSuspected), count(EventKind::IsolationEnded)), (1, 0));
+    fleet
+        .until("both are dead", |nodes| {
+            (1..3).all(|at| nodes[0].is_dead(&nodes[at].node_id()))
+        })
+        .await;
+    let count = |kind| {
+        told.lock()
+            .unwrap()
+            .iter()
+            .filter(|told| **told == kind)
+            .count()
+    };
+    assert_eq!(
+        (
+            count(EventKind::IsolationSuspected),
+            count(EventKind::IsolationEnded)
+        ),
+        (1, 0)
+    );
     for name in ["n1", "n2"] {
         fleet[0].forget(&NodeId::new(name)?)?;
     }
     sleep(Duration::from_millis(100)).await;
-    assert_eq!((count(EventKind::IsolationSuspected), count(EventKind::IsolationEnded)), (1, 1));
+    assert_eq!(
+        (
+            count(EventKind::IsolationSuspected),
+            count(EventKind::IsolationEnded)
+        ),
+        (1, 1)
+    );
     assert_eq!(drains[0].status("web-1").state, DrainState::Drained);
     assert_eq!(fleet[0].view(), phalanx::ClusterView::Connected);
     Ok(())
@@ -98,14 +133,32 @@ mod slow {
         let others: Vec<usize> = (0..4).filter(|at| *at != away).collect();
         fleet.partition(&[&[away], &others]);
         let tables: Vec<_> = others.iter().map(|at| &health[*at]).collect();
-        super::super::check(&tables, "web-3", &Health::unhealthy("connection refused"), 6).await;
+        super::super::check(
+            &tables,
+            "web-3",
+            &Health::unhealthy("connection refused"),
+            6,
+        )
+        .await;
         fleet.heal();
         for _ in 0..90 {
-            super::super::check(&tables, "web-3", &Health::unhealthy("connection refused"), 1).await;
+            super::super::check(
+                &tables,
+                "web-3",
+                &Health::unhealthy("connection refused"),
+                1,
+            )
+            .await;
             assert!(tables.iter().all(|table| !table.is_usable("web-3")));
         }
         // It checks again, and so do the others: the backend is up.
-        super::super::check(&health.iter().collect::<Vec<_>>(), "web-3", &Health::healthy(), 3).await;
+        super::super::check(
+            &health.iter().collect::<Vec<_>>(),
+            "web-3",
+            &Health::healthy(),
+            3,
+        )
+        .await;
         assert!(health.iter().all(|table| table.is_usable("web-3")));
         Ok(())
     }
@@ -116,20 +169,35 @@ mod slow {
             let fleet = TestCluster::start(4).await?;
             let drains = attached(&fleet, Drains::attach);
             drains[0].start("web-1", order())?;
-            fleet.until("all drain", |_| drains.iter().all(|table| !table.is_active("web-1"))).await;
+            fleet
+                .until("all drain", |_| {
+                    drains.iter().all(|table| !table.is_active("web-1"))
+                })
+                .await;
             drains[3].progress("web-1", 5)?;
-            fleet.until("known", |_| drains[0].status("web-1").open == 5).await;
+            fleet
+                .until("known", |_| drains[0].status("web-1").open == 5)
+                .await;
             fleet.partition(&[&[0, 1, 2], &[3]]);
-            drains[..3].iter().try_for_each(|table| table.complete("web-1"))?;
+            drains[..3]
+                .iter()
+                .try_for_each(|table| table.complete("web-1"))?;
             sleep(secs(40)).await;
             let view = drains[0].status("web-1");
             let n3 = NodeId::new("n3")?;
-            assert_eq!((view.state, view.waiting_for), (DrainState::Draining, [n3.clone()].into()));
+            assert_eq!(
+                (view.state, view.waiting_for),
+                (DrainState::Draining, [n3.clone()].into())
+            );
             assert!(view.nodes[&n3].is_missing);
             if comes_back {
                 fleet.heal();
                 sleep(secs(120)).await;
-                assert_eq!(drains[0].status("web-1").state, DrainState::Draining, "it still has them");
+                assert_eq!(
+                    drains[0].status("web-1").state,
+                    DrainState::Draining,
+                    "it still has them"
+                );
                 drains[3].complete("web-1")?;
             }
             drains[0].wait_drained("web-1", secs(60)).await?;
@@ -138,7 +206,8 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn survivors_stop_waiting_for_a_dead_rack_after_a_minute_or_forget() -> Result<(), Error> {
+    async fn survivors_stop_waiting_for_a_dead_rack_after_a_minute_or_forget() -> Result<(), Error>
+    {
         let racks = [(3, 1, 100), (2, 1, 100), (6, 2, 200)];
         let count = if cases::all() { racks.len() } else { 1 };
         for (all, left, sum) in racks.into_iter().take(count) {
@@ -153,18 +222,35 @@ mod slow {
     #[tokio::test(start_paused = true)]
     async fn a_long_dead_node_does_not_count_again_at_an_isolated_node() -> Result<(), Error> {
         let mut fleet = TestCluster::start(5).await?;
-        let (counters, drains) = (attached(&fleet, Counters::attach), attached(&fleet, Drains::attach));
+        let (counters, drains) = (
+            attached(&fleet, Counters::attach),
+            attached(&fleet, Drains::attach),
+        );
         for (at, table) in counters.iter().enumerate() {
             table.set("connections", if at == 4 { 10_000 } else { 100 })?;
         }
-        fleet.until("the sum", |_| counters[0].sum("connections") == 10_400).await;
+        fleet
+            .until("the sum", |_| counters[0].sum("connections") == 10_400)
+            .await;
         fleet.crash(4);
-        fleet.until("less the dead", |_| counters[0].sum("connections") == 400).await;
+        fleet
+            .until("less the dead", |_| counters[0].sum("connections") == 400)
+            .await;
         sleep(secs(if cases::all() { 3_600 } else { 300 })).await;
         drains[1].start("web-1", order())?;
-        fleet.until("it drains", |_| (0..4).all(|at| !drains[at].is_active("web-1"))).await;
-        drains[..4].iter().try_for_each(|table| table.complete("web-1"))?;
-        fleet.until("drained", |_| drains[0].status("web-1").state == DrainState::Drained).await;
+        fleet
+            .until("it drains", |_| {
+                (0..4).all(|at| !drains[at].is_active("web-1"))
+            })
+            .await;
+        drains[..4]
+            .iter()
+            .try_for_each(|table| table.complete("web-1"))?;
+        fleet
+            .until("drained", |_| {
+                drains[0].status("web-1").state == DrainState::Drained
+            })
+            .await;
         fleet.partition(&[&[0], &[1, 2, 3]]);
         for second in 0..180 {
             if second == 60 {
@@ -172,7 +258,10 @@ mod slow {
             }
             sleep(secs(1)).await;
             let sum = counters[0].sum("connections");
-            assert!(sum <= 400 && drains[0].status("web-1").waiting_for.is_empty(), "{sum} after {second} s");
+            assert!(
+                sum <= 400 && drains[0].status("web-1").waiting_for.is_empty(),
+                "{sum} after {second} s"
+            );
         }
         assert_eq!(counters[0].sum("connections"), 400);
         Ok(())
@@ -183,13 +272,18 @@ mod slow {
         let mut fleet = TestCluster::start(3).await?;
         let health = attached(&fleet, HealthTable::attach);
         for backend in 0..3_000 {
-            health[1].report(format!("web-{backend}"), Health::unhealthy("connection refused"))?;
+            health[1].report(
+                format!("web-{backend}"),
+                Health::unhealthy("connection refused"),
+            )?;
             health[2].report(format!("web-{backend}"), Health::healthy())?;
             if backend % 100 == 0 {
                 sleep(Duration::from_millis(50)).await;
             }
         }
-        fleet.until("all known", |_| health[0].all().len() == 3_000).await;
+        fleet
+            .until("all known", |_| health[0].all().len() == 3_000)
+            .await;
         let mut changes = health[0].changes();
         fleet.crash(2);
         fleet
@@ -214,11 +308,15 @@ mod slow {
         let mut fleet = TestCluster::start(3).await?;
         let flows = attached(&fleet, Conntrack::attach);
         (0..100).for_each(|number| _ = flows[2].insert(client(number), Flow::new(None)));
-        fleet.until("all know", |_| flows[0].all().len() == 100).await;
+        fleet
+            .until("all know", |_| flows[0].all().len() == 100)
+            .await;
         fleet.crash(1);
         fleet.crash(2);
         let dead = fleet[2].node_id();
-        fleet.until("suspected", |nodes| nodes[0].is_suspected(&dead)).await;
+        fleet
+            .until("suspected", |nodes| nodes[0].is_suspected(&dead))
+            .await;
         assert!((0..100).all(|number| flows[0].seen(&client(number), 1, 1_000)));
         assert_eq!(flows[0].stats().own, 100);
         Ok(())

@@ -13,11 +13,28 @@ use super::{order, secs};
 async fn a_node_that_is_cut_off_names_its_lost_members_as_missing() -> Result<(), Error> {
     let nodes = TestCluster::start(3).await?;
     nodes.partition(&[&[0]]);
-    nodes.until("it is alone", |all| all[0].cluster_size() == 1 && all[1].cluster_size() == 2).await;
-    let alone = nodes[0].broadcast_confirmed("routes", "a", &1, secs(5)).await?;
-    assert!(alone.missing.iter().eq(&[nodes[1].node_id(), nodes[2].node_id()]), "{alone:?}");
-    let majority = nodes[1].broadcast_confirmed("routes", "b", &1, secs(5)).await?;
-    assert!(majority.missing.is_empty() && majority.reached.len() == 2, "{majority:?}");
+    nodes
+        .until("it is alone", |all| {
+            all[0].cluster_size() == 1 && all[1].cluster_size() == 2
+        })
+        .await;
+    let alone = nodes[0]
+        .broadcast_confirmed("routes", "a", &1, secs(5))
+        .await?;
+    assert!(
+        alone
+            .missing
+            .iter()
+            .eq(&[nodes[1].node_id(), nodes[2].node_id()]),
+        "{alone:?}"
+    );
+    let majority = nodes[1]
+        .broadcast_confirmed("routes", "b", &1, secs(5))
+        .await?;
+    assert!(
+        majority.missing.is_empty() && majority.reached.len() == 2,
+        "{majority:?}"
+    );
     Ok(())
 }
 
@@ -34,7 +51,10 @@ async fn a_leaver_is_waited_for_unless_it_said_that_no_balancer_outlasts_it() ->
         nodes[1].stop().await?;
         drains.start("web-1", order())?;
         sleep(secs(30)).await;
-        assert_eq!(drains.status("web-1").state == DrainState::Drained, has_said);
+        assert_eq!(
+            drains.status("web-1").state == DrainState::Drained,
+            has_said
+        );
         let ended = drains.wait_drained("web-1", secs(40)).await?;
         assert_eq!(ended.unconfirmed.contains(&nodes[1].node_id()), !has_said);
     }
@@ -42,13 +62,23 @@ async fn a_leaver_is_waited_for_unless_it_said_that_no_balancer_outlasts_it() ->
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_query_gets_a_fresh_count_of_twenty_thousand_backends_or_else_the_last_report() -> Result<(), Error>
-{
+async fn a_query_gets_a_fresh_count_of_twenty_thousand_backends_or_else_the_last_report()
+-> Result<(), Error> {
     let nodes = TestCluster::start(2).await?;
     let (asking, counting) = (Fleet::attach(&nodes[0])?, Fleet::attach(&nodes[1])?);
     let (balancer, mut view) = (counting.balancer("haproxy"), BalancerView::default());
     let names = || (0..20_000).map(|number| format!("checkout-frankfurt-{number:05}"));
-    view.carried = names().map(|name| (name, Carried { open: 1, obeys: false })).collect();
+    view.carried = names()
+        .map(|name| {
+            (
+                name,
+                Carried {
+                    open: 1,
+                    obeys: false,
+                },
+            )
+        })
+        .collect();
     view.members.insert("checkout".into(), names().collect());
     let mut queries = balancer.load_queries();
     let count = async {
@@ -57,7 +87,12 @@ async fn a_query_gets_a_fresh_count_of_twenty_thousand_backends_or_else_the_last
     };
     let (fresh, ()) = tokio::join!(asking.everywhere(secs(5)), count);
     for mut answers in [fresh?, asking.everywhere(secs(5)).await?] {
-        assert_eq!(answers.remove(&nodes[1].node_id()).unwrap()?["haproxy"].carried.len(), 20_000);
+        assert_eq!(
+            answers.remove(&nodes[1].node_id()).unwrap()?["haproxy"]
+                .carried
+                .len(),
+            20_000
+        );
     }
     Ok(())
 }

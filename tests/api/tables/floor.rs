@@ -30,7 +30,11 @@ async fn check<'a>(
 ) {
     for (at, table) in tables {
         for name in names.iter().filter(|name| table.should_check(name)) {
-            let health = if passes(at, name) { Health::healthy() } else { Health::unhealthy("no route") };
+            let health = if passes(at, name) {
+                Health::healthy()
+            } else {
+                Health::unhealthy("no route")
+            };
             table.report_after(name, health, 2, 3).unwrap();
         }
     }
@@ -43,11 +47,21 @@ async fn a_node_checks_a_pool_itself_once_the_verdicts_leave_too_little() -> Res
     let fleets = with_floor(&nodes);
     // Only the last node has a route, and it finds that web-1 is really dead.
     for _ in 0..8 {
-        check(fleets.iter().map(Fleet::health).enumerate(), &WEB, |at, name| at == 5 && name != "web-1")
-            .await;
+        check(
+            fleets.iter().map(Fleet::health).enumerate(),
+            &WEB,
+            |at, name| at == 5 && name != "web-1",
+        )
+        .await;
     }
-    assert_eq!(WEB.map(|name| fleets[5].takes_requests(name)), [false, true, true, true]);
-    assert!(WEB.iter().all(|name| fleets[0].takes_requests(name)), "its own results leave nothing");
+    assert_eq!(
+        WEB.map(|name| fleets[5].takes_requests(name)),
+        [false, true, true, true]
+    );
+    assert!(
+        WEB.iter().all(|name| fleets[0].takes_requests(name)),
+        "its own results leave nothing"
+    );
     Ok(())
 }
 
@@ -61,7 +75,11 @@ async fn reports_on_different_services_of_one_name_give_no_verdict() -> Result<(
         health.address = Some(([10, 0, 0, last], 80).into());
         table.report("srv1", health)?;
     }
-    nodes.until("both have arrived", |_| tables[0].status("srv1").opinions.len() == 2).await;
+    nodes
+        .until("both have arrived", |_| {
+            tables[0].status("srv1").opinions.len() == 2
+        })
+        .await;
     assert!(tables[0].is_usable("srv1"));
     Ok(())
 }
@@ -70,20 +88,27 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_checker_with_a_broken_route_does_not_decide_alone_when_its_partner_stops() -> Result<(), Error>
-    {
+    async fn a_checker_with_a_broken_route_does_not_decide_alone_when_its_partner_stops()
+    -> Result<(), Error> {
         let nodes = TestCluster::start(3).await?;
         let tables = attached(&nodes, HealthTable::attach);
         let names: Vec<_> = (0..24).map(|number| format!("web-{number}")).collect();
         let names: Vec<_> = names.iter().map(String::as_str).collect();
         for round in 0..8 {
-            check(tables.iter().enumerate(), &names, |at, _| at != 0 || round < 2).await;
+            check(tables.iter().enumerate(), &names, |at, _| {
+                at != 0 || round < 2
+            })
+            .await;
         }
         nodes[1].stop().await?;
         for _ in 0..80 {
             // The broken checker is first, so that the third node cannot have taken over yet.
             for at in [0, 2] {
-                assert!(names.iter().all(|name| tables[0].is_usable(name) && tables[2].is_usable(name)));
+                assert!(
+                    names
+                        .iter()
+                        .all(|name| tables[0].is_usable(name) && tables[2].is_usable(name))
+                );
                 check([(at, &tables[at])].into_iter(), &names, |at, _| at != 0).await;
             }
         }
@@ -101,16 +126,37 @@ mod slow {
         }
         let changes = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
         let seen = std::sync::Arc::clone(&changes);
-        fleets[0].drains().on_change(move |change| seen.lock().unwrap().push(format!("{change:?}")));
+        fleets[0]
+            .drains()
+            .on_change(move |change| seen.lock().unwrap().push(format!("{change:?}")));
         fleets[0].drains().start("web-3", order())?;
-        let late = fleets[0].drains().wait_drained("web-3", secs(120)).await.unwrap_err().to_string();
-        assert!(late.contains("pool web is at its floor") && fleets[1].takes_requests("web-3"), "{late}");
+        let late = fleets[0]
+            .drains()
+            .wait_drained("web-3", secs(120))
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(
-            changes.lock().unwrap().iter().all(|change| !change.contains("done: true")),
+            late.contains("pool web is at its floor") && fleets[1].takes_requests("web-3"),
+            "{late}"
+        );
+        assert!(
+            changes
+                .lock()
+                .unwrap()
+                .iter()
+                .all(|change| !change.contains("done: true")),
             "not even for a moment"
         );
         fleets[1].drains().cancel("web-1")?;
-        assert_eq!(fleets[0].drains().wait_drained("web-3", secs(10)).await?.state, DrainState::Drained);
+        assert_eq!(
+            fleets[0]
+                .drains()
+                .wait_drained("web-3", secs(10))
+                .await?
+                .state,
+            DrainState::Drained
+        );
         Ok(())
     }
 }

@@ -19,8 +19,9 @@ mod slow {
             let health = attached(&fleet, HealthTable::attach);
             let names: Vec<_> = (0..100).map(|backend| format!("new-{backend}")).collect();
             for _ in 0..10 {
-                for (table, name) in
-                    health[..have].iter().flat_map(|table| names.iter().map(move |name| (table, name)))
+                for (table, name) in health[..have]
+                    .iter()
+                    .flat_map(|table| names.iter().map(move |name| (table, name)))
                 {
                     if table.should_check(name) {
                         table.report(name, Health::unhealthy("connection refused"))?;
@@ -28,7 +29,10 @@ mod slow {
                 }
                 sleep(secs(2)).await;
             }
-            let in_use = names.iter().filter(|name| health.iter().any(|table| table.is_usable(name))).count();
+            let in_use = names
+                .iter()
+                .filter(|name| health.iter().any(|table| table.is_usable(name)))
+                .count();
             assert_eq!(in_use, 0, "{have} of 5 have them");
         }
         Ok(())
@@ -39,7 +43,11 @@ mod slow {
         let fleet = TestCluster::start(4).await?;
         let drains = attached(&fleet, Drains::attach);
         drains[0].start("new-1", order())?;
-        fleet.until("all know", |_| drains.iter().all(|table| !table.is_active("new-1"))).await;
+        fleet
+            .until("all know", |_| {
+                drains.iter().all(|table| !table.is_active("new-1"))
+            })
+            .await;
         // Two have it: one is done at once, the other has a connection for five minutes.
         drains[0].complete("new-1")?;
         drains[1].progress("new-1", 1)?;
@@ -54,9 +62,18 @@ mod slow {
     async fn a_backend_that_a_balancer_has_no_more_is_left_to_the_others() -> Result<(), Error> {
         let fleet = TestCluster::start(3).await?;
         let health = attached(&fleet, HealthTable::attach);
-        super::super::check(&health.iter().collect::<Vec<_>>(), "web-1", &Health::healthy(), 3).await;
+        super::super::check(
+            &health.iter().collect::<Vec<_>>(),
+            "web-1",
+            &Health::healthy(),
+            3,
+        )
+        .await;
         // Those that checked it do not have it any more. Then it dies.
-        let rest: Vec<_> = health.iter().filter(|table| !table.assigned("web-1")).collect();
+        let rest: Vec<_> = health
+            .iter()
+            .filter(|table| !table.assigned("web-1"))
+            .collect();
         assert_eq!(rest.len(), 1);
         super::super::check(&rest, "web-1", &Health::unhealthy("connection refused"), 20).await;
         assert!(!rest[0].is_usable("web-1"));
@@ -71,26 +88,46 @@ mod slow {
             config
         })
         .await?;
-        let (health, circuits) =
-            (attached(&fleet, HealthTable::attach), attached(&fleet, CircuitBreakers::attach));
+        let (health, circuits) = (
+            attached(&fleet, HealthTable::attach),
+            attached(&fleet, CircuitBreakers::attach),
+        );
         for _ in 0..3 {
             for backend in 0..200 {
                 let name = format!("web-{backend}");
-                for (at, table) in health.iter().enumerate().filter(|(_, table)| table.should_check(&name)) {
-                    let found =
-                        if zone(at) == "a" { Health::healthy() } else { Health::unhealthy("no route") };
+                for (at, table) in health
+                    .iter()
+                    .enumerate()
+                    .filter(|(_, table)| table.should_check(&name))
+                {
+                    let found = if zone(at) == "a" {
+                        Health::healthy()
+                    } else {
+                        Health::unhealthy("no route")
+                    };
                     table.report(&name, found)?;
                 }
             }
             sleep(secs(2)).await;
         }
-        let usable =
-            |at: usize| (0..200).filter(|backend| health[at].is_usable(format!("web-{backend}"))).count();
+        let usable = |at: usize| {
+            (0..200)
+                .filter(|backend| health[at].is_usable(format!("web-{backend}")))
+                .count()
+        };
         assert_eq!([0, 1, 2, 3].map(usable), [200, 200, 0, 0]);
         circuits[2].open("web-1", 1.0, secs(60))?;
-        fleet.until("its zone knows", |_| circuits[3].state("web-1") == CircuitState::Open).await;
+        fleet
+            .until("its zone knows", |_| {
+                circuits[3].state("web-1") == CircuitState::Open
+            })
+            .await;
         sleep(secs(1)).await;
-        assert!(circuits[..2].iter().all(|table| table.state("web-1") == CircuitState::Closed));
+        assert!(
+            circuits[..2]
+                .iter()
+                .all(|table| table.state("web-1") == CircuitState::Closed)
+        );
         Ok(())
     }
 }

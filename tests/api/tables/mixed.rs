@@ -3,8 +3,8 @@
 use phalanx::{
     Error, NodeId,
     lb::{
-        CircuitBreakers, CircuitState, Conntrack, Counters, DrainState, Drains, Flow, Health, HealthRule,
-        HealthRules, HealthStatus, HealthTable,
+        CircuitBreakers, CircuitState, Conntrack, Counters, DrainState, Drains, Flow, Health,
+        HealthRule, HealthRules, HealthStatus, HealthTable,
     },
     testing::TestCluster,
 };
@@ -18,17 +18,29 @@ async fn a_balancer_that_restarts_in_place_is_waited_for_with_the_connections_th
     let fleet = TestCluster::start(3).await?;
     let drains = attached(&fleet, Drains::attach);
     drains[0].start("web-1", order())?;
-    fleet.until("all drain", |_| drains.iter().all(|table| !table.is_active("web-1"))).await;
+    fleet
+        .until("all drain", |_| {
+            drains.iter().all(|table| !table.is_active("web-1"))
+        })
+        .await;
     drains[1].progress("web-1", 5)?;
     drains[0].complete("web-1")?;
     drains[2].complete("web-1")?;
-    fleet.until("known", |_| drains[0].status("web-1").open == 5).await;
+    fleet
+        .until("known", |_| drains[0].status("web-1").open == 5)
+        .await;
     fleet[1].stop().await?;
     sleep(secs(1)).await;
     fleet[1].start().await?;
     fleet[1].wait_synced(secs(10)).await?;
     sleep(secs(1)).await;
-    assert_eq!((drains[0].status("web-1").state, drains[0].status("web-1").open), (DrainState::Draining, 5));
+    assert_eq!(
+        (
+            drains[0].status("web-1").state,
+            drains[0].status("web-1").open
+        ),
+        (DrainState::Draining, 5)
+    );
     drains[1].complete("web-1")?;
     drains[0].wait_drained("web-1", secs(5)).await?;
     Ok(())
@@ -38,11 +50,14 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_dead_backend_stays_out_whatever_the_rule_when_a_checker_is_away_for_long() -> Result<(), Error>
-    {
-        for rule in
-            [HealthRule::Majority, HealthRule::AtLeast(2), HealthRule::Fraction(0.5), HealthRule::Latest]
-        {
+    async fn a_dead_backend_stays_out_whatever_the_rule_when_a_checker_is_away_for_long()
+    -> Result<(), Error> {
+        for rule in [
+            HealthRule::Majority,
+            HealthRule::AtLeast(2),
+            HealthRule::Fraction(0.5),
+            HealthRule::Latest,
+        ] {
             let fleet = TestCluster::start(4).await?;
             let mut rules = HealthRules::default();
             rules.rule = rule.clone();
@@ -60,11 +75,15 @@ mod slow {
                     fleet.heal(); // after 115 s
                 }
                 check(&rest, "web-1", &down, 1).await;
-                assert!(rest.iter().all(|table| !table.is_usable("web-1")), "{rule:?}, round {round}");
+                assert!(
+                    rest.iter().all(|table| !table.is_usable("web-1")),
+                    "{rule:?}, round {round}"
+                );
             }
             check(&all, "web-1", &Health::healthy(), 5).await;
             assert!(
-                all.iter().all(|table| table.status("web-1").status == HealthStatus::Healthy),
+                all.iter()
+                    .all(|table| table.status("web-1").status == HealthStatus::Healthy),
                 "{rule:?}"
             );
         }
@@ -91,26 +110,38 @@ mod slow {
                 fleet.restart(at).await?;
                 fleet[at].wait_synced(secs(20)).await?;
                 for _ in 0..8 {
-                    assert!(health.iter().all(|table| !table.is_usable("web-1")), "n{at} was restarted");
+                    assert!(
+                        health.iter().all(|table| !table.is_usable("web-1")),
+                        "n{at} was restarted"
+                    );
                     sleep(secs(1)).await;
                 }
             }
             check(&health.iter().collect::<Vec<_>>(), "web-1", &down, 20).await;
             assert!(health.iter().all(|table| !table.is_usable("web-1")));
-            check(&health.iter().collect::<Vec<_>>(), "web-1", &Health::healthy(), 4).await;
+            check(
+                &health.iter().collect::<Vec<_>>(),
+                "web-1",
+                &Health::healthy(),
+                4,
+            )
+            .await;
             assert!(health.iter().all(|table| table.is_usable("web-1")));
         }
         Ok(())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn somebody_tries_a_half_open_circuit_though_who_half_opened_it_restarts() -> Result<(), Error> {
+    async fn somebody_tries_a_half_open_circuit_though_who_half_opened_it_restarts()
+    -> Result<(), Error> {
         for dies in [false, true] {
             let mut fleet = TestCluster::start(3).await?;
             let mut circuits = attached(&fleet, CircuitBreakers::attach);
             circuits[1].half_open("web-1")?;
             let passing = |circuits: &[CircuitBreakers]| {
-                (0..3).filter(|at| circuits[*at].may_pass("web-1")).collect::<Vec<_>>()
+                (0..3)
+                    .filter(|at| circuits[*at].may_pass("web-1"))
+                    .collect::<Vec<_>>()
             };
             fleet.until("known", |_| passing(&circuits) == [1]).await;
             if dies {
@@ -121,16 +152,24 @@ mod slow {
             } else {
                 fleet[1].stop().await?;
                 sleep(secs(1)).await;
-                let others: Vec<_> = passing(&circuits).into_iter().filter(|at| *at != 1).collect();
+                let others: Vec<_> = passing(&circuits)
+                    .into_iter()
+                    .filter(|at| *at != 1)
+                    .collect();
                 assert_eq!(others.len(), 1, "one of the others tries");
                 fleet[1].start().await?;
             }
             fleet[1].wait_synced(secs(10)).await?;
             sleep(secs(1)).await;
             let tries = passing(&circuits);
-            assert_eq!((tries.len(), circuits[0].state("web-1")), (1, CircuitState::HalfOpen));
+            assert_eq!(
+                (tries.len(), circuits[0].state("web-1")),
+                (1, CircuitState::HalfOpen)
+            );
             assert!(circuits[tries[0]].recovered("web-1"));
-            fleet.until("closed", |_| passing(&circuits).len() == 3).await;
+            fleet
+                .until("closed", |_| passing(&circuits).len() == 3)
+                .await;
             sleep(secs(100)).await;
             assert_eq!(passing(&circuits).len(), 3, "and stays closed");
         }
@@ -138,30 +177,52 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_balancer_that_comes_back_after_minutes_is_counted_and_waited_for_again() -> Result<(), Error> {
+    async fn a_balancer_that_comes_back_after_minutes_is_counted_and_waited_for_again()
+    -> Result<(), Error> {
         let fleet = TestCluster::start(4).await?;
-        let (drains, counters) = (attached(&fleet, Drains::attach), attached(&fleet, Counters::attach));
+        let (drains, counters) = (
+            attached(&fleet, Drains::attach),
+            attached(&fleet, Counters::attach),
+        );
         for (at, table) in counters.iter().enumerate() {
             table.set("connections", if at == 3 { 1_000 } else { 1 })?;
         }
         drains[0].start("web-1", order())?;
-        fleet.until("all drain", |_| drains.iter().all(|table| !table.is_active("web-1"))).await;
+        fleet
+            .until("all drain", |_| {
+                drains.iter().all(|table| !table.is_active("web-1"))
+            })
+            .await;
         drains[3].progress("web-1", 5)?;
-        fleet.until("known", |_| drains[0].status("web-1").open == 5).await;
-        drains[..3].iter().try_for_each(|table| table.complete("web-1"))?;
+        fleet
+            .until("known", |_| drains[0].status("web-1").open == 5)
+            .await;
+        drains[..3]
+            .iter()
+            .try_for_each(|table| table.complete("web-1"))?;
         fleet.partition(&[&[0, 1, 2], &[3]]);
         sleep(secs(150)).await;
         assert_eq!(
-            (drains[0].status("web-1").state, counters[0].sum("connections")),
+            (
+                drains[0].status("web-1").state,
+                counters[0].sum("connections")
+            ),
             (DrainState::Drained, 3)
         );
         fleet.heal();
         sleep(secs(60)).await;
         assert_eq!(
-            (drains[0].status("web-1").state, drains[0].status("web-1").open),
+            (
+                drains[0].status("web-1").state,
+                drains[0].status("web-1").open
+            ),
             (DrainState::Draining, 5)
         );
-        assert!(counters.iter().all(|table| table.sum("connections") == 1_003));
+        assert!(
+            counters
+                .iter()
+                .all(|table| table.sum("connections") == 1_003)
+        );
         drains[3].complete("web-1")?;
         drains[0].wait_drained("web-1", secs(5)).await?;
         Ok(())
@@ -175,7 +236,9 @@ mod slow {
             let flows = attached(&fleet, Conntrack::attach);
             (0..50).for_each(|number| _ = flows[1].insert(client(number), Flow::new(None)));
             (50..100).for_each(|number| _ = flows[2].insert(client(number), Flow::new(None)));
-            fleet.until("all know", |_| flows[0].all().len() == 100).await;
+            fleet
+                .until("all know", |_| flows[0].all().len() == 100)
+                .await;
             fleet.crash(1);
             // Whose balancer is dead, the network sends to the others after three seconds.
             let forward = |to: usize, numbers: std::ops::Range<u16>| {
@@ -199,7 +262,11 @@ mod slow {
             for second in 0..180 {
                 forward(0, 0..100);
                 sleep(secs(1)).await;
-                assert_eq!(flows[0].stats().own, 100, "{apart} s apart, {second} s later");
+                assert_eq!(
+                    flows[0].stats().own,
+                    100,
+                    "{apart} s apart, {second} s later"
+                );
             }
             let view = flows[0].lookup(&client(70)).unwrap();
             assert!(view.is_own && !view.is_orphaned);
@@ -212,22 +279,45 @@ mod slow {
         let mut fleet = TestCluster::start(4).await?;
         let drains = attached(&fleet, Drains::attach);
         drains[3].start("web-1", order())?; // the order was given through the one that dies
-        fleet.until("all drain", |_| drains.iter().all(|table| !table.is_active("web-1"))).await;
+        fleet
+            .until("all drain", |_| {
+                drains.iter().all(|table| !table.is_active("web-1"))
+            })
+            .await;
         drains[3].progress("web-1", 5)?;
         drains[1].progress("web-1", 2)?;
         drains[0].complete("web-1")?;
         drains[2].complete("web-1")?;
-        fleet.until("known", |_| drains[0].status("web-1").open == 7).await;
+        fleet
+            .until("known", |_| drains[0].status("web-1").open == 7)
+            .await;
         let dead = fleet[3].node_id();
         fleet.crash(3);
-        fleet.until("dead", |nodes| nodes[..3].iter().all(|node| node.is_dead(&dead))).await;
-        let waits_for = || drains[0].status("web-1").waiting_for.into_iter().collect::<Vec<_>>();
+        fleet
+            .until("dead", |nodes| {
+                nodes[..3].iter().all(|node| node.is_dead(&dead))
+            })
+            .await;
+        let waits_for = || {
+            drains[0]
+                .status("web-1")
+                .waiting_for
+                .into_iter()
+                .collect::<Vec<_>>()
+        };
         assert_eq!(waits_for(), [NodeId::new("n1")?, dead.clone()]);
         fleet[2].forget(&dead)?;
-        fleet.until("it is not waited for", |_| waits_for() == [NodeId::new("n1").unwrap()]).await;
+        fleet
+            .until("it is not waited for", |_| {
+                waits_for() == [NodeId::new("n1").unwrap()]
+            })
+            .await;
         sleep(secs(120)).await;
         assert_eq!(
-            (drains[2].status("web-1").state, drains[2].is_active("web-1")),
+            (
+                drains[2].status("web-1").state,
+                drains[2].is_active("web-1")
+            ),
             (DrainState::Draining, false)
         );
         drains[1].complete("web-1")?;
@@ -236,7 +326,8 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_zone_judges_a_backend_that_only_some_of_its_balancers_have() -> Result<(), Error> {
+    async fn each_zone_judges_a_backend_that_only_some_of_its_balancers_have() -> Result<(), Error>
+    {
         let fleet = TestCluster::start_with(5, |at, mut config| {
             config.zone = Some(if at < 3 { "a" } else { "b" }.into());
             config
@@ -255,8 +346,12 @@ mod slow {
             }
             sleep(secs(2)).await;
         }
-        let usable = |table: &HealthTable| names.iter().filter(|name| table.is_usable(name)).count();
-        assert_eq!(health.iter().map(usable).collect::<Vec<_>>(), [0, 0, 0, 60, 60]);
+        let usable =
+            |table: &HealthTable| names.iter().filter(|name| table.is_usable(name)).count();
+        assert_eq!(
+            health.iter().map(usable).collect::<Vec<_>>(),
+            [0, 0, 0, 60, 60]
+        );
         Ok(())
     }
 }

@@ -46,7 +46,9 @@ fn attached<T>(fleet: &TestCluster, attach: impl Fn(&Cluster) -> Result<T, Error
 async fn fleets(count: usize) -> (TestCluster, Vec<Fleet>) {
     let nodes = TestCluster::start(count).await.unwrap();
     let fleets = attached(&nodes, Fleet::attach);
-    nodes.until("all are current", |_| fleets.iter().all(Fleet::is_current)).await;
+    nodes
+        .until("all are current", |_| fleets.iter().all(Fleet::is_current))
+        .await;
     (nodes, fleets)
 }
 
@@ -71,7 +73,10 @@ fn order() -> Drain {
 }
 
 fn client(number: u16) -> FlowKey {
-    FlowKey::tcp(([198, 51, 100, 9], number).into(), ([203, 0, 113, 1], 443).into())
+    FlowKey::tcp(
+        ([198, 51, 100, 9], number).into(),
+        ([203, 0, 113, 1], 443).into(),
+    )
 }
 
 /// Has each balancer that should check a backend find it like that, every five seconds.

@@ -20,7 +20,9 @@ fn counter() -> &'static AtomicUsize {
 }
 
 async fn echo(request: Request<RequestBody>) -> Result<Response<String>, BoxError> {
-    Ok(Response::new(String::from_utf8(request.into_body().collect().await?.to_bytes().into())?))
+    Ok(Response::new(String::from_utf8(
+        request.into_body().collect().await?.to_bytes().into(),
+    )?))
 }
 
 #[tokio::test]
@@ -30,7 +32,10 @@ async fn the_visitor_chooses_the_host_but_neither_the_scheme_nor_the_version() {
     let pool = fleet.pool("web");
     let client = pool.client(|_| {
         service_fn(|request: Request<RequestBody>| {
-            assert_eq!((request.uri().scheme_str(), request.version()), (Some("https"), Version::HTTP_11));
+            assert_eq!(
+                (request.uri().scheme_str(), request.version()),
+                (Some("https"), Version::HTTP_11)
+            );
             assert_eq!(
                 [&request.headers()["host"], &request.headers()["cookie"]],
                 ["shop.example", "a=1; b=2"]
@@ -38,13 +43,24 @@ async fn the_visitor_chooses_the_host_but_neither_the_scheme_nor_the_version() {
             echo(request)
         })
     });
-    let client = client.https().by_key(|head| head.headers.get("host").cloned());
+    let client = client
+        .https()
+        .by_key(|head| head.headers.get("host").cloned());
     for _ in 0..10 {
-        let request = Request::get("http://shop.example/").version(Version::HTTP_2).header("host", "other");
-        let request = request.header("cookie", "a=1").header("cookie", "b=2").body(String::new()).unwrap();
+        let request = Request::get("http://shop.example/")
+            .version(Version::HTTP_2)
+            .header("host", "other");
+        let request = request
+            .header("cookie", "a=1")
+            .header("cookie", "b=2")
+            .body(String::new())
+            .unwrap();
         let response = client.clone().oneshot(request).await.unwrap();
         let upstream: &Upstream = response.extensions().get().unwrap();
-        assert_eq!(upstream.name(), pool.pick_by("shop.example").unwrap().name());
+        assert_eq!(
+            upstream.name(),
+            pool.pick_by("shop.example").unwrap().name()
+        );
     }
 }
 
@@ -68,10 +84,25 @@ async fn a_request_is_repeated_with_its_whole_body_only_where_that_is_safe() {
             assert_eq!(echo(request).await.unwrap().body().len(), len);
             Err::<Response<String>, _>(io::Error::from(kind))
         });
-        let request = Request::builder().method(method).body("x".repeat(len)).unwrap();
-        let error = fleet.pool("web").client(move |_| failing).oneshot(request).await.unwrap_err();
-        assert!(error.is::<UpstreamError>() && error.to_string().starts_with("backend web-"), "{error}");
-        assert_eq!(attempts.load(SeqCst), expected, "{method} of {len} after {kind}");
+        let request = Request::builder()
+            .method(method)
+            .body("x".repeat(len))
+            .unwrap();
+        let error = fleet
+            .pool("web")
+            .client(move |_| failing)
+            .oneshot(request)
+            .await
+            .unwrap_err();
+        assert!(
+            error.is::<UpstreamError>() && error.to_string().starts_with("backend web-"),
+            "{error}"
+        );
+        assert_eq!(
+            attempts.load(SeqCst),
+            expected,
+            "{method} of {len} after {kind}"
+        );
     }
 }
 
@@ -87,19 +118,33 @@ async fn a_slow_upload_outlasts_the_time_limit_and_a_backend_that_hangs_in_its_m
         }
         echo(request).await
     });
-    let client = fleet.pool("web").client(move |_| hanging_once).answer_within(secs(3));
-    let parts =
-        stream::iter(b"abcdef".chunks(1).map(Bytes::from).collect::<Vec<_>>()).then(|part| async move {
+    let client = fleet
+        .pool("web")
+        .client(move |_| hanging_once)
+        .answer_within(secs(3));
+    let parts = stream::iter(b"abcdef".chunks(1).map(Bytes::from).collect::<Vec<_>>()).then(
+        |part| async move {
             sleep(secs(2)).await;
             Ok::<_, io::Error>(Frame::data(part))
-        });
-    let response = client.oneshot(Request::put("/").body(StreamBody::new(parts)).unwrap()).await.unwrap();
+        },
+    );
+    let response = client
+        .oneshot(Request::put("/").body(StreamBody::new(parts)).unwrap())
+        .await
+        .unwrap();
     assert_eq!(response.collect().await.unwrap().to_bytes(), "abcdef");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_fault_anywhere_in_the_answer_sets_a_backend_aside() {
-    for fault in ["status", "silence", "grpc head", "grpc trailers", "body", "not found"] {
+    for fault in [
+        "status",
+        "silence",
+        "grpc head",
+        "grpc trailers",
+        "body",
+        "not found",
+    ] {
         let (_cluster, fleet) = alone(FleetRules::default(), None);
         list(&fleet, 2);
         let asked = counter();
@@ -126,12 +171,17 @@ async fn a_fault_anywhere_in_the_answer_sets_a_backend_aside() {
         });
         let client = fleet.pool("web").client(move |_| backend);
         for _ in 0..100 {
-            if let Ok(response) = timeout(secs(1), client.clone().oneshot(Request::new(String::new()))).await
+            if let Ok(response) =
+                timeout(secs(1), client.clone().oneshot(Request::new(String::new()))).await
             {
                 let _ = response.unwrap().collect().await;
             }
         }
-        assert_eq!(asked.load(SeqCst) == 5, fault != "not found", "{fault}: {asked:?}");
+        assert_eq!(
+            asked.load(SeqCst) == 5,
+            fault != "not found",
+            "{fault}: {asked:?}"
+        );
     }
 }
 
@@ -143,7 +193,9 @@ async fn a_request_waits_for_a_client_that_is_not_ready() {
         sleep(secs(1)).await;
         echo(request).await
     };
-    let client = fleet.pool("web").client(move |_| ConcurrencyLimit::new(service_fn(slow), 1));
+    let client = fleet
+        .pool("web")
+        .client(move |_| ConcurrencyLimit::new(service_fn(slow), 1));
     let send = || client.clone().oneshot(Request::new(String::new()));
     let begun = Instant::now();
     tokio::try_join!(send(), send(), send()).unwrap();
@@ -164,7 +216,13 @@ async fn a_client_is_kept_through_a_change_of_weight_and_goes_with_its_backend_o
         })
     });
     for _ in 0..50 {
-        drop(client.clone().oneshot(Request::new(String::new())).await.unwrap());
+        drop(
+            client
+                .clone()
+                .oneshot(Request::new(String::new()))
+                .await
+                .unwrap(),
+        );
     }
     let clients = || Arc::strong_count(&token) - 1;
     set(&fleet, 1, |entry| entry.weight = Some(5));
@@ -182,12 +240,23 @@ async fn dropped_requests_do_not_count_against_a_backend_that_has_answered_meanw
     list(&fleet, 1);
     let pool = fleet.pool("web");
     let backend = service_fn(|request: Request<RequestBody>| async {
-        sleep(secs(if request.uri().path() == "/slow" { 60 } else { 1 })).await;
+        sleep(secs(if request.uri().path() == "/slow" {
+            60
+        } else {
+            1
+        }))
+        .await;
         echo(request).await
     });
     let client = pool.client(move |_| backend);
-    let send =
-        |path| timeout(secs(5), client.clone().oneshot(Request::get(path).body(String::new()).unwrap()));
+    let send = |path| {
+        timeout(
+            secs(5),
+            client
+                .clone()
+                .oneshot(Request::get(path).body(String::new()).unwrap()),
+        )
+    };
     futures_util::future::join_all(["/slow"; 9].into_iter().chain(["/"]).map(send)).await;
     set(&fleet, 2, |_| {});
     assert!(shares(|| pool.pick().unwrap())[&1] >= 45);
@@ -199,7 +268,11 @@ async fn a_good_head_returns_a_backend_while_its_body_still_runs() {
     list(&fleet, 1);
     let pool = fleet.pool("web");
     (0..5).for_each(|_| hold(&pool, "web-1").erred());
-    let _unread = pool.client(|_| service_fn(echo)).oneshot(Request::new("text".to_owned())).await.unwrap();
+    let _unread = pool
+        .client(|_| service_fn(echo))
+        .oneshot(Request::new("text".to_owned()))
+        .await
+        .unwrap();
     set(&fleet, 2, |_| {});
     let _as_busy = hold(&pool, "web-2");
     assert!(shares(|| pool.pick().unwrap())[&1] >= 45);

@@ -37,7 +37,10 @@ async fn a_backend_that_keeps_failing_gets_only_trials_and_a_success_returns_it(
     assert!((7..20).contains(&failed), "{failed}");
     sleep(secs(15)).await;
     traffic(&pool, 30, &[]).await;
-    assert_near(&shares(|| pool.pick().unwrap()), &[(1, 33), (2, 33), (3, 33)]);
+    assert_near(
+        &shares(|| pool.pick().unwrap()),
+        &[(1, 33), (2, 33), (3, 33)],
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -48,7 +51,10 @@ async fn errors_at_all_backends_leave_all_in_use_and_all_return_soon() {
     traffic(&pool, 6_000, &[1, 2, 3, 4]).await;
     assert!(used(&pool) == [1, 2, 3, 4] && pool.has_working() && fleet.circuits().all().is_empty());
     traffic(&pool, 300, &[]).await;
-    assert_near(&shares(|| pool.pick().unwrap()), &[(1, 25), (2, 25), (3, 25), (4, 25)]);
+    assert_near(
+        &shares(|| pool.pick().unwrap()),
+        &[(1, 25), (2, 25), (3, 25), (4, 25)],
+    );
 }
 
 #[test]
@@ -59,7 +65,10 @@ fn a_canary_gets_at_most_three_times_its_share_however_fast_it_answers() {
     let pool = fleet.pool("web");
     for users in [1, 4, 500] {
         let _open: Vec<_> = (0..users).map(|_| hold(&pool, "web-1")).collect();
-        assert!((1..=3).contains(&shares(|| pool.pick().unwrap())[&2]), "{users}");
+        assert!(
+            (1..=3).contains(&shares(|| pool.pick().unwrap())[&2]),
+            "{users}"
+        );
     }
 }
 
@@ -68,12 +77,20 @@ async fn a_peers_circuit_counts_until_an_own_check_or_trial_reaches_the_backend(
     let (nodes, fleets) = fleets(3).await;
     list(&fleets[0], 4);
     let pools: Vec<_> = fleets.iter().map(|fleet| fleet.pool("web")).collect();
-    fleets[2].health().report("web-2", Health::healthy()).unwrap();
+    fleets[2]
+        .health()
+        .report("web-2", Health::healthy())
+        .unwrap();
     (0..4).for_each(|_| hold(&pools[0], "web-2").unreachable());
-    nodes.until("the peer spares it", |_| used(&pools[1]) == [1, 3, 4]).await;
+    nodes
+        .until("the peer spares it", |_| used(&pools[1]) == [1, 3, 4])
+        .await;
     traffic(&pools[1], 200, &[]).await;
     for pool in &pools[1..] {
-        assert_near(&shares(|| pool.pick().unwrap()), &[(1, 25), (2, 25), (3, 25), (4, 25)]);
+        assert_near(
+            &shares(|| pool.pick().unwrap()),
+            &[(1, 25), (2, 25), (3, 25), (4, 25)],
+        );
     }
     assert_eq!(used(&pools[0]), [1, 3, 4]);
 }
@@ -85,12 +102,21 @@ fn what_the_floor_spares_is_preferred_neither_for_its_zone_nor_for_its_load() {
     set(&fleet, 4, |_| {});
     for number in 1..=3 {
         set(&fleet, number, |entry| entry.zone = Some("fra".into()));
-        fleet.health().report(format!("web-{number}"), Health::unhealthy("503")).unwrap();
+        fleet
+            .health()
+            .report(format!("web-{number}"), Health::unhealthy("503"))
+            .unwrap();
     }
     let _busy = hold(&pool, "web-4");
-    assert_near(&shares(|| pool.pick().unwrap()), &[(1, 25), (2, 25), (3, 25), (4, 25)]);
+    assert_near(
+        &shares(|| pool.pick().unwrap()),
+        &[(1, 25), (2, 25), (3, 25), (4, 25)],
+    );
     assert!(pool.has_working());
-    fleet.health().report("web-4", Health::unhealthy("503")).unwrap();
+    fleet
+        .health()
+        .report("web-4", Health::unhealthy("503"))
+        .unwrap();
     assert!(!pool.has_working());
 }
 
@@ -98,21 +124,33 @@ fn what_the_floor_spares_is_preferred_neither_for_its_zone_nor_for_its_load() {
 async fn each_pool_follows_its_own_check_at_every_node() {
     let (_nodes, fleets) = fleets(3).await;
     for number in 1..=2 {
-        set(&fleets[0], number, |entry| entry.set_pools(["primary", "replica"]));
+        set(&fleets[0], number, |entry| {
+            entry.set_pools(["primary", "replica"])
+        });
     }
     let primary = Arc::new(AtomicU16::new(1));
-    for (fleet, name) in fleets.iter().flat_map(|fleet| [(fleet, "primary"), (fleet, "replica")]) {
+    for (fleet, name) in fleets
+        .iter()
+        .flat_map(|fleet| [(fleet, "primary"), (fleet, "replica")])
+    {
         let primary = Arc::clone(&primary);
-        tokio::spawn(fleet.pool(name).check_every(secs(1), move |address: SocketAddr| {
-            let has_role = (address.port() == primary.load(SeqCst)) == (name == "primary");
-            std::future::ready(has_role.then_some(()).ok_or("wrong role"))
-        }));
+        tokio::spawn(
+            fleet
+                .pool(name)
+                .check_every(secs(1), move |address: SocketAddr| {
+                    let has_role = (address.port() == primary.load(SeqCst)) == (name == "primary");
+                    std::future::ready(has_role.then_some(()).ok_or("wrong role"))
+                }),
+        );
     }
     for (writes, reads) in [(1, 2), (2, 1)] {
         primary.store(writes, SeqCst);
         sleep(secs(6)).await;
         for fleet in &fleets {
-            assert_eq!([used(&fleet.pool("primary")), used(&fleet.pool("replica"))], [[writes], [reads]]);
+            assert_eq!(
+                [used(&fleet.pool("primary")), used(&fleet.pool("replica"))],
+                [[writes], [reads]]
+            );
             assert_eq!(fleet.health().status("web-1").status, HealthStatus::Healthy);
         }
     }
@@ -124,13 +162,17 @@ async fn a_refused_check_keeps_a_backend_out_below_the_floor_even_if_its_error_i
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let listening = listener.local_addr().unwrap();
     for (number, address) in [(1, listening), (2, reserved_port()), (3, reserved_port())] {
-        set(&fleet, number, |entry| entry.address = Some(address.to_string()));
+        set(&fleet, number, |entry| {
+            entry.address = Some(address.to_string())
+        });
     }
     let pool = fleet.pool("web");
     let check = |address| TcpStream::connect(address).map(|_| Err::<(), _>("not 200"));
     tokio::spawn(pool.check_every(secs(30), check));
-    until("only the one that listens is used", || !pool.has_working() && used(&pool) == [listening.port()])
-        .await;
+    until("only the one that listens is used", || {
+        !pool.has_working() && used(&pool) == [listening.port()]
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -140,11 +182,20 @@ async fn only_an_order_ends_the_wait_for_a_drain() {
     list(fleet, 4);
     let long = [hold(&pool, "web-1"), hold(&pool, "web-2")];
     set(fleet, 1, |entry| entry.weight = Some(2));
-    fleet.health().report("web-2", Health::unhealthy("503")).unwrap();
-    assert!(long.iter().all(|picked| picked.draining().now_or_never().is_none()));
+    fleet
+        .health()
+        .report("web-2", Health::unhealthy("503"))
+        .unwrap();
+    assert!(
+        long.iter()
+            .all(|picked| picked.draining().now_or_never().is_none())
+    );
     fleet.drains().start("web-1", order()).unwrap();
     fleet.backends().remove("web-2").unwrap();
-    assert!(long.iter().all(|picked| picked.draining().now_or_never().is_some()));
+    assert!(
+        long.iter()
+            .all(|picked| picked.draining().now_or_never().is_some())
+    );
     fleet.drains().cancel("web-1").unwrap();
     assert!(hold(&pool, "web-1").draining().now_or_never().is_none());
 }
@@ -158,7 +209,10 @@ fn errors_that_a_visitor_can_provoke_set_aside_only_the_first_half_of_a_pool() {
         (0..5).for_each(|_| hold(&pool, name).erred());
     }
     let shares = shares(|| pool.pick().unwrap());
-    assert!([2, 4, 6].iter().all(|port| shares[port] >= 28), "{shares:?}");
+    assert!(
+        [2, 4, 6].iter().all(|port| shares[port] >= 28),
+        "{shares:?}"
+    );
 }
 
 #[test]
@@ -171,7 +225,10 @@ fn backends_that_are_set_aside_are_missing_from_their_zone() {
     let pool = fleet.pool("web").prefer_zone();
     for (failing, expected) in [("web-1", 45..=55), ("web-2", 20..=30)] {
         (0..5).for_each(|_| hold(&pool, failing).erred());
-        assert!(expected.contains(&shares(|| pool.pick().unwrap())[&3]), "{failing}");
+        assert!(
+            expected.contains(&shares(|| pool.pick().unwrap())[&3]),
+            "{failing}"
+        );
     }
 }
 
@@ -181,7 +238,10 @@ fn the_errors_of_one_key_move_only_that_key() {
     list(&fleet, 3);
     let pool = fleet.pool("web");
     let is_home = |key: &String| pool.pick_by(key).unwrap().name() == "web-1";
-    let keys: Vec<_> = (0..100).map(|number| number.to_string()).filter(is_home).collect();
+    let keys: Vec<_> = (0..100)
+        .map(|number| number.to_string())
+        .filter(is_home)
+        .collect();
     (0..5).for_each(|_| pool.pick_by(&keys[0]).unwrap().erred());
     assert!(!is_home(&keys[0]) && is_home(&keys[2]));
     pool.pick_by(&keys[1]).unwrap().erred();

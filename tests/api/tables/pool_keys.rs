@@ -6,7 +6,14 @@ use super::list;
 use super::pool::{alone, assert_near, hold, set, shares};
 
 fn homes(pool: &Pool, keys: usize) -> Vec<u16> {
-    (0..keys).map(|user| pool.pick_by(format!("user-{user}")).unwrap().address().port()).collect()
+    (0..keys)
+        .map(|user| {
+            pool.pick_by(format!("user-{user}"))
+                .unwrap()
+                .address()
+                .port()
+        })
+        .collect()
 }
 
 /// The expected backends were computed by a scan, with `openssl mac SIPHASH`.
@@ -19,7 +26,10 @@ fn a_key_has_the_same_backend_in_every_release_whatever_the_order_of_the_list() 
             set(&fleet, number, |entry| entry.weight = Some(number.into()));
             homes(&pool, 16);
         }
-        assert_eq!(homes(&pool, 16), [4, 5, 4, 3, 3, 2, 5, 4, 5, 1, 5, 2, 3, 5, 1, 2]);
+        assert_eq!(
+            homes(&pool, 16),
+            [4, 5, 4, 3, 3, 2, 5, 4, 5, 1, 5, 2, 3, 5, 1, 2]
+        );
     }
 }
 
@@ -27,7 +37,9 @@ fn a_key_has_the_same_backend_in_every_release_whatever_the_order_of_the_list() 
 fn keys_follow_the_weights() {
     let (_cluster, fleet) = alone(FleetRules::default(), None);
     for (number, weight) in [(1, 2), (2, 18), (3, 30), (4, 50)] {
-        set(&fleet, number, |entry| entry.weight = Some(weight * 10_000_000));
+        set(&fleet, number, |entry| {
+            entry.weight = Some(weight * 10_000_000)
+        });
     }
     let (pool, mut users) = (fleet.pool("web"), 0_u32..);
     let shares = shares(|| pool.pick_by(users.next().unwrap().to_le_bytes()).unwrap());
@@ -42,7 +54,12 @@ fn only_the_keys_of_a_backend_move_when_it_is_taken_out_or_set_aside() {
     let before = homes(&pool, 2_000);
     set(&fleet, 7, |entry| entry.disabled = Some(String::new()));
     let without = homes(&pool, 2_000);
-    assert!(before.iter().zip(&without).all(|(old, new)| (old == new) == (*old != 7)));
+    assert!(
+        before
+            .iter()
+            .zip(&without)
+            .all(|(old, new)| (old == new) == (*old != 7))
+    );
     set(&fleet, 7, |_| {});
     assert_eq!(homes(&pool, 2_000), before);
     (0..5).for_each(|_| hold(&pool, "web-7").erred());

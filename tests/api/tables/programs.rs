@@ -18,21 +18,41 @@ use crate::support::{nodes::Weights, wait::Wait};
 async fn other_nodes_never_take_the_last_backend_of_a_named_pool() -> Result<(), Error> {
     let (nodes, fleets) = fleets(2).await;
     let names = list(&fleets[0], 3);
-    fleets[0].backends().set("lone", Backend::at("127.0.0.1:9"))?;
-    let in_use = |fleet: &Fleet| names.iter().filter(|name| fleet.takes_requests(name)).count();
+    fleets[0]
+        .backends()
+        .set("lone", Backend::at("127.0.0.1:9"))?;
+    let in_use = |fleet: &Fleet| {
+        names
+            .iter()
+            .filter(|name| fleet.takes_requests(name))
+            .count()
+    };
     let fail = |name| (0..4).for_each(|_| fleets[0].opened(name).failed());
     ["web-1", "web-2", "lone"].into_iter().for_each(fail);
-    nodes.until("one is left", |_| in_use(&fleets[1]) == 1 && !fleets[1].takes_requests("lone")).await;
-    fleets[0].health().report("web-3", Health::unhealthy("no route"))?;
+    nodes
+        .until("one is left", |_| {
+            in_use(&fleets[1]) == 1 && !fleets[1].takes_requests("lone")
+        })
+        .await;
+    fleets[0]
+        .health()
+        .report("web-3", Health::unhealthy("no route"))?;
     sleep(secs(1)).await;
-    assert_eq!([in_use(&fleets[0]), in_use(&fleets[1])], [0, 3], "each follows its own results");
+    assert_eq!(
+        [in_use(&fleets[0]), in_use(&fleets[1])],
+        [0, 3],
+        "each follows its own results"
+    );
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_check_that_hangs_has_failed() -> Result<(), Error> {
     let (_nodes, fleets) = fleets(1).await;
-    fleets[0].health().check_with("web-1", std::future::pending::<Result<(), String>>()).await?;
+    fleets[0]
+        .health()
+        .check_with("web-1", std::future::pending::<Result<(), String>>())
+        .await?;
     assert!(fleets[0].view("web-1").why.contains("no answer within 30s"));
     Ok(())
 }
@@ -47,9 +67,15 @@ async fn a_later_drain_waits_for_a_program_that_left_with_a_request_open() -> Re
     sleep(secs(1)).await;
     fleets[0].drains().start("web-1", order())?;
     sleep(secs(50)).await;
-    assert_eq!(fleets[0].drains().status("web-1").waiting_for, [nodes[2].node_id()].into());
+    assert_eq!(
+        fleets[0].drains().status("web-1").waiting_for,
+        [nodes[2].node_id()].into()
+    );
     let view = fleets[0].drains().wait_drained("web-1", secs(20)).await?;
-    assert_eq!((view.state, view.unconfirmed), (DrainState::Drained, [nodes[2].node_id()].into()));
+    assert_eq!(
+        (view.state, view.unconfirmed),
+        (DrainState::Drained, [nodes[2].node_id()].into())
+    );
     Ok(())
 }
 
@@ -59,8 +85,14 @@ async fn a_disabled_backend_that_is_removed_is_never_announced_as_ready() -> Res
     let mut disabled = entry(1);
     disabled.disabled = Some("wrong release".into());
     fleets[0].backends().set("web-1", disabled)?;
-    fleets.iter().try_for_each(|fleet| fleet.health().report("web-1", Health::healthy()))?;
-    nodes.until("both have reported", |_| fleets[0].health().status("web-1").opinions.len() == 2).await;
+    fleets
+        .iter()
+        .try_for_each(|fleet| fleet.health().report("web-1", Health::healthy()))?;
+    nodes
+        .until("both have reported", |_| {
+            fleets[0].health().status("web-1").opinions.len() == 2
+        })
+        .await;
     let mut changes = fleets[0].changes();
     fleets[0].backends().remove("web-1")?;
     for fleet in &fleets {
@@ -68,7 +100,10 @@ async fn a_disabled_backend_that_is_removed_is_never_announced_as_ready() -> Res
         sleep(secs(1)).await;
     }
     let heard: Vec<_> = std::iter::from_fn(|| changes.next().now_or_never()?).collect();
-    assert!(matches!(heard[..], [Change::Changed { new: None, .. }]), "{heard:?}");
+    assert!(
+        matches!(heard[..], [Change::Changed { new: None, .. }]),
+        "{heard:?}"
+    );
     Ok(())
 }
 
@@ -80,9 +115,14 @@ async fn a_burst_of_records_does_not_cost_a_subscriber_a_death() -> Result<(), E
         nodes[0].broadcast("sessions", format!("session-{number}"), "web-1")?;
     }
     nodes.crash(2);
-    nodes.until("the death is known", |nodes| nodes[0].is_dead(&nodes[2].node_id())).await;
-    let heard: Vec<_> =
-        std::iter::from_fn(|| events.next().now_or_never()?).map(|event| event.kind).collect();
+    nodes
+        .until("the death is known", |nodes| {
+            nodes[0].is_dead(&nodes[2].node_id())
+        })
+        .await;
+    let heard: Vec<_> = std::iter::from_fn(|| events.next().now_or_never()?)
+        .map(|event| event.kind)
+        .collect();
     assert!(heard.contains(&EventKind::Lagged) && heard.contains(&EventKind::NodeDead));
     Ok(())
 }
@@ -92,7 +132,11 @@ async fn a_provider_keeps_its_copy_if_the_node_restarts_alone() -> Result<(), Er
     let nodes = TestCluster::start(2).await?;
     let provider = Weights::at(&nodes[0]);
     nodes[1].broadcast("weights", "web-1", &1)?;
-    nodes.until("it arrives", |nodes| nodes[0].get(&"weights".into(), "web-1").is_some()).await;
+    nodes
+        .until("it arrives", |nodes| {
+            nodes[0].get(&"weights".into(), "web-1").is_some()
+        })
+        .await;
     let wait = Wait::begin();
     while provider.all().is_empty() {
         wait.block("the provider's thread has applied it");
@@ -109,14 +153,28 @@ async fn a_provider_keeps_its_copy_if_the_node_restarts_alone() -> Result<(), Er
 async fn a_value_is_written_as_it_is() -> Result<(), Error> {
     let nodes = TestCluster::start(1).await?;
     let bytes = serde_bytes::Bytes::new(&[1]);
-    for value in [Value::encode(&100)?, Value::encode("a")?, Value::encode(&vec![7; 70_000])?] {
-        let written = nodes[0].broadcast("weights", "web-1", &&value)?.unwrap().value;
+    for value in [
+        Value::encode(&100)?,
+        Value::encode("a")?,
+        Value::encode(&vec![7; 70_000])?,
+    ] {
+        let written = nodes[0]
+            .broadcast("weights", "web-1", &&value)?
+            .unwrap()
+            .value;
         assert_eq!((&written, &written.decode::<Value>()?), (&value, &value));
         let of_earlier_release = Value::from_bytes(rmp_serde::to_vec(&value).unwrap())?;
         assert_eq!(of_earlier_release.decode::<Value>()?, value);
-        assert_eq!(Value::encode(&Some(&value))?.decode::<Option<Value>>()?, Some(value));
+        assert_eq!(
+            Value::encode(&Some(&value))?.decode::<Option<Value>>()?,
+            Some(value)
+        );
     }
-    assert_eq!(Value::encode(bytes)?.as_bytes(), [0xc4, 1, 1], "other byte strings stay byte strings");
+    assert_eq!(
+        Value::encode(bytes)?.as_bytes(),
+        [0xc4, 1, 1],
+        "other byte strings stay byte strings"
+    );
     Ok(())
 }
 
@@ -125,11 +183,20 @@ async fn a_write_that_the_provider_of_its_name_cannot_receive_is_refused() -> Re
     let nodes = TestCluster::start(1).await?;
     let per_node = StateType::per_node("weights");
     Weights::of_type(&nodes[0], per_node.clone());
-    let refusal = nodes[0].broadcast("weights", "web-1", &1).unwrap_err().to_string();
-    assert!(refusal.contains("StateType::per_node(\"weights\")"), "{refusal}");
+    let refusal = nodes[0]
+        .broadcast("weights", "web-1", &1)
+        .unwrap_err()
+        .to_string();
+    assert!(
+        refusal.contains("StateType::per_node(\"weights\")"),
+        "{refusal}"
+    );
     assert!(nodes[0].broadcast(&per_node, "web-1", &1)?.is_some());
     Weights::at(&nodes[0]);
-    assert!(nodes[0].broadcast("weights", "web-1", &1)?.is_some(), "each kind has a provider");
+    assert!(
+        nodes[0].broadcast("weights", "web-1", &1)?.is_some(),
+        "each kind has a provider"
+    );
     Ok(())
 }
 
@@ -137,12 +204,16 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_program_that_watches_its_own_order_does_not_wait_for_itself_for_ever() -> Result<(), Error> {
+    async fn a_program_that_watches_its_own_order_does_not_wait_for_itself_for_ever()
+    -> Result<(), Error> {
         let (nodes, fleets) = fleets(1).await;
         assert_eq!(fleets[0].view("web-1").state, BackendState::Ready);
         fleets[0].drains().start("web-1", order())?;
-        let took =
-            nodes.until("it is drained", |_| fleets[0].view("web-1").state == BackendState::Drained).await;
+        let took = nodes
+            .until("it is drained", |_| {
+                fleets[0].view("web-1").state == BackendState::Drained
+            })
+            .await;
         assert!(took < secs(61));
         Ok(())
     }
@@ -153,7 +224,10 @@ mod slow {
         let fleet = &fleets[0];
         for name in list(fleet, 20) {
             fleet.opened(&name).succeeded();
-            fleet.health().check_with(&name, async { Ok::<_, String>(()) }).await?;
+            fleet
+                .health()
+                .check_with(&name, async { Ok::<_, String>(()) })
+                .await?;
             fleet.backends().remove(&name)?;
         }
         sleep(secs(70)).await;
@@ -166,10 +240,15 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_drain_waits_for_a_program_that_steers_by_the_views_and_for_no_standby() -> Result<(), Error> {
+    async fn a_drain_waits_for_a_program_that_steers_by_the_views_and_for_no_standby()
+    -> Result<(), Error> {
         let (nodes, fleets) = fleets(7).await;
         list(&fleets[0], 2);
-        nodes.until("all have the list", |_| fleets.iter().all(|fleet| fleet.entries().len() == 2)).await;
+        nodes
+            .until("all have the list", |_| {
+                fleets.iter().all(|fleet| fleet.entries().len() == 2)
+            })
+            .await;
         let _changes = fleets[1].changes();
         fleets[2].on_change(|_| {});
         assert_eq!(fleets[3].all().len(), 2);
@@ -183,11 +262,19 @@ mod slow {
             (1..=4).map(|at| nodes[at].node_id()).collect()
         );
         for _ in 0..300 {
-            assert_eq!(fleets[4].view("web-1").state, BackendState::Draining, "it keeps asking");
+            assert_eq!(
+                fleets[4].view("web-1").state,
+                BackendState::Draining,
+                "it keeps asking"
+            );
             sleep(secs(1)).await;
         }
         fleets[4].drains().complete("web-1")?;
-        fleets[0].drains().wait_drained("web-1", secs(1)).await.map(drop)
+        fleets[0]
+            .drains()
+            .wait_drained("web-1", secs(1))
+            .await
+            .map(drop)
     }
 
     #[tokio::test(start_paused = true)]
@@ -199,8 +286,17 @@ mod slow {
             let mut changes = nodes[2].watch(&"weights".into());
             nodes[0].broadcast("weights", "kept", &1)?;
             nodes[0].broadcast("weights", "removed", &2)?;
-            nodes[0].write("weights", "expired", &3, WriteOptions::new().with_ttl(secs(30)))?;
-            nodes.until("it has all", |nodes| nodes[2].states(&"weights".into()).len() == 3).await;
+            nodes[0].write(
+                "weights",
+                "expired",
+                &3,
+                WriteOptions::new().with_ttl(secs(30)),
+            )?;
+            nodes
+                .until("it has all", |nodes| {
+                    nodes[2].states(&"weights".into()).len() == 3
+                })
+                .await;
             if is_crash {
                 nodes.crash(2);
             } else {
@@ -213,12 +309,17 @@ mod slow {
             let mut folded = BTreeMap::new();
             while let Some(Some(change)) = changes.next().now_or_never() {
                 match change {
-                    StateChange::Put { new, .. } => folded.insert(new.key, new.value.decode::<u32>()?),
+                    StateChange::Put { new, .. } => {
+                        folded.insert(new.key, new.value.decode::<u32>()?)
+                    }
                     StateChange::Removed { old } => folded.remove(&old.key),
                     other => panic!("{other:?}"),
                 };
             }
-            assert_eq!((provider.all(), folded.len()), ([("kept".into(), 1)].into(), 1));
+            assert_eq!(
+                (provider.all(), folded.len()),
+                ([("kept".into(), 1)].into(), 1)
+            );
         }
         Ok(())
     }

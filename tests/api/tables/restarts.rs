@@ -5,8 +5,8 @@ use std::time::Duration;
 use phalanx::{
     Error,
     lb::{
-        CircuitBreakers, CircuitState, Counters, Drains, Health, HealthRule, HealthRules, HealthStatus,
-        HealthTable,
+        CircuitBreakers, CircuitState, Counters, Drains, Health, HealthRule, HealthRules,
+        HealthStatus, HealthTable,
     },
     testing::TestCluster,
 };
@@ -19,7 +19,10 @@ async fn a_balancer_is_synced_once_its_tables_are() -> Result<(), Error> {
     let mut fleet = TestCluster::start(2).await?;
     let (drains, health) = (Drains::attach(&fleet[0])?, HealthTable::attach(&fleet[0])?);
     for backend in 0..1_000 {
-        health.report(format!("web-{backend}"), Health::unhealthy("connection refused"))?;
+        health.report(
+            format!("web-{backend}"),
+            Health::unhealthy("connection refused"),
+        )?;
     }
     drains.start("web-1", order())?;
     for _ in 0..5 {
@@ -27,7 +30,9 @@ async fn a_balancer_is_synced_once_its_tables_are() -> Result<(), Error> {
         let (drains, health) = (Drains::attach(&fleet[1])?, HealthTable::attach(&fleet[1])?);
         fleet.restart(1).await?;
         fleet[1].wait_synced(secs(10)).await?;
-        let in_use = (0..1_000).filter(|backend| health.is_usable(format!("web-{backend}"))).count();
+        let in_use = (0..1_000)
+            .filter(|backend| health.is_usable(format!("web-{backend}")))
+            .count();
         assert_eq!((in_use, drains.is_active("web-1")), (0, false));
     }
     Ok(())
@@ -41,11 +46,21 @@ async fn a_dead_backend_stays_out_of_use_during_a_rolling_restart() -> Result<()
         config
     })
     .await?;
-    let mut health: Vec<_> = attached(&fleet, HealthTable::attach).into_iter().map(Some).collect();
+    let mut health: Vec<_> = attached(&fleet, HealthTable::attach)
+        .into_iter()
+        .map(Some)
+        .collect();
     for table in health.iter().flatten() {
         table.report("web-1", Health::unhealthy("no answer within 3 s"))?;
     }
-    fleet.until("all know", |_| health.iter().flatten().all(|table| !table.is_usable("web-1"))).await;
+    fleet
+        .until("all know", |_| {
+            health
+                .iter()
+                .flatten()
+                .all(|table| !table.is_usable("web-1"))
+        })
+        .await;
     for at in 0..2 {
         fleet[at].stop().await?;
         health[at] = None; // the process is new
@@ -53,7 +68,13 @@ async fn a_dead_backend_stays_out_of_use_during_a_rolling_restart() -> Result<()
         health[at] = Some(HealthTable::attach(&fleet[at])?);
         fleet[at].start().await?;
         fleet[at].wait_synced(secs(10)).await?;
-        assert!(health.iter().flatten().all(|table| !table.is_usable("web-1")), "n{at} is back");
+        assert!(
+            health
+                .iter()
+                .flatten()
+                .all(|table| !table.is_usable("web-1")),
+            "n{at} is back"
+        );
     }
     Ok(())
 }
@@ -64,9 +85,14 @@ mod slow {
     #[tokio::test(start_paused = true)]
     async fn tables_keep_their_view_while_the_node_restarts_in_place() -> Result<(), Error> {
         let fleet = TestCluster::start(3).await?;
-        let (drains, health) = (attached(&fleet, Drains::attach), attached(&fleet, HealthTable::attach));
-        let (circuits, counters) =
-            (attached(&fleet, CircuitBreakers::attach), attached(&fleet, Counters::attach));
+        let (drains, health) = (
+            attached(&fleet, Drains::attach),
+            attached(&fleet, HealthTable::attach),
+        );
+        let (circuits, counters) = (
+            attached(&fleet, CircuitBreakers::attach),
+            attached(&fleet, Counters::attach),
+        );
         drains[0].start("web-1", order())?;
         health[0].report("web-2", Health::unhealthy("connection refused"))?;
         circuits[0].open("web-3", 0.9, secs(30))?;
@@ -91,12 +117,17 @@ mod slow {
         assert_eq!(known(), all, "synced");
         fleet[2].stop().await?;
         sleep(secs(3_600)).await;
-        assert_eq!(known(), (false, false, false, 400), "an hour later a circuit's period is over");
+        assert_eq!(
+            known(),
+            (false, false, false, 400),
+            "an hour later a circuit's period is over"
+        );
         Ok(())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_drain_ordered_through_a_balancer_that_has_just_started_waits_for_all() -> Result<(), Error> {
+    async fn a_drain_ordered_through_a_balancer_that_has_just_started_waits_for_all()
+    -> Result<(), Error> {
         let fleet = TestCluster::start(6).await?;
         let drains = attached(&fleet, Drains::attach);
         for _ in 0..3 {
@@ -105,8 +136,13 @@ mod slow {
             fleet[5].start().await?;
             drains[5].start("web-1", order())?;
             drains[5].complete("web-1")?;
-            let drained = drains[5].wait_drained("web-1", Duration::from_millis(200)).await;
-            assert!(drained.is_err(), "nobody else has said that it is done: {drained:?}");
+            let drained = drains[5]
+                .wait_drained("web-1", Duration::from_millis(200))
+                .await;
+            assert!(
+                drained.is_err(),
+                "nobody else has said that it is done: {drained:?}"
+            );
             drains[5].cancel("web-1")?;
             sleep(secs(2)).await;
         }
@@ -114,12 +150,15 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_circuit_stays_open_for_its_period_whatever_becomes_of_who_opened_it() -> Result<(), Error> {
+    async fn a_circuit_stays_open_for_its_period_whatever_becomes_of_who_opened_it()
+    -> Result<(), Error> {
         for dies in [false, true] {
             let mut fleet = TestCluster::start(3).await?;
             let circuits = attached(&fleet, CircuitBreakers::attach);
             circuits[1].open("web-1", 0.9, secs(300))?;
-            fleet.until("open", |_| circuits[0].state("web-1") == CircuitState::Open).await;
+            fleet
+                .until("open", |_| circuits[0].state("web-1") == CircuitState::Open)
+                .await;
             if dies {
                 fleet.crash(1);
             } else {
@@ -144,7 +183,10 @@ mod slow {
             let down = Health::unhealthy("no answer within 3 s");
             check(&health.iter().collect::<Vec<_>>(), "web-1", &down, 3).await;
             let gone = (0..4).find(|at| health[*at].assigned("web-1")).unwrap();
-            let rest: Vec<_> = (0..4).filter(|at| *at != gone).map(|at| &health[at]).collect();
+            let rest: Vec<_> = (0..4)
+                .filter(|at| *at != gone)
+                .map(|at| &health[at])
+                .collect();
             let is_in_use = || rest.iter().any(|table| table.is_usable("web-1"));
             fleet[gone].stop().await?;
             for _ in 0..50 {
@@ -153,7 +195,10 @@ mod slow {
             }
             // It is up again, and the others find that out.
             check(&rest, "web-1", &Health::healthy(), 2).await;
-            assert!(rest.iter().all(|table| table.status("web-1").status == HealthStatus::Healthy));
+            assert!(
+                rest.iter()
+                    .all(|table| table.status("web-1").status == HealthStatus::Healthy)
+            );
         }
         Ok(())
     }
@@ -163,7 +208,9 @@ mod slow {
         let fleet = TestCluster::start(3).await?;
         let health = attached(&fleet, HealthTable::attach);
         health[2].report("web-1", Health::unhealthy("connection refused"))?;
-        fleet.until("all know", |_| !health[0].is_usable("web-1")).await;
+        fleet
+            .until("all know", |_| !health[0].is_usable("web-1"))
+            .await;
         fleet[2].stop().await?;
         sleep(secs(55)).await;
         assert!(!health[0].is_usable("web-1"));

@@ -3,7 +3,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 
-use phalanx::lb::{Backend, BackendState, Fleet, FleetRules, Health, HealthRule, HealthStatus, MinReady};
+use phalanx::lb::{
+    Backend, BackendState, Fleet, FleetRules, Health, HealthRule, HealthStatus, MinReady,
+};
 
 use super::{order, secs};
 use crate::support::{
@@ -20,7 +22,10 @@ async fn a_reader_sees_no_state_between_two_steps() {
     let pool = tables.pool("");
     pool.wait_ready(secs(30)).await.unwrap();
     for name in ["a", "b"] {
-        tables.backends().set(name, Backend::at("127.0.0.1:1")).unwrap();
+        tables
+            .backends()
+            .set(name, Backend::at("127.0.0.1:1"))
+            .unwrap();
     }
     tables.drains().start("a", order()).unwrap();
     std::thread::scope(|scope| {
@@ -33,8 +38,14 @@ async fn a_reader_sees_no_state_between_two_steps() {
         });
         while !writer.is_finished() {
             let all = tables.all();
-            let out: Vec<_> = all.values().filter(|view| view.state != BackendState::Ready).collect();
-            assert!(matches!(out[..], [one] if one.drain.is_some() && one.held.is_none()), "{all:?}");
+            let out: Vec<_> = all
+                .values()
+                .filter(|view| view.state != BackendState::Ready)
+                .collect();
+            assert!(
+                matches!(out[..], [one] if one.drain.is_some() && one.held.is_none()),
+                "{all:?}"
+            );
             assert!(pool.pick().is_ok());
         }
     });
@@ -74,7 +85,10 @@ async fn a_callback_a_decoder_and_a_custom_rule_that_hang_delay_no_drain() {
     here.on_change(|_| hang());
     let _map = nodes[1].map::<Slow>("slow").unwrap();
     nodes[0].broadcast("slow", "key", &1).unwrap();
-    there.backends().set("a", Backend::at("127.0.0.1:1")).unwrap();
+    there
+        .backends()
+        .set("a", Backend::at("127.0.0.1:1"))
+        .unwrap();
     there.health().report("b", Health::healthy()).unwrap();
     until("all three hang", || HANGING.load(SeqCst) == 3).await;
 
@@ -83,7 +97,14 @@ async fn a_callback_a_decoder_and_a_custom_rule_that_hang_delay_no_drain() {
     assert!(!here.takes_requests("a"));
 
     drop(release);
-    until("the rule has spoken", || here.view("b").health.verdict == HealthStatus::Unhealthy).await;
+    until("the rule has spoken", || {
+        here.view("b").health.verdict == HealthStatus::Unhealthy
+    })
+    .await;
     here.health().report("c", Health::healthy()).unwrap();
-    assert_eq!(here.view("c").health.verdict, HealthStatus::Unhealthy, "an own report is judged at once");
+    assert_eq!(
+        here.view("c").health.verdict,
+        HealthStatus::Unhealthy,
+        "an own report is judged at once"
+    );
 }

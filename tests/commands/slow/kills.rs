@@ -11,13 +11,21 @@ async fn a_killed_agent_is_dead_by_its_closed_port_and_a_suspended_one_is_only_s
         // No suspicion ends during this test.
         desk.configure(name, &format!("bind-port = 0\nseeds = {seeds:?}"), "");
         let file = format!("{name}.toml");
-        desk.write(&file, desk.read(&file).replace("suspicion-mult = 15", "suspicion-mult = 100"));
+        desk.write(
+            &file,
+            desk.read(&file)
+                .replace("suspicion-mult = 15", "suspicion-mult = 100"),
+        );
         let agent = desk.start_configured(name).await;
         seeds.push(agent.address.clone());
         agents.push(agent);
     }
     let (victim, others) = agents.split_last().unwrap();
-    let all_see = |status: &str| others.iter().all(|agent| desk.status(agent, &["lb-4"]) == [status]);
+    let all_see = |status: &str| {
+        others
+            .iter()
+            .all(|agent| desk.status(agent, &["lb-4"]) == [status])
+    };
     until("all see it", || all_see("alive")).await;
 
     victim.signal("STOP");
@@ -29,5 +37,8 @@ async fn a_killed_agent_is_dead_by_its_closed_port_and_a_suspended_one_is_only_s
 
     victim.signal("KILL");
     until("all know", || all_see("dead")).await;
-    until("the log has the cause", || names[..3].iter().all(has_seen_it_closed)).await;
+    until("the log has the cause", || {
+        names[..3].iter().all(has_seen_it_closed)
+    })
+    .await;
 }

@@ -48,7 +48,10 @@ fn roll(size: usize) {
         agents.push(desk.spawn(&name));
     }
     let wait = Wait::begin();
-    while !agents.iter().all(|agent| sees(agent, &agents).is_some() && is_synced(agent)) {
+    while !agents
+        .iter()
+        .all(|agent| sees(agent, &agents).is_some() && is_synced(agent))
+    {
         wait.block("all are in sync");
     }
 
@@ -84,7 +87,10 @@ fn roll(size: usize) {
     let acknowledged = acknowledged.into_inner().unwrap();
     assert!(!acknowledged.is_empty());
     let wait = Wait::begin();
-    while !sockets.iter().all(|socket| held(socket).is_superset(&acknowledged)) {
+    while !sockets
+        .iter()
+        .all(|socket| held(socket).is_superset(&acknowledged))
+    {
         wait.block("every agent has every acknowledged write");
     }
 }
@@ -137,15 +143,23 @@ fn sees(agent: &Agent, all: &[Agent]) -> Option<Vec<u64>> {
     let answer = ask(&agent.socket, &json!({ "command": "members" }))?;
     let members = answer.last()?["members"].as_array()?.clone();
     let epoch = |other: &Agent| {
-        let member = members.iter().find(|member| member["node_id"] == other.name)?;
-        (member["status"] == "alive").then(|| member["epoch"].as_u64()).flatten()
+        let member = members
+            .iter()
+            .find(|member| member["node_id"] == other.name)?;
+        (member["status"] == "alive")
+            .then(|| member["epoch"].as_u64())
+            .flatten()
     };
     all.iter().map(epoch).collect()
 }
 
 fn is_synced(agent: &Agent) -> bool {
     let answer = ask(&agent.socket, &json!({ "command": "info" }));
-    answer.is_some_and(|answer| answer.last().is_some_and(|answer| answer["info"]["synced"] == true))
+    answer.is_some_and(|answer| {
+        answer
+            .last()
+            .is_some_and(|answer| answer["info"]["synced"] == true)
+    })
 }
 
 /// Whether every node is known to have it.
@@ -153,12 +167,23 @@ fn write(socket: &Path, number: usize) -> bool {
     let request = json!({
         "command": "set", "state_type": "routes", "key": format!("w{number}"), "value": "on", "wait": ACKNOWLEDGED_MS
     });
-    let Some(answer) = ask(socket, &request) else { return false };
-    answer.last().is_some_and(|end| end["ok"] == true && end["missing"].as_array().is_some_and(Vec::is_empty))
+    let Some(answer) = ask(socket, &request) else {
+        return false;
+    };
+    answer.last().is_some_and(|end| {
+        end["ok"] == true && end["missing"].as_array().is_some_and(Vec::is_empty)
+    })
 }
 
 fn held(socket: &Path) -> BTreeSet<usize> {
-    let answer = ask(socket, &json!({ "command": "keys", "state_type": "routes", "limit": 10_000_000 }));
+    let answer = ask(
+        socket,
+        &json!({ "command": "keys", "state_type": "routes", "limit": 10_000_000 }),
+    );
     let number = |line: Value| line["item"].as_str()?.strip_prefix('w')?.parse().ok();
-    answer.unwrap_or_default().into_iter().filter_map(number).collect()
+    answer
+        .unwrap_or_default()
+        .into_iter()
+        .filter_map(number)
+        .collect()
 }

@@ -46,9 +46,15 @@ pub(crate) struct OpenRequest {
 
 impl Host {
     /// Starts only the backends, so that a test can still edit the files. `None` if the program is not installed.
-    pub(crate) async fn new(program: impl FnOnce(&Desk, &[Backend]) -> Option<Program>) -> Option<Self> {
+    pub(crate) async fn new(
+        program: impl FnOnce(&Desk, &[Backend]) -> Option<Program>,
+    ) -> Option<Self> {
         let (desk, far) = (Desk::new(), Backend::start_at("web-3", "127.0.0.2").await);
-        let backends = [Backend::start("web-1").await, Backend::start("web-2").await, far];
+        let backends = [
+            Backend::start("web-1").await,
+            Backend::start("web-2").await,
+            far,
+        ];
         Some(Self {
             load: None,
             agent: None,
@@ -63,7 +69,14 @@ impl Host {
     pub(crate) async fn start(&mut self, listed: usize) {
         self.start_agent("").await;
         for backend in &self.backends[..listed] {
-            self.run(&["backends", "add", backend.name, &backend.address.to_string(), "--pool", "web"]);
+            self.run(&[
+                "backends",
+                "add",
+                backend.name,
+                &backend.address.to_string(),
+                "--pool",
+                "web",
+            ]);
         }
         self.program.start().await;
         self.load = Some(Load::paced(REST, || self.client()));
@@ -74,8 +87,15 @@ impl Host {
 
     /// Starts the agent lb-1 alone. `settings` continue its table `[agent]`.
     pub(crate) async fn start_agent(&mut self, settings: &str) {
-        self.desk.configure("lb-1", "bind-port = 0", &format!("{settings}\n{}", self.program.table));
-        let wrapped = || self.desk.agent("lb-1", self.desk.logged("lb-1", &mut self.wrapped("agent")));
+        self.desk.configure(
+            "lb-1",
+            "bind-port = 0",
+            &format!("{settings}\n{}", self.program.table),
+        );
+        let wrapped = || {
+            self.desk
+                .agent("lb-1", self.desk.logged("lb-1", &mut self.wrapped("agent")))
+        };
         let agent = if self.agent_wrapper.is_empty() {
             self.desk.start_configured("lb-1").await
         } else {
@@ -86,13 +106,20 @@ impl Host {
 
     /// A command of phalanx with the agent's configuration, inside the agent's wrapper.
     pub(crate) fn wrapped(&self, command: &str) -> Command {
-        let words = [self.agent_wrapper, &[PHALANX, command, "--config", "lb-1.toml"]].concat();
+        let words = [
+            self.agent_wrapper,
+            &[PHALANX, command, "--config", "lb-1.toml"],
+        ]
+        .concat();
         self.desk.command_of(words[0], &words[1..])
     }
 
     /// Waits until the agent has reached the balancer, and that follows the fleet.
     pub(crate) async fn settle(&self) {
-        until("the balancer is up to date", || self.run(&["balancers"]).contains("all answer, obey")).await;
+        until("the balancer is up to date", || {
+            self.run(&["balancers"]).contains("all answer, obey")
+        })
+        .await;
     }
 
     /// Writes a file in which `@FRONT` is the balancer's address, and `@0` to `@2` are the backends'.
@@ -140,7 +167,8 @@ impl Host {
             if words.iter().all(|word| said.contains(word)) {
                 return;
             }
-            wait.pause(&format!("{arguments:?} says {words:?}, not: {said}")).await;
+            wait.pause(&format!("{arguments:?} says {words:?}, not: {said}"))
+                .await;
         }
     }
 
@@ -151,8 +179,20 @@ impl Host {
 
     /// Asserts that `drain --wait` succeeds, and that the following traffic does not reach these backends.
     pub(crate) async fn drain(&self, words: &[&str], backends: &[usize]) -> Drained {
-        self.run(&[&["drain"], words, &["--wait", &SUCCEEDS_WITHIN.as_secs().to_string()]].concat());
-        let count = |index: &usize| (self.backends[*index].clone(), self.backends[*index].requests());
+        self.run(
+            &[
+                &["drain"],
+                words,
+                &["--wait", &SUCCEEDS_WITHIN.as_secs().to_string()],
+            ]
+            .concat(),
+        );
+        let count = |index: &usize| {
+            (
+                self.backends[*index].clone(),
+                self.backends[*index].requests(),
+            )
+        };
         let drained = Drained(backends.iter().map(count).collect());
         self.spares(&drained).await;
         drained
@@ -169,7 +209,12 @@ impl Host {
         })
         .await;
         for (backend, before) in backends {
-            assert_eq!(backend.requests() - before, 0, "requests to {} after exit code 0", backend.name);
+            assert_eq!(
+                backend.requests() - before,
+                0,
+                "requests to {} after exit code 0",
+                backend.name
+            );
         }
     }
 
@@ -177,12 +222,18 @@ impl Host {
     #[track_caller]
     pub(crate) fn waits(&self, word: &str, texts: &[&str]) {
         // A template's driver confirms nothing for a second after a reload, so a shorter wait would fail in any case.
-        let seconds = if self.program.table.contains("[[template]]") { "3" } else { "1" };
+        let seconds = if self.program.table.contains("[[template]]") {
+            "3"
+        } else {
+            "1"
+        };
         let wait = Wait::within(SUCCEEDS_WITHIN);
         let balancer = format!("lb-1/{}: ", self.program.name);
         loop {
             let said = self.fails(&["drain", word, "--wait", seconds]);
-            let mut answers = said.lines().filter_map(|line| line.trim_start().strip_prefix(&balancer));
+            let mut answers = said
+                .lines()
+                .filter_map(|line| line.trim_start().strip_prefix(&balancer));
             if answers.any(|answer| texts.iter().all(|text| answer.contains(text))) {
                 return;
             }
@@ -198,7 +249,10 @@ impl Host {
     /// Waits until a new request reaches the backend.
     pub(crate) async fn uses(&self, backend: usize) {
         let (backend, before) = (&self.backends[backend], self.backends[backend].requests());
-        until(&format!("{} gets requests", backend.name), || backend.requests() > before).await;
+        until(&format!("{} gets requests", backend.name), || {
+            backend.requests() > before
+        })
+        .await;
     }
 
     pub(crate) async fn undrain(&self, word: &str, backend: usize) {
@@ -209,11 +263,17 @@ impl Host {
     /// Sends requests for `/slow` until one reaches the backend.
     pub(crate) async fn open_request(&self, backend: usize) -> OpenRequest {
         let backend = &self.backends[backend];
-        let (gate, before) = (backend.gate.clone().lock_owned().await, backend.slow_requests());
+        let (gate, before) = (
+            backend.gate.clone().lock_owned().await,
+            backend.slow_requests(),
+        );
         for _ in 0..200 {
             let (mut client, path) = (self.client(), format!("/slow?at={}", backend.name));
             let answer = tokio::spawn(async move { client.get(&path).await });
-            until("the request arrives", || answer.is_finished() || backend.slow_requests() > before).await;
+            until("the request arrives", || {
+                answer.is_finished() || backend.slow_requests() > before
+            })
+            .await;
             if backend.slow_requests() > before {
                 return OpenRequest { gate, answer };
             }

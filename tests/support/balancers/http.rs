@@ -26,19 +26,27 @@ const REST: Duration = Duration::from_millis(4);
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Reads a message's header lines and body; `None` if the peer has closed the connection.
-pub(crate) async fn message(stream: &mut BufReader<TcpStream>) -> io::Result<Option<(Vec<String>, String)>> {
+pub(crate) async fn message(
+    stream: &mut BufReader<TcpStream>,
+) -> io::Result<Option<(Vec<String>, String)>> {
     let mut head = Vec::new();
     loop {
         let mut line = String::new();
         if stream.read_line(&mut line).await? == 0 {
-            return if head.is_empty() { Ok(None) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
+            return if head.is_empty() {
+                Ok(None)
+            } else {
+                Err(io::ErrorKind::UnexpectedEof.into())
+            };
         }
         match line.trim_end() {
             "" => break,
             line => head.push(line.to_ascii_lowercase()),
         }
     }
-    let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let length = head
+        .iter()
+        .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     stream.read_exact(&mut body).await?;
     Ok(Some((head, String::from_utf8_lossy(&body).into_owned())))
@@ -88,13 +96,26 @@ impl Backend {
 
     pub(crate) async fn start_at(name: &'static str, host: &str) -> Self {
         let listener = TcpListener::bind((host, 0)).await.unwrap();
-        let (address, is_healthy) = (listener.local_addr().unwrap(), Arc::new(AtomicBool::new(true)));
+        let (address, is_healthy) = (
+            listener.local_addr().unwrap(),
+            Arc::new(AtomicBool::new(true)),
+        );
         let (gate, last, requests, slow_requests) = Default::default();
-        let backend = Self { name, address, is_healthy, gate, last, requests, slow_requests };
+        let backend = Self {
+            name,
+            address,
+            is_healthy,
+            gate,
+            last,
+            requests,
+            slow_requests,
+        };
         let serving = backend.clone();
         tokio::spawn(async move {
             loop {
-                let Ok((stream, _)) = listener.accept().await else { continue };
+                let Ok((stream, _)) = listener.accept().await else {
+                    continue;
+                };
                 tokio::spawn(serving.clone().serve(BufReader::new(stream)));
             }
         });
@@ -118,16 +139,23 @@ impl Backend {
     /// The balancers that have forwarded a request begun after `since`.
     pub(crate) fn users_since(&self, since: Instant) -> Vec<String> {
         let last = self.last.lock().unwrap();
-        last.iter().filter(|(_, last)| last.begun > since).map(|(front, _)| front.clone()).collect()
+        last.iter()
+            .filter(|(_, last)| last.begun > since)
+            .map(|(front, _)| front.clone())
+            .collect()
     }
 
     async fn serve(self, mut stream: BufReader<TcpStream>) -> io::Result<()> {
         stream.get_ref().set_nodelay(true)?;
         while let Some((head, _)) = message(&mut stream).await? {
-            let client = head.iter().find_map(|line| line.strip_prefix("x-front: ")?.split_once(' '));
+            let client = head
+                .iter()
+                .find_map(|line| line.strip_prefix("x-front: ")?.split_once(' '));
             if let Some((front, micros)) = client {
-                let (begun, arrived) =
-                    (*EPOCH + Duration::from_micros(micros.parse().unwrap()), Instant::now());
+                let (begun, arrived) = (
+                    *EPOCH + Duration::from_micros(micros.parse().unwrap()),
+                    Instant::now(),
+                );
                 let mut all = self.last.lock().unwrap();
                 let begun = all.get(front).map_or(begun, |last| last.begun.max(begun));
                 all.insert(front.into(), Last { begun, arrived });
@@ -136,15 +164,23 @@ impl Backend {
             if head.iter().any(|line| line == "upgrade: websocket") {
                 return self.echo(stream).await;
             }
-            let at = head[0].strip_prefix("get /slow?at=").and_then(|rest| rest.split(' ').next());
+            let at = head[0]
+                .strip_prefix("get /slow?at=")
+                .and_then(|rest| rest.split(' ').next());
             if head[0].starts_with("get /slow") && at.is_none_or(|name| name == self.name) {
                 self.slow_requests.fetch_add(1, SeqCst);
                 drop(self.gate.lock().await);
             }
-            let status =
-                if client.is_some() || self.is_healthy.load(SeqCst) { "200 OK" } else { "500 Unhealthy" };
-            let answer =
-                format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{}", self.name.len(), self.name);
+            let status = if client.is_some() || self.is_healthy.load(SeqCst) {
+                "200 OK"
+            } else {
+                "500 Unhealthy"
+            };
+            let answer = format!(
+                "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n{}",
+                self.name.len(),
+                self.name
+            );
             stream.get_mut().write_all(answer.as_bytes()).await?;
         }
         Ok(())
@@ -155,7 +191,8 @@ impl Backend {
         let head = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
             Sec-WebSocket-Accept: ICX+Yqv66kxgM0FcWaLWlFLwTAI=";
         let (mut from, mut to) = tokio::io::split(stream);
-        to.write_all(format!("{head}\r\nX-Backend: {}\r\n\r\n", self.name).as_bytes()).await?;
+        to.write_all(format!("{head}\r\nX-Backend: {}\r\n\r\n", self.name).as_bytes())
+            .await?;
         tokio::io::copy(&mut from, &mut to).await.map(drop)
     }
 }
@@ -171,7 +208,12 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(front: &str, address: SocketAddr) -> Self {
-        Self { front: front.into(), address, stream: None, headers: String::new() }
+        Self {
+            front: front.into(),
+            address,
+            stream: None,
+            headers: String::new(),
+        }
     }
 
     pub(crate) fn with_header(mut self, line: &str) -> Self {
@@ -183,41 +225,58 @@ impl Client {
     pub(crate) async fn get(&mut self, path: &str) -> io::Result<String> {
         let begun = EPOCH.elapsed().as_micros();
         let (front, headers) = (&self.front, &self.headers);
-        let request =
-            format!("GET {path} HTTP/1.1\r\nHost: test\r\nX-Front: {front} {begun}\r\n{headers}\r\n");
+        let request = format!(
+            "GET {path} HTTP/1.1\r\nHost: test\r\nX-Front: {front} {begun}\r\n{headers}\r\n"
+        );
         if let Some(stream) = self.stream.take() {
             match self.ask(stream, &request).await {
                 Ok(None) => {}
                 Err(error)
-                    if matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) => {
-                }
+                    if matches!(
+                        error.kind(),
+                        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe
+                    ) => {}
                 Ok(Some(answer)) => return Ok(answer),
                 Err(error) => return Err(error),
             }
         }
         let stream = TcpStream::connect(self.address).await?;
         stream.set_nodelay(true)?;
-        self.ask(BufReader::new(stream), &request).await?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+        self.ask(BufReader::new(stream), &request)
+            .await?
+            .ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 
     /// Ends the connection without `TIME_WAIT`. Every template's agent reads all such sockets of this host for a drain.
     fn reset(&mut self) {
         if let Some(stream) = self.stream.take() {
-            SockRef::from(stream.get_ref()).set_linger(Some(Duration::ZERO)).unwrap();
+            SockRef::from(stream.get_ref())
+                .set_linger(Some(Duration::ZERO))
+                .unwrap();
         }
     }
 
-    async fn ask(&mut self, mut stream: BufReader<TcpStream>, request: &str) -> io::Result<Option<String>> {
+    async fn ask(
+        &mut self,
+        mut stream: BufReader<TcpStream>,
+        request: &str,
+    ) -> io::Result<Option<String>> {
         let asking = async {
             stream.get_mut().write_all(request.as_bytes()).await?;
             message(&mut stream).await
         };
-        let answer = tokio::time::timeout(LIMIT, asking).await.map_err(|_| io::ErrorKind::TimedOut)??;
-        let Some((head, body)) = answer else { return Ok(None) };
+        let answer = tokio::time::timeout(LIMIT, asking)
+            .await
+            .map_err(|_| io::ErrorKind::TimedOut)??;
+        let Some((head, body)) = answer else {
+            return Ok(None);
+        };
         if !head[0].starts_with("http/1.1 200") {
             return Err(io::Error::other(head[0].clone()));
         }
-        if !head.iter().any(|line| line == "connection: close") && !request.contains("Connection: close") {
+        if !head.iter().any(|line| line == "connection: close")
+            && !request.contains("Connection: close")
+        {
             self.stream = Some(stream);
         }
         Ok(Some(body))
@@ -238,9 +297,13 @@ impl Load {
 
     /// Starts clients that pause for `rest` between their requests.
     pub(crate) fn paced(rest: Duration, new_client: impl Fn() -> Client) -> Self {
-        let (answered, faults) = (Arc::new(AtomicU64::new(0)), Arc::new(Mutex::new(Vec::new())));
+        let (answered, faults) = (
+            Arc::new(AtomicU64::new(0)),
+            Arc::new(Mutex::new(Vec::new())),
+        );
         let client = |keeps: bool| {
-            let (mut client, answered, faults) = (new_client(), Arc::clone(&answered), Arc::clone(&faults));
+            let (mut client, answered, faults) =
+                (new_client(), Arc::clone(&answered), Arc::clone(&faults));
             tokio::spawn(async move {
                 loop {
                     if let Err(error) = client.get("/").await {
@@ -255,7 +318,11 @@ impl Load {
                 }
             })
         };
-        Self { clients: vec![client(true), client(false)], answered, faults }
+        Self {
+            clients: vec![client(true), client(false)],
+            answered,
+            faults,
+        }
     }
 
     pub(crate) fn answered(&self) -> u64 {

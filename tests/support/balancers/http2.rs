@@ -19,9 +19,14 @@ pub(crate) struct LongStreams {
 impl LongStreams {
     /// Begins streams until two have reached the backend.
     pub(crate) async fn open(front: SocketAddr, backend: &Backend) -> Self {
-        let mut streams = Self { gate: backend.gate.clone().lock_owned().await, answers: Vec::new() };
+        let mut streams = Self {
+            gate: backend.gate.clone().lock_owned().await,
+            answers: Vec::new(),
+        };
         let stream = TokioIo::new(TcpStream::connect(front).await.unwrap());
-        let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.unwrap();
+        let (sender, connection) = http2::handshake(TokioExecutor::new(), stream)
+            .await
+            .unwrap();
         tokio::spawn(connection);
         let first = backend.slow_requests();
         while backend.slow_requests() < first + 2 {
@@ -29,12 +34,17 @@ impl LongStreams {
             let mut sender = sender.clone();
             let request = Request::get(format!("http://test/slow?at={}", backend.name));
             let answer = tokio::spawn(async move {
-                let response =
-                    sender.send_request(request.body(Empty::<Bytes>::new()).unwrap()).await.unwrap();
+                let response = sender
+                    .send_request(request.body(Empty::<Bytes>::new()).unwrap())
+                    .await
+                    .unwrap();
                 assert_eq!(response.status(), 200);
                 response.collect().await.unwrap();
             });
-            until("the stream arrives", || answer.is_finished() || backend.slow_requests() > before).await;
+            until("the stream arrives", || {
+                answer.is_finished() || backend.slow_requests() > before
+            })
+            .await;
             streams.answers.push(answer);
         }
         streams

@@ -36,11 +36,15 @@ pub(crate) const NGINX_CONF: &str = include_str!("nginx.conf");
 pub(crate) const UPSTREAM_TEMPLATE: &str = include_str!("upstream.conf.tmpl");
 
 /// Runs a program with process ids of its own, so that it sees no other process.
-pub(crate) const CONTAINER: [&str; 5] = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"];
+pub(crate) const CONTAINER: [&str; 5] =
+    ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"];
 
 /// Whether this user may use [`CONTAINER`]. Skips the test if not.
 pub(crate) fn has_containers() -> bool {
-    let tried = Command::new(CONTAINER[0]).args(&CONTAINER[1..]).arg("true").output();
+    let tried = Command::new(CONTAINER[0])
+        .args(&CONTAINER[1..])
+        .arg("true")
+        .output();
     let works = tried.is_ok_and(|run| run.status.success());
     if !works {
         skip("process namespaces need root");
@@ -81,7 +85,11 @@ impl Program {
     }
 
     fn write(&self, file: &str, text: &str) {
-        fs::write(self.dir.join(file), text.replace("@FRONT", &self.front.to_string())).unwrap();
+        fs::write(
+            self.dir.join(file),
+            text.replace("@FRONT", &self.front.to_string()),
+        )
+        .unwrap();
     }
 
     pub(crate) fn haproxy(desk: &Desk, name: &'static str, backends: &[Backend]) -> Option<Self> {
@@ -100,16 +108,24 @@ impl Program {
     }
 
     pub(crate) fn envoy(desk: &Desk) -> Option<Self> {
-        let (mut program, admin) = (Self::new("envoy", "envoy", desk.dir.path())?, reserved_port());
+        let (mut program, admin) = (
+            Self::new("envoy", "envoy", desk.dir.path())?,
+            reserved_port(),
+        );
         let address = |address: SocketAddr| {
-            format!("{{ socket_address: {{ address: {}, port_value: {} }} }}", address.ip(), address.port())
+            format!(
+                "{{ socket_address: {{ address: {}, port_value: {} }} }}",
+                address.ip(),
+                address.port()
+            )
         };
         let text = include_str!("envoy.yaml")
             .replace("@ADMIN", &address(admin))
             .replace("@FRONT", &address(program.front))
             .replace("@EDS", "eds");
         program.write("envoy.yaml", &text);
-        program.arguments = "-c envoy.yaml --disable-hot-restart --concurrency 1 --log-level warn".into();
+        program.arguments =
+            "-c envoy.yaml --disable-hot-restart --concurrency 1 --log-level warn".into();
         program.table = format!("[envoy]\nendpoints = 'eds'\npools = ['web']\nadmin = '{admin}'\n");
         program.generated = Some(desk.path("eds/web.json"));
         Some(program)
@@ -132,15 +148,22 @@ impl Program {
 
     pub(crate) fn pingora(desk: &Desk, options: &str) -> Option<Self> {
         let mut program = Self::new("pingora", "pingora", desk.dir.path())?;
-        program.write("pingora.yaml", "version: 1\npid_file: pingora.pid\nupgrade_sock: pingora.upgrade\n");
+        program.write(
+            "pingora.yaml",
+            "version: 1\npid_file: pingora.pid\nupgrade_sock: pingora.upgrade\n",
+        );
         program.arguments = format!("serve {} --no-tls{options}", program.front);
         Some(program)
     }
 
     /// The manual's recipe for Traefik, on ports of the test.
     pub(crate) fn traefik(desk: &Desk) -> Option<Self> {
-        let (mut program, api) = (Self::new("traefik", "traefik", desk.dir.path())?, reserved_port());
-        let recipe = include_str!("traefik.yml.tmpl").replace("127.0.0.1:1", &reserved_port().to_string());
+        let (mut program, api) = (
+            Self::new("traefik", "traefik", desk.dir.path())?,
+            reserved_port(),
+        );
+        let recipe =
+            include_str!("traefik.yml.tmpl").replace("127.0.0.1:1", &reserved_port().to_string());
         program.write("traefik.yml.tmpl", &recipe);
         program.arguments = format!(
             "--global.checkNewVersion=false --global.sendAnonymousUsage=false --log.filePath=traefik.log \
@@ -158,9 +181,18 @@ impl Program {
 
     /// The manual's recipe for Caddy, on ports of the test.
     pub(crate) fn caddy(desk: &Desk) -> Option<Self> {
-        let (mut program, admin) = (Self::new("caddy", "caddy", desk.dir.path())?, reserved_port());
-        let site = format!("{{\n\tadmin {admin}\n}}\n:{} {{\n\tbind 127.0.0.1", program.front.port());
-        program.write("Caddyfile.tmpl", &include_str!("Caddyfile.tmpl").replace(":8080 {", &site));
+        let (mut program, admin) = (
+            Self::new("caddy", "caddy", desk.dir.path())?,
+            reserved_port(),
+        );
+        let site = format!(
+            "{{\n\tadmin {admin}\n}}\n:{} {{\n\tbind 127.0.0.1",
+            program.front.port()
+        );
+        program.write(
+            "Caddyfile.tmpl",
+            &include_str!("Caddyfile.tmpl").replace(":8080 {", &site),
+        );
         program.arguments = "run --config Caddyfile".into();
         program.table = format!(
             "[[template]]\nname = 'caddy'\nprocess = 'caddy'\nsource = 'Caddyfile.tmpl'\n\
@@ -180,9 +212,15 @@ impl Program {
 
     /// Starts a process of the program with `more` arguments, which the caller owns.
     pub(crate) fn spawn(&self, more: &[&str]) -> Process {
-        let log =
-            fs::File::options().create(true).append(true).open(self.dir.join(format!("{}.log", self.name)));
-        let mut words = self.wrapper.iter().map(Path::new).chain([self.binary.as_path()]);
+        let log = fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.dir.join(format!("{}.log", self.name)));
+        let mut words = self
+            .wrapper
+            .iter()
+            .map(Path::new)
+            .chain([self.binary.as_path()]);
         let mut command = Command::new(words.next().unwrap());
         command
             .args(words)
@@ -196,7 +234,10 @@ impl Program {
     }
 
     pub(crate) async fn start(&mut self) {
-        until("the agent has written its file", || self.generated.as_deref().is_none_or(Path::exists)).await;
+        until("the agent has written its file", || {
+            self.generated.as_deref().is_none_or(Path::exists)
+        })
+        .await;
         let process = self.spawn(&[]);
         let process = self.process.insert(process);
         until(&format!("{} listens", self.name), || {
@@ -208,7 +249,10 @@ impl Program {
 
     pub(crate) async fn stop(&mut self) {
         self.kill();
-        until("the port is free", || TcpStream::connect(self.front).is_err()).await;
+        until("the port is free", || {
+            TcpStream::connect(self.front).is_err()
+        })
+        .await;
     }
 
     pub(crate) async fn restart(&mut self) {
@@ -222,17 +266,21 @@ impl Program {
 
     /// Sends a runtime command. The reply is empty if HAProxy does not answer.
     pub(crate) fn ask_haproxy(&self, command: &str) -> String {
-        let reply =
-            UnixStream::connect(self.dir.join(format!("{}.sock", self.name))).and_then(|mut stream| {
+        let reply = UnixStream::connect(self.dir.join(format!("{}.sock", self.name))).and_then(
+            |mut stream| {
                 stream.write_all(format!("{command}\n").as_bytes())?;
                 io::read_to_string(stream)
-            });
+            },
+        );
         reply.unwrap_or_default()
     }
 
     /// The id of the HAProxy worker that answers, if one does.
     pub(crate) fn haproxy_worker(&self) -> Option<String> {
-        self.ask_haproxy("show info").lines().find_map(|line| line.strip_prefix("Pid: ")).map(Into::into)
+        self.ask_haproxy("show info")
+            .lines()
+            .find_map(|line| line.strip_prefix("Pid: "))
+            .map(Into::into)
     }
 
     pub(crate) async fn reload_haproxy(&self) {
@@ -266,9 +314,11 @@ impl Program {
 
     /// The ids of the processes that the program has started.
     pub(crate) fn children(&self) -> Vec<String> {
-        let children =
-            fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.process.as_ref().unwrap().id()))
-                .unwrap();
+        let children = fs::read_to_string(format!(
+            "/proc/{0}/task/{0}/children",
+            self.process.as_ref().unwrap().id()
+        ))
+        .unwrap();
         children.split_whitespace().map(Into::into).collect()
     }
 
@@ -277,9 +327,14 @@ impl Program {
     }
 
     pub(crate) fn kill(&mut self) {
-        let Some(mut process) = self.process.take() else { return };
+        let Some(mut process) = self.process.take() else {
+            return;
+        };
         if !self.wrapper.is_empty()
-            || matches!(self.name, "envoy" | "pingora" | "traefik" | "caddy" | "redis")
+            || matches!(
+                self.name,
+                "envoy" | "pingora" | "traefik" | "caddy" | "redis"
+            )
         {
             return process.kill();
         }

@@ -21,21 +21,38 @@ pub(crate) struct Pair {
 
 impl Pair {
     /// Starts two agents that see each other, and the balancer that `program` makes for each node. `None` if it makes none.
-    pub(crate) async fn start(program: impl Fn(&Desk, &str, &Backend) -> Option<Program>) -> Option<Self> {
+    pub(crate) async fn start(
+        program: impl Fn(&Desk, &str, &Backend) -> Option<Program>,
+    ) -> Option<Self> {
         let backend = Backend::start("web-1").await;
-        let mut pair = Self { programs: Vec::new(), agents: Vec::new(), backend, desk: Desk::new() };
+        let mut pair = Self {
+            programs: Vec::new(),
+            agents: Vec::new(),
+            backend,
+            desk: Desk::new(),
+        };
         for name in NODES {
             let program = program(&pair.desk, name, &pair.backend)?;
             let seeds: Vec<_> = pair.agents.iter().map(|agent| &agent.address).collect();
-            pair.desk.configure(name, &format!("bind-port = 0\nseeds = {seeds:?}"), &program.table);
+            pair.desk.configure(
+                name,
+                &format!("bind-port = 0\nseeds = {seeds:?}"),
+                &program.table,
+            );
             pair.agents.push(pair.desk.start_configured(name).await);
             pair.programs.push(program);
         }
         for (program, agent) in pair.programs.iter_mut().zip(&pair.agents) {
             program.start().await;
-            until("the agents see each other", || pair.desk.status(agent, &NODES) == ["alive"; 2]).await;
+            until("the agents see each other", || {
+                pair.desk.status(agent, &NODES) == ["alive"; 2]
+            })
+            .await;
             // Keepers change while a new fleet syncs, and may allow a request of that moment twice.
-            until("the agent is synced", || pair.desk.json(agent, &["info"])["info"]["synced"] == true).await;
+            until("the agent is synced", || {
+                pair.desk.json(agent, &["info"])["info"]["synced"] == true
+            })
+            .await;
         }
         Some(pair)
     }
@@ -53,8 +70,12 @@ impl Pair {
     /// Runs `phalanx limits set`, and waits until both agents have the rule.
     pub(crate) async fn set(&self, arguments: &[&str]) {
         self.order(&[&["limits", "set"], arguments].concat());
-        let rules =
-            |index: usize| self.agents[index].connect().ask(&json!({ "command": "limits" }))["rules"].take();
+        let rules = |index: usize| {
+            self.agents[index]
+                .connect()
+                .ask(&json!({ "command": "limits" }))["rules"]
+                .take()
+        };
         until("both agents have the rule", || rules(0) == rules(1)).await;
     }
 

@@ -26,11 +26,17 @@ impl Network {
     pub(crate) async fn add(&self, zone: &'static str) -> u16 {
         let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
         let (port, network) = (socket.local_addr().unwrap().port(), self.clone());
-        self.0.lock().unwrap().relays.insert(port, (zone, Arc::clone(&socket)));
+        self.0
+            .lock()
+            .unwrap()
+            .relays
+            .insert(port, (zone, Arc::clone(&socket)));
         tokio::spawn(async move {
             let mut packet = vec![0; 65_536];
             loop {
-                let Ok((length, from)) = socket.recv_from(&mut packet).await else { continue };
+                let Ok((length, from)) = socket.recv_from(&mut packet).await else {
+                    continue;
+                };
                 if let Some(relay) = network.route(from.port(), zone) {
                     let _ = relay.send_to(&packet[..length], (HIDDEN, port)).await;
                 }

@@ -35,12 +35,20 @@ pub(crate) struct Reply {
 
 impl Request {
     pub(crate) fn get(path: &str) -> Self {
-        Self { client: 1, head: format!("GET {path} HTTP/1.1\r\n").into(), body: "" }
+        Self {
+            client: 1,
+            head: format!("GET {path} HTTP/1.1\r\n").into(),
+            body: "",
+        }
     }
 
     pub(crate) fn post(path: &str, body: &'static str) -> Self {
-        Self { client: 1, head: format!("POST {path} HTTP/1.1\r\n").into(), body }
-            .header("Content-Length", body.len().to_string())
+        Self {
+            client: 1,
+            head: format!("POST {path} HTTP/1.1\r\n").into(),
+            body,
+        }
+        .header("Content-Length", body.len().to_string())
     }
 
     /// Sends from `127.0.0.{client}`.
@@ -49,7 +57,8 @@ impl Request {
     }
 
     pub(crate) fn header(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
-        self.head.extend([name.as_bytes(), b": ", value.as_ref(), b"\r\n"].concat());
+        self.head
+            .extend([name.as_bytes(), b": ", value.as_ref(), b"\r\n"].concat());
         self
     }
 
@@ -59,9 +68,15 @@ impl Request {
         let mut stream = BufReader::new(socket.connect(to).await.unwrap());
         let request = [&self.head[..], b"Host: test\r\n\r\n", self.body.as_bytes()].concat();
         let _ = stream.write_all(&request).await; // a server may answer without reading it all
-        let (head, body) =
-            timeout(LIMIT, message(&mut stream)).await.unwrap().ok().flatten().unwrap_or_default();
-        let status = head.first().map_or(0, |line| line.split(' ').nth(1).unwrap().parse().unwrap());
+        let (head, body) = timeout(LIMIT, message(&mut stream))
+            .await
+            .unwrap()
+            .ok()
+            .flatten()
+            .unwrap_or_default();
+        let status = head
+            .first()
+            .map_or(0, |line| line.split(' ').nth(1).unwrap().parse().unwrap());
         Reply { status, body, head }
     }
 
@@ -73,7 +88,8 @@ impl Request {
             if reply.status == status {
                 return reply;
             }
-            wait.pause(&format!("the status is {status}: {reply:?}")).await;
+            wait.pause(&format!("the status is {status}: {reply:?}"))
+                .await;
         }
     }
 }
@@ -82,7 +98,10 @@ impl Reply {
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.head
             .iter()
-            .find_map(|line| line.split_once(": ").filter(|(it, _)| it.eq_ignore_ascii_case(name)))
+            .find_map(|line| {
+                line.split_once(": ")
+                    .filter(|(it, _)| it.eq_ignore_ascii_case(name))
+            })
             .map(|(_, value)| value)
     }
 }
@@ -99,7 +118,10 @@ pub(crate) async fn allowed(request: &Request, fronts: &[SocketAddr], expected: 
             Reply { status: 429, .. } => denied += 1,
             other => panic!("{other:?}"),
         }
-        if allowed > 2 * expected || (allowed >= expected && denied >= 20) || begun.elapsed() > LIMIT {
+        if allowed > 2 * expected
+            || (allowed >= expected && denied >= 20)
+            || begun.elapsed() > LIMIT
+        {
             break;
         }
     }

@@ -25,7 +25,12 @@ use crate::support::{
 pub(crate) const FRA: usize = 0;
 pub(crate) const LON: usize = 1;
 pub(crate) const OPERATOR: usize = 2;
-const NODES: [(&str, &str); 4] = [("lb-1", "fra"), ("lb-2", "lon"), ("operator", "ams"), ("pingora", "fra")];
+const NODES: [(&str, &str); 4] = [
+    ("lb-1", "fra"),
+    ("lb-2", "lon"),
+    ("operator", "ams"),
+    ("pingora", "fra"),
+];
 
 /// The warning of an agent that has restarted into an empty cluster.
 pub(crate) const STATE_LOST: &str = "the balancer stays as it is";
@@ -73,8 +78,11 @@ impl Site {
     async fn start_as(balancers: &[&'static str], settings: &str, roles: Roles) -> Option<Self> {
         let turn = TURN.lock().await;
         let (desk, network) = (Desk::new(), Network::default());
-        let backends =
-            [Backend::start("web-1").await, Backend::start("web-2").await, Backend::start("web-3").await];
+        let backends = [
+            Backend::start("web-1").await,
+            Backend::start("web-2").await,
+            Backend::start("web-3").await,
+        ];
         let program = |name: &&'static str| match *name {
             "haproxy-1" => Some((Program::haproxy(&desk, name, &backends[..2])?, Some(FRA))),
             "haproxy-2" => Some((Program::haproxy(&desk, name, &backends[..2])?, Some(LON))),
@@ -83,7 +91,11 @@ impl Site {
             _ => Some((
                 Program::pingora(
                     &desk,
-                    if settings.is_empty() { "" } else { " --min-ready=50% --network=127.0.0.1" },
+                    if settings.is_empty() {
+                        ""
+                    } else {
+                        " --min-ready=50% --network=127.0.0.1"
+                    },
                 )?,
                 None,
             )),
@@ -92,15 +104,29 @@ impl Site {
         if programs.is_empty() {
             return None;
         }
-        let mut site =
-            Self { load: Vec::new(), agents: Vec::new(), programs, backends, network, desk, _turn: turn };
+        let mut site = Self {
+            load: Vec::new(),
+            agents: Vec::new(),
+            programs,
+            backends,
+            network,
+            desk,
+            _turn: turn,
+        };
         site.configure(settings, roles).await;
         for (name, _) in &NODES[..=OPERATOR] {
             site.agents.push(site.desk.start_configured(name).await);
         }
         site.synced().await;
         for backend in &site.backends {
-            site.order(&["backends", "add", backend.name, &backend.address.to_string(), "--pool", "web"]);
+            site.order(&[
+                "backends",
+                "add",
+                backend.name,
+                &backend.address.to_string(),
+                "--pool",
+                "web",
+            ]);
         }
         for (program, _) in &mut site.programs {
             program.start().await;
@@ -135,23 +161,37 @@ impl Site {
                 fs::write(self.desk.path("cluster.toml"), text).unwrap();
                 continue;
             }
-            writeln!(text, "[agent]\nsocket = '{name}.sock'\nready-file = '{name}.ready'\n{settings}")
-                .unwrap();
-            let own = self.programs.iter().filter(|(_, agent)| *agent == Some(node));
+            writeln!(
+                text,
+                "[agent]\nsocket = '{name}.sock'\nready-file = '{name}.ready'\n{settings}"
+            )
+            .unwrap();
+            let own = self
+                .programs
+                .iter()
+                .filter(|(_, agent)| *agent == Some(node));
             text.extend(own.map(|(program, _)| program.table.as_str()));
             fs::write(self.desk.path(&format!("{name}.toml")), text).unwrap();
         }
     }
 
     pub(crate) fn has(&self, balancer: &str) -> bool {
-        self.programs.iter().any(|(program, _)| program.name == balancer)
+        self.programs
+            .iter()
+            .any(|(program, _)| program.name == balancer)
     }
 
     /// Runs `phalanx` at the operator's agent.
     #[track_caller]
     pub(crate) fn order(&self, arguments: &[&str]) -> String {
         let outcome = self.desk.run(&self.agents[OPERATOR], arguments, "");
-        assert_eq!(outcome.code, Some(0), "{arguments:?}\n{}{}", outcome.out, outcome.err);
+        assert_eq!(
+            outcome.code,
+            Some(0),
+            "{arguments:?}\n{}{}",
+            outcome.out,
+            outcome.err
+        );
         outcome.out
     }
 
@@ -174,13 +214,22 @@ impl Site {
     }
 
     pub(crate) fn view(&self, agent: usize) -> Value {
-        let out = self.desk.run(&self.agents[agent], &["backends", "--json"], "").out;
+        let out = self
+            .desk
+            .run(&self.agents[agent], &["backends", "--json"], "")
+            .out;
         serde_json::from_str(&out).unwrap_or_else(|_| json!({}))
     }
 
     /// Waits until `phalanx backends` prints `text`.
     pub(crate) async fn shows(&self, text: &str) {
-        until(text, || self.desk.run(&self.agents[OPERATOR], &["backends"], "").out.contains(text)).await;
+        until(text, || {
+            self.desk
+                .run(&self.agents[OPERATOR], &["backends"], "")
+                .out
+                .contains(text)
+        })
+        .await;
     }
 
     /// Waits until the agents see each other and have the cluster's state.
@@ -199,7 +248,12 @@ impl Site {
         let since = Instant::now();
         for (program, _) in &self.programs {
             let what = format!("{} uses {}", program.name, backend.name);
-            until(&what, || backend.last(program.name).is_some_and(|last| last.begun > since)).await;
+            until(&what, || {
+                backend
+                    .last(program.name)
+                    .is_some_and(|last| last.begun > since)
+            })
+            .await;
         }
     }
 
@@ -213,28 +267,50 @@ impl Site {
             if users.is_empty() {
                 return;
             }
-            wait.pause(&format!("{users:?} stop using {}", backend.name)).await;
+            wait.pause(&format!("{users:?} stop using {}", backend.name))
+                .await;
         }
     }
 
     /// Asserts, after more traffic, that no request begun after `since` has reached the backend.
     pub(crate) async fn is_unused(&self, backend: &Backend, since: Instant, when: &str) {
         self.serves().await;
-        assert_eq!(backend.users_since(since), [""; 0], "requests to {} {when}", backend.name);
+        assert_eq!(
+            backend.users_since(since),
+            [""; 0],
+            "requests to {} {when}",
+            backend.name
+        );
     }
 
     /// Waits until every balancer has answered 50 more requests successfully.
     pub(crate) async fn serves(&self) {
         let before: Vec<_> = self.load.iter().map(Load::answered).collect();
         for ((load, before), (program, _)) in self.load.iter().zip(before).zip(&self.programs) {
-            until(&format!("{} answers", program.name), || load.answered() > before + 50).await;
+            until(&format!("{} answers", program.name), || {
+                load.answered() > before + 50
+            })
+            .await;
         }
     }
 
     /// The time from `since` until the backend received its last request from each balancer.
-    pub(crate) fn last_used(&self, backend: &Backend, since: Instant) -> Vec<(&'static str, Duration)> {
-        let time = |name| backend.last(name).unwrap().arrived.saturating_duration_since(since);
-        self.programs.iter().map(|(program, _)| (program.name, time(program.name))).collect()
+    pub(crate) fn last_used(
+        &self,
+        backend: &Backend,
+        since: Instant,
+    ) -> Vec<(&'static str, Duration)> {
+        let time = |name| {
+            backend
+                .last(name)
+                .unwrap()
+                .arrived
+                .saturating_duration_since(since)
+        };
+        self.programs
+            .iter()
+            .map(|(program, _)| (program.name, time(program.name)))
+            .collect()
     }
 
     /// Waits until each balancer sends the backend a percentage of 100 requests that is in `share`.
@@ -245,13 +321,17 @@ impl Site {
             loop {
                 let mut count = 0;
                 for _ in 0..100 {
-                    count += u32::from(client.get("/").await.is_ok_and(|name| name == backend.name));
+                    count +=
+                        u32::from(client.get("/").await.is_ok_and(|name| name == backend.name));
                 }
                 if share.contains(&count) {
                     break;
                 }
-                wait.pause(&format!("{} sends {} {share:?} %, not {count} %", program.name, backend.name))
-                    .await;
+                wait.pause(&format!(
+                    "{} sends {} {share:?} %, not {count} %",
+                    program.name, backend.name
+                ))
+                .await;
             }
         }
     }
@@ -262,7 +342,14 @@ impl Site {
 
     /// Waits until the agent has logged `text` once for each of its balancers.
     pub(crate) async fn logs_for_each(&self, agent: usize, text: &str) {
-        let balancers = self.programs.iter().filter(|(_, of)| *of == Some(agent)).count();
-        until(text, || self.desk.log(NODES[agent].0).matches(text).count() >= balancers).await;
+        let balancers = self
+            .programs
+            .iter()
+            .filter(|(_, of)| *of == Some(agent))
+            .count();
+        until(text, || {
+            self.desk.log(NODES[agent].0).matches(text).count() >= balancers
+        })
+        .await;
     }
 }

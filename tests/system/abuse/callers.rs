@@ -59,7 +59,10 @@ async fn a06_a_start_given_up_at_any_of_its_waits_takes_everything_back() {
     };
     assert!(waits > 0, "it has never waited");
     assert_eq!(result.unwrap().unwrap().address, address);
-    until("they meet", || seed.is_alive(&id("a")) && cluster.is_alive(&id("seed"))).await;
+    until("they meet", || {
+        seed.is_alive(&id("a")) && cluster.is_alive(&id("seed"))
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -70,7 +73,10 @@ async fn a07_a_process_that_runs_itself_anew_has_its_port_and_its_place_again() 
     let before = honest.all_nodes()[&id("victim")].epoch;
     // No destructor runs across `exec`, so a descriptor without close-on-exec would leak.
     assert_eq!(victim.run_again().await, victim.address);
-    until("it is known for a new life", || honest.all_nodes()[&id("victim")].epoch > before).await;
+    until("it is known for a new life", || {
+        honest.all_nodes()[&id("victim")].epoch > before
+    })
+    .await;
     until("it is alive", || honest.is_alive(&id("victim"))).await;
     assert_eq!(log.told(EventKind::NodeDead, "victim"), 0);
     victim.is_unharmed(victim.memory(), 64 << 20).await;
@@ -114,7 +120,10 @@ impl StateProvider for Offers {
     }
 
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
-        Applied { applied: states.len(), ..Applied::default() }
+        Applied {
+            applied: states.len(),
+            ..Applied::default()
+        }
     }
 }
 
@@ -123,7 +132,13 @@ async fn a09_a_provider_that_always_panics_and_one_with_double_and_old_records_h
     let authority = authority();
     let mut fleet = fleet(&authority, 3).await;
     let record = |key: &str, version| {
-        SyncableState::new("doubles", key, Value::encode(&version).unwrap(), version, id("n0"))
+        SyncableState::new(
+            "doubles",
+            key,
+            Value::encode(&version).unwrap(),
+            version,
+            id("n0"),
+        )
     };
     let versions: Vec<u64> = (0..3).map(|_| fleet[0].next_version()).collect();
     fleet[0].broadcast("doubles", "written", &u64::MAX).unwrap();
@@ -134,24 +149,51 @@ async fn a09_a_provider_that_always_panics_and_one_with_double_and_old_records_h
         record("written", versions[0]),
     ];
     fleet[0].register_provider(Arc::new(Hopeless)).unwrap();
-    fleet[0].register_provider(Arc::new(Offers("doubles".into(), offers))).unwrap();
-    fleet[0].register_provider(Arc::new(Offers("good".into(), Vec::new()))).unwrap();
-    let held =
-        |key: &str| fleet[1].get(&"doubles".into(), key).map(|held| held.value.decode::<u64>().unwrap());
-    until("the newest of the doubles counts", || held("twice") == Some(versions[2])).await;
+    fleet[0]
+        .register_provider(Arc::new(Offers("doubles".into(), offers)))
+        .unwrap();
+    fleet[0]
+        .register_provider(Arc::new(Offers("good".into(), Vec::new())))
+        .unwrap();
+    let held = |key: &str| {
+        fleet[1]
+            .get(&"doubles".into(), key)
+            .map(|held| held.value.decode::<u64>().unwrap())
+    };
+    until("the newest of the doubles counts", || {
+        held("twice") == Some(versions[2])
+    })
+    .await;
     for number in 0..5 {
-        fleet[1].broadcast("hopeless", number.to_string(), &number).unwrap();
-        fleet[1].broadcast("good", number.to_string(), &number).unwrap();
+        fleet[1]
+            .broadcast("hopeless", number.to_string(), &number)
+            .unwrap();
+        fleet[1]
+            .broadcast("good", number.to_string(), &number)
+            .unwrap();
     }
     let stats = |of: &str| fleet[0].stats().providers[of];
     until("the good one has all", || stats("good").applied == 5).await;
-    until("each panic is counted", || stats("hopeless").quarantined == 5).await;
-    assert!(stats("hopeless").panics >= 6, "asked for what it holds, and for each record");
-    assert_eq!(held("written"), Some(u64::MAX), "an old version takes nothing back");
+    until("each panic is counted", || {
+        stats("hopeless").quarantined == 5
+    })
+    .await;
+    assert!(
+        stats("hopeless").panics >= 6,
+        "asked for what it holds, and for each record"
+    );
+    assert_eq!(
+        held("written"),
+        Some(u64::MAX),
+        "an old version takes nothing back"
+    );
     let (log, asked) = (Log::of(&fleet[0]), stats("hopeless").panics);
     drop(fleet.pop()); // of a death it is told as well
     until("it is told", || log.told(EventKind::NodeDead, "n2") == 1).await;
-    until("it panics", || fleet[0].stats().providers["hopeless"].panics > asked).await;
+    until("it panics", || {
+        fleet[0].stats().providers["hopeless"].panics > asked
+    })
+    .await;
     still_serves(&fleet[0], &authority, "late").await;
 }
 
@@ -186,7 +228,13 @@ async fn a13_a_batch_of_any_length_is_taken_and_holds_nobody_up() {
     let writer = world.victim().clone();
     let record = |number: usize| {
         let value = Value::encode(&number).unwrap();
-        SyncableState::new("many", number.to_string(), value, writer.next_version(), id("n0"))
+        SyncableState::new(
+            "many",
+            number.to_string(),
+            value,
+            writer.next_version(),
+            id("n0"),
+        )
     };
     let records: Vec<_> = (0..COUNT).map(record).collect();
     let writing = std::thread::spawn(move || writer.broadcast_many(records));

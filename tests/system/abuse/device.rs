@@ -61,7 +61,11 @@ impl SigningKey for Token {
             Mood::TakesLonger => {
                 let mood = self.mood.lock().unwrap();
                 let is_so = |mood: &mut Mood| *mood == Mood::TakesLonger;
-                drop(self.changed.wait_timeout_while(mood, Duration::from_secs(60), is_so).unwrap());
+                drop(
+                    self.changed
+                        .wait_timeout_while(mood, Duration::from_secs(60), is_so)
+                        .unwrap(),
+                );
             }
         }
         Ok(self.key.sign(message)?)
@@ -73,12 +77,20 @@ async fn member(world: &World, node: &str) -> (Cluster, Arc<Token>) {
     let shown = world.certificate(node);
     let other = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let (ca, cert) = (world.mint.roots(), shown.pem.clone());
-    let token =
-        Arc::new(Token { key: shown.key, other, mood: Mutex::new(Mood::Signs), changed: Condvar::new() });
+    let token = Arc::new(Token {
+        key: shown.key,
+        other,
+        mood: Mutex::new(Mood::Signs),
+        changed: Condvar::new(),
+    });
     let identity =
-        Identity::from_signing_key(ca.as_bytes(), cert.as_bytes(), Arc::clone(&token) as _).unwrap();
+        Identity::from_signing_key(ca.as_bytes(), cert.as_bytes(), Arc::clone(&token) as _)
+            .unwrap();
     let member = started(patient(identity, &[world.victim()])).await;
-    until("both see both", || member.cluster_size() >= 3 && world.victim().is_alive(&id(node))).await;
+    until("both see both", || {
+        member.cluster_size() >= 3 && world.victim().is_alive(&id(node))
+    })
+    .await;
     (member, token)
 }
 
@@ -88,18 +100,38 @@ async fn fails_alone(mood: Mood) {
     let stranger = started(patient(world.mint.identity(&name("stranger")), &[])).await;
     let address = |of: &Cluster| [of.local_node().address.to_string()];
     token.be(mood);
-    assert_eq!(stranger.join(&address(&member)).await.unwrap(), 0, "no signature, no handshake");
-    assert_eq!(member.join(&address(&stranger)).await.unwrap(), 0, "whoever dials");
+    assert_eq!(
+        stranger.join(&address(&member)).await.unwrap(),
+        0,
+        "no signature, no handshake"
+    );
+    assert_eq!(
+        member.join(&address(&stranger)).await.unwrap(),
+        0,
+        "whoever dials"
+    );
     // Existing connections keep working. Only the node's own claims wait for the key.
     if mood == Mood::TakesFiveSeconds {
         token.be(Mood::TakesLonger);
     }
-    member.set_tags(BTreeMap::from([("rack".into(), "r1".into())])).unwrap();
+    member
+        .set_tags(BTreeMap::from([("rack".into(), "r1".into())]))
+        .unwrap();
     member.broadcast("routes", "there", &"yes").unwrap();
     world.victim().broadcast("routes", "back", &"yes").unwrap();
-    until("its writes arrive", || text(world.victim(), &"routes".into(), "there").is_some()).await;
-    until("others' writes arrive", || text(&member, &"routes".into(), "back").is_some()).await;
-    let tagged = || world.victim().all_nodes()[&id("a-device")].tags.contains_key("rack");
+    until("its writes arrive", || {
+        text(world.victim(), &"routes".into(), "there").is_some()
+    })
+    .await;
+    until("others' writes arrive", || {
+        text(&member, &"routes".into(), "back").is_some()
+    })
+    .await;
+    let tagged = || {
+        world.victim().all_nodes()[&id("a-device")]
+            .tags
+            .contains_key("rack")
+    };
     assert!(!tagged(), "nobody has signed that");
     token.be(Mood::Signs);
     until("it is told once it is signed", tagged).await;
@@ -110,7 +142,11 @@ async fn fails_alone(mood: Mood) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     let forged = |node: &Cluster| node.stats().gossip.counters.claims_forged;
-    assert_eq!(world.nodes.iter().map(forged).sum::<u64>(), 0, "it has told what its key had not signed");
+    assert_eq!(
+        world.nodes.iter().map(forged).sum::<u64>(),
+        0,
+        "it has told what its key had not signed"
+    );
     assert_eq!(world.told(EventKind::NodeSuspect, "a-device"), 0);
     world.is_unharmed().await;
 }

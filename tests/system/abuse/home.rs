@@ -21,12 +21,14 @@ async fn c10_a_file_of_authorities_that_has_none_is_refused_by_name() {
     let shown = mint.certificate(&name("a"), |_| {});
     let key = shown.key.serialize_pem();
     for (ca, says) in [("", "it is empty"), ("not a certificate\n", "CA file")] {
-        let error = Identity::from_pem(ca.as_bytes(), shown.pem.as_bytes(), key.as_bytes()).unwrap_err();
+        let error =
+            Identity::from_pem(ca.as_bytes(), shown.pem.as_bytes(), key.as_bytes()).unwrap_err();
         assert!(error.to_string().contains(says), "{error}");
     }
     // A leaf is no authority: at the latest, the node does not start with it.
     let leaf = mint.certificate(&name("b"), |_| {});
-    let result = match Identity::from_pem(leaf.pem.as_bytes(), shown.pem.as_bytes(), key.as_bytes()) {
+    let result = match Identity::from_pem(leaf.pem.as_bytes(), shown.pem.as_bytes(), key.as_bytes())
+    {
         Ok(identity) => {
             let cluster = Cluster::new(crate::support::nodes::config(identity, &[])).unwrap();
             let result = cluster.start().await.map(drop);
@@ -68,9 +70,17 @@ async fn c11_seeds_that_are_no_nodes_keep_nobody_from_serving() {
             let _ = incoming.await;
         }
     });
-    let cluster = tokio::time::timeout(Duration::from_secs(30), started(config)).await.expect("it starts");
-    until("the web server was asked", || cluster.stats().net.refused.contains_key("no_application_protocol"))
-        .await;
+    let cluster = tokio::time::timeout(Duration::from_secs(30), started(config))
+        .await
+        .expect("it starts");
+    until("the web server was asked", || {
+        cluster
+            .stats()
+            .net
+            .refused
+            .contains_key("no_application_protocol")
+    })
+    .await;
     still_serves(&cluster, &authority, "good").await;
     assert_eq!(cluster.cluster_size(), 1);
     serving.abort();
@@ -84,7 +94,10 @@ async fn c11_a_seed_with_this_nodes_own_port_on_another_host_is_asked() {
     config.bind_address = "127.0.0.2".parse().unwrap();
     config.bind_port = first.local_node().address.port();
     let second = started(config).await;
-    until("they meet", || first.is_alive(&id("b")) && second.is_alive(&id("a"))).await;
+    until("they meet", || {
+        first.is_alive(&id("b")) && second.is_alive(&id("a"))
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -97,14 +110,21 @@ async fn c11_seeds_of_both_families_lead_to_a_node_that_listens_on_both() {
     config.bind_address = "::".parse().unwrap();
     let both = started(config).await;
     let port = both.local_node().address.port();
-    let seeds = [("127.0.0.1", "127.0.0.1"), ("::1", "[::1]"), ("::1", "[::1%1]")];
+    let seeds = [
+        ("127.0.0.1", "127.0.0.1"),
+        ("::1", "[::1]"),
+        ("::1", "[::1%1]"),
+    ];
     for (number, (bind, host)) in seeds.into_iter().enumerate() {
         let name = format!("n{number}");
         let mut config = node(&authority, &name, &[]);
         config.bind_address = bind.parse().unwrap();
         config.seeds = vec![format!("{host}:{port}")];
         let other = started(config).await;
-        until(host, || both.is_alive(&id(&name)) && other.is_alive(&id("both"))).await;
+        until(host, || {
+            both.is_alive(&id(&name)) && other.is_alive(&id("both"))
+        })
+        .await;
         other.stop().await.unwrap();
     }
 }
@@ -121,8 +141,10 @@ async fn c15_an_identity_that_cannot_be_written_leaves_no_half_key() {
         assert!(error.to_string().contains("file"), "{error}");
     }
     assert_eq!(std::fs::read(&file).unwrap(), b"in the way");
-    let left: Vec<_> =
-        std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    let left: Vec<_> = std::fs::read_dir(dir.path())
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name())
+        .collect();
     assert_eq!(left, ["file"]);
 }
 
@@ -130,7 +152,9 @@ async fn c15_an_identity_that_cannot_be_written_leaves_no_half_key() {
 async fn c15_a_node_serves_with_sixty_four_open_files() {
     let mut victim = Victim::start_in(|binary| {
         let mut shell = Command::new("sh");
-        shell.args(["-c", "ulimit -n 64 && exec \"$0\" \"$@\""]).arg(binary);
+        shell
+            .args(["-c", "ulimit -n 64 && exec \"$0\" \"$@\""])
+            .arg(binary);
         shell
     })
     .await;
@@ -145,7 +169,12 @@ async fn a01_values_up_to_the_limit_are_taken_and_one_byte_more_is_not() {
     // 256 KiB of MessagePack: five bytes say how long the bytes are.
     let limit = 256 * 1024;
     let bytes = |len: usize| serde_bytes::ByteBuf::from(vec![7; len - 5]);
-    for (len, fits) in [(limit - 1, true), (limit, true), (limit + 1, false), (10 << 20, false)] {
+    for (len, fits) in [
+        (limit - 1, true),
+        (limit, true),
+        (limit + 1, false),
+        (10 << 20, false),
+    ] {
         let result = fleet[0].broadcast("routes", format!("k{len}"), &bytes(len));
         match result {
             Ok(Some(record)) => assert!(fits && record.value.as_bytes().len() == len),
@@ -156,9 +185,15 @@ async fn a01_values_up_to_the_limit_are_taken_and_one_byte_more_is_not() {
         }
     }
     let key = format!("k{limit}");
-    until("the largest arrives", || fleet[1].get(&"routes".into(), &key).is_some()).await;
+    until("the largest arrives", || {
+        fleet[1].get(&"routes".into(), &key).is_some()
+    })
+    .await;
     for (len, fits) in [(512, true), (513, false)] {
-        assert_eq!(fleet[0].broadcast("routes", "k".repeat(len), &1).is_ok(), fits);
+        assert_eq!(
+            fleet[0].broadcast("routes", "k".repeat(len), &1).is_ok(),
+            fits
+        );
     }
     still_serves(&fleet[0], &authority, "good").await;
 }
@@ -179,10 +214,18 @@ impl serde::Serialize for Deep {
 async fn a02_a_value_deeper_than_the_limit_is_an_error() {
     let authority = authority();
     let cluster = started(node(&authority, "a", &[])).await;
-    assert!(cluster.broadcast("routes", "x", &Deep(32)).unwrap().is_some());
+    assert!(
+        cluster
+            .broadcast("routes", "x", &Deep(32))
+            .unwrap()
+            .is_some()
+    );
     // The type would go on for a million levels; it is not asked for more than there may be.
     for depth in [33, 1_000, 1_000_000] {
-        let error = cluster.broadcast("routes", "y", &Deep(depth)).unwrap_err().to_string();
+        let error = cluster
+            .broadcast("routes", "y", &Deep(depth))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("32 levels"), "{error}");
         assert!(Value::encode(&Deep(depth)).is_err());
     }

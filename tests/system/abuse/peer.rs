@@ -27,9 +27,14 @@ pub(crate) const ALPN: &str = "phalanx/1";
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Milliseconds since 1970.
-#[expect(clippy::disallowed_methods, reason = "epochs and versions are bounded by the time of people")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "epochs and versions are bounded by the time of people"
+)]
 pub(crate) fn wall_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
+    let since = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap();
     u64::try_from(since.as_millis()).unwrap()
 }
 
@@ -65,16 +70,24 @@ pub(crate) struct Ended {
 
 pub(crate) fn ended(error: &ConnectionError) -> Ended {
     let (code, by_application, reason) = match error {
-        ConnectionError::ApplicationClosed(close) => (close.error_code.into_inner(), true, &close.reason),
+        ConnectionError::ApplicationClosed(close) => {
+            (close.error_code.into_inner(), true, &close.reason)
+        }
         ConnectionError::ConnectionClosed(close) => (close.error_code.into(), false, &close.reason),
         other => panic!("neither closed nor refused: {other}"),
     };
-    Ended { code, by_application, reason: String::from_utf8_lossy(reason).into_owned() }
+    Ended {
+        code,
+        by_application,
+        reason: String::from_utf8_lossy(reason).into_owned(),
+    }
 }
 
 /// How the other side ends it.
 pub(crate) async fn end_of(connection: &Connection) -> Ended {
-    let error = tokio::time::timeout(PATIENCE, connection.closed()).await.expect("it stays open");
+    let error = tokio::time::timeout(PATIENCE, connection.closed())
+        .await
+        .expect("it stays open");
     ended(&error)
 }
 
@@ -91,7 +104,12 @@ impl Mask {
             quinn::crypto::rustls::QuicServerConfig::try_from(server(&shown)).unwrap(),
         ));
         let runtime = Arc::new(quinn::TokioRuntime);
-        let endpoint = Endpoint::new(quinn::EndpointConfig::default(), Some(config), socket, runtime);
+        let endpoint = Endpoint::new(
+            quinn::EndpointConfig::default(),
+            Some(config),
+            socket,
+            runtime,
+        );
         Self {
             shown,
             cluster: "test".into(),
@@ -112,8 +130,14 @@ impl Mask {
 
     /// Shakes hands, and says nothing.
     pub(crate) async fn connect(&self, door: SocketAddr) -> Connection {
-        let connecting = self.endpoint.connect_with(self.config(), door, "phalanx.cluster").unwrap();
-        tokio::time::timeout(PATIENCE, connecting).await.expect("no handshake").unwrap()
+        let connecting = self
+            .endpoint
+            .connect_with(self.config(), door, "phalanx.cluster")
+            .unwrap();
+        tokio::time::timeout(PATIENCE, connecting)
+            .await
+            .expect("no handshake")
+            .unwrap()
     }
 
     pub(crate) fn body(&self) -> ClaimBody {
@@ -133,7 +157,9 @@ impl Mask {
         let body = wire::encode(body);
         let message = [b"phalanx claim v1\0", self.cluster.as_bytes(), b"\0", &body].concat();
         let key = backend::sign::any_supported_type(&secret(&self.shown)).unwrap();
-        let signer = key.choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]).unwrap();
+        let signer = key
+            .choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256])
+            .unwrap();
         let scheme = u16::from(signer.scheme()).to_be_bytes();
         let signature = [&scheme[..], &signer.sign(&message).unwrap()].concat();
         let chain = self.chain();
@@ -147,7 +173,11 @@ impl Mask {
 
     fn chain(&self) -> Vec<u8> {
         let length = |der: &[u8]| u16::try_from(der.len()).unwrap().to_be_bytes();
-        self.shown.chain.iter().flat_map(|der| [&length(der), &der[..]].concat()).collect()
+        self.shown
+            .chain
+            .iter()
+            .flat_map(|der| [&length(der), &der[..]].concat())
+            .collect()
     }
 
     /// The introduction of an honest node with this name.
@@ -185,9 +215,15 @@ impl Mask {
             let (mut send, mut recv) = connection.open_bi().await.ok()?;
             send.write_all(&said).await.ok()?;
             let _ = send.finish();
-            recv.read_to_end(1 << 20).await.ok().filter(|bytes| bytes.len() > 4)
+            recv.read_to_end(1 << 20)
+                .await
+                .ok()
+                .filter(|bytes| bytes.len() > 4)
         };
-        match tokio::time::timeout(PATIENCE, answer).await.expect("neither welcome nor refusal") {
+        match tokio::time::timeout(PATIENCE, answer)
+            .await
+            .expect("neither welcome nor refusal")
+        {
             Some(bytes) => Ok((connection, wire::decode(&bytes[4..]))),
             None => Err(end_of(&connection).await),
         }
@@ -197,8 +233,12 @@ impl Mask {
     pub(crate) async fn join(self, door: SocketAddr) -> Peer {
         let hello = self.introduction();
         let (connection, _) = self.introduce(door, &hello).await.expect("it is let in");
-        let peer =
-            Peer { mask: self, connection, heard: Arc::default(), silent: Arc::new(AtomicBool::new(false)) };
+        let peer = Peer {
+            mask: self,
+            connection,
+            heard: Arc::default(),
+            silent: Arc::new(AtomicBool::new(false)),
+        };
         peer.answer();
         peer
     }
@@ -233,13 +273,20 @@ impl Peer {
 
     /// Sends a datagram, whatever it holds, as soon as there is room.
     pub(crate) async fn send(&self, bytes: Vec<u8>) {
-        self.connection.send_datagram_wait(bytes.into()).await.unwrap();
+        self.connection
+            .send_datagram_wait(bytes.into())
+            .await
+            .unwrap();
     }
 
     /// How often a part of that kind has come.
     pub(crate) fn count(&self, kind: u8) -> usize {
         let heard = self.heard.lock().unwrap();
-        heard.iter().flat_map(|bytes| wire::parts(bytes)).filter(|(came, _)| *came == kind).count()
+        heard
+            .iter()
+            .flat_map(|bytes| wire::parts(bytes))
+            .filter(|(came, _)| *came == kind)
+            .count()
     }
 
     /// Proof that everything sent before was looked at: a ping that is answered. Pings of its own are numbered
@@ -251,12 +298,18 @@ impl Peer {
             heard
                 .iter()
                 .flat_map(|bytes| wire::parts(bytes))
-                .any(|(kind, body)| kind == wire::ACK && wire::decode::<(u64, wire::Digests)>(&body).0 == seq)
+                .any(|(kind, body)| {
+                    kind == wire::ACK && wire::decode::<(u64, wire::Digests)>(&body).0 == seq
+                })
         };
         let ping = wire::message(wire::PING, &(seq, (0_u64, 0_u64, false)));
         let mut waited = Duration::ZERO;
         while !answered() {
-            assert!(waited < PATIENCE, "a ping is not answered: {:?}", self.connection.close_reason());
+            assert!(
+                waited < PATIENCE,
+                "a ping is not answered: {:?}",
+                self.connection.close_reason()
+            );
             // Datagrams may be lost, also on a machine's own loop under load.
             self.send(ping.clone()).await;
             let pause = Duration::from_millis(20);
@@ -293,7 +346,9 @@ impl Peer {
 
 /// The code with which the other side reset what it wrote, or stopped reading.
 pub(crate) async fn stopped(send: &SendStream) -> Option<u64> {
-    let stopped = tokio::time::timeout(PATIENCE, send.stopped()).await.expect("it goes on reading");
+    let stopped = tokio::time::timeout(PATIENCE, send.stopped())
+        .await
+        .expect("it goes on reading");
     stopped.ok().flatten().map(quinn::VarInt::into_inner)
 }
 
@@ -306,5 +361,7 @@ pub(crate) async fn read_frame(recv: &mut RecvStream) -> Option<Vec<u8>> {
         recv.read_exact(&mut body).await.ok()?;
         Some(body)
     };
-    tokio::time::timeout(PATIENCE, read).await.expect("no frame")
+    tokio::time::timeout(PATIENCE, read)
+        .await
+        .expect("no frame")
 }

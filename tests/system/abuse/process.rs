@@ -47,13 +47,22 @@ impl Victim {
         command.env(VARIABLE, dir.path()).stderr(Stdio::null());
         let mut worker = Worker::start(command);
         let address = worker.line().await.parse().unwrap();
-        Self { worker, _dir: dir, mint, address }
+        Self {
+            worker,
+            _dir: dir,
+            mint,
+            address,
+        }
     }
 
     /// One of its counters, by the path in the statistics.
     pub(crate) async fn count(&mut self, pointer: &str) -> u64 {
-        let stats: serde_json::Value = serde_json::from_str(&self.worker.ask("stats").await).unwrap();
-        stats.pointer(pointer).and_then(serde_json::Value::as_u64).unwrap_or(0)
+        let stats: serde_json::Value =
+            serde_json::from_str(&self.worker.ask("stats").await).unwrap();
+        stats
+            .pointer(pointer)
+            .and_then(serde_json::Value::as_u64)
+            .unwrap_or(0)
     }
 
     /// Makes the process `exec` itself. Returns its new address.
@@ -68,7 +77,10 @@ impl Victim {
     /// Resident memory in bytes, without the pages of the program's file, which the system maps and drops at will.
     pub(crate) fn memory(&self) -> u64 {
         let status = self.file("status");
-        let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap();
+        let line = status
+            .lines()
+            .find(|line| line.starts_with("RssAnon:"))
+            .unwrap();
         let kibibytes: u64 = line.split_whitespace().nth(1).unwrap().parse().unwrap();
         kibibytes * 1_024
     }
@@ -93,7 +105,10 @@ impl Victim {
     /// Asserts that the victim serves and that its memory growth is within the limit.
     pub(crate) async fn is_unharmed(&mut self, before: u64, growth_max: u64) {
         let grown = self.memory().saturating_sub(before);
-        assert!(grown < growth_max, "it has grown by {grown} bytes, from {before}");
+        assert!(
+            grown < growth_max,
+            "it has grown by {grown} bytes, from {before}"
+        );
         let honest = self.join("good").await;
         honest.broadcast("proof", "x", &1).unwrap();
         let wait = Wait::begin();
@@ -113,7 +128,9 @@ async fn serve(dir: &std::path::Path) {
         if line == "again" {
             let port = cluster.local_node().address.port().to_string();
             let mut command = std::process::Command::new(std::env::current_exe().unwrap());
-            command.args(std::env::args_os().skip(1)).env("PHALANX_BIND_PORT", port);
+            command
+                .args(std::env::args_os().skip(1))
+                .env("PHALANX_BIND_PORT", port);
             panic!("{}", std::os::unix::process::CommandExt::exec(&mut command));
         }
         say(&serde_json::to_string(&cluster.stats()).unwrap());

@@ -30,7 +30,10 @@ use crate::{
 /// prove nothing.
 async fn pour(from: &UdpSocket, to: SocketAddr, packets: impl Iterator<Item = Vec<u8>>) {
     for (number, packet) in packets.enumerate() {
-        while from.send_to(&packet, to).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock) {
+        while from
+            .send_to(&packet, to)
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
+        {
             tokio::task::yield_now().await;
         }
         if number % 64 == 0 {
@@ -60,8 +63,12 @@ async fn q06_of_ten_thousand_streams_few_are_opened() {
         peer.settle().await;
     }
     assert!(opened.load(Relaxed) <= 11, "{opened:?}");
-    let one_way = tokio::time::timeout(Duration::from_millis(200), peer.connection.open_uni()).await;
-    assert!(one_way.is_err(), "streams of one direction are not offered at all");
+    let one_way =
+        tokio::time::timeout(Duration::from_millis(200), peer.connection.open_uni()).await;
+    assert!(
+        one_way.is_err(),
+        "streams of one direction are not offered at all"
+    );
     opens.iter().for_each(tokio::task::JoinHandle::abort);
     assert!(peer.is_open());
     world.is_unharmed().await;
@@ -69,7 +76,10 @@ async fn q06_of_ten_thousand_streams_few_are_opened() {
 
 /// The first frame of an exchange.
 fn open(types: &[((&str, bool), u64)]) -> Vec<u8> {
-    wire::message(wire::OPEN, &(0_u64, 0_u64, types, Vec::<(String, bool)>::new()))
+    wire::message(
+        wire::OPEN,
+        &(0_u64, 0_u64, types, Vec::<(String, bool)>::new()),
+    )
 }
 
 fn records(peer: &Peer, seq: u64, key: &str) -> Vec<u8> {
@@ -89,13 +99,20 @@ async fn q08_an_exchange_cut_anywhere_keeps_what_arrived_whole() {
         let (mut send, mut recv) = peer.stream(wire::EXCHANGE, &wire::frame(&differs)).await;
         for seq in 1..=whole {
             let key = format!("whole-{whole}-{seq}");
-            send.write_all(&wire::frame(&records(&peer, whole * 100 + seq, &key))).await.unwrap();
+            send.write_all(&wire::frame(&records(&peer, whole * 100 + seq, &key)))
+                .await
+                .unwrap();
         }
         let cut = wire::frame(&records(&peer, whole * 100 + 99, &format!("cut-{whole}")));
         send.write_all(&cut[..cut.len() / 2]).await.unwrap();
-        assert!(read_frame(&mut recv).await.is_some(), "the victim's own opening");
-        until("what arrived whole is there", || (1..=whole).all(|seq| has(&format!("whole-{whole}-{seq}"))))
-            .await;
+        assert!(
+            read_frame(&mut recv).await.is_some(),
+            "the victim's own opening"
+        );
+        until("what arrived whole is there", || {
+            (1..=whole).all(|seq| has(&format!("whole-{whole}-{seq}")))
+        })
+        .await;
         // By turns: the writer gives up, the reader gives up.
         if whole % 2 == 0 {
             send.reset(7_u32.into()).unwrap();
@@ -111,16 +128,36 @@ async fn q08_an_exchange_cut_anywhere_keeps_what_arrived_whole() {
     let wants = {
         let (types, dots) = (Vec::<(String, bool)>::new(), Vec::<wire::Dots>::new());
         let sums: Vec<u64> = Vec::new();
-        wire::message(wire::WANTS, &(&types, Vec::<u64>::new(), &types, &dots, &sums, &dots, &sums, (), true))
+        wire::message(
+            wire::WANTS,
+            &(
+                &types,
+                Vec::<u64>::new(),
+                &types,
+                &dots,
+                &sums,
+                &dots,
+                &sums,
+                (),
+                true,
+            ),
+        )
     };
-    let frames =
-        [differs, records(&peer, 399, "cut-3"), wants, wire::packet(&[wire::raw_part(wire::DONE, &[])])];
+    let frames = [
+        differs,
+        records(&peer, 399, "cut-3"),
+        wants,
+        wire::packet(&[wire::raw_part(wire::DONE, &[])]),
+    ];
     let (mut send, mut recv) = peer.stream(wire::EXCHANGE, &[]).await;
     for frame in frames {
         send.write_all(&wire::frame(&frame)).await.unwrap();
     }
     send.finish().unwrap();
-    until("it has ended", || world.stats().gossip.counters.exchanges_completed > completed).await;
+    until("it has ended", || {
+        world.stats().gossip.counters.exchanges_completed > completed
+    })
+    .await;
     while read_frame(&mut recv).await.is_some() {}
     assert!(has("cut-3") && peer.is_open());
     world.is_unharmed().await;
@@ -138,13 +175,23 @@ async fn q12_what_is_too_large_for_a_datagram_goes_by_stream_or_not_at_all() {
     }
     // Past QUIC: the largest that UDP carries, and one beyond any path's.
     let raw = socket(3_000);
-    pour(&raw, world.door(), [65_507, 9_000, 1_500].into_iter().map(|size| vec![0x40; size])).await;
+    pour(
+        &raw,
+        world.door(),
+        [65_507, 9_000, 1_500]
+            .into_iter()
+            .map(|size| vec![0x40; size]),
+    )
+    .await;
     peer.settle().await;
     let came = world.stats().net.datagrams_received - before;
     assert!(came < 100, "only pings and their answers have come: {came}");
     let large = "x".repeat(200_000);
     world.nodes[1].broadcast("large", "x", &large).unwrap();
-    until("a large value goes by stream", || text(world.victim(), &"large".into(), "x").is_some()).await;
+    until("a large value goes by stream", || {
+        text(world.victim(), &"large".into(), "x").is_some()
+    })
+    .await;
     assert!(world.stats().net.stream_messages_received > 0);
     world.is_unharmed().await;
 }
@@ -156,7 +203,12 @@ async fn q13_unknown_versions_and_spoofed_negotiations_change_nothing() {
     let from = socket(3_100);
     let mut unknown = vec![0; 1_200];
     unknown[..15].copy_from_slice(&[0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8, 1, 2, 3, 4, 5, 6, 7, 8, 0]);
-    pour(&from, world.door(), std::iter::repeat_n(unknown.clone(), 100)).await;
+    pour(
+        &from,
+        world.door(),
+        std::iter::repeat_n(unknown.clone(), 100),
+    )
+    .await;
     // A negotiation that nobody asked for, as if from a peer of a connection that stands: version 0.
     let mut negotiation = unknown[..16].to_vec();
     negotiation[1..5].fill(0);
@@ -172,7 +224,11 @@ async fn q13_unknown_versions_and_spoofed_negotiations_change_nothing() {
         came += size;
     }
     assert!(came < 100 * 1_200, "{came} bytes");
-    assert_eq!(world.stats().net.handshakes_seen, before + 1, "the witness's own");
+    assert_eq!(
+        world.stats().net.handshakes_seen,
+        before + 1,
+        "the witness's own"
+    );
     world.is_unharmed().await;
 }
 
@@ -188,10 +244,19 @@ async fn q15_a_reason_full_of_escapes_is_logged_as_one_harmless_line() {
     let told = lines.with(&["connection closed", "a-painter", "code=77"]);
     assert_eq!(told.len(), 1, "{told:?}");
     assert!(told[0].contains("u{1b}[31mred"), "{}", told[0]);
-    assert!(told[0].chars().all(|c| !c.is_control() && c != '\u{202e}'), "{:?}", told[0]);
+    assert!(
+        told[0].chars().all(|c| !c.is_control() && c != '\u{202e}'),
+        "{:?}",
+        told[0]
+    );
     assert!(told[0].len() < 2_000, "{} bytes", told[0].len());
     assert!(lines.with(&["fake INFO line"]).len() == 1);
-    let close = world.victim().explain(&id("a-painter")).unwrap().last_close.unwrap();
+    let close = world
+        .victim()
+        .explain(&id("a-painter"))
+        .unwrap()
+        .last_close
+        .unwrap();
     assert!(close.by_peer && !close.reason.contains('\n'), "{close:?}");
     world.is_unharmed().await;
 }
@@ -207,7 +272,10 @@ impl Tap {
     async fn before(door: SocketAddr) -> Self {
         let bind = || tokio::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0));
         let (inside, outside) = (bind().await.unwrap(), Arc::new(bind().await.unwrap()));
-        let (address, kept) = (inside.local_addr().unwrap(), Arc::<Mutex<Vec<Vec<u8>>>>::default());
+        let (address, kept) = (
+            inside.local_addr().unwrap(),
+            Arc::<Mutex<Vec<Vec<u8>>>>::default(),
+        );
         let (to_victim, keep) = (Arc::clone(&outside), Arc::clone(&kept));
         tokio::spawn(async move {
             let (mut one, mut other) = (vec![0; 65_536], vec![0; 65_536]);
@@ -225,7 +293,11 @@ impl Tap {
                 }
             }
         });
-        Self { address, outside, kept }
+        Self {
+            address,
+            outside,
+            kept,
+        }
     }
 }
 
@@ -245,12 +317,22 @@ async fn q16_captured_packets_played_again_are_ignored_from_wherever_they_come()
         )],
     );
     peer.send(write).await;
-    until("it has arrived", || text(world.victim(), &"routes".into(), "once").is_some()).await;
+    until("it has arrived", || {
+        text(world.victim(), &"routes".into(), "once").is_some()
+    })
+    .await;
     peer.settle().await;
     peer.be_silent();
     let captured = tap.kept.lock().unwrap().clone();
     assert!(captured.len() > 5);
-    let link = || world.victim().explain(&id("a-tapped")).unwrap().connection.unwrap();
+    let link = || {
+        world
+            .victim()
+            .explain(&id("a-tapped"))
+            .unwrap()
+            .connection
+            .unwrap()
+    };
     let (remote, before) = (link().remote, world.stats());
     let elsewhere = socket(3_200);
     for packet in &captured {
@@ -260,12 +342,21 @@ async fn q16_captured_packets_played_again_are_ignored_from_wherever_they_come()
     // What follows is looked at after all of that.
     peer.settle().await;
     let after = world.stats();
-    assert_eq!(after.gossip.counters.records_accepted, before.gossip.counters.records_accepted);
-    assert_eq!(after.gossip.counters.duplicates, before.gossip.counters.duplicates, "nothing came twice");
+    assert_eq!(
+        after.gossip.counters.records_accepted,
+        before.gossip.counters.records_accepted
+    );
+    assert_eq!(
+        after.gossip.counters.duplicates, before.gossip.counters.duplicates,
+        "nothing came twice"
+    );
     assert_eq!(link().remote, remote, "it has not moved");
     assert_eq!(after.net.accepted, before.net.accepted);
     // From a new address of its own the connection does not go on either.
-    peer.mask.endpoint.rebind(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()).unwrap();
+    peer.mask
+        .endpoint
+        .rebind(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap())
+        .unwrap();
     assert_eq!(link().remote, remote);
     world.is_unharmed().await;
 }
@@ -280,7 +371,9 @@ async fn q01_packets_of_any_bytes_are_dropped_and_leave_no_memory_behind() {
     let from = socket(1);
     let mut random = fastrand::Rng::with_seed(1);
     let mut noise = |count: usize| -> Vec<Vec<u8>> {
-        (0..count).map(|_| (0..random.usize(0..1_400)).map(|_| random.u8(..)).collect()).collect()
+        (0..count)
+            .map(|_| (0..random.usize(0..1_400)).map(|_| random.u8(..)).collect())
+            .collect()
     };
     pour(&from, door, noise(1_000).into_iter()).await; // buffers that are made once
     let seen = victim.count("/net/handshakes_seen").await;
@@ -288,9 +381,18 @@ async fn q01_packets_of_any_bytes_are_dropped_and_leave_no_memory_behind() {
     for _ in 0..50 {
         pour(&from, door, noise(1_000).into_iter()).await;
     }
-    pour(&from, door, (0..initial.len()).map(|cut| initial[..cut].to_vec())).await;
+    pour(
+        &from,
+        door,
+        (0..initial.len()).map(|cut| initial[..cut].to_vec()),
+    )
+    .await;
     // Each answer is asked for after what came before it.
-    assert_eq!(victim.count("/net/handshakes_seen").await, seen, "noise passed for handshakes");
+    assert_eq!(
+        victim.count("/net/handshakes_seen").await,
+        seen,
+        "noise passed for handshakes"
+    );
     let flipped = |at: usize| {
         let mut packet = initial.clone();
         packet[at] ^= 0x10;
@@ -323,9 +425,14 @@ async fn q02_a_flood_from_spoofed_sources_is_sent_away_to_prove_its_addresses() 
     };
     flood(5).await;
     let (honest, ()) = tokio::join!(victim.join("meanwhile"), flood(5));
-    let (seen, retried) =
-        (victim.count("/net/handshakes_seen").await, victim.count("/net/handshakes_retried").await);
-    assert!(seen > 500 && retried * 10 > seen * 8, "{retried} of {seen} had to prove their address");
+    let (seen, retried) = (
+        victim.count("/net/handshakes_seen").await,
+        victim.count("/net/handshakes_retried").await,
+    );
+    assert!(
+        seen > 500 && retried * 10 > seen * 8,
+        "{retried} of {seen} had to prove their address"
+    );
     for (source, sent) in sources.iter().zip(&sent) {
         let mut buffer = [0; 2_048];
         let mut came = 0;
@@ -351,8 +458,12 @@ async fn q03_one_certificate_gets_no_more_handshakes_than_its_address_may_have()
         let (mask, done, door) = (Arc::clone(&mask), Arc::clone(&done), victim.address);
         tokio::spawn(async move {
             loop {
-                let connecting = mask.endpoint.connect_with(mask.config(), door, "phalanx.cluster").unwrap();
-                if let Ok(Ok(connection)) = tokio::time::timeout(Duration::from_millis(500), connecting).await
+                let connecting = mask
+                    .endpoint
+                    .connect_with(mask.config(), door, "phalanx.cluster")
+                    .unwrap();
+                if let Ok(Ok(connection)) =
+                    tokio::time::timeout(Duration::from_millis(500), connecting).await
                 {
                     done.fetch_add(1, Relaxed);
                     connection.close(0_u32.into(), b"");
@@ -362,9 +473,15 @@ async fn q03_one_certificate_gets_no_more_handshakes_than_its_address_may_have()
     });
     let flood: Vec<_> = flood.collect();
     tokio::time::sleep(Duration::from_secs(3)).await;
-    until("some are let in, however busy this machine is", || done.load(Relaxed) > 20).await;
+    until("some are let in, however busy this machine is", || {
+        done.load(Relaxed) > 20
+    })
+    .await;
     while victim.count("/net/handshakes_ignored").await == 0 {
-        assert!(begun.elapsed() < Duration::from_secs(120), "no handshake is ever ignored");
+        assert!(
+            begun.elapsed() < Duration::from_secs(120),
+            "no handshake is ever ignored"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     flood.iter().for_each(tokio::task::JoinHandle::abort);
@@ -374,8 +491,15 @@ async fn q03_one_certificate_gets_no_more_handshakes_than_its_address_may_have()
     let most = 160 + 32 + took_ms / 50 + 1;
     let done = done.load(Relaxed) as u64;
     assert!(done <= most, "{done} handshakes in {took:?}");
-    assert!(used < took_ms / 20, "{used} hundredths of a second in {took:?}");
-    assert_eq!(log.told(phalanx::EventKind::NodeSuspect, "victim"), 0, "its pings came late");
+    assert!(
+        used < took_ms / 20,
+        "{used} hundredths of a second in {took:?}"
+    );
+    assert_eq!(
+        log.told(phalanx::EventKind::NodeSuspect, "victim"),
+        0,
+        "its pings came late"
+    );
     honest.stop().await.unwrap();
 }
 
@@ -404,7 +528,10 @@ async fn q04_handshakes_that_are_never_ended_are_given_up_after_five_seconds() {
     .await;
     assert!(world.refused("too-slow") > 0);
     assert!(world.stats().net.handshakes_retried > before.handshakes_retried);
-    assert!(begun.elapsed() >= Duration::from_secs(5), "a slow peer has its time");
+    assert!(
+        begun.elapsed() >= Duration::from_secs(5),
+        "a slow peer has its time"
+    );
     world.is_unharmed().await;
 }
 
@@ -415,8 +542,15 @@ async fn q05_a_connection_without_a_hello_is_closed_within_two_seconds() {
     let mask = world.mask("mute");
     let connection = mask.connect(world.door()).await;
     let ended = end_of(&connection).await;
-    assert_eq!((ended.code, ended.by_application), (0x24, true), "{ended:?}");
-    assert!(begun.elapsed() >= Duration::from_millis(1_900), "a slow peer has its time");
+    assert_eq!(
+        (ended.code, ended.by_application),
+        (0x24, true),
+        "{ended:?}"
+    );
+    assert!(
+        begun.elapsed() >= Duration::from_millis(1_900),
+        "a slow peer has its time"
+    );
     until("it is counted", || world.refused("too-slow") == 1).await;
     // A hello that is begun and never ended is the same.
     let connection = mask.connect(world.door()).await;
@@ -454,7 +588,12 @@ async fn q07_streams_that_stand_still_end_by_their_deadlines() {
                 }
             }
         };
-        assert_eq!(tokio::time::timeout(Duration::from_secs(30), stopped).await.unwrap(), 0x24);
+        assert_eq!(
+            tokio::time::timeout(Duration::from_secs(30), stopped)
+                .await
+                .unwrap(),
+            0x24
+        );
         // Only the stream is lost, and its place is free again.
         let (mut send, mut recv) = peer.stream(wire::EXCHANGE, &wire::frame(&open(&[]))).await;
         assert!(read_frame(&mut recv).await.is_some(), "it is answered");
@@ -462,7 +601,10 @@ async fn q07_streams_that_stand_still_end_by_their_deadlines() {
         assert!(peer.is_open());
     };
     tokio::join!(header_only, body_never, drip);
-    assert_eq!((world.closed("too-slow"), world.stats().net.streams_too_slow), (2, 3));
+    assert_eq!(
+        (world.closed("too-slow"), world.stats().net.streams_too_slow),
+        (2, 3)
+    );
     world.is_unharmed().await;
 }
 
@@ -474,23 +616,51 @@ async fn q11_a_flood_of_datagrams_ends_the_flooders_connection_and_nothing_else(
     let skipped = wire::packet(&[wire::raw_part(200, b"for later")]);
     let begun = Instant::now();
     for number in 0_u64.. {
-        let bytes = if number % 3 == 0 { Vec::new() } else { skipped.clone() };
-        if peer.connection.send_datagram_wait(bytes.into()).await.is_err() {
+        let bytes = if number % 3 == 0 {
+            Vec::new()
+        } else {
+            skipped.clone()
+        };
+        if peer
+            .connection
+            .send_datagram_wait(bytes.into())
+            .await
+            .is_err()
+        {
             break;
         }
-        assert!(begun.elapsed() < Duration::from_secs(60), "nobody minds {number} datagrams");
+        assert!(
+            begun.elapsed() < Duration::from_secs(60),
+            "nobody minds {number} datagrams"
+        );
     }
     let ended = peer.end().await;
     assert_eq!(ended.code, 0x23, "{ended:?}");
-    assert!(ended.reason.contains("over 5000 datagrams a second"), "{ended:?}");
+    assert!(
+        ended.reason.contains("over 5000 datagrams a second"),
+        "{ended:?}"
+    );
     until("it is counted", || world.closed("rate-limited") == 1).await;
     let net = world.stats().net;
-    assert!(net.reads_paused > 0 && net.datagrams_over_budget > 0, "{net:?}");
-    assert!(world.stats().gossip.counters.malformed > 1_000, "the empty ones were counted");
+    assert!(
+        net.reads_paused > 0 && net.datagrams_over_budget > 0,
+        "{net:?}"
+    );
+    assert!(
+        world.stats().gossip.counters.malformed > 1_000,
+        "the empty ones were counted"
+    );
     // It must stay away for a second; then it is a member like any other.
     let hello = peer.mask.introduction();
-    let ended = peer.mask.introduce(world.door(), &hello).await.expect_err("at once");
-    assert!(ended.code == 0x23 && ended.reason.contains("it may come back in"), "{ended:?}");
+    let ended = peer
+        .mask
+        .introduce(world.door(), &hello)
+        .await
+        .expect_err("at once");
+    assert!(
+        ended.code == 0x23 && ended.reason.contains("it may come back in"),
+        "{ended:?}"
+    );
     assert!(world.refused("rate-limited") >= 1);
     let mut tries = 0;
     while peer.mask.introduce(world.door(), &hello).await.is_err() {
@@ -511,7 +681,12 @@ async fn q17_programs_messages_that_never_end_take_their_part_of_the_room_and_no
         let (_send, mut recv) = peer.stream(wire::DIRECT, &bad).await;
         assert!(recv.read(&mut [0]).await.is_err(), "the stream is lost");
     }
-    let (_send, mut recv) = peer.stream(wire::DIRECT, &[wire::frame(b"\x07jobs"), vec![0; 4]].concat()).await;
+    let (_send, mut recv) = peer
+        .stream(
+            wire::DIRECT,
+            &[wire::frame(b"\x07jobs"), vec![0; 4]].concat(),
+        )
+        .await;
     let mut outcome = [0];
     recv.read_exact(&mut outcome).await.unwrap();
     assert_eq!(outcome, [5], "of a later version");
@@ -524,14 +699,26 @@ async fn q17_programs_messages_that_never_end_take_their_part_of_the_room_and_no
     }
     until("four are waited for", || refused() == before + 16).await;
     let honest = &world.nodes[1];
-    honest.send(&world.victim().node_id(), "jobs", "work").await.unwrap();
+    honest
+        .send(&world.victim().node_id(), "jobs", "work")
+        .await
+        .unwrap();
     assert_eq!(jobs.next().await.unwrap().from(), &honest.node_id());
-    until("they are given up", || world.stats().net.streams_too_slow == 4).await;
-    assert!(begun.elapsed() >= Duration::from_millis(19_900), "a slow peer has its time");
+    until("they are given up", || {
+        world.stats().net.streams_too_slow == 4
+    })
+    .await;
+    assert!(
+        begun.elapsed() >= Duration::from_millis(19_900),
+        "a slow peer has its time"
+    );
     let whole = [announced(4), b"last".to_vec()].concat();
     let (_send, mut recv) = peer.stream(wire::DIRECT, &whole).await;
     recv.read_exact(&mut outcome).await.unwrap();
-    assert_eq!((outcome, &jobs.next().await.unwrap().bytes()[..]), ([0], &b"last"[..]));
+    assert_eq!(
+        (outcome, &jobs.next().await.unwrap().bytes()[..]),
+        ([0], &b"last"[..])
+    );
     assert!(peer.is_open());
     world.is_unharmed().await;
 }

@@ -4,24 +4,34 @@
 use std::{collections::BTreeSet, fmt::Write as _, fs, path::PathBuf};
 
 /// A case's number, what is tried, the outcome, and its tests. A test without a path is in this target.
-struct Case(&'static str, &'static str, &'static str, &'static [&'static str]);
+struct Case(
+    &'static str,
+    &'static str,
+    &'static str,
+    &'static [&'static str],
+);
 
 fn cases() -> Vec<Case> {
     include!("cases.in")
 }
 
 fn root() -> PathBuf {
-    std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into()).into()
+    std::env::var_os("CARGO_MANIFEST_DIR")
+        .unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into())
+        .into()
 }
 
 /// The functions of a source file that are tests.
 fn tests_in(path: &str) -> BTreeSet<String> {
-    let text = fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"));
+    let text =
+        fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"));
     let mut found = BTreeSet::new();
     let mut is_test = false;
     for line in text.lines().map(str::trim) {
         is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
-        let name = line.strip_prefix("async fn ").or_else(|| line.strip_prefix("fn "));
+        let name = line
+            .strip_prefix("async fn ")
+            .or_else(|| line.strip_prefix("fn "));
         if let Some((name, _)) = name.and_then(|rest| rest.split_once('('))
             && std::mem::take(&mut is_test)
         {
@@ -33,8 +43,13 @@ fn tests_in(path: &str) -> BTreeSet<String> {
 
 /// The tests of this target that are named by a case.
 fn own() -> BTreeSet<String> {
-    let files = ["callers", "device", "files", "home", "issuer", "lies", "messages", "quic", "tls"];
-    files.iter().flat_map(|file| tests_in(&format!("tests/system/abuse/{file}.rs"))).collect()
+    let files = [
+        "callers", "device", "files", "home", "issuer", "lies", "messages", "quic", "tls",
+    ];
+    files
+        .iter()
+        .flat_map(|file| tests_in(&format!("tests/system/abuse/{file}.rs")))
+        .collect()
 }
 
 fn page(cases: &[Case]) -> String {
@@ -42,7 +57,11 @@ fn page(cases: &[Case]) -> String {
     page.push_str("\n| case | what is tried | outcome | tests |\n|---|---|---|---|\n");
     for Case(case, tried, outcome, tests) in cases {
         let shown: Vec<_> = tests.iter().map(|test| format!("`{test}`")).collect();
-        let shown = if shown.is_empty() { "–".into() } else { shown.join("<br>") };
+        let shown = if shown.is_empty() {
+            "–".into()
+        } else {
+            shown.join("<br>")
+        };
         writeln!(page, "| {case} | {tried} | {outcome} | {shown} |").unwrap();
     }
     page.push_str(include_str!("tail.md"));
@@ -61,13 +80,19 @@ fn table_names_every_test_and_every_named_test_is_there() {
                     assert!(own.contains(*test), "{case}: there is no test {test}");
                     // `w01` for W1.
                     let (number, _) = test.split_once('_').unwrap();
-                    let number =
-                        format!("{}{}", &number[..1].to_uppercase(), number[1..].trim_start_matches('0'));
+                    let number = format!(
+                        "{}{}",
+                        &number[..1].to_uppercase(),
+                        number[1..].trim_start_matches('0')
+                    );
                     assert_eq!(number, *case, "{test}");
                     named.insert((*test).to_owned());
                 }
                 Some((file, test)) => {
-                    assert!(tests_in(file).contains(test), "{case}: there is no test {test} in {file}");
+                    assert!(
+                        tests_in(file).contains(test),
+                        "{case}: there is no test {test} in {file}"
+                    );
                 }
             }
         }

@@ -36,14 +36,20 @@ async fn logged(change: fn(&mut rcgen::CertificateParams)) -> String {
 #[tokio::test]
 async fn b03_the_log_says_since_when_a_certificate_has_expired() {
     let line = logged(|leaf| leaf.not_after = rcgen::date_time_ymd(2024, 1, 1)).await;
-    assert!(line.contains("not valid after 1704067200") && line.contains("seconds ago"), "{line}");
+    assert!(
+        line.contains("not valid after 1704067200") && line.contains("seconds ago"),
+        "{line}"
+    );
 }
 
 #[tokio::test]
 async fn b04_the_log_names_both_clocks_where_a_certificate_is_not_valid_yet() {
     let line = logged(|leaf| leaf.not_before = rcgen::date_time_ymd(2090, 1, 1)).await;
     let now = (wall_ms() / 1_000).to_string();
-    assert!(line.contains(&format!("verification time {}", &now[..7])), "{line}");
+    assert!(
+        line.contains(&format!("verification time {}", &now[..7])),
+        "{line}"
+    );
     assert!(line.contains("not valid before 3786912000"), "{line}");
 }
 
@@ -53,10 +59,22 @@ async fn b05_a_revoked_certificate_is_refused_whoever_dials() {
     let fleet = fleet(&ours, 2).await;
     let bad = ours.issue(&id("bad")).unwrap();
     ours.revoke(&bad).unwrap();
-    let warned = ours.issue(&id("n0")).unwrap().with_crl_pem(&ours.crl_pem()).unwrap();
+    let warned = ours
+        .issue(&id("n0"))
+        .unwrap()
+        .with_crl_pem(&ours.crl_pem())
+        .unwrap();
     fleet[0].reload_identity(warned).unwrap();
     let revoked = started(config(bad, &[])).await;
-    let refused = || fleet[0].stats().net.refused.get("certificate_revoked").copied().unwrap_or(0);
+    let refused = || {
+        fleet[0]
+            .stats()
+            .net
+            .refused
+            .get("certificate_revoked")
+            .copied()
+            .unwrap_or(0)
+    };
     let address = |of: &phalanx::Cluster| [of.local_node().address.to_string()];
     assert_eq!(revoked.join(&address(&fleet[0])).await.unwrap(), 0);
     until("it was refused at the door", || refused() == 1).await;
@@ -109,7 +127,10 @@ async fn b09_whom_a_listener_refuses_after_the_handshake_has_not_joined_it() {
         connection.close(0x10_u32.into(), b"not here\n\x1b[31m");
         connection.closed().await;
     });
-    assert_eq!(world.victim().join(&[address.to_string()]).await.unwrap(), 0);
+    assert_eq!(
+        world.victim().join(&[address.to_string()]).await.unwrap(),
+        0
+    );
     until("it is counted", || world.refused("wrong-cluster") == 1).await;
     doorman.await.unwrap();
     assert!(!world.victim().alive_nodes().contains(&id("a-doorman")));
@@ -122,21 +143,45 @@ async fn b10_who_says_another_name_than_its_certificate_is_refused() {
     for said in ["n1", "someone", "n0"] {
         let mut mask = world.mask("a-liar");
         mask.name = said.into();
-        let ended = mask.introduce(world.door(), &mask.introduction()).await.expect_err("it lies");
+        let ended = mask
+            .introduce(world.door(), &mask.introduction())
+            .await
+            .expect_err("it lies");
         assert_eq!(ended.code, 0x11, "{ended:?}");
-        assert_eq!(ended.reason, format!("said to be {said}, the certificate is of a-liar"));
+        assert_eq!(
+            ended.reason,
+            format!("said to be {said}, the certificate is of a-liar")
+        );
     }
     // A good hello around a claim of another.
     let mask = world.mask("a-liar");
     let mut other = mask.body();
     other.node_id = "n1".into();
     let core: wire::CoreHello = (mask.sign(&other), 0, Vec::new());
-    let hello = wire::Introduction { core: wire::encode(&core).into(), ..mask.introduction() };
-    assert_eq!(mask.introduce(world.door(), &hello).await.expect_err("it lies").code, 0x11);
-    until("each is counted", || world.refused("identity-mismatch") == 4).await;
+    let hello = wire::Introduction {
+        core: wire::encode(&core).into(),
+        ..mask.introduction()
+    };
+    assert_eq!(
+        mask.introduce(world.door(), &hello)
+            .await
+            .expect_err("it lies")
+            .code,
+        0x11
+    );
+    until("each is counted", || {
+        world.refused("identity-mismatch") == 4
+    })
+    .await;
     let mut mask = world.mask("a-stray");
     mask.cluster = "core".into();
-    assert_eq!(mask.introduce(world.door(), &mask.introduction()).await.expect_err("it lies").code, 0x10);
+    assert_eq!(
+        mask.introduce(world.door(), &mask.introduction())
+            .await
+            .expect_err("it lies")
+            .code,
+        0x10
+    );
     assert_eq!(world.victim().all_nodes().len(), 2);
     world.is_unharmed().await;
 }
@@ -146,16 +191,26 @@ async fn b15_who_names_no_protocol_is_refused() {
     let world = World::new().await;
     let mask = world.mask("a-nameless");
     let mut tls = client(Some(&mask.shown), &[]);
-    for alpn in [Vec::new(), vec![b"h3".to_vec()], vec![b"phalanx/1\0".to_vec()], vec![b"PHALANX/1".to_vec()]]
-    {
+    for alpn in [
+        Vec::new(),
+        vec![b"h3".to_vec()],
+        vec![b"phalanx/1\0".to_vec()],
+        vec![b"PHALANX/1".to_vec()],
+    ] {
         let before = world.refused("no_application_protocol");
         tls.alpn_protocols = alpn;
         let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls.clone()).unwrap();
         let config = quinn::ClientConfig::new(Arc::new(crypto));
-        let connecting = mask.endpoint.connect_with(config, world.door(), "phalanx.cluster").unwrap();
+        let connecting = mask
+            .endpoint
+            .connect_with(config, world.door(), "phalanx.cluster")
+            .unwrap();
         let error = connecting.await.expect_err("it speaks another protocol");
         assert_eq!(crate::abuse::peer::ended(&error).code, 0x178, "{error}");
-        until("it is counted", || world.refused("no_application_protocol") == before + 1).await;
+        until("it is counted", || {
+            world.refused("no_application_protocol") == before + 1
+        })
+        .await;
     }
     world.is_unharmed().await;
 }
@@ -163,18 +218,29 @@ async fn b15_who_names_no_protocol_is_refused() {
 #[tokio::test]
 async fn b17_whom_a_new_list_names_is_closed_and_nobody_else() {
     let world = World::new().await;
-    let shown = world.mint.certificate(&name("a-lost"), |leaf| leaf.serial_number = Some(vec![1].into()));
+    let shown = world.mint.certificate(&name("a-lost"), |leaf| {
+        leaf.serial_number = Some(vec![1].into())
+    });
     let lost = Mask::new("a-lost", shown).join(world.door()).await;
     let stays = world.peer("a-kept").await;
     until("both are in", || world.victim().cluster_size() == 4).await;
-    let identity = world.mint.identity(&name("n0")).with_crl_pem(&world.mint.list(7, 2_999)).unwrap();
+    let identity = world
+        .mint
+        .identity(&name("n0"))
+        .with_crl_pem(&world.mint.list(7, 2_999))
+        .unwrap();
     world.victim().reload_identity(identity).unwrap();
     let ended = lost.end().await;
     assert_eq!(ended.code, 0x12, "{ended:?}");
     until("it is counted", || world.closed("no-longer-trusted") == 1).await;
     stays.settle().await;
     assert!(stays.is_open());
-    for kind in [EventKind::NodeSuspect, EventKind::NodeDead, EventKind::NodeLeave, EventKind::NodeUpdate] {
+    for kind in [
+        EventKind::NodeSuspect,
+        EventKind::NodeDead,
+        EventKind::NodeLeave,
+        EventKind::NodeUpdate,
+    ] {
         assert_eq!(world.told(kind, "a-kept"), 0, "{kind}");
     }
     world.is_unharmed().await;
@@ -184,31 +250,61 @@ async fn b17_whom_a_new_list_names_is_closed_and_nobody_else() {
 fn b21_a_list_of_fifty_megabytes_is_refused_unread() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("crl.pem");
-    std::fs::File::create(&path).unwrap().set_len(50 << 20).unwrap();
-    let error = authority().issue(&id("a")).unwrap().with_crl_file(&path).unwrap_err().to_string();
-    assert!(error.contains("it has more than 16777216 bytes") && error.contains("crl.pem"), "{error}");
+    std::fs::File::create(&path)
+        .unwrap()
+        .set_len(50 << 20)
+        .unwrap();
+    let error = authority()
+        .issue(&id("a"))
+        .unwrap()
+        .with_crl_file(&path)
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("it has more than 16777216 bytes") && error.contains("crl.pem"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
 async fn b12_a_resumed_session_has_no_early_data_and_ends_with_its_certificate() {
     let world = World::new().await;
     let shown = world.mint.certificate(&name("a-returner"), |leaf| {
-        leaf.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms() + 6_000);
+        leaf.not_after =
+            rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms() + 6_000);
     });
     let mut tls = client(Some(&shown), &[ALPN]);
     tls.resumption = Resumption::default();
     tls.enable_early_data = true;
     let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
-    let (config, mask) = (quinn::ClientConfig::new(Arc::new(crypto)), world.mask("a-returner"));
+    let (config, mask) = (
+        quinn::ClientConfig::new(Arc::new(crypto)),
+        world.mask("a-returner"),
+    );
     // Each connection lasts two seconds, for want of a hello. A full handshake would end in a TLS alert instead.
     for _ in 0..8 {
-        let connecting = mask.endpoint.connect_with(config.clone(), world.door(), "phalanx.cluster").unwrap();
-        let Err(connecting) = connecting.into_0rtt() else { panic!("it may not be early") };
-        if connecting.await.unwrap().closed().await.to_string().contains("expired") {
+        let connecting = mask
+            .endpoint
+            .connect_with(config.clone(), world.door(), "phalanx.cluster")
+            .unwrap();
+        let Err(connecting) = connecting.into_0rtt() else {
+            panic!("it may not be early")
+        };
+        if connecting
+            .await
+            .unwrap()
+            .closed()
+            .await
+            .to_string()
+            .contains("expired")
+        {
             break;
         }
     }
-    until("the resumed session is refused", || world.refused("no-longer-trusted") > 0).await;
+    until("the resumed session is refused", || {
+        world.refused("no-longer-trusted") > 0
+    })
+    .await;
     world.is_unharmed().await;
 }
 
@@ -228,9 +324,12 @@ async fn b16_a_connection_ends_with_its_certificate_and_a_new_one_opens_the_door
     assert!(late >= 0, "{late} ms after");
     until("it is counted", || world.closed("no-longer-trusted") == 1).await;
     let peer = world.peer("a-mortal").await;
-    peer.send(message(wire::PING, &(1_u64, (0_u64, 0_u64, false)))).await;
+    peer.send(message(wire::PING, &(1_u64, (0_u64, 0_u64, false))))
+        .await;
     peer.settle().await;
     assert!(peer.is_open());
     world.is_unharmed().await;
-    tokio::time::timeout(Duration::from_millis(1), peer.connection.closed()).await.expect_err("it stays");
+    tokio::time::timeout(Duration::from_millis(1), peer.connection.closed())
+        .await
+        .expect_err("it stays");
 }

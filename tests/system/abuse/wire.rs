@@ -115,7 +115,13 @@ impl Record {
 impl Batch {
     /// One of the shared type `routes`.
     pub(crate) fn new(source: &str, epoch: u64, records: Vec<Record>) -> Self {
-        Self { state_type: ("routes".into(), false), source: source.into(), epoch, records, carried: vec![] }
+        Self {
+            state_type: ("routes".into(), false),
+            source: source.into(),
+            epoch,
+            records,
+            carried: vec![],
+        }
     }
 }
 
@@ -170,7 +176,10 @@ pub(crate) fn parts(packet: &[u8]) -> Vec<(u8, Vec<u8>)> {
     let mut parts = Vec::new();
     while let Some((kind, after)) = rest.split_first() {
         let width = after.iter().take_while(|byte| **byte & 0x80 != 0).count() + 1;
-        let len = after[..width].iter().rev().fold(0, |len, byte| len << 7 | usize::from(byte & 0x7f));
+        let len = after[..width]
+            .iter()
+            .rev()
+            .fold(0, |len, byte| len << 7 | usize::from(byte & 0x7f));
         parts.push((*kind, after[width..width + len].to_vec()));
         rest = &after[width + len..];
     }

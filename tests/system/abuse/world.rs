@@ -52,11 +52,24 @@ impl World {
             change(&mut config);
             nodes.push(started(config).await);
         }
-        until("both see both", || nodes.iter().all(|node| node.cluster_size() == 2)).await;
+        until("both see both", || {
+            nodes.iter().all(|node| node.cluster_size() == 2)
+        })
+        .await;
         nodes[1].broadcast(kept(), "good", &"data").unwrap();
-        until("both have it", || nodes.iter().all(|node| text(node, &kept(), "good").is_some())).await;
+        until("both have it", || {
+            nodes
+                .iter()
+                .all(|node| text(node, &kept(), "good").is_some())
+        })
+        .await;
         let logs = nodes.iter().map(Log::of).collect();
-        Self { mint, nodes, logs, next: Mutex::new(0) }
+        Self {
+            mint,
+            nodes,
+            logs,
+            next: Mutex::new(0),
+        }
     }
 
     /// The node that is abused.
@@ -107,17 +120,30 @@ impl World {
     /// Like `is_unharmed`, but allows the events that the case expects.
     pub(crate) async fn is_unharmed_but_for(&self, expected: &[EventKind]) {
         for node in ["n0", "n1"] {
-            let kinds = [EventKind::NodeSuspect, EventKind::NodeDead, EventKind::NodeLeave];
+            let kinds = [
+                EventKind::NodeSuspect,
+                EventKind::NodeDead,
+                EventKind::NodeLeave,
+            ];
             for kind in kinds.into_iter().filter(|kind| !expected.contains(kind)) {
                 assert_eq!(self.told(kind, node), 0, "{kind:?} of {node}");
             }
         }
         for (node, other) in [(&self.nodes[0], "n1"), (&self.nodes[1], "n0")] {
             let explained = node.explain(&id(other)).unwrap();
-            assert!(explained.connection.is_some(), "{other} has lost its connection: {explained}");
-            let last = explained.last_close.filter(|last| last.name != "duplicate-connection");
+            assert!(
+                explained.connection.is_some(),
+                "{other} has lost its connection: {explained}"
+            );
+            let last = explained
+                .last_close
+                .filter(|last| last.name != "duplicate-connection");
             assert_eq!(last, None, "{other} was closed");
-            assert_eq!(text(node, &kept(), "good").as_deref(), Some("data"), "good data is gone");
+            assert_eq!(
+                text(node, &kept(), "good").as_deref(),
+                Some("data"),
+                "good data is gone"
+            );
         }
         let number = {
             let mut next = self.next.lock().unwrap();
@@ -125,13 +151,28 @@ impl World {
             *next
         };
         let key = format!("after-{number}");
-        self.nodes[1].broadcast("proof", key.clone(), &number).unwrap();
-        until("the other's writes arrive", || self.victim().get(&"proof".into(), &key).is_some()).await;
+        self.nodes[1]
+            .broadcast("proof", key.clone(), &number)
+            .unwrap();
+        until("the other's writes arrive", || {
+            self.victim().get(&"proof".into(), &key).is_some()
+        })
+        .await;
         let newcomer = format!("good-{number}");
-        let good = started(patient(self.mint.identity(&name(&newcomer)), &[self.victim()])).await;
+        let good = started(patient(
+            self.mint.identity(&name(&newcomer)),
+            &[self.victim()],
+        ))
+        .await;
         good.broadcast("proof", newcomer.clone(), &number).unwrap();
-        until("a newcomer is served", || self.victim().get(&"proof".into(), &newcomer).is_some()).await;
-        until("it has the good data", || text(&good, &kept(), "good").is_some()).await;
+        until("a newcomer is served", || {
+            self.victim().get(&"proof".into(), &newcomer).is_some()
+        })
+        .await;
+        until("it has the good data", || {
+            text(&good, &kept(), "good").is_some()
+        })
+        .await;
         good.stop().await.unwrap();
     }
 }

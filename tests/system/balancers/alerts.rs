@@ -28,11 +28,17 @@ fn expected() -> Vec<(&'static str, Value)> {
     let at_lb_1 = |balancer| json!({"node_id": "lb-1", "balancer": balancer});
     vec![
         ("PhalanxPoolEmpty", json!({"node_id": "lb-1"})),
-        ("PhalanxPoolDegraded", json!({"node_id": "lb-1", "pool": ODD_POOL})),
+        (
+            "PhalanxPoolDegraded",
+            json!({"node_id": "lb-1", "pool": ODD_POOL}),
+        ),
         ("PhalanxBackendsDown", json!({"state": "down"})),
         ("PhalanxNodeFrozen", json!({"node_id": "lb-2"})),
         ("PhalanxStateUnsaved", json!({"node_id": "lb-2"})),
-        ("PhalanxStoreGrowing", json!({"node_id": "lb-1", "type": "pages"})),
+        (
+            "PhalanxStoreGrowing",
+            json!({"node_id": "lb-1", "type": "pages"}),
+        ),
         ("PhalanxDrainOld", json!({"backend": "web-1"})),
         ("PhalanxDrainUnknown", json!({})),
         ("PhalanxRollStopped", json!({"backend": "left"})),
@@ -40,7 +46,10 @@ fn expected() -> Vec<(&'static str, Value)> {
         ("PhalanxBalancerRefusing", at_lb_1("operator")),
         ("PhalanxBalancerOutdated", at_lb_1("unloaded")),
         ("PhalanxBalancerStopped", at_lb_1("stopped")),
-        ("PhalanxBalancerUnattended", json!({"agent": "lb-3", "balancer": "orphan"})),
+        (
+            "PhalanxBalancerUnattended",
+            json!({"agent": "lb-3", "balancer": "orphan"}),
+        ),
         ("PhalanxVersionsMixed", json!({})),
         ("PhalanxLimitOverflows", json!({"node_id": "lb-2"})),
         ("PhalanxOrdersRefused", json!({"node_id": "lb-2"})),
@@ -59,14 +68,27 @@ struct Ports {
 
 impl Ports {
     fn reserve() -> Self {
-        let [healthy, healthy_limits, one, two, troubled_limits] = [(); 5].map(|()| reserved_port());
-        Self { healthy, healthy_limits, troubled: [one, two], troubled_limits }
+        let [healthy, healthy_limits, one, two, troubled_limits] =
+            [(); 5].map(|()| reserved_port());
+        Self {
+            healthy,
+            healthy_limits,
+            troubled: [one, two],
+            troubled_limits,
+        }
     }
 }
 
 async fn start_healthy(desk: &Desk, ports: &Ports, haproxy: &Program) -> Agent {
-    let own = format!("metrics = '{}'\nlimits-http = '{}'", ports.healthy, ports.healthy_limits);
-    desk.configure("well", "bind-port = 0", &format!("{own}\n{}", haproxy.table));
+    let own = format!(
+        "metrics = '{}'\nlimits-http = '{}'",
+        ports.healthy, ports.healthy_limits
+    );
+    desk.configure(
+        "well",
+        "bind-port = 0",
+        &format!("{own}\n{}", haproxy.table),
+    );
     let agent = desk.start_configured("well").await;
     desk.ok(&agent, &["limits", "set", "wide", "api/*", "100000/s"]);
     agent
@@ -95,11 +117,20 @@ async fn start_troubled(desk: &Desk, ports: &Ports, haproxies: &[&str]) -> [Agen
     let joining = format!("bind-port = 0\nseeds = ['{}']", one.address);
     fs::create_dir_all(desk.path("state/.lb-2.state.phalanx-new")).unwrap(); // in the place of the file's draft
     let unsaved = format!("{joining}\nstate-dir = 'state'\npersist-state = true");
-    desk.configure("lb-2", &unsaved, &format!("metrics = '{}'", ports.troubled[1]));
+    desk.configure(
+        "lb-2",
+        &unsaved,
+        &format!("metrics = '{}'", ports.troubled[1]),
+    );
     desk.configure("lb-3", &joining, &template("orphan", "true"));
-    let (two, mut three) = (desk.start_configured("lb-2").await, desk.start_configured("lb-3").await);
+    let (two, mut three) = (
+        desk.start_configured("lb-2").await,
+        desk.start_configured("lb-3").await,
+    );
     until("lb-3 has shared its balancer", || {
-        desk.run(&one, &["get", "lb-balancers"], "").out.contains("orphan")
+        desk.run(&one, &["get", "lb-balancers"], "")
+            .out
+            .contains("orphan")
     })
     .await;
     three.signal("TERM");
@@ -109,9 +140,11 @@ async fn start_troubled(desk: &Desk, ports: &Ports, haproxies: &[&str]) -> [Agen
 }
 
 fn has_balancer(desk: &Desk, agent: &Agent, name: &str, condition: &str) -> bool {
-    let reply: Value = serde_json::from_str(&desk.run(agent, &["balancers", "--json"], "").out).unwrap();
+    let reply: Value =
+        serde_json::from_str(&desk.run(agent, &["balancers", "--json"], "").out).unwrap();
     let rows = reply["balancers"].as_array().unwrap();
-    rows.iter().any(|row| row["balancer"] == name && row["condition"] == condition)
+    rows.iter()
+        .any(|row| row["balancer"] == name && row["condition"] == condition)
 }
 
 /// Drains `web-1`, and lists one pool with a third of its backends up and one with none.
@@ -119,26 +152,49 @@ fn give_orders(desk: &Desk, agent: &Agent, listening: SocketAddr) {
     // The commands may warn of the faults, so only their exit code counts.
     let order = |arguments: &[&str]| {
         let outcome = desk.run(agent, arguments, "");
-        assert_eq!(outcome.code, Some(0), "{arguments:?}\n{}{}", outcome.out, outcome.err);
+        assert_eq!(
+            outcome.code,
+            Some(0),
+            "{arguments:?}\n{}{}",
+            outcome.out,
+            outcome.err
+        );
     };
     order(&["drain", "web-1", "--below-floor"]);
     // No roll begins beside these balancers, so the test writes the drain that one would leave.
-    order(&["set", "drain", "left", r#"{"proxy_name":"web","who":"roll 0a1b2c3d of alice"}"#, "--json"]);
+    order(&[
+        "set",
+        "drain",
+        "left",
+        r#"{"proxy_name":"web","who":"roll 0a1b2c3d of alice"}"#,
+        "--json",
+    ]);
     for (name, address, pool) in [
         ("up", listening, ODD_POOL),
         ("down-1", reserved_port(), ODD_POOL),
         ("down-2", reserved_port(), ODD_POOL),
         ("down-3", reserved_port(), "dark"),
     ] {
-        order(&["backends", "add", name, &address.to_string(), "--pool", pool]);
+        order(&[
+            "backends",
+            "add",
+            name,
+            &address.to_string(),
+            "--pool",
+            pool,
+        ]);
     }
 }
 
 /// Sends checks for one user, on one connection.
 fn check_limit(port: SocketAddr, domain: &str, count: usize) {
-    let head = format!("GET /check/{domain}/header=x-user HTTP/1.1\r\nHost: localhost\r\nX-User: ann\r\n");
+    let head =
+        format!("GET /check/{domain}/header=x-user HTTP/1.1\r\nHost: localhost\r\nX-User: ann\r\n");
     let requests = format!("{head}\r\n").repeat(count - 1) + &head + "Connection: close\r\n\r\n";
-    assert_eq!(exchange(port, &requests).matches("HTTP/1.1 ").count(), count);
+    assert_eq!(
+        exchange(port, &requests).matches("HTTP/1.1 ").count(),
+        count
+    );
 }
 
 /// Sends requests, and reads until the server closes.
@@ -155,7 +211,10 @@ fn hastened_rules() -> String {
         Some((indent, _)) if indent.trim().is_empty() => format!("{indent}for: 1s\n"),
         _ => line.replace("> 86400", "> 2").replace("[1h:1m]", "[1m:1s]") + "\n",
     };
-    include_str!("../../../contrib/alerts.yml").lines().map(hasten).collect()
+    include_str!("../../../contrib/alerts.yml")
+        .lines()
+        .map(hasten)
+        .collect()
 }
 
 struct Prometheus(Program);
@@ -204,8 +263,10 @@ impl Prometheus {
 
     /// The answer of the HTTP API; `Null` while Prometheus starts.
     fn get(&self, path: &str) -> Value {
-        let answer =
-            exchange(self.0.front, &format!("GET /api/v1/{path} HTTP/1.0\r\nHost: localhost\r\n\r\n"));
+        let answer = exchange(
+            self.0.front,
+            &format!("GET /api/v1/{path} HTTP/1.0\r\nHost: localhost\r\n\r\n"),
+        );
         serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap_or_default()
     }
 
@@ -231,7 +292,9 @@ impl Prometheus {
             traffic();
             let answer = self.get("alerts");
             let all = answer["data"]["alerts"].as_array().into_iter().flatten();
-            for alert in all.filter(|it| it["state"] == "firing" && it["labels"]["job"] == "troubled") {
+            for alert in
+                all.filter(|it| it["state"] == "firing" && it["labels"]["job"] == "troubled")
+            {
                 awaited.retain(|(name, labels)| {
                     let is_it = alert["labels"]["alertname"] == *name
                         && labels
@@ -246,7 +309,10 @@ impl Prometheus {
                     !is_it
                 });
             }
-            assert!(begun.elapsed() < LIMIT / 2, "{awaited:?} do not fire: {answer}");
+            assert!(
+                begun.elapsed() < LIMIT / 2,
+                "{awaited:?} do not fire: {answer}"
+            );
             awaited.is_empty()
         })
         .await;
@@ -260,22 +326,37 @@ impl Prometheus {
             r#"count(phalanx_limit_overflows_total{job="healthy"})"#,
             r#"rate(phalanx_limit_checks_total{job="healthy",outcome="unmatched"}[1m])"#,
         ] {
-            assert_eq!(self.query(&format!("last_over_time(({series} > 0)[1m:100ms])")).len(), 1, "{series}");
+            assert_eq!(
+                self.query(&format!("last_over_time(({series} > 0)[1m:100ms])"))
+                    .len(),
+                1,
+                "{series}"
+            );
         }
         // Other alerts, such as that for overload, depend on the machine.
         let names: Vec<_> = expected().into_iter().map(|(name, _)| name).collect();
         let fired = |job: &str| {
-            let selector = format!(r#"job="{job}",alertstate="firing",alertname=~"{}""#, names.join("|"));
+            let selector = format!(
+                r#"job="{job}",alertstate="firing",alertname=~"{}""#,
+                names.join("|")
+            );
             let series = self.query(&format!("count_over_time(ALERTS{{{selector}}}[1h])"));
-            series.iter().map(|it| it["metric"]["alertname"].to_string()).collect::<BTreeSet<_>>()
+            series
+                .iter()
+                .map(|it| it["metric"]["alertname"].to_string())
+                .collect::<BTreeSet<_>>()
         };
         assert_eq!(fired("healthy"), BTreeSet::new());
-        assert!(!fired("troubled").is_empty(), "the query finds alerts that have fired");
+        assert!(
+            !fired("troubled").is_empty(),
+            "the query finds alerts that have fired"
+        );
     }
 
     /// Prometheus accepts every query, and has data for those of the rows on backends, balancers and limits.
     fn assert_dashboard_works(&self) {
-        let dashboard: Value = serde_json::from_str(include_str!("../../../contrib/grafana.json")).unwrap();
+        let dashboard: Value =
+            serde_json::from_str(include_str!("../../../contrib/grafana.json")).unwrap();
         let (mut row, mut with_data) = ("", 0);
         for panel in dashboard["panels"].as_array().unwrap() {
             if panel["type"] == "row" {
@@ -283,7 +364,9 @@ impl Prometheus {
             }
             for target in panel["targets"].as_array().into_iter().flatten() {
                 let expression = target["expr"].as_str().unwrap();
-                let expression = expression.replace("$node", ".*").replace("$__rate_interval", "1m");
+                let expression = expression
+                    .replace("$node", ".*")
+                    .replace("$__rate_interval", "1m");
                 self.query(&expression);
                 if ["Backends and balancers", "Rate limits"].contains(&row) {
                     // A scrape that times out on a busy machine leaves a gap.
@@ -302,27 +385,38 @@ async fn alerts_fire_for_each_fault_and_not_for_a_healthy_agent() {
     let (desk, ports) = (Desk::new(), Ports::reserve());
     let backends = [Backend::start("web-1").await, Backend::start("web-2").await];
     let haproxy = |name| Program::haproxy(&desk, name, &backends);
-    let (Some(mut good), Some(mut operator), Some(mut stopped), Some(mut prometheus)) =
-        (haproxy("good"), haproxy("operator"), haproxy("stopped"), Prometheus::new(&desk, &ports))
-    else {
+    let (Some(mut good), Some(mut operator), Some(mut stopped), Some(mut prometheus)) = (
+        haproxy("good"),
+        haproxy("operator"),
+        haproxy("stopped"),
+        Prometheus::new(&desk, &ports),
+    ) else {
         return;
     };
     let config = fs::read_to_string(desk.path("operator.cfg")).unwrap();
-    fs::write(desk.path("operator.cfg"), config.replace("level admin", "level operator")).unwrap();
+    fs::write(
+        desk.path("operator.cfg"),
+        config.replace("level admin", "level operator"),
+    )
+    .unwrap();
     // Prometheus goes first, since it takes five seconds to begin scraping.
     for program in [&mut prometheus.0, &mut good, &mut operator, &mut stopped] {
         program.start().await;
     }
     let _healthy = start_healthy(&desk, &ports, &good).await;
     let [one, _two] = start_troubled(&desk, &ports, &[&operator.table, &stopped.table]).await;
-    until("HAProxy has answered", || has_balancer(&desk, &one, "stopped", "ok")).await;
+    until("HAProxy has answered", || {
+        has_balancer(&desk, &one, "stopped", "ok")
+    })
+    .await;
     drop(stopped);
     give_orders(&desk, &one, backends[0].address);
 
     // A check that no rule matches is no fault while others match. Those have a rate only after two scrapes.
     until("Prometheus has a rate of matched checks", || {
         check_limit(ports.healthy_limits, "api", 1);
-        let matched = prometheus.ask(r#"rate(phalanx_limit_checks_total{outcome="allowed"}[1m]) > 0"#);
+        let matched =
+            prometheus.ask(r#"rate(phalanx_limit_checks_total{outcome="allowed"}[1m]) > 0"#);
         matched["data"]["result"][0].is_object()
     })
     .await;
@@ -331,8 +425,9 @@ async fn alerts_fire_for_each_fault_and_not_for_a_healthy_agent() {
             check_limit(ports.healthy_limits, domain, 1);
         }
     };
-    let (with_rule, awaited) =
-        expected().into_iter().partition(|(name, _)| *name == "PhalanxLimitDeniesMost");
+    let (with_rule, awaited) = expected()
+        .into_iter()
+        .partition(|(name, _)| *name == "PhalanxLimitDeniesMost");
     let begun = Instant::now();
     let mut pages = 0;
     prometheus

@@ -20,18 +20,35 @@ async fn templates_see_unlisted_backends_and_a_failed_check_keeps_the_old_file()
     desk.configure("lb-1", "bind-port = 0", tables);
     let agent = desk.start_configured("lb-1").await;
     let read = |name| fs::read_to_string(desk.path(name)).unwrap_or_default();
-    until("the backend is known", || desk.run(&agent, &["backends", "show", "db"], "").code == Some(0)).await;
-    assert_eq!(desk.run(&agent, &["drain", "db", "--wait", "120"], "").code, Some(0));
-    until("both files say so", || read("a") == "drained" && read("loaded").ends_with("drained")).await;
+    until("the backend is known", || {
+        desk.run(&agent, &["backends", "show", "db"], "").code == Some(0)
+    })
+    .await;
+    assert_eq!(
+        desk.run(&agent, &["drain", "db", "--wait", "120"], "").code,
+        Some(0)
+    );
+    until("both files say so", || {
+        read("a") == "drained" && read("loaded").ends_with("drained")
+    })
+    .await;
     desk.ok(&agent, &["disable", "db"]);
-    until("the check fails", || desk.log("lb-1").contains("the old file stays")).await;
-    until("only one file changes", || read("a") == "disabled" && read("b") == "drained").await;
+    until("the check fails", || {
+        desk.log("lb-1").contains("the old file stays")
+    })
+    .await;
+    until("only one file changes", || {
+        read("a") == "disabled" && read("b") == "drained"
+    })
+    .await;
     assert!(!read("loaded").contains("disabled"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn weights_are_obeyed_and_backends_with_odd_names_come_and_go() {
-    let Some(site) = Site::start(&all_balancers()).await else { return };
+    let Some(site) = Site::start(&all_balancers()).await else {
+        return;
+    };
     site.order(&["weight", "web-1", "8"]);
     site.gets_share(&site.backends[0], 75..=85).await;
     site.order(&["weight", "web-1", "0"]);
@@ -47,7 +64,9 @@ async fn weights_are_obeyed_and_backends_with_odd_names_come_and_go() {
     for name in ["é \"a\"; }\n$(touch ran) {{ zone }}", "web-5"] {
         let backend = Backend::start(name).await;
         let address = backend.address.to_string();
-        site.order(&["backends", "add", name, &address, "--pool", "web", "--zone", name]);
+        site.order(&[
+            "backends", "add", name, &address, "--pool", "web", "--zone", name,
+        ]);
         site.all_use(&backend).await;
         site.order(&["backends", "remove", name]);
         site.none_uses(&backend).await;
@@ -57,10 +76,14 @@ async fn weights_are_obeyed_and_backends_with_odd_names_come_and_go() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manual_edits_of_files_are_shown_and_survive_an_agent_restart() {
-    let Some(mut site) = Site::start(&["envoy", "nginx"]).await else { return };
+    let Some(mut site) = Site::start(&["envoy", "nginx"]).await else {
+        return;
+    };
     for index in 0..site.programs.len() {
-        let (path, agent) =
-            (site.programs[index].0.generated.clone().unwrap(), site.programs[index].1.unwrap());
+        let (path, agent) = (
+            site.programs[index].0.generated.clone().unwrap(),
+            site.programs[index].1.unwrap(),
+        );
         let name = path.file_name().unwrap().to_str().unwrap();
         // A disabled backend's entry does not depend on checks, so nothing else rewrites the file.
         for backend in &site.backends {
@@ -78,22 +101,32 @@ async fn manual_edits_of_files_are_shown_and_survive_an_agent_restart() {
         let difference = format!("{name} was changed by hand");
         site.shows(&difference).await;
         site.restart_agent(agent).await;
-        until("the new agent sees the edit", || site.view(agent).to_string().contains(&difference)).await;
+        until("the new agent sees the edit", || {
+            site.view(agent).to_string().contains(&difference)
+        })
+        .await;
         assert_eq!(fs::read_to_string(&path).unwrap(), edited);
 
         site.order(&["enable", "web-1"]);
         site.all_use(&site.backends[0]).await;
         let backup = path.with_file_name(format!(".{name}.phalanx-old"));
-        until("the edit is backed up", || fs::read_to_string(&backup).is_ok_and(|text| text == edited)).await;
+        until("the edit is backed up", || {
+            fs::read_to_string(&backup).is_ok_and(|text| text == edited)
+        })
+        .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn manual_states_in_haproxy_are_shown_and_survive_restarts() {
-    let Some(mut site) = Site::start(&["haproxy-1"]).await else { return };
+    let Some(mut site) = Site::start(&["haproxy-1"]).await else {
+        return;
+    };
     site.order(&["weight", "web-1", "8"]);
     site.gets_share(&site.backends[0], 75..=85).await;
-    site.programs[0].0.ask_haproxy("set server web/web-2 state maint; set server web/slot1 state maint");
+    site.programs[0]
+        .0
+        .ask_haproxy("set server web/web-2 state maint; set server web/slot1 state maint");
     let since = Instant::now();
     site.shows("web/web-2 is in maintenance by hand").await;
     site.shows("web/slot1 is in maintenance by hand").await;
@@ -102,36 +135,67 @@ async fn manual_states_in_haproxy_are_shown_and_survive_restarts() {
     site.programs[0].0.restart().await;
     site.restart_agent(FRA).await;
     let weight = || site.programs[0].0.ask_haproxy("get weight web/web-1");
-    until("the new agent reverts the weight", || weight().starts_with("1 ")).await;
+    until("the new agent reverts the weight", || {
+        weight().starts_with("1 ")
+    })
+    .await;
     site.shows("web/slot1 is in maintenance by hand").await;
     for backend in &site.backends[1..] {
         site.is_unused(backend, since, "in maintenance").await;
     }
     for name in ["web-4", "web-5"] {
-        site.order(&["backends", "add", name, &Backend::start(name).await.address.to_string()]);
+        site.order(&[
+            "backends",
+            "add",
+            name,
+            &Backend::start(name).await.address.to_string(),
+        ]);
     }
     site.shows("web has no free slot").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn haproxy_without_a_shared_list_follows_its_configuration_and_a_missed_undrain() {
-    let Some(mut site) = Site::start(&["haproxy-1"]).await else { return };
+    let Some(mut site) = Site::start(&["haproxy-1"]).await else {
+        return;
+    };
     for backend in &site.backends {
         site.order(&["backends", "remove", backend.name]);
     }
-    let (notes, config) = (site.desk.path(".haproxy-1.state.phalanx-notes"), site.desk.path("haproxy-1.cfg"));
-    until("no address is noted", || !fs::read_to_string(&notes).unwrap().contains("\"address\":\"")).await;
+    let (notes, config) = (
+        site.desk.path(".haproxy-1.state.phalanx-notes"),
+        site.desk.path("haproxy-1.cfg"),
+    );
+    until("no address is noted", || {
+        !fs::read_to_string(&notes)
+            .unwrap()
+            .contains("\"address\":\"")
+    })
+    .await;
     site.drain(&site.backends[0]);
     let moved = Backend::start("web-2").await;
     let text = fs::read_to_string(&config).unwrap();
-    fs::write(config, text.replace(&site.backends[1].address.to_string(), &moved.address.to_string()))
-        .unwrap();
+    fs::write(
+        config,
+        text.replace(
+            &site.backends[1].address.to_string(),
+            &moved.address.to_string(),
+        ),
+    )
+    .unwrap();
     site.programs[0].0.reload_haproxy().await;
     site.all_use(&moved).await;
 
     // The cluster is left without any order, which must not be taken for lost state.
     until("the marker has spread", || {
-        site.desk.run(&site.agents[OPERATOR], &["get", "lb-agent", "had-orders"], "").code == Some(0)
+        site.desk
+            .run(
+                &site.agents[OPERATOR],
+                &["get", "lb-agent", "had-orders"],
+                "",
+            )
+            .code
+            == Some(0)
     })
     .await;
     site.agents[FRA].kill();
@@ -142,7 +206,9 @@ async fn haproxy_without_a_shared_list_follows_its_configuration_and_a_missed_un
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn balancers_stay_as_they_are_when_all_agents_lose_their_state() {
-    let Some(mut site) = Site::start(&["haproxy-1", "envoy", "nginx"]).await else { return };
+    let Some(mut site) = Site::start(&["haproxy-1", "envoy", "nginx"]).await else {
+        return;
+    };
     let drained = site.drain(&site.backends[0]);
     for agent in [LON, FRA, OPERATOR] {
         site.agents[agent].kill();
@@ -152,30 +218,62 @@ async fn balancers_stay_as_they_are_when_all_agents_lose_their_state() {
     }
     site.logs_for_each(FRA, STATE_LOST).await;
     site.logs_for_each(LON, STATE_LOST).await;
-    site.is_unused(&site.backends[0], drained, "after the state was lost").await;
+    site.is_unused(&site.backends[0], drained, "after the state was lost")
+        .await;
     site.all_use(&site.backends[2]).await;
 
-    site.order(&["backends", "add", "web-1", &site.backends[0].address.to_string(), "--pool", "web"]);
+    site.order(&[
+        "backends",
+        "add",
+        "web-1",
+        &site.backends[0].address.to_string(),
+        "--pool",
+        "web",
+    ]);
     site.all_use(&site.backends[0]).await;
 }
 
 #[tokio::test]
 async fn a_restarted_agent_keeps_backends_that_are_listed_by_host_name() {
     let desk = Desk::new();
-    let (admin, backend) = (crate::support::ports::reserved_port(), crate::support::ports::reserved_port());
+    let (admin, backend) = (
+        crate::support::ports::reserved_port(),
+        crate::support::ports::reserved_port(),
+    );
     let table = format!("[envoy]\nendpoints = 'eds'\npools = ['web']\nadmin = '{admin}'");
-    desk.configure("lb-1", "bind-port = 0\nstate-dir = 'state'\npersist-state = true", &table);
+    desk.configure(
+        "lb-1",
+        "bind-port = 0\nstate-dir = 'state'\npersist-state = true",
+        &table,
+    );
     let mut agent = desk.start_configured("lb-1").await;
-    let has = |text| fs::read_to_string(desk.path("eds/web.json")).is_ok_and(|file| file.contains(text));
-    desk.ok(&agent, &["backends", "add", "web-1", &format!("localhost:{}", backend.port())]);
+    let has =
+        |text| fs::read_to_string(desk.path("eds/web.json")).is_ok_and(|file| file.contains(text));
+    desk.ok(
+        &agent,
+        &[
+            "backends",
+            "add",
+            "web-1",
+            &format!("localhost:{}", backend.port()),
+        ],
+    );
     until("the name is resolved", || has("HEALTHY")).await;
     agent.signal("TERM");
     agent.ended().await;
     let mut agent = desk.start_configured("lb-1").await;
-    until("the agent is synced", || desk.json(&agent, &["backends"])["current"] == true).await;
+    until("the agent is synced", || {
+        desk.json(&agent, &["backends"])["current"] == true
+    })
+    .await;
     desk.ok(&agent, &["disable", "web-1"]);
     until("the file changes", || has("\"endpoints\": []")).await;
     agent.signal("TERM");
     agent.ended().await;
-    assert_eq!(desk.log("lb-1").matches("wrote Envoy's endpoints").count(), 1, "{}", desk.log("lb-1"));
+    assert_eq!(
+        desk.log("lb-1").matches("wrote Envoy's endpoints").count(),
+        1,
+        "{}",
+        desk.log("lb-1")
+    );
 }

@@ -19,7 +19,8 @@ use crate::support::{
 };
 
 /// HAProxy's section `api` has only web-1, which a floor would never let go.
-const SETTINGS: &str = "min-ready = '50%'\nbackend-networks = ['127.0.0.1']\n[pool.api]\nmin-ready = 0\n";
+const SETTINGS: &str =
+    "min-ready = '50%'\nbackend-networks = ['127.0.0.1']\n[pool.api]\nmin-ready = 0\n";
 
 async fn site(balancers: &[&'static str]) -> Option<Site> {
     let site = Site::start_with(balancers, SETTINGS).await?;
@@ -30,7 +31,10 @@ async fn site(balancers: &[&'static str]) -> Option<Site> {
 
 #[track_caller]
 fn none_failed(site: &Site) {
-    assert_eq!(site.load.iter().flat_map(Load::faults).collect::<Vec<_>>(), [""; 0]);
+    assert_eq!(
+        site.load.iter().flat_map(Load::faults).collect::<Vec<_>>(),
+        [""; 0]
+    );
 }
 
 fn summary(site: &Site, agent: usize) -> String {
@@ -43,10 +47,16 @@ async fn without_a_floor_a_terminal_is_asked_and_a_script_is_told_before_a_pool_
     desk.configure("lb-1", "bind-port = 0", "");
     let agent = desk.start_configured("lb-1").await;
     for (name, pool) in [("web-1", "web"), ("api-1", "api")] {
-        desk.ok(&agent, &["backends", "add", name, "127.0.0.1:1", "--pool", pool]);
+        desk.ok(
+            &agent,
+            &["backends", "add", name, "127.0.0.1:1", "--pool", pool],
+        );
     }
     for (answer, state) in [("n\n", "ready"), ("y\n", "disabled")] {
-        let line = format!("'{}' disable api-1 --socket lb-1.sock", env!("CARGO_BIN_EXE_phalanx"));
+        let line = format!(
+            "'{}' disable api-1 --socket lb-1.sock",
+            env!("CARGO_BIN_EXE_phalanx")
+        );
         let mut script = Command::new("script");
         script
             .args(["-qec", &line, "/dev/null"])
@@ -56,20 +66,39 @@ async fn without_a_floor_a_terminal_is_asked_and_a_script_is_told_before_a_pool_
         let Ok(mut script) = script.spawn() else {
             return skip("script, which provides a terminal, is not installed");
         };
-        script.stdin.as_ref().unwrap().write_all(answer.as_bytes()).unwrap();
+        script
+            .stdin
+            .as_ref()
+            .unwrap()
+            .write_all(answer.as_bytes())
+            .unwrap();
         let _input = script.stdin.take(); // stays open, as a terminal does
         let asked = outcome(&script.wait_with_output().unwrap()).out;
-        assert!(asked.contains("api-1 is the last ready backend of pool api"), "{asked}");
-        assert_eq!(desk.json(&agent, &["backends"])["backends"][0]["state"], state);
+        assert!(
+            asked.contains("api-1 is the last ready backend of pool api"),
+            "{asked}"
+        );
+        assert_eq!(
+            desk.json(&agent, &["backends"])["backends"][0]["state"],
+            state
+        );
     }
     let summary = &desk.json(&agent, &["top"])["summary"];
-    assert!(summary["level"] == "bad" && summary["text"].to_string().contains("in pool api"), "{summary}");
-    assert!(desk.ok(&agent, &["drain", "web-1"]).contains("pool web has no ready backend left"));
+    assert!(
+        summary["level"] == "bad" && summary["text"].to_string().contains("in pool api"),
+        "{summary}"
+    );
+    assert!(
+        desk.ok(&agent, &["drain", "web-1"])
+            .contains("pool web has no ready backend left")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_order_address_or_failing_check_takes_a_pool_below_its_floor() {
-    let Some(site) = site(&all_balancers()).await else { return };
+    let Some(site) = site(&all_balancers()).await else {
+        return;
+    };
     let (operator, [one, two, three]) = (&site.agents[OPERATOR], &site.backends);
     let drained = site.drain(one);
     for order in [
@@ -93,13 +122,24 @@ async fn no_order_address_or_failing_check_takes_a_pool_below_its_floor() {
         holders.push("pingora");
     }
     let is_named = |refusal: String| {
-        let Some((places, _)) = refusal.rsplit_once(", the order is held") else { return false };
-        let Some((awaited, named)) = places.split_once("; at ") else { return false };
-        let named = if named == "each of them" { awaited } else { named };
+        let Some((places, _)) = refusal.rsplit_once(", the order is held") else {
+            return false;
+        };
+        let Some((awaited, named)) = places.split_once("; at ") else {
+            return false;
+        };
+        let named = if named == "each of them" {
+            awaited
+        } else {
+            named
+        };
         holders.iter().all(|node| named.contains(node))
     };
     until("every holder is named", || {
-        is_named(site.desk.fails(operator, &["drain", "web-2", "--wait", "1"], 1))
+        is_named(
+            site.desk
+                .fails(operator, &["drain", "web-2", "--wait", "1"], 1),
+        )
     })
     .await;
     assert!(summary(&site, FRA).contains("1 backend with an order held by the floor"));
@@ -108,13 +148,16 @@ async fn no_order_address_or_failing_check_takes_a_pool_below_its_floor() {
 
     // The held backend stays well: once it failed, its drain would need no room.
     three.is_healthy.store(false, SeqCst);
-    until("the verdicts are doubted", || summary(&site, LON).contains("failing, but kept by the floor"))
-        .await;
+    until("the verdicts are doubted", || {
+        summary(&site, LON).contains("failing, but kept by the floor")
+    })
+    .await;
     three.is_healthy.store(true, SeqCst);
     site.all_use(two).await;
     site.all_use(three).await;
     site.load.iter().for_each(|load| drop(load.faults())); // HAProxy alone fails these too
-    site.is_unused(one, drained, "although the floor was reached").await;
+    site.is_unused(one, drained, "although the floor was reached")
+        .await;
 
     // The held order is obeyed once there is room.
     site.undrain(one).await;
@@ -127,35 +170,59 @@ async fn no_order_address_or_failing_check_takes_a_pool_below_its_floor() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_agent_ignores_the_fleet_across_a_restart() {
-    let Some(mut site) = site(&["haproxy-2", "nginx"]).await else { return };
+    let Some(mut site) = site(&["haproxy-2", "nginx"]).await else {
+        return;
+    };
     let drained = site.drain(&site.backends[0]);
     site.network.cut(Some("lon"));
-    assert!(site.desk.ok(&site.agents[LON], &["freeze"]).contains("lb-2 is frozen"));
+    assert!(
+        site.desk
+            .ok(&site.agents[LON], &["freeze"])
+            .contains("lb-2 is frozen")
+    );
     site.network.cut(None);
     site.order(&["undrain", "web-1"]);
     site.order(&["drain", "web-2"]);
     site.restart_agent(LON).await;
     site.synced().await;
-    let refusal = || site.desk.fails(&site.agents[OPERATOR], &["drain", "web-2", "--wait", "1"], 1);
-    until("the drain names it", || refusal().contains("at lb-2, the balancer is frozen")).await;
+    let refusal = || {
+        site.desk.fails(
+            &site.agents[OPERATOR],
+            &["drain", "web-2", "--wait", "1"],
+            1,
+        )
+    };
+    until("the drain names it", || {
+        refusal().contains("at lb-2, the balancer is frozen")
+    })
+    .await;
     assert!(summary(&site, LON).contains("his node is frozen"));
     site.all_use(&site.backends[1]).await;
-    site.is_unused(&site.backends[0], drained, "while frozen").await;
+    site.is_unused(&site.backends[0], drained, "while frozen")
+        .await;
 
     site.desk.ok(&site.agents[LON], &["thaw"]);
     site.drain(&site.backends[1]);
     site.all_use(&site.backends[0]).await;
-    site.is_unused(&site.backends[1], Instant::now(), "after the thaw").await;
+    site.is_unused(&site.backends[1], Instant::now(), "after the thaw")
+        .await;
     none_failed(&site);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_envoy_in_panic_sends_nothing_to_a_drained_backend() {
-    let Some(site) = site(&["envoy"]).await else { return };
+    let Some(site) = site(&["envoy"]).await else {
+        return;
+    };
     let drained = site.drain(&site.backends[0]);
-    site.backends.iter().for_each(|backend| backend.is_healthy.store(false, SeqCst));
-    site.shows("web-2 at lb-1/envoy: Envoy's own checks fail").await;
-    site.shows("web-3 at lb-1/envoy: Envoy's own checks fail").await;
-    site.is_unused(&site.backends[0], drained, "in a panic").await;
+    site.backends
+        .iter()
+        .for_each(|backend| backend.is_healthy.store(false, SeqCst));
+    site.shows("web-2 at lb-1/envoy: Envoy's own checks fail")
+        .await;
+    site.shows("web-3 at lb-1/envoy: Envoy's own checks fail")
+        .await;
+    site.is_unused(&site.backends[0], drained, "in a panic")
+        .await;
     none_failed(&site);
 }

@@ -7,7 +7,9 @@ use crate::{
 
 #[tokio::test]
 async fn nodes_meet_over_a_path_that_drops_ecn_marks() {
-    let Some(mut net) = Net::new(&["ip", "nft"]) else { return };
+    let Some(mut net) = Net::new(&["ip", "nft"]) else {
+        return;
+    };
     let (router, desk) = (net.router("lan"), Desk::new());
     let mut nodes = Vec::new();
     for number in [1, 2] {

@@ -37,7 +37,9 @@ struct Sites {
 
 impl Sites {
     fn spawn(&mut self, name: &str, command: &mut Command) {
-        without_settings(command).current_dir(self.desk.dir.path()).stdout(Stdio::null());
+        without_settings(command)
+            .current_dir(self.desk.dir.path())
+            .stdout(Stdio::null());
         self.processes.push(self.desk.logged(name, command));
     }
 
@@ -52,7 +54,10 @@ impl Sites {
              [agent]\nsocket = '{name}.sock'\n{tables}"
         );
         self.desk.write(&config, text);
-        self.spawn(name, host.command(PHALANX).args(["agent", "--config", &config]));
+        self.spawn(
+            name,
+            host.command(PHALANX).args(["agent", "--config", &config]),
+        );
     }
 
     fn send(&self, name: &str, line: &str) -> Option<UnixStream> {
@@ -72,21 +77,31 @@ impl Sites {
 
     /// The output of a command that must succeed.
     fn run(&self, name: &str, arguments: &str) -> String {
-        self.desk.line(&format!("{arguments} --socket {name}.sock"), 0)
+        self.desk
+            .line(&format!("{arguments} --socket {name}.sock"), 0)
     }
 
     /// Whether HAProxy sends new requests to `web-1`; `None` while it does not answer.
     fn is_in_use(&self) -> Option<bool> {
         let mut rows = String::new();
-        self.send("haproxy", "show stat -1 4 -1")?.read_to_string(&mut rows).ok()?;
-        let state = rows.lines().find(|row| row.starts_with("web,web-1,"))?.split(',').nth(17)?;
+        self.send("haproxy", "show stat -1 4 -1")?
+            .read_to_string(&mut rows)
+            .ok()?;
+        let state = rows
+            .lines()
+            .find(|row| row.starts_with("web,web-1,"))?
+            .split(',')
+            .nth(17)?;
         Some(!state.starts_with("DRAIN") && !state.starts_with("MAINT"))
     }
 }
 
 /// Starts two agents at each site. A gateway keeps source ports, so the agents behind it use different ones.
 async fn start(net: &mut Net) -> (Relay, Sites) {
-    let mut sites = Sites { processes: Vec::new(), desk: Desk::new() };
+    let mut sites = Sites {
+        processes: Vec::new(),
+        desk: Desk::new(),
+    };
     let router = net.router("between");
     let (mut agents, mut outside) = (Vec::new(), Vec::<SocketAddr>::new());
     for number in 1..=2 {
@@ -111,7 +126,10 @@ async fn start(net: &mut Net) -> (Relay, Sites) {
         let mut tables = "";
         if name == "west-1" {
             sites.desk.write("haproxy.cfg", HAPROXY);
-            sites.spawn("haproxy", host.command("haproxy").args(["-db", "-f", "haproxy.cfg"]));
+            sites.spawn(
+                "haproxy",
+                host.command("haproxy").args(["-db", "-f", "haproxy.cfg"]),
+            );
             tables = "[haproxy]\nsocket = 'haproxy.sock'\n";
         }
         sites.start_agent(host, name, *port, tables);
@@ -121,12 +139,15 @@ async fn start(net: &mut Net) -> (Relay, Sites) {
 
 #[tokio::test]
 async fn a_drain_in_one_spoke_reaches_the_haproxy_of_the_other_through_the_hub() {
-    let Some(mut net) = Net::new(&["ip", "nft"]).filter(|_| require("haproxy", "-v")) else { return };
+    let Some(mut net) = Net::new(&["ip", "nft"]).filter(|_| require("haproxy", "-v")) else {
+        return;
+    };
     let (_relay, sites) = start(&mut net).await;
     let begun = Instant::now();
     for (name, other) in [("east-1", "west"), ("west-1", "east")] {
         let knows_hub = || {
-            let summary = sites.ask(name, &json!({ "command": "members" }))["summary"]["text"].to_string();
+            let summary =
+                sites.ask(name, &json!({ "command": "members" }))["summary"]["text"].to_string();
             summary.contains("1 zone reached only through hub-")
                 && summary.contains(&format!("{other}; all 6"))
         };
@@ -134,19 +155,36 @@ async fn a_drain_in_one_spoke_reaches_the_haproxy_of_the_other_through_the_hub()
         let is_synced = || sites.ask(name, &json!({ "command": "info" }))["info"]["synced"] == true;
         until("they are synced", is_synced).await;
     }
-    tell(&format!("two spokes behind NAT are synced and know their hub after {:.1?}", begun.elapsed()));
-    let is_steered =
-        || sites.run("east-1", "balancers").lines().any(|row| row.contains("west-1") && row.contains(" ok"));
+    tell(&format!(
+        "two spokes behind NAT are synced and know their hub after {:.1?}",
+        begun.elapsed()
+    ));
+    let is_steered = || {
+        sites
+            .run("east-1", "balancers")
+            .lines()
+            .any(|row| row.contains("west-1") && row.contains(" ok"))
+    };
     until("HAProxy is steered", is_steered).await;
 
     // Only the other spoke's HAProxy knows the name, and no query gets there.
-    let (drain, mut times) = (json!({ "command": "drain", "backend": "web-1", "force": true }), Vec::new());
+    let (drain, mut times) = (
+        json!({ "command": "drain", "backend": "web-1", "force": true }),
+        Vec::new(),
+    );
     for _ in 0..DRAINS {
         let given = Instant::now();
         let answer = sites.send("east-1", &drain.to_string()).unwrap();
         until("HAProxy drains", || sites.is_in_use() == Some(false)).await;
         times.push(given.elapsed());
-        assert!(BufReader::new(answer).lines().next().unwrap().unwrap().contains("\"ok\":true"));
+        assert!(
+            BufReader::new(answer)
+                .lines()
+                .next()
+                .unwrap()
+                .unwrap()
+                .contains("\"ok\":true")
+        );
         sites.run("east-1", "undrain web-1");
         until("HAProxy resumes", || sites.is_in_use() == Some(true)).await;
     }
@@ -163,13 +201,31 @@ async fn a_drain_in_one_spoke_reaches_the_haproxy_of_the_other_through_the_hub()
     ));
 
     let written = sites.run("east-1", "set routes web on --wait 60");
-    assert!(written.contains("west-1 confirmed second-hand, through hub-"), "{written}");
-    assert_eq!(sites.run("east-1", "members").matches("via hub-").count(), 2);
-    assert!(sites.run("east-1", "explain west-2").contains("reached only through hub-"));
-    let is_logged = || sites.desk.log("east-1").contains("a zone is reached only through another node");
+    assert!(
+        written.contains("west-1 confirmed second-hand, through hub-"),
+        "{written}"
+    );
+    assert_eq!(
+        sites.run("east-1", "members").matches("via hub-").count(),
+        2
+    );
+    assert!(
+        sites
+            .run("east-1", "explain west-2")
+            .contains("reached only through hub-")
+    );
+    let is_logged = || {
+        sites
+            .desk
+            .log("east-1")
+            .contains("a zone is reached only through another node")
+    };
     until("the log names the zone", is_logged).await;
     assert!(
-        !sites.desk.log("east-1").contains("is its advertise-address right"),
+        !sites
+            .desk
+            .log("east-1")
+            .contains("is its advertise-address right"),
         "{}",
         sites.desk.log("east-1")
     );

@@ -38,21 +38,29 @@ fn move_away(host: &Host, number: u8) {
 /// Whether all see the node with that number at its new address, and have so many records.
 fn is_followed(seen: &[Look], number: u8, records: usize) -> bool {
     let moved = format!("{LAN}.{}:7946", 100 + number);
-    let knows =
-        |look: &Look| look.at.get(&format!("n{number}")) == Some(&moved) && look.records.len() == records;
+    let knows = |look: &Look| {
+        look.at.get(&format!("n{number}")) == Some(&moved) && look.records.len() == records
+    };
     agree(seen, 4) && seen.iter().all(knows)
 }
 
 /// Moves the host of the node with that number, one that `who`, and looks whether all follow.
 async fn follow(number: u8, who: &str) {
-    let Some(mut net) = Net::new(&["ip"]) else { return };
+    let Some(mut net) = Net::new(&["ip"]) else {
+        return;
+    };
     let desk = Desk::new();
     let (hosts, _, mut nodes) = four(&mut net, &desk).await;
     move_away(&hosts[usize::from(number) - 1], number);
-    nodes[usize::from(number) - 1].write("from", "elsewhere").await;
+    nodes[usize::from(number) - 1]
+        .write("from", "elsewhere")
+        .await;
     let has_it = |look: &Look| look.records.len() == 1;
     let heard = until_seen(&mut nodes, "it is heard", |seen| seen.iter().all(has_it)).await;
-    let followed = until_seen(&mut nodes, "all know where it is", |seen| is_followed(seen, number, 1)).await;
+    let followed = until_seen(&mut nodes, "all know where it is", |seen| {
+        is_followed(seen, number, 1)
+    })
+    .await;
     // A silent node would be declared dead within this time.
     tokio::time::sleep(Duration::from_secs(8)).await;
     assert!(agree(&looks(&mut nodes).await, 4));
@@ -65,7 +73,9 @@ async fn follow(number: u8, who: &str) {
 
 #[tokio::test]
 async fn a_node_that_restarts_at_another_address_is_never_declared_dead() {
-    let Some(mut net) = Net::new(&["ip"]) else { return };
+    let Some(mut net) = Net::new(&["ip"]) else {
+        return;
+    };
     let desk = Desk::new();
     let (hosts, plans, mut nodes) = four(&mut net, &desk).await;
     nodes.remove(1).kill().await;
@@ -73,7 +83,10 @@ async fn a_node_that_restarts_at_another_address_is_never_declared_dead() {
     let begun = Instant::now();
     nodes.insert(1, plans[1].start(&hosts[1]).await);
     nodes[1].write("from", "elsewhere").await;
-    until_seen(&mut nodes, "all know where it is", |seen| is_followed(seen, 2, 1)).await;
+    until_seen(&mut nodes, "all know where it is", |seen| {
+        is_followed(seen, 2, 1)
+    })
+    .await;
     assert_nobody_died(&looks(&mut nodes).await);
     tell(&format!(
         "a node is killed, and starts at another address: known there {:.1?} after its start, nobody died",

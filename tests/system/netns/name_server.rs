@@ -27,7 +27,10 @@ pub(crate) async fn serve(seed: SocketAddrV4) {
         let mut query = [0; 512];
         loop {
             let (length, from) = socket.recv_from(&mut query).await.unwrap();
-            socket.send_to(&reply(&query[..length], seed), from).await.unwrap();
+            socket
+                .send_to(&reply(&query[..length], seed), from)
+                .await
+                .unwrap();
         }
     });
     say("serves");
@@ -38,12 +41,19 @@ fn reply(query: &[u8], seed: SocketAddrV4) -> Vec<u8> {
     let query = Packet::parse(query).unwrap();
     let (question, target) = (&query.questions[0], Name::new("lb-1.test").unwrap());
     let data = match question.qtype {
-        QTYPE::TYPE(TYPE::SRV) => Some(RData::SRV(SRV { priority: 0, weight: 0, port: seed.port(), target })),
+        QTYPE::TYPE(TYPE::SRV) => Some(RData::SRV(SRV {
+            priority: 0,
+            weight: 0,
+            port: seed.port(),
+            target,
+        })),
         QTYPE::TYPE(TYPE::A) => Some(RData::A((*seed.ip()).into())),
         _ => None,
     };
     let mut reply = Packet::new_reply(query.id());
     reply.questions.push(question.clone());
-    reply.answers.extend(data.map(|data| ResourceRecord::new(question.qname.clone(), CLASS::IN, 5, data)));
+    reply
+        .answers
+        .extend(data.map(|data| ResourceRecord::new(question.qname.clone(), CLASS::IN, 5, data)));
     reply.build_bytes_vec().unwrap()
 }

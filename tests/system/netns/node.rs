@@ -48,7 +48,9 @@ impl Look {
 
     /// Whether it has logged a warning with all of these in it.
     pub(crate) fn warned(&self, parts: &[&str]) -> bool {
-        self.warned.iter().any(|line| parts.iter().all(|part| line.contains(part)))
+        self.warned
+            .iter()
+            .any(|line| parts.iter().all(|part| line.contains(part)))
     }
 }
 
@@ -57,7 +59,10 @@ impl Desk {
     pub(crate) fn plan(&self, name: &str, seeds: &[&str], more: &str) -> Plan {
         self.certify(name);
         let config = self.path(name).join("node.toml");
-        let plan = Plan { name: name.into(), config };
+        let plan = Plan {
+            name: name.into(),
+            config,
+        };
         plan.write(seeds, more);
         plan
     }
@@ -84,14 +89,19 @@ impl Plan {
 
     /// The warnings about its configuration on that host.
     pub(crate) async fn diagnose(&self, host: &Host) -> String {
-        Worker::on(host, &format!("doctor {}", self.config.display())).line().await
+        Worker::on(host, &format!("doctor {}", self.config.display()))
+            .line()
+            .await
     }
 
     /// Starts it; it serves once this returns.
     pub(crate) async fn start(&self, host: &Host) -> Node {
         let mut worker = Worker::on(host, &format!("node {}", self.config.display()));
         assert_eq!(worker.line().await, "serves");
-        Node { name: self.name.clone(), worker }
+        Node {
+            name: self.name.clone(),
+            worker,
+        }
     }
 }
 
@@ -108,7 +118,8 @@ impl Node {
 
     /// A figure of its statistics, by the path in them.
     pub(crate) async fn figure(&mut self, pointer: &str) -> serde_json::Value {
-        let stats: serde_json::Value = serde_json::from_str(&self.worker.ask("stats").await).unwrap();
+        let stats: serde_json::Value =
+            serde_json::from_str(&self.worker.ask("stats").await).unwrap();
         stats.pointer(pointer).cloned().unwrap_or_default()
     }
 
@@ -123,7 +134,10 @@ impl Node {
     }
 
     pub(crate) async fn write(&mut self, key: &str, value: &str) {
-        assert_eq!(self.worker.ask(&format!("write {key} {value}")).await, "written");
+        assert_eq!(
+            self.worker.ask(&format!("write {key} {value}")).await,
+            "written"
+        );
     }
 
     /// Leaves the cluster, gracefully, and ends.
@@ -142,7 +156,11 @@ pub(crate) async fn looks(nodes: &mut [Node]) -> Vec<Look> {
 }
 
 /// Waits until the views of the nodes meet the condition. Returns how long that took.
-pub(crate) async fn until_seen(nodes: &mut [Node], what: &str, is_so: impl Fn(&[Look]) -> bool) -> Duration {
+pub(crate) async fn until_seen(
+    nodes: &mut [Node],
+    what: &str,
+    is_so: impl Fn(&[Look]) -> bool,
+) -> Duration {
     let wait = Wait::begin();
     loop {
         let seen = looks(nodes).await;
@@ -150,14 +168,18 @@ pub(crate) async fn until_seen(nodes: &mut [Node], what: &str, is_so: impl Fn(&[
             return wait.elapsed();
         }
         let names = nodes.iter().map(|node| &node.name);
-        let seen: Vec<_> = names.zip(&seen).map(|(name, look)| format!("{name}: {look:?}")).collect();
+        let seen: Vec<_> = names
+            .zip(&seen)
+            .map(|(name, look)| format!("{name}: {look:?}"))
+            .collect();
         wait.pause(&format!("{what}\n{}", seen.join("\n"))).await;
     }
 }
 
 /// Whether all see that many alive, and hold the same.
 pub(crate) fn agree(seen: &[Look], size: usize) -> bool {
-    seen.iter().all(|look| look.alive.len() == size && look.records == seen[0].records)
+    seen.iter()
+        .all(|look| look.alive.len() == size && look.records == seen[0].records)
 }
 
 /// Fails if any node has seen a death.
@@ -173,7 +195,11 @@ struct Registry(PathBuf);
 
 impl SeedSource for Registry {
     fn seeds(&self) -> Vec<String> {
-        fs::read_to_string(&self.0).unwrap().lines().map(Into::into).collect()
+        fs::read_to_string(&self.0)
+            .unwrap()
+            .lines()
+            .map(Into::into)
+            .collect()
     }
 }
 
@@ -187,7 +213,11 @@ pub(crate) async fn serve(config: &Path) {
     let told = Arc::new(Mutex::new(Vec::new()));
     let events = Arc::clone(&told);
     cluster.subscribe(move |event| {
-        let about = event.node_id.as_ref().map(ToString::to_string).unwrap_or_default();
+        let about = event
+            .node_id
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         if event.kind != EventKind::StateChanged {
             events.lock().unwrap().push((event.kind, about));
         }
@@ -198,14 +228,21 @@ pub(crate) async fn serve(config: &Path) {
     while let Some(line) = asked.next_line().await.unwrap() {
         let mut words = line.split(' ');
         match (words.next().unwrap(), words.next(), words.next()) {
-            ("look", ..) => say(&serde_json::to_string(&look(&cluster, &told.lock().unwrap())).unwrap()),
+            ("look", ..) => {
+                say(&serde_json::to_string(&look(&cluster, &told.lock().unwrap())).unwrap())
+            }
             ("stats", ..) => say(&serde_json::to_string::<Stats>(&cluster.stats()).unwrap()),
             ("explain", Some(node), _) => {
                 let explanation = cluster.explain(&NodeId::new(node).unwrap());
-                say(&explanation.map(|why| why.to_string().replace('\n', ";")).unwrap_or_default());
+                say(&explanation
+                    .map(|why| why.to_string().replace('\n', ";"))
+                    .unwrap_or_default());
             }
             ("write", Some(key), Some(value)) => {
-                cluster.broadcast(ROUTES, key, value).unwrap().expect("it runs");
+                cluster
+                    .broadcast(ROUTES, key, value)
+                    .unwrap()
+                    .expect("it runs");
                 say("written");
             }
             ("slow", ..) => say(&crate::netns::slow_links::answer(&cluster, &line).await),
@@ -221,10 +258,20 @@ pub(crate) async fn serve(config: &Path) {
 fn look(cluster: &Cluster, told: &[(EventKind, String)]) -> Look {
     let records = cluster.states(&ROUTES.into()).into_iter();
     Look {
-        alive: cluster.alive_nodes().iter().map(ToString::to_string).collect(),
-        at: cluster.all_nodes().iter().map(|(id, node)| (id.to_string(), node.address.to_string())).collect(),
+        alive: cluster
+            .alive_nodes()
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
+        at: cluster
+            .all_nodes()
+            .iter()
+            .map(|(id, node)| (id.to_string(), node.address.to_string()))
+            .collect(),
         is_isolated: matches!(cluster.view(), ClusterView::Isolated(_)),
-        records: records.map(|record| (record.key, record.value.decode().unwrap())).collect(),
+        records: records
+            .map(|record| (record.key, record.value.decode().unwrap()))
+            .collect(),
         told: told.to_vec(),
         warned: warnings(),
     }

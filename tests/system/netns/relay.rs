@@ -49,8 +49,10 @@ impl Relay {
         }
         router.ip("route add local default dev lo table 100");
         let nodes: Vec<_> = nodes.iter().map(ToString::to_string).collect();
-        let mut worker =
-            Worker::on(router, &format!("relay {} {lost} {}", one_way.as_millis(), nodes.join(" ")));
+        let mut worker = Worker::on(
+            router,
+            &format!("relay {} {lost} {}", one_way.as_millis(), nodes.join(" ")),
+        );
         assert_eq!(worker.line().await, "ready");
         Self(worker)
     }
@@ -67,9 +69,16 @@ pub(crate) async fn serve(words: &str) {
     let mut words = words.split(' ');
     let one_way = Duration::from_millis(words.next().unwrap().parse().unwrap());
     let lost = words.next().unwrap().parse().unwrap();
-    let links = Arc::new(Links { lost, overtaken: OVERTAKEN, rate: RATE, ..Links::new(one_way) });
+    let links = Arc::new(Links {
+        lost,
+        overtaken: OVERTAKEN,
+        rate: RATE,
+        ..Links::new(one_way)
+    });
     let nodes = words.map(|node| node.parse().unwrap());
-    let sockets: BTreeMap<SocketAddr, _> = nodes.map(|node| (node, Arc::new(socket_of(node)))).collect();
+    let sockets: BTreeMap<SocketAddr, _> = nodes
+        .map(|node| (node, Arc::new(socket_of(node))))
+        .collect();
     let sockets = Arc::new(sockets);
     for node in sockets.keys() {
         tokio::spawn(pass_on(Arc::clone(&links), Arc::clone(&sockets), *node));
@@ -93,13 +102,21 @@ fn socket_of(node: SocketAddr) -> UdpSocket {
 }
 
 /// Passes on what comes for one node.
-async fn pass_on(links: Arc<Links>, sockets: Arc<BTreeMap<SocketAddr, Arc<UdpSocket>>>, node: SocketAddr) {
+async fn pass_on(
+    links: Arc<Links>,
+    sockets: Arc<BTreeMap<SocketAddr, Arc<UdpSocket>>>,
+    node: SocketAddr,
+) {
     let mut ways = BTreeMap::new();
     let mut packet = vec![0; PACKET_MAX];
     loop {
         // An error refers to an earlier packet sent to a closed port.
-        let Ok((len, sender)) = sockets[&node].recv_from(&mut packet).await else { continue };
-        let Some(socket) = sockets.get(&sender) else { continue };
+        let Ok((len, sender)) = sockets[&node].recv_from(&mut packet).await else {
+            continue;
+        };
+        let Some(socket) = sockets.get(&sender) else {
+            continue;
+        };
         let way = ways.entry(sender).or_insert_with(|| {
             let socket = Arc::clone(socket);
             Way::to(move |packet| socket.try_send_to(packet, node).map(drop))

@@ -36,18 +36,29 @@ async fn write_during<R>(
 
 #[tokio::test]
 async fn a_rollout_loses_neither_a_record_nor_a_node() {
-    let Some(mut net) = Net::new(&["ip"]) else { return };
+    let Some(mut net) = Net::new(&["ip"]) else {
+        return;
+    };
     let (desk, router) = (Desk::new(), net.router("lan"));
     let (mut hosts, mut plans, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
     for number in 1..=NODES {
         hosts.push(net.plug(&router, (LAN, number), &format!("n{number}")));
-        plans.push(desk.plan(&format!("n{number}"), &["10.9.1.1:7946", "10.9.1.2:7946"], ""));
-        nodes.push(plans[usize::from(number) - 1].start(&hosts[usize::from(number) - 1]).await);
+        plans.push(desk.plan(
+            &format!("n{number}"),
+            &["10.9.1.1:7946", "10.9.1.2:7946"],
+            "",
+        ));
+        nodes.push(
+            plans[usize::from(number) - 1]
+                .start(&hosts[usize::from(number) - 1])
+                .await,
+        );
     }
     let size = nodes.len();
     until_seen(&mut nodes, "all see all", |seen| agree(seen, size)).await;
 
-    let (mut written, mut longest, begun) = (BTreeMap::new(), Duration::ZERO, std::time::Instant::now());
+    let (mut written, mut longest, begun) =
+        (BTreeMap::new(), Duration::ZERO, std::time::Instant::now());
     for number in 0..size {
         let old = nodes.remove(number);
         let restart = async {

@@ -53,18 +53,26 @@ pub(crate) async fn answer(cluster: &Cluster, line: &str) -> String {
         ["write", count, len] => {
             let value = "x".repeat(len.parse().unwrap());
             for number in 0..count.parse::<u32>().unwrap() {
-                cluster.broadcast(BLOBS, number.to_string(), &value).unwrap();
+                cluster
+                    .broadcast(BLOBS, number.to_string(), &value)
+                    .unwrap();
             }
             "done".into()
         }
         ["drain", target] => {
             let drains = DRAINS.get_or_init(|| Drains::attach(cluster).unwrap());
-            drains.start(target, Drain::new("web", "a test", "maintenance")).unwrap();
+            drains
+                .start(target, Drain::new("web", "a test", "maintenance"))
+                .unwrap();
             "done".into()
         }
         ["values"] => cluster.states(&BLOBS.into()).len().to_string(),
         ["drains"] => cluster.states(&StateType::DRAIN).len().to_string(),
-        ["synced"] => cluster.wait_synced(Duration::from_millis(1)).await.is_ok().to_string(),
+        ["synced"] => cluster
+            .wait_synced(Duration::from_millis(1))
+            .await
+            .is_ok()
+            .to_string(),
         _ => panic!("{line}: no such command"),
     }
 }
@@ -73,7 +81,8 @@ pub(crate) async fn answer(cluster: &Cluster, line: &str) -> String {
 async fn until_says(node: &mut Node, question: &str, wanted: impl ToString) -> Duration {
     let wait = Wait::within(LIMIT);
     while node.ask(&format!("slow {question}")).await != wanted.to_string() {
-        wait.pause(&format!("{question} is {}", wanted.to_string())).await;
+        wait.pause(&format!("{question} is {}", wanted.to_string()))
+            .await;
     }
     wait.elapsed()
 }
@@ -96,9 +105,16 @@ impl Site {
         match link {
             Link::Shaped => {
                 for (host, device) in [(&router, "lan2-1"), (&far, "eth0")] {
-                    let rule =
-                        format!("qdisc add dev {device} root tbf rate {RATE}bps burst 3000 latency 300ms");
-                    assert!(host.command("tc").args(rule.split(' ')).status().unwrap().success());
+                    let rule = format!(
+                        "qdisc add dev {device} root tbf rate {RATE}bps burst 3000 latency 300ms"
+                    );
+                    assert!(
+                        host.command("tc")
+                            .args(rule.split(' '))
+                            .status()
+                            .unwrap()
+                            .success()
+                    );
                 }
             }
             Link::Policed => far.nft(&format!(
@@ -107,7 +123,9 @@ impl Site {
             )),
             Link::Lossy => {
                 let addresses = ADDRESSES.map(|address| address.parse().unwrap());
-                relay = Some(Relay::with(&router, &LANS, &addresses, (Duration::from_millis(150), 80)).await);
+                relay = Some(
+                    Relay::with(&router, &LANS, &addresses, (Duration::from_millis(150), 80)).await,
+                );
             }
         }
         let mut nodes = Vec::new();
@@ -117,13 +135,21 @@ impl Site {
         for node in &mut nodes {
             until_says(node, "synced", true).await;
         }
-        Self { nodes, far, desk, _relay: relay, _net: net }
+        Self {
+            nodes,
+            far,
+            desk,
+            _relay: relay,
+            _net: net,
+        }
     }
 
     /// Writes values at one node, and returns the time until all have them.
     async fn write(&mut self, writer: usize, count: u32, len: u32) -> Duration {
         let begun = Instant::now();
-        self.nodes[writer].ask(&format!("slow write {count} {len}")).await;
+        self.nodes[writer]
+            .ask(&format!("slow write {count} {len}"))
+            .await;
         for node in &mut self.nodes {
             until_says(node, "values", count).await;
         }
@@ -131,14 +157,21 @@ impl Site {
     }
 
     async fn start_far(&mut self) {
-        self.nodes.push(self.desk.plan("far", &ADDRESSES[..2], "").start(&self.far).await);
+        self.nodes.push(
+            self.desk
+                .plan("far", &ADDRESSES[..2], "")
+                .start(&self.far)
+                .await,
+        );
     }
 
     /// Fails if a node was declared dead. Returns the number of suspicions.
     async fn suspicions(&mut self) -> usize {
         let seen = looks(&mut self.nodes).await;
         assert_nobody_died(&seen);
-        seen.iter().map(|look| look.told(EventKind::NodeSuspect)).sum()
+        seen.iter()
+            .map(|look| look.told(EventKind::NodeSuspect))
+            .sum()
     }
 }
 
@@ -157,7 +190,12 @@ async fn joins(link: Link, len: u32) {
         "{link:?} to 128 kbit/s: a joiner has {count} values of {len} bytes after {took:.1?}, \
          {useful:.0} % of the rate; {suspicions} suspicions"
     ));
-    assert!(site.nodes[2].look().await.warned(&["the link to a peer is slow", "bytes_per_second="]));
+    assert!(
+        site.nodes[2]
+            .look()
+            .await
+            .warned(&["the link to a peer is slow", "bytes_per_second="])
+    );
 }
 
 async fn joins_and_is_drained() {
@@ -170,21 +208,29 @@ async fn joins_and_is_drained() {
     let mut delays = Vec::new();
     while delays.is_empty() || site.nodes[2].ask("slow synced").await != "true" {
         assert!(begun.elapsed() < LIMIT, "it is not synced");
-        site.nodes[delays.len() % 2].ask(&format!("slow drain web-{}", delays.len())).await;
+        site.nodes[delays.len() % 2]
+            .ask(&format!("slow drain web-{}", delays.len()))
+            .await;
         delays.push(until_says(&mut site.nodes[2], "drains", delays.len() + 1).await);
         tokio::time::sleep(Duration::from_millis(500)).await; // the pace of the drains
     }
     let took = begun.elapsed();
     assert_eq!(site.nodes[2].ask("slow values").await, count.to_string());
     delays.sort();
-    let (median, longest, suspicions) =
-        (delays[delays.len() / 2], delays[delays.len() - 1], site.suspicions().await);
+    let (median, longest, suspicions) = (
+        delays[delays.len() / 2],
+        delays[delays.len() - 1],
+        site.suspicions().await,
+    );
     tell(&format!(
         "300 ms and 8 % loss: a joiner has {count} values of 250000 bytes after {took:.1?}; {} drains meanwhile took \
          {median:.2?} in the median, {longest:.2?} at most; {suspicions} suspicions",
         delays.len()
     ));
-    assert!(delays.len() > 1, "the first drain has waited for all the values");
+    assert!(
+        delays.len() > 1,
+        "the first drain has waited for all the values"
+    );
 }
 
 async fn is_written(writer: usize) {

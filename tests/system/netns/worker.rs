@@ -7,7 +7,8 @@ use std::{
 };
 
 use tracing_subscriber::{
-    EnvFilter, Layer as _, filter::LevelFilter, layer::SubscriberExt as _, util::SubscriberInitExt as _,
+    EnvFilter, Layer as _, filter::LevelFilter, layer::SubscriberExt as _,
+    util::SubscriberInitExt as _,
 };
 
 use crate::{
@@ -24,7 +25,11 @@ const ROLE: &str = "NETNS_ROLE";
 impl Worker {
     /// Starts a process in a role, which is a word, a space, and what it needs to know.
     pub(crate) fn on(host: &Host, role: &str) -> Self {
-        let log = if env::var_os("NETNS_LOG").is_some() { Stdio::inherit() } else { Stdio::null() };
+        let log = if env::var_os("NETNS_LOG").is_some() {
+            Stdio::inherit()
+        } else {
+            Stdio::null()
+        };
         let test = "netns::worker::harness_a_process_in_its_role";
         let mut command = alone_in(host.command(env::current_exe().unwrap()), test);
         command.env(ROLE, role).stderr(log);
@@ -39,7 +44,10 @@ struct Warned;
 
 impl io::Write for Warned {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        WARNED.lock().unwrap_or_else(PoisonError::into_inner).extend(line);
+        WARNED
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .extend(line);
         Ok(line.len())
     }
 
@@ -50,17 +58,27 @@ impl io::Write for Warned {
 
 pub(crate) fn warnings() -> Vec<String> {
     let warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
-    String::from_utf8_lossy(&warned).lines().map(str::to_owned).collect()
+    String::from_utf8_lossy(&warned)
+        .lines()
+        .map(str::to_owned)
+        .collect()
 }
 
 #[tokio::test]
 async fn harness_a_process_in_its_role() {
     let Ok(role) = env::var(ROLE) else { return };
     let logged = env::var("NETNS_LOG").ok().map(|filter| {
-        tracing_subscriber::fmt::layer().with_writer(io::stderr).with_filter(EnvFilter::new(filter))
+        tracing_subscriber::fmt::layer()
+            .with_writer(io::stderr)
+            .with_filter(EnvFilter::new(filter))
     });
-    let warned = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(|| Warned);
-    tracing_subscriber::registry().with(logged).with(warned.with_filter(LevelFilter::WARN)).init();
+    let warned = tracing_subscriber::fmt::layer()
+        .with_ansi(false)
+        .with_writer(|| Warned);
+    tracing_subscriber::registry()
+        .with(logged)
+        .with(warned.with_filter(LevelFilter::WARN))
+        .init();
     match role.split_once(' ').unwrap() {
         ("node", config) => node::serve(config.as_ref()).await,
         ("doctor", config) => say(&phalanx::Diagnosis::of_file(config).warnings.join("; ")),

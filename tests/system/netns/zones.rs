@@ -29,34 +29,56 @@ const LANS: [&str; 3] = ["10.9.1", "10.9.2", "10.9.3"];
 const CUT_OFF: u8 = 3;
 
 fn cut() -> Duration {
-    std::env::var("NETNS_CUT_SECONDS").map_or(CUT, |text| Duration::from_secs(text.parse().unwrap()))
+    std::env::var("NETNS_CUT_SECONDS")
+        .map_or(CUT, |text| Duration::from_secs(text.parse().unwrap()))
 }
 
 async fn start(net: &mut Net, desk: &Desk) -> (Relay, Vec<Node>) {
     let router = net.router("between");
-    let places = LANS.iter().flat_map(|lan| (1..=NODES_EACH).map(move |number| (*lan, number)));
+    let places = LANS
+        .iter()
+        .flat_map(|lan| (1..=NODES_EACH).map(move |number| (*lan, number)));
     let hosts: Vec<_> = places
         .clone()
         .map(|(lan, number)| net.plug(&router, (lan, number), &format!("{lan}.{number}")))
         .collect();
     let address = |(lan, number): (&str, u8)| format!("{lan}.{number}:7946");
-    let addresses: Vec<SocketAddr> = places.clone().map(|place| address(place).parse().unwrap()).collect();
+    let addresses: Vec<SocketAddr> = places
+        .clone()
+        .map(|place| address(place).parse().unwrap())
+        .collect();
     let relay = Relay::between(&router, &LANS, &addresses).await;
     // Two of each zone, as the documentation advises.
-    let seeds: Vec<_> = places.clone().filter(|(_, number)| *number <= 2).map(address).collect();
+    let seeds: Vec<_> = places
+        .clone()
+        .filter(|(_, number)| *number <= 2)
+        .map(address)
+        .collect();
     let seeds: Vec<_> = seeds.iter().map(String::as_str).collect();
     let plans = places.map(|(lan, number)| {
         let zone = lan.rsplit('.').next().unwrap();
-        desk.plan(&format!("z{zone}-{number}"), &seeds, &format!("zone = \"z{zone}\""))
+        desk.plan(
+            &format!("z{zone}-{number}"),
+            &seeds,
+            &format!("zone = \"z{zone}\""),
+        )
     });
     let plans: Vec<_> = plans.collect();
-    let nodes = join_all(plans.iter().zip(&hosts).map(|(plan, host)| plan.start(host))).await;
+    let nodes = join_all(
+        plans
+            .iter()
+            .zip(&hosts)
+            .map(|(plan, host)| plan.start(host)),
+    )
+    .await;
     (relay, nodes)
 }
 
 #[tokio::test]
 async fn a_data_centre_that_is_cut_off_and_returns_causes_no_death() {
-    let Some(mut net) = Net::new(&["ip"]) else { return };
+    let Some(mut net) = Net::new(&["ip"]) else {
+        return;
+    };
     let desk = Desk::new();
     let begun = Instant::now();
     let (mut relay, mut nodes) = start(&mut net, &desk).await;
@@ -67,10 +89,15 @@ async fn a_data_centre_that_is_cut_off_and_returns_causes_no_death() {
         "{} zones of {NODES_EACH} processes, {ONE_WAY:?} between them, {each} % lost, {place} % overtaken",
         LANS.len()
     ));
-    tell(&format!("one cluster: {:.1?} after the first start", begun.elapsed()));
+    tell(&format!(
+        "one cluster: {:.1?} after the first start",
+        begun.elapsed()
+    ));
     nodes[0].write("first", "1").await;
-    let known =
-        until_seen(&mut nodes, "all know", |seen| seen.iter().all(|look| look.records.len() == 1)).await;
+    let known = until_seen(&mut nodes, "all know", |seen| {
+        seen.iter().all(|look| look.records.len() == 1)
+    })
+    .await;
     tell(&format!("a record is everywhere: {known:.0?}"));
 
     relay.cut(Some(CUT_OFF)).await;
@@ -80,13 +107,18 @@ async fn a_data_centre_that_is_cut_off_and_returns_causes_no_death() {
     while cut_at.elapsed() < cut || known.is_none() {
         // Both sides go on writing.
         for writer in [0, there] {
-            let (key, value) = (format!("{}-{written}", nodes[writer].name), written.to_string());
+            let (key, value) = (
+                format!("{}-{written}", nodes[writer].name),
+                written.to_string(),
+            );
             nodes[writer].write(&key, &value).await;
         }
         written += 2;
         let seen = looks(&mut nodes).await;
         let (here, away) = seen.split_at(there);
-        let both_know = here.iter().all(|look| look.told(EventKind::ZoneUnreachable) == 1)
+        let both_know = here
+            .iter()
+            .all(|look| look.told(EventKind::ZoneUnreachable) == 1)
             && away.iter().all(|look| look.is_isolated);
         if both_know && known.is_none() {
             known = Some(cut_at.elapsed());
@@ -112,14 +144,20 @@ async fn a_data_centre_that_is_cut_off_and_returns_causes_no_death() {
     relay.cut(None).await;
     let healed = until_seen(&mut nodes, "all are one again", |seen| {
         // A node may learn by gossip that they are alive before it hears from them directly.
-        let all_hear = seen[..there].iter().all(|look| look.told(EventKind::ZoneReachable) > 0);
+        let all_hear = seen[..there]
+            .iter()
+            .all(|look| look.told(EventKind::ZoneReachable) > 0);
         let is_one = agree(seen, size) && seen[0].records.len() == written;
         is_one && all_hear && !seen.iter().any(|look| look.is_isolated)
     })
     .await;
     let seen = looks(&mut nodes).await;
     assert_nobody_died(&seen);
-    assert!(seen[..there].iter().all(|look| look.told(EventKind::ZoneReachable) == 1));
+    assert!(
+        seen[..there]
+            .iter()
+            .all(|look| look.told(EventKind::ZoneReachable) == 1)
+    );
     tell(&format!(
         "it is back: one membership and {written} records everywhere after {healed:.1?}, nobody died"
     ));

@@ -15,7 +15,10 @@ type Connection = BufReader<TcpStream>;
 
 async fn ask(to: SocketAddr, headers: &str) -> Connection {
     let mut visitor = BufReader::new(TcpStream::connect(to).await.unwrap());
-    visitor.write_all(format!("GET / HTTP/1.1\r\nhost: shop\r\n{headers}\r\n").as_bytes()).await.unwrap();
+    visitor
+        .write_all(format!("GET / HTTP/1.1\r\nhost: shop\r\n{headers}\r\n").as_bytes())
+        .await
+        .unwrap();
     visitor
 }
 
@@ -42,30 +45,51 @@ async fn next_request(backend: &TcpListener) -> (Connection, String) {
 async fn a_drain_ends_a_websocket_and_sigterm_waits_for_a_request() {
     let mut proxy = Proxy::start(&[]).await;
     let backend = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    proxy.order(&format!("backends add web-1 {} --pool web", backend.local_addr().unwrap()));
+    proxy.order(&format!(
+        "backends add web-1 {} --pool web",
+        backend.local_addr().unwrap()
+    ));
 
     let mut visitor = ask(proxy.front, "connection: upgrade\r\nupgrade: WebSocket\r\n").await;
     let (mut socket, request) = next_request(&backend).await;
     assert!(request.contains("upgrade: websocket"), "{request}");
-    socket.write_all(b"HTTP/1.1 101 OK\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n").await.unwrap();
-    assert!(text(&mut visitor).await.unwrap().starts_with("http/1.1 101"));
+    socket
+        .write_all(b"HTTP/1.1 101 OK\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n")
+        .await
+        .unwrap();
+    assert!(
+        text(&mut visitor)
+            .await
+            .unwrap()
+            .starts_with("http/1.1 101")
+    );
     visitor.write_u8(7).await.unwrap();
     assert_eq!(socket.read_u8().await.unwrap(), 7);
     proxy.order("drain web-1 --wait 60");
     assert!(visitor.read_u8().await.is_err());
     proxy.order("undrain web-1");
 
-    let forged = "connection: x-hop, host\r\nx-hop: 1\r\nupgrade: h2c\r\nx-forwarded-for: 192.0.2.1\r\n";
+    let forged =
+        "connection: x-hop, host\r\nx-hop: 1\r\nupgrade: h2c\r\nx-forwarded-for: 192.0.2.1\r\n";
     let mut visitor = ask(proxy.front, forged).await;
     let (mut open, request) = next_request(&backend).await;
-    assert_eq!(request.trim(), "get / http/1.1\nhost: shop\nx-forwarded-for: 127.0.0.1");
+    assert_eq!(
+        request.trim(),
+        "get / http/1.1\nhost: shop\nx-forwarded-for: 127.0.0.1"
+    );
     proxy.process.signal("TERM");
-    until("it accepts no more", || std::net::TcpStream::connect(proxy.front).is_err()).await;
+    until("it accepts no more", || {
+        std::net::TcpStream::connect(proxy.front).is_err()
+    })
+    .await;
     open.write_all(b"HTTP/1.1 200 OK\r\nkeep-alive: timeout=5\r\ncontent-length: 4\r\n\r\ngood")
         .await
         .unwrap();
     let answer = text(&mut visitor).await.unwrap();
-    assert!(answer.ends_with("good") && !answer.contains("keep-alive"), "{answer}");
+    assert!(
+        answer.ends_with("good") && !answer.contains("keep-alive"),
+        "{answer}"
+    );
     assert_eq!(proxy.process.ended().await, Some(0));
 }
 
@@ -73,10 +97,19 @@ async fn a_drain_ends_a_websocket_and_sigterm_waits_for_a_request() {
 async fn a_second_host_is_refused_and_a_chunked_get_keeps_its_body() {
     let proxy = Proxy::start(&[]).await;
     let backend = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    proxy.order(&format!("backends add web-1 {} --pool web", backend.local_addr().unwrap()));
-    let refusal = text(&mut ask(proxy.front, "host: blog\r\n").await).await.unwrap();
+    proxy.order(&format!(
+        "backends add web-1 {} --pool web",
+        backend.local_addr().unwrap()
+    ));
+    let refusal = text(&mut ask(proxy.front, "host: blog\r\n").await)
+        .await
+        .unwrap();
     assert!(refusal.starts_with("http/1.1 400"), "{refusal}");
-    let _visitor = ask(proxy.front, "transfer-encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n").await;
+    let _visitor = ask(
+        proxy.front,
+        "transfer-encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n",
+    )
+    .await;
     let (_, request) = next_request(&backend).await;
     assert!(request.contains("transfer-encoding: chunked"), "{request}");
 }
@@ -84,7 +117,11 @@ async fn a_second_host_is_refused_and_a_chunked_get_keeps_its_body() {
 async fn until_shown(metrics: SocketAddr, series: &[&str]) {
     let wait = Wait::begin();
     for line in series {
-        while !get(metrics).await.replace("node_id=\"cluster\"", "").contains(line) {
+        while !get(metrics)
+            .await
+            .replace("node_id=\"cluster\"", "")
+            .contains(line)
+        {
             wait.pause(line).await;
         }
     }
@@ -95,7 +132,10 @@ async fn the_backup_pool_serves_and_the_metrics_show_the_empty_pool_and_the_limi
     let metrics = reserved_port();
     let proxy = Proxy::start(&[("METRICS", &metrics.to_string())]).await;
     for name in ["web", "backup"] {
-        proxy.order(&format!("backends add {name}-1 {} --pool {name}", Backend::start(name).await.address));
+        proxy.order(&format!(
+            "backends add {name}-1 {} --pool {name}",
+            Backend::start(name).await.address
+        ));
     }
     assert!(get(proxy.front).await.ends_with("web"));
     proxy.order("drain web-1");
@@ -112,7 +152,14 @@ async fn the_backup_pool_serves_and_the_metrics_show_the_empty_pool_and_the_limi
     ];
     until_shown(metrics, &series).await;
     proxy.order("undrain web-1");
-    until_shown(metrics, &["phalanx_pools_empty{} 0", "timestamp_seconds{,backend=\"web-1\"} NaN"]).await;
+    until_shown(
+        metrics,
+        &[
+            "phalanx_pools_empty{} 0",
+            "timestamp_seconds{,backend=\"web-1\"} NaN",
+        ],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -121,22 +168,35 @@ async fn the_metrics_name_a_backend_that_is_set_aside() {
     let proxy = Proxy::start(&[("METRICS", &metrics.to_string())]).await;
     let backend = Faulty::start(&Arrivals::default());
     backend.fault.send_replace(Fault::Only5xx);
-    proxy.order(&format!("backends add web-1 {} --pool web", backend.address));
+    proxy.order(&format!(
+        "backends add web-1 {} --pool web",
+        backend.address
+    ));
     for _ in 0..5 {
         assert!(get(proxy.front).await.starts_with("http/1.1 500"));
     }
-    until_shown(metrics, &[r#"phalanx_backend_unused{,agent="cluster",cause="failing",backend="web-1"} 1"#])
-        .await;
+    until_shown(
+        metrics,
+        &[r#"phalanx_backend_unused{,agent="cluster",cause="failing",backend="web-1"} 1"#],
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn the_proxy_outlives_a_lack_of_file_descriptors() {
     let proxy = Proxy::start(&[]).await;
-    let limited =
-        Command::new("prlimit").args(["--nofile=64", "--pid"]).arg(proxy.process.id().to_string()).status();
+    let limited = Command::new("prlimit")
+        .args(["--nofile=64", "--pid"])
+        .arg(proxy.process.id().to_string())
+        .status();
     assert!(limited.unwrap().success());
-    let idle: Vec<_> = (0..70).map(|_| std::net::TcpStream::connect(proxy.front).unwrap()).collect();
-    until("they have run out", || proxy.desk.log("proxy").contains("cannot accept")).await;
+    let idle: Vec<_> = (0..70)
+        .map(|_| std::net::TcpStream::connect(proxy.front).unwrap())
+        .collect();
+    until("they have run out", || {
+        proxy.desk.log("proxy").contains("cannot accept")
+    })
+    .await;
     drop(idle);
     assert!(get(proxy.front).await.starts_with("http/1.1 503"));
 }

@@ -57,7 +57,11 @@ impl Faulty {
         let (fault, told) = watch::channel(Fault::None);
         let mut task = JoinSet::new();
         task.spawn(run(listen(address, 128), told, Arc::clone(arrivals)));
-        Self { address, fault, _task: task }
+        Self {
+            address,
+            fault,
+            _task: task,
+        }
     }
 }
 
@@ -83,7 +87,9 @@ async fn run(mut listener: TcpListener, mut told: watch::Receiver<Fault>, arriva
         let fault = *told.borrow();
         match fault {
             Fault::Refused => return,
-            Fault::AcceptsAndCloses | Fault::GoAwayAtOnce | Fault::GoAwayTooLate => connections.abort_all(),
+            Fault::AcceptsAndCloses | Fault::GoAwayAtOnce | Fault::GoAwayTooLate => {
+                connections.abort_all()
+            }
             Fault::Restarts => {
                 connections.abort_all();
                 drop(listener);
@@ -139,7 +145,14 @@ async fn serve_http(stream: TcpStream, told: watch::Receiver<Fault>, arrivals: A
         if fault == Fault::GoAway && earlier >= 2 {
             wear.notify_one();
         }
-        answer(request, if fault == Fault::ClosesKept && earlier == 0 { Fault::None } else { fault })
+        answer(
+            request,
+            if fault == Fault::ClosesKept && earlier == 0 {
+                Fault::None
+            } else {
+                fault
+            },
+        )
     });
     let server = auto::Builder::new(TokioExecutor::new());
     let mut connection = pin!(server.serve_connection(TokioIo::new(stream), service));
@@ -152,8 +165,11 @@ async fn serve_http(stream: TcpStream, told: watch::Receiver<Fault>, arrivals: A
 }
 
 fn count<B>(arrivals: &Arrivals, request: &Request<B>) {
-    *arrivals.lock().unwrap().entry(format!("{} {}", request.method(), request.uri().path())).or_default() +=
-        1;
+    *arrivals
+        .lock()
+        .unwrap()
+        .entry(format!("{} {}", request.method(), request.uri().path()))
+        .or_default() += 1;
 }
 
 async fn answer(request: Request<Incoming>, fault: Fault) -> std::io::Result<Response<Frames>> {

@@ -17,7 +17,10 @@ async fn a_call_ends_at_its_own_deadline_and_not_as_unavailable() {
     let (_cluster, pool) = pool_of(&[shop.address]);
     let mut request = tonic::Request::new(HealthCheckRequest::default());
     request.set_timeout(Duration::from_millis(200));
-    let status = HealthClient::new(channel(&pool)).check(request).await.unwrap_err();
+    let status = HealthClient::new(channel(&pool))
+        .check(request)
+        .await
+        .unwrap_err();
     assert_eq!(status.code(), Code::DeadlineExceeded);
 }
 
@@ -32,13 +35,22 @@ async fn grpcio_answers_a_call_with_a_host_and_keeps_a_quiet_stream() {
     python.args(["-c", include_str!("../grpc_backend.py")]);
     python.args(["site.key", "site.pem", "site.pem"].map(|name| desk.path(name)));
     let mut server = Process::spawn(python.stdin(Stdio::piped()).stdout(Stdio::piped()));
-    let ports = BufReader::new(server.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    let ports = BufReader::new(server.0.stdout.take().unwrap())
+        .lines()
+        .next()
+        .unwrap()
+        .unwrap();
     let (plain, _) = ports.split_once(' ').unwrap();
     let (_cluster, pool) = pool_of(&[format!("127.0.0.1:{plain}").parse().unwrap()]);
 
-    let mut client = HealthClient::with_origin(channel(&pool), "http://orders.internal".parse().unwrap());
+    let mut client =
+        HealthClient::with_origin(channel(&pool), "http://orders.internal".parse().unwrap());
     client.check(HealthCheckRequest::default()).await.unwrap();
-    let mut updates = client.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
+    let mut updates = client
+        .watch(HealthCheckRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     updates.message().await.unwrap();
     let end = timeout(Duration::from_secs(50), updates.message()).await;
     assert!(end.is_err(), "{end:?}");

@@ -41,16 +41,29 @@ impl Proxy {
         let (desk, front) = (Desk::new(), reserved_port());
         desk.configure("cluster", "bind-port = 0", "");
         let mut command = alone("pool::run_hyper_proxy");
-        command.current_dir(desk.dir.path()).env("LISTEN", front.to_string()).stdout(Stdio::null());
+        command
+            .current_dir(desk.dir.path())
+            .env("LISTEN", front.to_string())
+            .stdout(Stdio::null());
         let process = desk.logged("proxy", command.envs(variables.iter().copied()));
         until("the proxy listens", || TcpStream::connect(front).is_ok()).await;
-        Self { process, front, desk }
+        Self {
+            process,
+            front,
+            desk,
+        }
     }
 
     #[track_caller]
     fn order(&self, line: &str) {
         let outcome = self.desk.run_line(&format!("{line} --socket proxy.sock"));
-        assert_eq!(outcome.code, Some(0), "{line}\n{}{}", outcome.out, outcome.err);
+        assert_eq!(
+            outcome.code,
+            Some(0),
+            "{line}\n{}{}",
+            outcome.out,
+            outcome.err
+        );
     }
 }
 
@@ -59,7 +72,13 @@ async fn nginx(desk: &Desk, http: &str) -> Option<Program> {
     let mut nginx = Program::nginx(desk)?;
     let usual = desk.read("nginx.conf");
     let (head, _) = usual.split_once("include upstream.conf").unwrap();
-    desk.write("nginx.conf", format!("{head}{}}}", http.replace("@FRONT", &nginx.front.to_string())));
+    desk.write(
+        "nginx.conf",
+        format!(
+            "{head}{}}}",
+            http.replace("@FRONT", &nginx.front.to_string())
+        ),
+    );
     nginx.generated = None;
     nginx.start().await;
     Some(nginx)

@@ -46,7 +46,11 @@ impl Shop {
                 connections.spawn(serve(stream, address.port(), Arc::clone(&shared)));
             }
         });
-        Self { address, state, _task: task }
+        Self {
+            address,
+            state,
+            _task: task,
+        }
     }
 }
 

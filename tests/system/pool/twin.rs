@@ -28,14 +28,25 @@ const COMMON: [Fault; 6] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn over_http1_the_proxy_fails_no_more_requests_than_nginx() {
-    join_all(COMMON.into_iter().chain([Fault::ClosesKept]).map(|fault| compare("nginx", fault))).await;
+    join_all(
+        COMMON
+            .into_iter()
+            .chain([Fault::ClosesKept])
+            .map(|fault| compare("nginx", fault)),
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn over_http2_the_proxy_fails_no_more_requests_than_envoy() {
     join_all(COMMON.map(|fault| compare("envoy", fault))).await;
-    let own =
-        [Fault::GoAway, Fault::GoAwayAtOnce, Fault::GoAwayTooLate, Fault::GrpcInHead, Fault::GrpcInTrailers];
+    let own = [
+        Fault::GoAway,
+        Fault::GoAwayAtOnce,
+        Fault::GoAwayTooLate,
+        Fault::GrpcInHead,
+        Fault::GrpcInTrailers,
+    ];
     join_all(own.map(|fault| compare("envoy", fault))).await;
 }
 
@@ -57,16 +68,28 @@ async fn compare(name: &str, fault: Fault) {
         proxy.order(&format!("backends add web-{number} {address} --pool web"));
     }
     let fronts = [proxy.front, twin.front];
-    assert_eq!(join_all(fronts.map(|front| failures(front, "before", 10))).await, [0, 0], "{}", twin.log());
+    assert_eq!(
+        join_all(fronts.map(|front| failures(front, "before", 10))).await,
+        [0, 0],
+        "{}",
+        twin.log()
+    );
 
     backends[2].fault.send_replace(fault);
     let failed = join_all(fronts.map(|front| failures(front, "after", REQUESTS_EACH))).await;
-    println!("twin: | {fault:?} | {} | {name} | {} |", failed[0], failed[1]);
+    println!(
+        "twin: | {fault:?} | {} | {name} | {} |",
+        failed[0], failed[1]
+    );
     let is_harmless = matches!(fault, Fault::GoAway);
-    assert!(failed[0] <= failed[1] + if is_harmless { 0 } else { TO_NOTICE }, "{fault:?}: {failed:?}");
+    assert!(
+        failed[0] <= failed[1] + if is_harmless { 0 } else { TO_NOTICE },
+        "{fault:?}: {failed:?}"
+    );
     let arrivals = arrivals.lock().unwrap();
-    for (request, times) in
-        arrivals.iter().filter(|(request, _)| request.contains(&format!("/{}/", proxy.front)))
+    for (request, times) in arrivals
+        .iter()
+        .filter(|(request, _)| request.contains(&format!("/{}/", proxy.front)))
     {
         assert!(
             *times <= if request.starts_with("POST") { 1 } else { 2 },
@@ -81,12 +104,24 @@ async fn failures(front: SocketAddr, phase: &str, requests: usize) -> usize {
         let client = Client::builder(TokioExecutor::new()).build_http();
         let mut failed = 0;
         for number in 0..requests {
-            let (method, body) = if number % 10 == 3 * user + 1 { ("POST", "order") } else { ("GET", "") };
+            let (method, body) = if number % 10 == 3 * user + 1 {
+                ("POST", "order")
+            } else {
+                ("GET", "")
+            };
             let request = Request::builder()
                 .method(method)
                 .uri(format!("http://{front}/{front}/{phase}/{user}/{number}"));
-            let response = client.request(request.body(body.to_owned()).unwrap()).await.unwrap();
-            failed += usize::from(!response.collect().await.is_ok_and(|body| body.to_bytes() == "good"));
+            let response = client
+                .request(request.body(body.to_owned()).unwrap())
+                .await
+                .unwrap();
+            failed += usize::from(
+                !response
+                    .collect()
+                    .await
+                    .is_ok_and(|body| body.to_bytes() == "good"),
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         failed
@@ -95,7 +130,9 @@ async fn failures(front: SocketAddr, phase: &str, requests: usize) -> usize {
 }
 
 async fn nginx_for(desk: &Desk, backends: [SocketAddr; 3]) -> Option<Program> {
-    let servers = backends.map(|address| format!("server {address};")).concat();
+    let servers = backends
+        .map(|address| format!("server {address};"))
+        .concat();
     let http = format!(
         "upstream web {{ {servers} keepalive 16; }}
          proxy_http_version 1.1; proxy_set_header Connection ''; proxy_connect_timeout 1s; proxy_read_timeout 3s;
@@ -111,7 +148,10 @@ async fn envoy_for(desk: &Desk, template: &str, backends: [SocketAddr; 3]) -> Op
         serde_json::json!({ "endpoint": { "address": { "socket_address": socket } } }).to_string()
     });
     let text = template.replace("@ENDPOINTS", &endpoints.join(","));
-    desk.write("envoy.yaml", text.replace("@PORT", &envoy.front.port().to_string()));
+    desk.write(
+        "envoy.yaml",
+        text.replace("@PORT", &envoy.front.port().to_string()),
+    );
     envoy.generated = None;
     envoy.start().await;
     Some(envoy)

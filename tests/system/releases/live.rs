@@ -26,7 +26,9 @@ const NODES: [&str; 3] = ["lb-1", "lb-2", "lb-3"];
 /// The released program and this one.
 fn programs() -> Option<[OsString; 2]> {
     let Some(released) = std::env::var_os("RELEASED_PHALANX") else {
-        skip("RELEASED_PHALANX does not name a released program; `.ci/release releases` builds one");
+        skip(
+            "RELEASED_PHALANX does not name a released program; `.ci/release releases` builds one",
+        );
         return None;
     };
     Some([fs::canonicalize(released).unwrap().into(), PHALANX.into()])
@@ -42,7 +44,14 @@ fn command(desk: &Desk, program: &OsStr, line: &str) -> Command {
 #[track_caller]
 fn run(desk: &Desk, program: &OsStr, line: &str, code: i32) -> String {
     let ran = outcome(&command(desk, program, line).output().unwrap());
-    assert_eq!(ran.code, Some(code), "{} {line}\n{}{}", program.display(), ran.out, ran.err);
+    assert_eq!(
+        ran.code,
+        Some(code),
+        "{} {line}\n{}{}",
+        program.display(),
+        ran.out,
+        ran.err
+    );
     ran.out + &ran.err
 }
 
@@ -79,20 +88,34 @@ async fn start_with(
 
 async fn start_configured(desk: &Desk, program: &OsStr, name: &str) -> Agent {
     let mut command = command(desk, program, &format!("agent --config {name}.toml"));
-    desk.serving(name, || desk.agent(name, desk.logged(name, &mut command))).await
+    desk.serving(name, || desk.agent(name, desk.logged(name, &mut command)))
+        .await
 }
 
 /// Replaces an agent that has understood all its peers and its state file.
 async fn replace(desk: &Desk, agent: &mut Agent, program: &OsStr) {
     let stats = desk.json(agent, &["stats"]);
-    for counter in ["malformed", "violations", "claims_refused", "claims_forged", "records_forged"] {
-        assert_eq!(stats["stats"]["gossip"][counter], 0, "{counter} of {}", agent.name);
+    for counter in [
+        "malformed",
+        "violations",
+        "claims_refused",
+        "claims_forged",
+        "records_forged",
+    ] {
+        assert_eq!(
+            stats["stats"]["gossip"][counter], 0,
+            "{counter} of {}",
+            agent.name
+        );
     }
     agent.signal("TERM");
     assert_eq!(agent.ended().await, Some(0));
     *agent = start(desk, program, &agent.name, Some(agent)).await;
     let log = desk.log(&agent.name);
-    assert!(!log.contains("state file") && !log.contains(".damaged"), "{log}");
+    assert!(
+        !log.contains("state file") && !log.contains(".damaged"),
+        "{log}"
+    );
 }
 
 /// Writes the record of a step, and deletes that of the step before.
@@ -107,7 +130,12 @@ fn write(agent: &Agent, step: usize) {
 
 fn steps(desk: &Desk, agent: &Agent) -> Vec<Value> {
     let records = desk.json(agent, &["get", "steps"])["records"].take();
-    records.as_array().unwrap().iter().map(|record| record["value"].clone()).collect()
+    records
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|record| record["value"].clone())
+        .collect()
 }
 
 #[tokio::test]
@@ -117,13 +145,20 @@ async fn a_cluster_stays_whole_through_a_rolling_upgrade_and_back() {
     for name in NODES {
         agents.push(start(&desk, &old, name, None).await);
     }
-    desk.ok(&agents[0], &["join", &agents[1].address, &agents[2].address]);
+    desk.ok(
+        &agents[0],
+        &["join", &agents[1].address, &agents[2].address],
+    );
     for (step, program) in (1..).zip([&new, &new, &new, &old, &old, &old, &new]) {
         for agent in &agents {
             write(agent, step);
         }
-        let agrees = |agent| desk.status(agent, &NODES) == ["alive"; 3] && steps(&desk, agent) == [step; 3];
-        until(&format!("all agree on step {step}"), || agents.iter().all(agrees)).await;
+        let agrees =
+            |agent| desk.status(agent, &NODES) == ["alive"; 3] && steps(&desk, agent) == [step; 3];
+        until(&format!("all agree on step {step}"), || {
+            agents.iter().all(agrees)
+        })
+        .await;
         replace(&desk, &mut agents[step % 3], program).await;
     }
 }
@@ -145,8 +180,10 @@ async fn each_command_works_with_the_agent_of_the_other_version() {
     let Some([old, new]) = programs() else { return };
     for (client, server) in [(&new, &old), (&old, &new)] {
         let desk = Desk::new();
-        let (agent, peer) =
-            (start(&desk, server, "lb-1", None).await, start(&desk, server, "lb-2", None).await);
+        let (agent, peer) = (
+            start(&desk, server, "lb-1", None).await,
+            start(&desk, server, "lb-2", None).await,
+        );
         let shows = |line: &str, words: &str| {
             let text = run(&desk, client, line, 0);
             assert!(text.contains(words), "{line}: {text}");
@@ -170,12 +207,18 @@ async fn each_command_works_with_the_agent_of_the_other_version() {
         }
         shows("set backend web-1 10.0.0.1:80", "10.0.0.1:80");
         shows("remove routes lease", "removed");
-        let mut watch = command(&desk, client, "watch routes").stdout(Stdio::piped()).spawn().unwrap();
+        let mut watch = command(&desk, client, "watch routes")
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         let first = BufReader::new(watch.stdout.take().unwrap()).lines().next();
         watch.kill().and_then(|()| watch.wait()).unwrap();
         assert!(first.unwrap().unwrap().contains("4711"));
         shows("leave --socket lb-2.sock", "has left");
-        until("lb-2 has left", || desk.status(&agent, &["lb-2"]) == ["left"]).await;
+        until("lb-2 has left", || {
+            desk.status(&agent, &["lb-2"]) == ["left"]
+        })
+        .await;
         shows("forget lb-2", "forgotten");
     }
 }
@@ -203,7 +246,10 @@ async fn a_command_that_came_later_works_with_the_other_version_or_says_that_the
             ("roles", "lb-1"),
         ] {
             if !knows(&desk, server, line) {
-                assert!(run(&desk, client, line, 3).contains("the agent is older"), "{line}");
+                assert!(
+                    run(&desk, client, line, 3).contains("the agent is older"),
+                    "{line}"
+                );
             } else if knows(&desk, client, line) {
                 let text = run(&desk, client, line, 0);
                 assert!(text.contains(words), "{line}: {text}");
@@ -221,19 +267,38 @@ async fn orders_outlast_an_upgrade_and_reach_the_other_version() {
     let desk = Desk::new();
     let mut agent = start(&desk, &old, "lb-1", None).await;
     // Every release can give orders as plain records.
-    run(&desk, &old, r#"set backend web-1 {"address":"10.0.0.1:80","weight":50} --json"#, 0);
-    run(&desk, &old, r#"set drain web-1 {"proxy_name":"web","who":"alice","why":"update"} --json"#, 0);
+    run(
+        &desk,
+        &old,
+        r#"set backend web-1 {"address":"10.0.0.1:80","weight":50} --json"#,
+        0,
+    );
+    run(
+        &desk,
+        &old,
+        r#"set drain web-1 {"proxy_name":"web","who":"alice","why":"update"} --json"#,
+        0,
+    );
     let obeys = |agent: &Agent| {
         let backend = desk.json(agent, &["backends"])["backends"][0].clone();
-        backend["entry"]["weight"] == 50 && backend["why"].as_str().is_some_and(|why| why.contains("update"))
+        backend["entry"]["weight"] == 50
+            && backend["why"]
+                .as_str()
+                .is_some_and(|why| why.contains("update"))
     };
     let mut peer = start(&desk, &new, "lb-2", None).await;
     desk.ok(&peer, &["join", &agent.address]);
-    until("the new version obeys the orders of the old", || obeys(&peer)).await;
+    until("the new version obeys the orders of the old", || {
+        obeys(&peer)
+    })
+    .await;
     peer.signal("TERM");
     assert_eq!(peer.ended().await, Some(0));
     replace(&desk, &mut agent, &new).await;
-    until("the orders are read from the old state file", || obeys(&agent)).await;
+    until("the orders are read from the old state file", || {
+        obeys(&agent)
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -246,27 +311,55 @@ async fn a_released_node_carries_the_claim_of_a_roll_and_obeys_its_drains() {
     for name in ["1", "2"] {
         desk.ok(
             &agent,
-            &["backends", "add", &format!("web-{name}"), &format!("10.0.0.{name}:80"), "--pool", "web"],
+            &[
+                "backends",
+                "add",
+                &format!("web-{name}"),
+                &format!("10.0.0.{name}:80"),
+                "--pool",
+                "web",
+            ],
         );
     }
     desk.write("hold", "");
     let hold = "while [ -e hold ]; do sleep 0.05; done";
-    let roll = ["--pool", "web", "--run", hold, "--ready", "true", "--steady", "0"];
+    let roll = [
+        "--pool", "web", "--run", hold, "--ready", "true", "--steady", "0",
+    ];
     let rolling = desk.roll("alice", &agent, &roll);
-    let stores = |state_type| desk.run(&released, &["get", state_type, "--json"], "").out.contains("alice");
-    until("the release has the claim and the drain", || stores("lb-roll") && stores("drain")).await;
+    let stores = |state_type| {
+        desk.run(&released, &["get", state_type, "--json"], "")
+            .out
+            .contains("alice")
+    };
+    until("the release has the claim and the drain", || {
+        stores("lb-roll") && stores("drain")
+    })
+    .await;
     if knows(&desk, &old, "backends") {
-        until("it obeys", || run(&desk, &old, "backends", 0).contains("1 drained")).await;
+        until("it obeys", || {
+            run(&desk, &old, "backends", 0).contains("1 drained")
+        })
+        .await;
     }
     let second_roll = [&["roll"], &roll[..]].concat();
     if knows(&desk, &old, "roll") {
-        assert!(desk.fails(&released, &second_roll, 1).contains("alice"), "the release respects the claim");
+        assert!(
+            desk.fails(&released, &second_roll, 1).contains("alice"),
+            "the release respects the claim"
+        );
     } else {
-        assert!(desk.fails(&released, &second_roll, 3).contains("the agent is older"));
+        assert!(
+            desk.fails(&released, &second_roll, 3)
+                .contains("the agent is older")
+        );
     }
     fs::remove_file(desk.path("hold")).unwrap();
     rolling.ends(0, "rolled 2 of 2").await;
-    until("both have ended there", || !stores("lb-roll") && !stores("drain")).await;
+    until("both have ended there", || {
+        !stores("lb-roll") && !stores("drain")
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -280,9 +373,19 @@ async fn the_roll_of_each_version_runs_at_the_agent_of_the_other() {
         }
         let _agent = start(&desk, server, "lb-1", None).await;
         for number in 1..=2 {
-            run(&desk, client, &format!("backends add web-{number} 10.0.0.{number}:80 --pool web"), 0);
+            run(
+                &desk,
+                client,
+                &format!("backends add web-{number} 10.0.0.{number}:80 --pool web"),
+                0,
+            );
         }
-        let said = run(&desk, client, "roll --pool web --run true --ready true --steady 0", 0);
+        let said = run(
+            &desk,
+            client,
+            "roll --pool web --run true --ready true --steady 0",
+            0,
+        );
         assert!(said.contains("rolled 2 of 2"), "{said}");
     }
 }
@@ -290,27 +393,53 @@ async fn the_roll_of_each_version_runs_at_the_agent_of_the_other() {
 #[tokio::test]
 async fn orders_of_both_versions_on_both_sides_of_a_cut_take_effect() {
     let Some([old, new]) = programs() else { return };
-    let orders = ["disable web-1 --why disk", "weight web-1 7", "backends add web-1 10.0.0.2:80"];
+    let orders = [
+        "disable web-1 --why disk",
+        "weight web-1 7",
+        "backends add web-1 10.0.0.2:80",
+    ];
     // Which of the orders the release gives, if it has them.
-    for by_old in [[true, false, false], [false, true, false], [false, false, true], [false, true, true]] {
+    for by_old in [
+        [true, false, false],
+        [false, true, false],
+        [false, false, true],
+        [false, true, true],
+    ] {
         let desk = Desk::new();
         if !knows(&desk, &old, "disable") {
             return assert!(!knows(&desk, &old, "weight"));
         }
-        let sides = [start(&desk, &new, "lb-1", None).await, start(&desk, &old, "lb-2", None).await];
+        let sides = [
+            start(&desk, &new, "lb-1", None).await,
+            start(&desk, &old, "lb-2", None).await,
+        ];
         for socket in ["lb-1.sock", "lb-2.sock"] {
-            run(&desk, &new, &format!("backends add web-1 10.0.0.1:80 --socket {socket}"), 0);
+            run(
+                &desk,
+                &new,
+                &format!("backends add web-1 10.0.0.1:80 --socket {socket}"),
+                0,
+            );
         }
         for (order, by_old) in orders.into_iter().zip(by_old) {
-            let (program, socket) = if by_old { (&old, "lb-2.sock") } else { (&new, "lb-1.sock") };
+            let (program, socket) = if by_old {
+                (&old, "lb-2.sock")
+            } else {
+                (&new, "lb-1.sock")
+            };
             run(&desk, program, &format!("{order} --socket {socket}"), 0);
         }
         desk.ok(&sides[0], &["join", &sides[1].address]);
         for agent in &sides {
-            until(&format!("{} has all orders of {by_old:?}", agent.name), || {
-                let entry = desk.json(agent, &["backends"])["backends"][0]["entry"].clone();
-                entry["disabled"].is_string() && entry["weight"] == 7 && entry["address"] == "10.0.0.2:80"
-            })
+            until(
+                &format!("{} has all orders of {by_old:?}", agent.name),
+                || {
+                    let entry = desk.json(agent, &["backends"])["backends"][0]["entry"].clone();
+                    entry["disabled"].is_string()
+                        && entry["weight"] == 7
+                        && entry["address"] == "10.0.0.2:80"
+                },
+            )
             .await;
         }
     }
@@ -327,31 +456,64 @@ async fn a_released_node_shares_orders_under_report_and_receives_them_under_enfo
     let start_operator = async |roles: &str| {
         desk.configure(
             "ops",
-            &format!("bind-port = 0\nseeds = ['{}']\nroles = '{roles}'\n{state}", released.address),
+            &format!(
+                "bind-port = 0\nseeds = ['{}']\nroles = '{roles}'\n{state}",
+                released.address
+            ),
             "",
         );
         start_configured(&desk, &new, "ops").await
     };
     let writers = |agent: &Agent| -> Vec<Value> {
         let records = desk.json(agent, &["get", "backend"])["records"].take();
-        records.as_array().unwrap().iter().map(|record| record["source_node"].clone()).collect()
+        records
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|record| record["source_node"].clone())
+            .collect()
     };
     desk.grant("ops", "operator");
     let mut operator = start_operator("report").await;
     run(&desk, &old, "set backend web-1 10.0.0.1:80", 0);
-    run(&desk, &new, "backends add web-2 10.0.0.2:80 --socket ops.sock", 0);
-    until("the release has both orders in the operator's name", || writers(&released) == ["ops"; 2]).await;
+    run(
+        &desk,
+        &new,
+        "backends add web-2 10.0.0.2:80 --socket ops.sock",
+        0,
+    );
+    until("the release has both orders in the operator's name", || {
+        writers(&released) == ["ops"; 2]
+    })
+    .await;
     let text = desk.fails(&operator, &["roles", "--check"], 1);
-    assert!(text.contains("lb-1: roles are off, or the version is older"), "{text}");
+    assert!(
+        text.contains("lb-1: roles are off, or the version is older"),
+        "{text}"
+    );
 
     operator.signal("TERM");
     assert_eq!(operator.ended().await, Some(0));
     let operator = start_operator("enforce").await;
-    until("the operator has kept its orders", || writers(&operator).len() == 2).await;
-    run(&desk, &new, "backends add web-3 10.0.0.3:80 --socket ops.sock", 0);
-    until("the release gets a new order", || writers(&released).len() == 3).await;
+    until("the operator has kept its orders", || {
+        writers(&operator).len() == 2
+    })
+    .await;
+    run(
+        &desk,
+        &new,
+        "backends add web-3 10.0.0.3:80 --socket ops.sock",
+        0,
+    );
+    until("the release gets a new order", || {
+        writers(&released).len() == 3
+    })
+    .await;
     desk.ok(&operator, &["remove", "backend", "web-1"]);
-    until("the release gets a removal", || writers(&released).len() == 2).await;
+    until("the release gets a removal", || {
+        writers(&released).len() == 2
+    })
+    .await;
 }
 
 #[test]
@@ -365,7 +527,13 @@ fn both_versions_take_turns_at_one_authority() {
             run(&desk, revoker, &format!("node revoke {node}"), 0);
         }
         let issued = phalanx::Authority::load(desk.path("ca")).unwrap().issued();
-        assert_eq!(issued.iter().map(|one| one.standing.as_str()).collect::<Vec<_>>(), ["revoked"; 2]);
+        assert_eq!(
+            issued
+                .iter()
+                .map(|one| one.standing.as_str())
+                .collect::<Vec<_>>(),
+            ["revoked"; 2]
+        );
         assert!(desk.path("ca/ca.format").exists());
     }
 }
@@ -374,9 +542,15 @@ fn both_versions_take_turns_at_one_authority() {
 fn is_allowed(port: SocketAddr, client: u32) -> bool {
     let client = Ipv4Addr::from_bits(0x0a00_0000 + client);
     let mut stream = TcpStream::connect(port).unwrap();
-    let request = format!("GET /check/api HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: {client}\r\n\r\n");
+    let request =
+        format!("GET /check/api HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: {client}\r\n\r\n");
     stream.write_all(request.as_bytes()).unwrap();
-    BufReader::new(stream).lines().next().unwrap().unwrap().contains("200")
+    BufReader::new(stream)
+        .lines()
+        .next()
+        .unwrap()
+        .unwrap()
+        .contains("200")
 }
 
 #[tokio::test]
@@ -390,8 +564,16 @@ async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
     for (name, settings) in NODES.iter().zip(&settings) {
         agents.push(start_with(&desk, &old, name, None, settings).await);
     }
-    desk.ok(&agents[0], &["join", &agents[1].address, &agents[2].address]);
-    run(&desk, &old, "limits set quota api/remote_address=* 30/d --strict", 0);
+    desk.ok(
+        &agents[0],
+        &["join", &agents[1].address, &agents[2].address],
+    );
+    run(
+        &desk,
+        &old,
+        "limits set quota api/remote_address=* 30/d --strict",
+        0,
+    );
     let mut client = 0;
     for (step, name) in NODES.iter().enumerate() {
         agents[step].signal("TERM");
@@ -405,8 +587,17 @@ async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
         let most = 30 + 2 * NODES.len();
         until("a client gets nearly all of its quota, and no more", || {
             client += 1;
-            let passed = ports.iter().cycle().take(60).filter(|port| is_allowed(**port, client)).count();
-            assert!(passed <= most, "{passed} passed with {} new nodes", step + 1);
+            let passed = ports
+                .iter()
+                .cycle()
+                .take(60)
+                .filter(|port| is_allowed(**port, client))
+                .count();
+            assert!(
+                passed <= most,
+                "{passed} passed with {} new nodes",
+                step + 1
+            );
             (28..=30).contains(&passed)
         })
         .await;
@@ -421,7 +612,12 @@ async fn released_nodes_with_their_old_certificates_share_a_cluster_with_enrolle
     run(&desk, &old, "node issue lb-1 --out lb-1", 0);
     let released = start(&desk, &old, "lb-1", None).await;
     if !knows(&desk, &old, "issuer") {
-        let refusal = run(&desk, &new, "issuer create fra --address a.example:1 --out fra", 3);
+        let refusal = run(
+            &desk,
+            &new,
+            "issuer create fra --address a.example:1 --out fra",
+            3,
+        );
         assert!(refusal.contains("ca allow-issuers"), "{refusal}");
         run(&desk, &new, "ca allow-issuers", 0);
         fs::copy(desk.path("ca/ca.pem"), desk.path("lb-1/ca.pem")).unwrap();
@@ -431,10 +627,16 @@ async fn released_nodes_with_their_old_certificates_share_a_cluster_with_enrolle
     let issuer = desk.issuer("fra", &[&released], "lifetime = '8s'").await;
     let enrolled = desk.enrolled("lb-4").await;
     let nodes = ["lb-1", "lb-4", "issuer-fra"];
-    let all_see_all =
-        || [&released, &issuer, &enrolled].iter().all(|agent| desk.status(agent, &nodes) == ["alive"; 3]);
+    let all_see_all = || {
+        [&released, &issuer, &enrolled]
+            .iter()
+            .all(|agent| desk.status(agent, &nodes) == ["alive"; 3])
+    };
     until("all see all", all_see_all).await;
-    until("the first certificate has expired", || desk.counter(&enrolled, "identity", "renewals") >= 3).await;
+    until("the first certificate has expired", || {
+        desk.counter(&enrolled, "identity", "renewals") >= 3
+    })
+    .await;
     until("all still see all", all_see_all).await;
     assert_eq!(desk.counter(&released, "gossip", "deaths"), 0);
 
@@ -442,8 +644,14 @@ async fn released_nodes_with_their_old_certificates_share_a_cluster_with_enrolle
     run(&desk, &new, "node revoke lb-4", 0);
     run(&desk, &old, "crl publish --out fra/crl.pem", 0);
     desk.ok(&issuer, &["reload"]);
-    until("the list spreads", || desk.counter(&released, "gossip", "lists_taken") > 0).await;
-    until("the revoked node ends everywhere", || desk.status(&released, &["lb-4"]) != ["alive"]).await;
+    until("the list spreads", || {
+        desk.counter(&released, "gossip", "lists_taken") > 0
+    })
+    .await;
+    until("the revoked node ends everywhere", || {
+        desk.status(&released, &["lb-4"]) != ["alive"]
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -455,19 +663,38 @@ async fn a_node_of_each_version_enrols_and_renews_at_an_issuer_of_the_other() {
     for (of_issuer, of_node) in [(&old, &new), (&new, &old)] {
         let desk = Desk::new();
         run(&desk, of_issuer, "ca init edge", 0);
-        run(&desk, of_issuer, &format!("issuer create fra --address {} --out fra", reserved_udp_port()), 0);
+        run(
+            &desk,
+            of_issuer,
+            &format!(
+                "issuer create fra --address {} --out fra",
+                reserved_udp_port()
+            ),
+            0,
+        );
         desk.append("fra/agent.toml", "lifetime = '8s'");
         run(&desk, of_issuer, "token lb-4 --out token", 0);
         let start = async |program, name: &str, more: &str| {
-            let files = format!("--config {name}/agent.toml --socket {name}.sock --ready-file {name}.ready");
+            let files = format!(
+                "--config {name}/agent.toml --socket {name}.sock --ready-file {name}.ready"
+            );
             let mut agent = command(&desk, program, &format!("agent {files}{more}"));
-            agent.env("PHALANX_BIND_ADDRESS", "127.0.0.1").env("PHALANX_BIND_PORT", "0");
-            desk.serving(name, || desk.agent(name, desk.logged(name, &mut agent))).await
+            agent
+                .env("PHALANX_BIND_ADDRESS", "127.0.0.1")
+                .env("PHALANX_BIND_PORT", "0");
+            desk.serving(name, || desk.agent(name, desk.logged(name, &mut agent)))
+                .await
         };
         let issuer = start(of_issuer, "fra", "").await;
         let node = start(of_node, "lb-4", " --token-file token").await;
-        until("the node has renewed", || desk.counter(&node, "identity", "renewals") > 0).await;
-        until("the issuer sees it", || desk.status(&issuer, &["lb-4"]) == ["alive"]).await;
+        until("the node has renewed", || {
+            desk.counter(&node, "identity", "renewals") > 0
+        })
+        .await;
+        until("the issuer sees it", || {
+            desk.status(&issuer, &["lb-4"]) == ["alive"]
+        })
+        .await;
     }
 }
 
@@ -488,10 +715,21 @@ async fn a_release_carries_keeps_and_edits_the_entries_of_maps() {
     let address = SocketAddr::from(([10, 0, 0, 7], 80));
     let routes = writer.map("routes").unwrap();
     routes.remove("/never").unwrap();
-    routes.insert_confirmed("/api", &address, LIMIT).await.unwrap();
-    writer.node_map("online").unwrap().insert_confirmed("alice", &address, LIMIT).await.unwrap();
+    routes
+        .insert_confirmed("/api", &address, LIMIT)
+        .await
+        .unwrap();
+    writer
+        .node_map("online")
+        .unwrap()
+        .insert_confirmed("alice", &address, LIMIT)
+        .await
+        .unwrap();
     run(&desk, &old, "set routes /shop 10.0.0.7:80", 0);
-    until("the map has the operator's entry", || routes.get("/shop").as_deref() == Some(&address)).await;
+    until("the map has the operator's entry", || {
+        routes.get("/shop").as_deref() == Some(&address)
+    })
+    .await;
     writer.stop().await.unwrap();
 
     replace(&desk, &mut agent, &old).await;
@@ -500,7 +738,10 @@ async fn a_release_carries_keeps_and_edits_the_entries_of_maps() {
     }
     let reader = program_beside(&desk, &agent, "reader").await;
     let routes = reader.map::<SocketAddr>("routes").unwrap();
-    until("the release has passed them on", || routes.entries().keys().eq(["/api", "/shop"])).await;
+    until("the release has passed them on", || {
+        routes.entries().keys().eq(["/api", "/shop"])
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -516,7 +757,12 @@ async fn a_release_obeys_a_prolongation_and_its_removal_wins_over_a_later_one() 
     let program = nodes::started(config).await;
     let sessions = program.map::<String>("sessions").unwrap();
     for user in ["alice", "bob"] {
-        run(&desk, &old, &format!("set sessions {user} cart --ttl 600"), 0);
+        run(
+            &desk,
+            &old,
+            &format!("set sessions {user} cart --ttl 600"),
+            0,
+        );
     }
     until("the map has both", || sessions.len() == 2).await;
     program.wait_synced(LIMIT).await.unwrap();
@@ -528,21 +774,36 @@ async fn a_release_obeys_a_prolongation_and_its_removal_wins_over_a_later_one() 
     } else {
         // The first release only counts its versions, so it can carry such a removal, but not make one.
         let remover = program_beside(&desk, &agent, "remover").await;
-        remover.map::<String>("sessions").unwrap().remove_confirmed("alice", LIMIT).await.unwrap();
+        remover
+            .map::<String>("sessions")
+            .unwrap()
+            .remove_confirmed("alice", LIMIT)
+            .await
+            .unwrap();
         remover.stop().await.unwrap();
     }
     agent.signal("STOP"); // so the program has only its saved state
     program.start().await.unwrap();
     for user in ["alice", "bob"] {
-        assert!(sessions.touch(user, std::time::Duration::from_secs(3_600)).unwrap());
-        assert_eq!(program.get(&"sessions".into(), user).unwrap().source_node, program.node_id());
+        assert!(
+            sessions
+                .touch(user, std::time::Duration::from_secs(3_600))
+                .unwrap()
+        );
+        assert_eq!(
+            program.get(&"sessions".into(), user).unwrap().source_node,
+            program.node_id()
+        );
     }
     agent.signal("CONT");
     until("the release has the prolongation", || {
         run(&desk, &old, "get sessions --json", 0).contains("program")
     })
     .await;
-    until("the map has the removal", || sessions.entries().keys().eq(["bob"])).await;
+    until("the map has the removal", || {
+        sessions.entries().keys().eq(["bob"])
+    })
+    .await;
     assert!(!run(&desk, &old, "get sessions", 0).contains("alice"));
 }
 
@@ -561,9 +822,14 @@ async fn a_release_that_is_asked_to_widen_a_connection_answers_every_message() {
     }
     let stats = || desk.json(&agent, &["stats"])["stats"].take();
     let version = run(&desk, &old, "--version", 0);
-    let cannot_widen = version.split_whitespace().any(|word| ["0.1.0", "0.1.1", "0.1.2"].contains(&word));
+    let cannot_widen = version
+        .split_whitespace()
+        .any(|word| ["0.1.0", "0.1.1", "0.1.2"].contains(&word));
     if cannot_widen {
-        until("it has refused the stream", || stats()["net"]["streams_refused"].as_u64() > Some(0)).await;
+        until("it has refused the stream", || {
+            stats()["net"]["streams_refused"].as_u64() > Some(0)
+        })
+        .await;
     }
     assert_eq!(stats()["gossip"]["violations"], 0);
 }

@@ -55,22 +55,42 @@ async fn the_files_answers_and_flags_of_0_1_3_hold() {
 fn an_answer_may_gain_fields_but_neither_lose_nor_change_one() {
     let recorded = json!({ "name": "web-1", "pools": ["web"], "age": { "@like": 0 } });
     let differs = |now: Value| difference(&recorded, &now, "").is_some();
-    assert!(!differs(json!({ "name": "web-1", "pools": ["web"], "age": 7, "new": true })));
-    assert!(differs(json!({ "name": "web-2", "pools": ["web"], "age": 7 })));
+    assert!(!differs(
+        json!({ "name": "web-1", "pools": ["web"], "age": 7, "new": true })
+    ));
+    assert!(differs(
+        json!({ "name": "web-2", "pools": ["web"], "age": 7 })
+    ));
     assert!(differs(json!({ "name": "web-1", "pools": [], "age": 7 })));
-    assert!(differs(json!({ "name": "web-1", "pools": ["web"], "age": "7 s" })));
+    assert!(differs(
+        json!({ "name": "web-1", "pools": ["web"], "age": "7 s" })
+    ));
     assert!(differs(json!({ "name": "web-1", "pools": ["web"] })));
 }
 
 async fn replay(recording: &str) {
     let recording: Value = serde_json::from_str(recording).unwrap();
-    let Some(mut net) = Net::new(&["ip"]) else { return };
+    let Some(mut net) = Net::new(&["ip"]) else {
+        return;
+    };
     let Some(faketime) = faketime() else { return };
-    let Some(haproxy) = find("haproxy") else { return };
-    let age = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs().cast_signed()
+    let Some(haproxy) = find("haproxy") else {
+        return;
+    };
+    let age = SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap()
+        .as_secs()
+        .cast_signed()
         - recording["time"].as_i64().unwrap();
-    let mut past =
-        Past { processes: Vec::new(), host: net.host("past"), desk: Desk::new(), faketime, haproxy, age };
+    let mut past = Past {
+        processes: Vec::new(),
+        host: net.host("past"),
+        desk: Desk::new(),
+        faketime,
+        haproxy,
+        age,
+    };
 
     for (name, file) in recording["files"].as_object().unwrap() {
         unpack(&past.desk, name, file);
@@ -78,12 +98,21 @@ async fn replay(recording: &str) {
     for (command, flags) in recording["flags"].as_object().unwrap() {
         let help = past.desk.line(&format!("{command} --help"), 0);
         for flag in flags.as_array().unwrap() {
-            assert!(help.split([' ', '\n', '[', '.']).any(|word| word == flag), "{command} has lost {flag}");
+            assert!(
+                help.split([' ', '\n', '[', '.']).any(|word| word == flag),
+                "{command} has lost {flag}"
+            );
         }
     }
     for step in recording["steps"].as_array().unwrap() {
-        let (kind, line) = step.as_object().unwrap().iter().find(|(key, _)| *key != "answer").unwrap();
-        past.take_step(kind, line.as_str().unwrap(), &step["answer"]).await;
+        let (kind, line) = step
+            .as_object()
+            .unwrap()
+            .iter()
+            .find(|(key, _)| *key != "answer")
+            .unwrap();
+        past.take_step(kind, line.as_str().unwrap(), &step["answer"])
+            .await;
     }
 }
 
@@ -111,7 +140,9 @@ impl Past {
         let wait = Wait::begin();
         loop {
             let now = self.answer(kind, line);
-            let Some(difference) = difference(recorded, &now, "") else { return };
+            let Some(difference) = difference(recorded, &now, "") else {
+                return;
+            };
             assert!(kind != "do", "{line}: {difference}\n{now}");
             wait.pause(&format!("{line}: {difference}\n{now}")).await;
         }
@@ -120,7 +151,9 @@ impl Past {
     async fn start(&mut self, name: &str) {
         let mut command = if name == "haproxy" {
             let mut haproxy = self.host.command(&self.haproxy);
-            haproxy.args(["-db", "-f", "haproxy.cfg"]).current_dir(self.desk.dir.path());
+            haproxy
+                .args(["-db", "-f", "haproxy.cfg"])
+                .current_dir(self.desk.dir.path());
             haproxy
         } else {
             self.phalanx(&format!(
@@ -128,7 +161,10 @@ impl Past {
             ))
         };
         let mut process = self.desk.logged(name, &mut command);
-        let sign = self.desk.path(&format!("{name}.{}", if name == "haproxy" { "sock" } else { "ready" }));
+        let sign = self.desk.path(&format!(
+            "{name}.{}",
+            if name == "haproxy" { "sock" } else { "ready" }
+        ));
         until(&format!("{name} serves"), || {
             assert!(!process.has_ended(), "{name} has ended");
             sign.exists()
@@ -139,25 +175,39 @@ impl Past {
 
     fn answer(&self, kind: &str, line: &str) -> Value {
         match kind {
-            "file" => fs::read_to_string(self.desk.path(line)).unwrap_or_default().into(),
+            "file" => fs::read_to_string(self.desk.path(line))
+                .unwrap_or_default()
+                .into(),
             "haproxy" => self.servers(line).into(),
-            "lists" => self.run(&format!("stats --socket {line}.sock"))["out"]["stats"]["identity"]["revocation_lists"].take(),
+            "lists" => self.run(&format!("stats --socket {line}.sock"))["out"]["stats"]["identity"]
+                ["revocation_lists"]
+                .take(),
             _ => self.run(line),
         }
     }
 
     fn run(&self, line: &str) -> Value {
         let ran = outcome(&self.phalanx(&format!("{line} --json")).output().unwrap());
-        let out = ran.out.replace(self.desk.dir.path().to_str().unwrap(), "@DIR");
-        let out: Value = serde_json::from_str(&out).unwrap_or_else(|_| panic!("{line}: {out}{}", ran.err));
+        let out = ran
+            .out
+            .replace(self.desk.dir.path().to_str().unwrap(), "@DIR");
+        let out: Value =
+            serde_json::from_str(&out).unwrap_or_else(|_| panic!("{line}: {out}{}", ran.err));
         json!({ "code": ran.code, "out": out })
     }
 
     fn phalanx(&self, line: &str) -> Command {
         let mut command = self.host.command(PHALANX);
-        without_settings(&mut command).args(line.split(' ')).current_dir(self.desk.dir.path());
-        command.env("LD_PRELOAD", &self.faketime).env("FAKETIME", format!("{:+}", 1 - self.age));
-        command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("NO_FAKE_STAT", "1").env("USER", "ops");
+        without_settings(&mut command)
+            .args(line.split(' '))
+            .current_dir(self.desk.dir.path());
+        command
+            .env("LD_PRELOAD", &self.faketime)
+            .env("FAKETIME", format!("{:+}", 1 - self.age));
+        command
+            .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
+            .env("NO_FAKE_STAT", "1")
+            .env("USER", "ops");
         command
     }
 
@@ -166,17 +216,27 @@ impl Past {
         let mut stream = UnixStream::connect(self.desk.path("haproxy.sock")).unwrap();
         writeln!(stream, "{command}").unwrap();
         let reply = io::read_to_string(stream).unwrap();
-        let rows = reply.trim().lines().skip(2).map(|row| row.split(' ').collect::<Vec<_>>());
-        rows.map(|row| [row[3], row[6], row[7], row[18]].join(" ")).collect()
+        let rows = reply
+            .trim()
+            .lines()
+            .skip(2)
+            .map(|row| row.split(' ').collect::<Vec<_>>());
+        rows.map(|row| [row[3], row[6], row[7], row[18]].join(" "))
+            .collect()
     }
 }
 
 /// Writes a recorded file. A key is recorded as its private scalar, which is a small number, and its public point.
 fn unpack(desk: &Desk, name: &str, file: &Value) {
     let contents = if let Some(scalar) = file["key"].as_u64() {
-        let key =
-            from_hex(&format!("{KEY_HEAD}{scalar:064x}{KEY_MIDDLE}{}", file["point"].as_str().unwrap()));
-        rcgen::KeyPair::try_from(key).unwrap().serialize_pem().into_bytes()
+        let key = from_hex(&format!(
+            "{KEY_HEAD}{scalar:064x}{KEY_MIDDLE}{}",
+            file["point"].as_str().unwrap()
+        ));
+        rcgen::KeyPair::try_from(key)
+            .unwrap()
+            .serialize_pem()
+            .into_bytes()
     } else if let Some(hex) = file["hex"].as_str() {
         from_hex(hex)
     } else {
@@ -190,7 +250,10 @@ fn unpack(desk: &Desk, name: &str, file: &Value) {
 }
 
 fn from_hex(hex: &str) -> Vec<u8> {
-    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+    (0..hex.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
+        .collect()
 }
 
 /// Names the first recorded value that an answer lacks. `{"@like": …}` asks only for a type, and for none if it has `null`.
@@ -201,15 +264,18 @@ fn difference(recorded: &Value, now: &Value, path: &str) -> Option<String> {
             like.is_null() || std::mem::discriminant(like) == std::mem::discriminant(now)
         }
         (Value::Object(fields), Value::Object(now)) => {
-            return fields.iter().find_map(|(name, recorded)| match now.get(name) {
-                Some(now) => difference(recorded, now, &format!("{path}/{name}")),
-                None => Some(format!("{path}/{name} is missing")),
-            });
+            return fields
+                .iter()
+                .find_map(|(name, recorded)| match now.get(name) {
+                    Some(now) => difference(recorded, now, &format!("{path}/{name}")),
+                    None => Some(format!("{path}/{name} is missing")),
+                });
         }
         (Value::Array(items), Value::Array(now)) if items.len() == now.len() => {
             let mut pairs = items.iter().zip(now).enumerate();
-            return pairs
-                .find_map(|(at, (recorded, now))| difference(recorded, now, &format!("{path}/{at}")));
+            return pairs.find_map(|(at, (recorded, now))| {
+                difference(recorded, now, &format!("{path}/{at}"))
+            });
         }
         _ => recorded == now,
     };

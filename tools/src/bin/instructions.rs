@@ -32,7 +32,10 @@ const PATHS: [Way; 9] = [
         let mut hub = Hub::among(64);
         // Also built when `times` is 0, so that their cost cancels out.
         let messages: Vec<_> = (0..ROUNDS).map(|_| hub.message()).collect();
-        messages.iter().take(times).for_each(|message| _ = black_box(hub.relay(message)));
+        messages
+            .iter()
+            .take(times)
+            .for_each(|message| _ = black_box(hub.relay(message)));
     }),
     ("ping-64", |times| {
         let mut hub = Hub::among(64);
@@ -43,7 +46,11 @@ const PATHS: [Way; 9] = [
         let mut pair = Pair::default();
         pair.join();
         let batches: Vec<_> = (0..ROUNDS / 5).map(|_| pair.records(500)).collect();
-        let held = batches.into_iter().take(times / 5).map(|batch| pair.write(batch)).max();
+        let held = batches
+            .into_iter()
+            .take(times / 5)
+            .map(|batch| pair.write(batch))
+            .max();
         assert_eq!(held.unwrap_or(0), 100 * times as u64);
     }),
     // Both nodes' work for each 100 records that a joiner gets.
@@ -62,7 +69,10 @@ const PATHS: [Way; 9] = [
     ("records-merge", |times| {
         let batch = Records::with("one", ROUNDS).delta(&Records::of("two").known());
         let mut others: Vec<_> = (0..ROUNDS).map(|_| Records::of("two")).collect();
-        others.iter_mut().take(times).for_each(|other| _ = black_box(other.apply(&batch)));
+        others
+            .iter_mut()
+            .take(times)
+            .for_each(|other| _ = black_box(other.apply(&batch)));
     }),
     // Merges into a version vector with thousands of gaps, which a peer can cause.
     ("records-merge-gaps", |times| {
@@ -135,7 +145,10 @@ fn compare(accept: bool) -> Result<bool, Box<dyn Error>> {
         let now = known.get(path).map(|before| each * 100 / before);
         let grown = now.is_none_or(|now| now > MOST);
         let change = now.map_or("new".into(), |now| format!("{now} %"));
-        println!("{path:24} {each:>12} {change}{}", if grown && is_same { ": too many" } else { "" });
+        println!(
+            "{path:24} {each:>12} {change}{}",
+            if grown && is_same { ": too many" } else { "" }
+        );
         all_well &= !grown || !is_same;
     }
     if accept {
@@ -158,15 +171,22 @@ fn compiler() -> Result<String, Box<dyn Error>> {
 
 fn count(path: &str, times: usize) -> Result<u64, Box<dyn Error>> {
     let said = valgrind(path, times, Path::new("/dev/null"))?;
-    let collected = said.lines().find_map(|line| line.split_once("Collected : "));
-    collected.and_then(|(_, count)| count.trim().parse().ok()).ok_or_else(|| said.into())
+    let collected = said
+        .lines()
+        .find_map(|line| line.split_once("Collected : "));
+    collected
+        .and_then(|(_, count)| count.trim().parse().ok())
+        .ok_or_else(|| said.into())
 }
 
 fn valgrind(path: &str, times: usize, out: &Path) -> Result<String, Box<dyn Error>> {
     // Arguments of another length would move the stack, and so change what `memcpy` costs in the set-up.
     let times = format!("{times:04}");
     let run = Command::new("valgrind")
-        .args(["--tool=callgrind", &format!("--callgrind-out-file={}", out.display())])
+        .args([
+            "--tool=callgrind",
+            &format!("--callgrind-out-file={}", out.display()),
+        ])
         .arg(std::env::current_exe()?)
         .args(["take", path, &times])
         .output()
@@ -178,5 +198,8 @@ fn flat(path: &str) -> Result<bool, Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let out = dir.path().join("callgrind");
     valgrind(path, ROUNDS, &out)?;
-    Ok(Command::new("callgrind_annotate").arg(out).status()?.success())
+    Ok(Command::new("callgrind_annotate")
+        .arg(out)
+        .status()?
+        .success())
 }

@@ -29,7 +29,9 @@ pub(super) fn spawn(setup: &Setup) -> Result<ServerProcess, Failure> {
     let path = setup.home.join(setup.name()).join("agent.toml");
     fs::write(&path, config(setup))?;
     let program = program().ok_or("the agent is not built")?;
-    Ok(ServerProcess::spawn(Command::new(program).args(["agent", "--config"]).arg(path))?)
+    Ok(ServerProcess::spawn(
+        Command::new(program).args(["agent", "--config"]).arg(path),
+    )?)
 }
 
 pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
@@ -39,7 +41,9 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
     let mut answers = writer.try_clone()?;
     std::thread::spawn(move || io::copy(&mut answers, &mut io::sink())); // it ends with the agent
     let mut reader = tokio::net::UnixStream::connect(&socket).await?;
-    reader.write_all(line(&json!({ "command": "watch", "state_type": "updates" })).as_bytes()).await?;
+    reader
+        .write_all(line(&json!({ "command": "watch", "state_type": "updates" })).as_bytes())
+        .await?;
     tokio::spawn(read_lines(reader, move |line| {
         let field = |head| line.split_once(head)?.1.split('"').next();
         if let Some((key, value)) = field(r#""key":""#).zip(field(r#""value":""#)) {
@@ -58,7 +62,10 @@ fn config(setup: &Setup) -> String {
     let host = setup.address().ip();
     let port = setup.address().port();
     let seed = setup.address_of(0);
-    let zone = setup.zone().map(|zone| format!("zone = {zone:?}")).unwrap_or_default();
+    let zone = setup
+        .zone()
+        .map(|zone| format!("zone = {zone:?}"))
+        .unwrap_or_default();
     format!(
         r#"[cluster]
            enabled = true

@@ -27,14 +27,24 @@ const SERVER_NAME: &str = "node";
 pub(super) fn prepare(home: &Path) -> Result<(), Failure> {
     let made = rcgen::generate_simple_self_signed([SERVER_NAME.into()])?;
     fs::write(home.join("cert.der"), made.cert.der())?;
-    Ok(fs::write(home.join("key.der"), made.signing_key.serialize_der())?)
+    Ok(fs::write(
+        home.join("key.der"),
+        made.signing_key.serialize_der(),
+    )?)
 }
 
 pub(super) fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let endpoint = bind(setup)?;
     let others = u16::try_from(setup.nodes - 1)?;
-    let children = distances(others).into_iter().map(|distance| (distance, OnceLock::new())).collect();
-    let node = Arc::new(TreeNode { others, children, observer });
+    let children = distances(others)
+        .into_iter()
+        .map(|distance| (distance, OnceLock::new()))
+        .collect();
+    let node = Arc::new(TreeNode {
+        others,
+        children,
+        observer,
+    });
     for &distance in node.children.keys() {
         let address = setup.address_of((setup.number + usize::from(distance)) % setup.nodes);
         tokio::spawn(Arc::clone(&node).dial(endpoint.clone(), distance, address));
@@ -68,12 +78,16 @@ fn bind(setup: &Setup) -> Result<Endpoint, Failure> {
 /// Splits the next `count` nodes into ranges. Yields each relay's distance, and the number of nodes that it serves.
 fn relays(count: u16) -> impl Iterator<Item = (u16, u16)> {
     let size = count.div_ceil(FANOUT).max(1);
-    (1..=count).step_by(size.into()).map(move |distance| (distance, (size - 1).min(count - distance)))
+    (1..=count)
+        .step_by(size.into())
+        .map(move |distance| (distance, (size - 1).min(count - distance)))
 }
 
 /// The distances to a node's children, at any level of the tree.
 fn distances(count: u16) -> BTreeSet<u16> {
-    relays(count).flat_map(|(distance, served)| distances(served).into_iter().chain([distance])).collect()
+    relays(count)
+        .flat_map(|(distance, served)| distances(served).into_iter().chain([distance]))
+        .collect()
 }
 
 struct TreeNode {
@@ -98,7 +112,9 @@ impl TreeNode {
         let connection = incoming.await?;
         loop {
             let datagram = connection.read_datagram().await?;
-            let (count, message) = datagram.split_first_chunk().ok_or("a datagram has no count")?;
+            let (count, message) = datagram
+                .split_first_chunk()
+                .ok_or("a datagram has no count")?;
             self.forward(u16::from_be_bytes(*count), message)?;
             self.observer.message(message);
         }
@@ -106,7 +122,9 @@ impl TreeNode {
 
     fn forward(&self, count: u16, message: &[u8]) -> Result<(), Failure> {
         for (distance, served) in relays(count) {
-            let child = self.children[&distance].get().ok_or("a child is not connected")?;
+            let child = self.children[&distance]
+                .get()
+                .ok_or("a child is not connected")?;
             child.send_datagram([&served.to_be_bytes(), message].concat().into())?;
         }
         Ok(())
@@ -116,12 +134,17 @@ impl TreeNode {
 impl Node for Arc<TreeNode> {
     fn sees(&self) -> usize {
         let is_connected = self.children.values().all(|child| child.get().is_some());
-        if is_connected { usize::from(self.others) + 1 } else { 1 }
+        if is_connected {
+            usize::from(self.others) + 1
+        } else {
+            1
+        }
     }
 
     fn write(&self, updates: Range<u64>) {
         for update in updates {
-            self.forward(self.others, message(update).as_bytes()).expect("a connected node takes updates");
+            self.forward(self.others, message(update).as_bytes())
+                .expect("a connected node takes updates");
         }
     }
 }

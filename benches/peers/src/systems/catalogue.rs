@@ -35,35 +35,91 @@ impl System {
     /// `phalanx` first. Its defaults are what the others are aligned to; an agent of Serf has no finer setting than a
     /// profile.
     pub const ALL: [Self; 17] = [
-        Self { product: Product::Phalanx, aligned: true },
-        Self { product: Product::PhalanxWatch, aligned: false },
-        Self { product: Product::PhalanxProvider, aligned: false },
-        Self { product: Product::BareQuinn, aligned: false },
-        Self { product: Product::Iroh, aligned: false },
-        Self { product: Product::PhalanxAgent, aligned: false },
-        Self { product: Product::Nats, aligned: false },
-        Self { product: Product::Redis, aligned: false },
-        Self { product: Product::Chitchat, aligned: false },
-        Self { product: Product::Chitchat, aligned: true },
-        Self { product: Product::Memberlist, aligned: false },
-        Self { product: Product::Memberlist, aligned: true },
-        Self { product: Product::MemberlistQuic, aligned: false },
-        Self { product: Product::MemberlistQuic, aligned: true },
-        Self { product: Product::Serf, aligned: false },
-        Self { product: Product::Foca, aligned: false },
-        Self { product: Product::Foca, aligned: true },
+        Self {
+            product: Product::Phalanx,
+            aligned: true,
+        },
+        Self {
+            product: Product::PhalanxWatch,
+            aligned: false,
+        },
+        Self {
+            product: Product::PhalanxProvider,
+            aligned: false,
+        },
+        Self {
+            product: Product::BareQuinn,
+            aligned: false,
+        },
+        Self {
+            product: Product::Iroh,
+            aligned: false,
+        },
+        Self {
+            product: Product::PhalanxAgent,
+            aligned: false,
+        },
+        Self {
+            product: Product::Nats,
+            aligned: false,
+        },
+        Self {
+            product: Product::Redis,
+            aligned: false,
+        },
+        Self {
+            product: Product::Chitchat,
+            aligned: false,
+        },
+        Self {
+            product: Product::Chitchat,
+            aligned: true,
+        },
+        Self {
+            product: Product::Memberlist,
+            aligned: false,
+        },
+        Self {
+            product: Product::Memberlist,
+            aligned: true,
+        },
+        Self {
+            product: Product::MemberlistQuic,
+            aligned: false,
+        },
+        Self {
+            product: Product::MemberlistQuic,
+            aligned: true,
+        },
+        Self {
+            product: Product::Serf,
+            aligned: false,
+        },
+        Self {
+            product: Product::Foca,
+            aligned: false,
+        },
+        Self {
+            product: Product::Foca,
+            aligned: true,
+        },
     ];
 
     /// Whether it is a peer that passes updates on in rounds of gossip.
     pub fn gossips_in_rounds(self) -> bool {
         matches!(
             self.product,
-            Product::Chitchat | Product::Memberlist | Product::MemberlistQuic | Product::Serf | Product::Foca
+            Product::Chitchat
+                | Product::Memberlist
+                | Product::MemberlistQuic
+                | Product::Serf
+                | Product::Foca
         )
     }
 
     pub fn is_peer(self) -> bool {
-        self.gossips_in_rounds() || matches!(self.product, Product::Iroh | Product::Nats | Product::Redis)
+        self.gossips_in_rounds()
+            || matches!(self.product, Product::Iroh | Product::Nats | Product::Redis)
     }
 
     /// Whether its updates go from a client of one server to the clients of the others.
@@ -115,7 +171,9 @@ impl System {
             Product::Phalanx => true,
             Product::Redis => work == Work::Store,
             product if work == Work::Store => product == Product::PhalanxAgent,
-            Product::PhalanxWatch | Product::PhalanxProvider | Product::BareQuinn => work == Work::Update,
+            Product::PhalanxWatch | Product::PhalanxProvider | Product::BareQuinn => {
+                work == Work::Update
+            }
             Product::PhalanxAgent | Product::Iroh | Product::Nats => {
                 matches!(work, Work::Update | Work::Zones | Work::Idle | Work::Rate)
             }
@@ -129,9 +187,9 @@ impl System {
             (Product::Serf, Work::Join | Work::Repair) => {
                 Some("`serf` keeps no state to hand over: events of at most 512 bytes, and tags")
             }
-            (Product::Foca, Work::Join | Work::Repair) => {
-                Some("`foca` keeps no state to hand over: it carries what the program gives it a few times")
-            }
+            (Product::Foca, Work::Join | Work::Repair) => Some(
+                "`foca` keeps no state to hand over: it carries what the program gives it a few times",
+            ),
             _ => None,
         }
     }

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use chitchat::{
-    ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion, spawn_chitchat,
-    transport::UdpTransport,
+    ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, ProtocolVersion,
+    spawn_chitchat, transport::UdpTransport,
 };
 use tokio::runtime::Handle;
 
@@ -31,7 +31,9 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
     };
     let node = spawn_chitchat(config, Vec::new(), &UdpTransport).await?;
     let own = node.chitchat_id().clone();
-    let mut living = node.with_chitchat(|chitchat| chitchat.live_nodes_watcher()).await;
+    let mut living = node
+        .with_chitchat(|chitchat| chitchat.live_nodes_watcher())
+        .await;
     if setup.reporting != Reporting::Off {
         let observer = observer.clone();
         let listener = move |event: chitchat::KeyChangeEvent<'_>| {
@@ -41,7 +43,9 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
         };
         let mut listener = Some(listener);
         node.with_chitchat(|chitchat| {
-            listener.take().map(|listener| chitchat.subscribe_event("", listener).forever())
+            listener
+                .take()
+                .map(|listener| chitchat.subscribe_event("", listener).forever())
         })
         .await;
     }
@@ -49,11 +53,16 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
         let mut before = BTreeSet::new();
         while living.changed().await.is_ok() {
             let now: BTreeSet<_> = living.borrow_and_update().keys().cloned().collect();
-            before.difference(&now).for_each(|gone: &ChitchatId| observer.death(&gone.node_id));
+            before
+                .difference(&now)
+                .for_each(|gone: &ChitchatId| observer.death(&gone.node_id));
             before = now;
         }
     });
-    Ok(Box::new(Started { node, runtime: Handle::current() }))
+    Ok(Box::new(Started {
+        node,
+        runtime: Handle::current(),
+    }))
 }
 
 struct Started {
@@ -63,7 +72,10 @@ struct Started {
 
 impl Node for Started {
     fn sees(&self) -> usize {
-        self.runtime.block_on(self.node.with_chitchat(|chitchat| chitchat.live_nodes().count()))
+        self.runtime.block_on(
+            self.node
+                .with_chitchat(|chitchat| chitchat.live_nodes().count()),
+        )
     }
 
     fn write(&self, updates: Range<u64>) {
@@ -73,13 +85,19 @@ impl Node for Started {
     fn load(&self, updates: Range<u64>, changed: u64) {
         self.runtime.block_on(self.node.with_chitchat(|chitchat| {
             let state = chitchat.self_node_state();
-            updates.clone().for_each(|update| state.set(key(update), value(update, changed)));
+            updates
+                .clone()
+                .for_each(|update| state.set(key(update), value(update, changed)));
         }));
     }
 
     fn holds(&self) -> usize {
         self.runtime.block_on(self.node.with_chitchat(|chitchat| {
-            chitchat.node_states().values().map(chitchat::NodeState::num_key_values).sum()
+            chitchat
+                .node_states()
+                .values()
+                .map(chitchat::NodeState::num_key_values)
+                .sum()
         }))
     }
 }

@@ -14,8 +14,8 @@ use std::{
 };
 
 use foca::{
-    AccumulatingRuntime, BroadcastHandler, Config, Foca, Invalidates, OwnedNotification, PeriodicParams,
-    PostcardCodec, Timer,
+    AccumulatingRuntime, BroadcastHandler, Config, Foca, Invalidates, OwnedNotification,
+    PeriodicParams, PostcardCodec, Timer,
 };
 use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
@@ -39,11 +39,17 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
     let sees = Arc::new(AtomicUsize::new(1));
     let mut driver = Driver {
         foca: Foca::with_custom_broadcast(
-            Member { address: setup.address(), life: 0 },
+            Member {
+                address: setup.address(),
+                life: 0,
+            },
             config,
             rand::make_rng(),
             PostcardCodec,
-            Program { observer: observer.clone(), known: HashSet::new() },
+            Program {
+                observer: observer.clone(),
+                known: HashSet::new(),
+            },
         ),
         effects: AccumulatingRuntime::new(),
         timers: Vec::new(),
@@ -53,7 +59,9 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
         sees: Arc::clone(&sees),
     };
     if let Some(address) = setup.seed() {
-        driver.foca.announce(Member { address, life: 0 }, &mut driver.effects)?;
+        driver
+            .foca
+            .announce(Member { address, life: 0 }, &mut driver.effects)?;
     }
     tokio::spawn(driver.run(ordered));
     Ok(Box::new(Started { orders, sees }))
@@ -64,9 +72,12 @@ fn config(setup: &Setup) -> Result<Config, Failure> {
     let mut config = Config::new_lan(NonZeroU32::new(nodes).ok_or("a cluster has nodes")?);
     if setup.system.aligned {
         let frequency = Duration::from_millis(200);
-        config.periodic_gossip =
-            NonZeroUsize::new(2).map(|num_members| PeriodicParams { frequency, num_members });
-        config.suspect_to_down_after = Duration::from_secs_f64(3.0 * f64::from(nodes).log10().max(1.0));
+        config.periodic_gossip = NonZeroUsize::new(2).map(|num_members| PeriodicParams {
+            frequency,
+            num_members,
+        });
+        config.suspect_to_down_after =
+            Duration::from_secs_f64(3.0 * f64::from(nodes).log10().max(1.0));
     }
     Ok(config)
 }
@@ -84,7 +95,9 @@ impl Node for Started {
     fn write(&self, updates: Range<u64>) {
         for update in updates {
             let data = (key(update) + &value(update, 0)).into_bytes();
-            self.orders.blocking_send(data).expect("its driver runs as long as it does");
+            self.orders
+                .blocking_send(data)
+                .expect("its driver runs as long as it does");
         }
     }
 }
@@ -100,7 +113,10 @@ impl foca::Identity for Member {
     type Addr = SocketAddr;
 
     fn renew(&self) -> Option<Self> {
-        Some(Self { life: self.life + 1, ..*self })
+        Some(Self {
+            life: self.life + 1,
+            ..*self
+        })
     }
 
     fn addr(&self) -> SocketAddr {
@@ -136,7 +152,9 @@ impl BroadcastHandler<Member> for Program {
         data: &[u8],
         sender: Option<&Member>,
     ) -> Result<Option<Distinct>, Self::Error> {
-        let Some(key) = data.first_chunk::<KEY_LEN>() else { return Ok(None) };
+        let Some(key) = data.first_chunk::<KEY_LEN>() else {
+            return Ok(None);
+        };
         let is_new = self.known.insert(*key);
         if is_new && sender.is_some() {
             self.observer.message(data);
@@ -162,7 +180,11 @@ impl Driver {
         let mut datagram = vec![0; usize::from(u16::MAX)];
         loop {
             self.perform().await;
-            let next = self.timers.iter().enumerate().min_by_key(|(_, (due, _))| *due);
+            let next = self
+                .timers
+                .iter()
+                .enumerate()
+                .min_by_key(|(_, (due, _))| *due);
             let next = next.map(|(place, (due, _))| (place, *due));
             let due = next.map_or_else(|| Instant::now() + Duration::from_secs(1), |(_, due)| due);
             // It refuses what it cannot use, and goes on.
@@ -194,7 +216,8 @@ impl Driver {
         }
         while let Some(notification) = self.effects.to_notify() {
             if let OwnedNotification::MemberDown(member) = notification {
-                self.observer.death(&name(usize::from(member.address.port() - self.port)));
+                self.observer
+                    .death(&name(usize::from(member.address.port() - self.port)));
             }
         }
         self.sees.store(self.foca.num_members() + 1, SeqCst);

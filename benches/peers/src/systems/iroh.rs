@@ -11,8 +11,8 @@ use std::{
 
 use futures_util::StreamExt as _;
 use iroh::{
-    Endpoint, EndpointAddr, RelayMode, SecretKey, address_lookup::memory::MemoryLookup, endpoint::presets,
-    protocol::Router,
+    Endpoint, EndpointAddr, RelayMode, SecretKey, address_lookup::memory::MemoryLookup,
+    endpoint::presets, protocol::Router,
 };
 use iroh_gossip::{
     Gossip, TopicId,
@@ -34,7 +34,8 @@ const FAR_GRAFT_TIMEOUT: Duration = Duration::from_millis(10);
 
 pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let known = MemoryLookup::new();
-    known.add_endpoint_info(EndpointAddr::new(secret(0).public()).with_ip_addr(setup.address_of(0)));
+    known
+        .add_endpoint_info(EndpointAddr::new(secret(0).public()).with_ip_addr(setup.address_of(0)));
     let endpoint = Endpoint::builder(presets::Minimal)
         .relay_mode(RelayMode::Disabled)
         .secret_key(secret(setup.number))
@@ -43,11 +44,21 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
         .bind_addr(setup.address())?
         .bind()
         .await?;
-    let gossip = Gossip::builder().broadcast_config(plumtree(setup)).spawn(endpoint.clone());
-    let router = Router::builder(endpoint).accept(iroh_gossip::ALPN, gossip.clone()).spawn();
+    let gossip = Gossip::builder()
+        .broadcast_config(plumtree(setup))
+        .spawn(endpoint.clone());
+    let router = Router::builder(endpoint)
+        .accept(iroh_gossip::ALPN, gossip.clone())
+        .spawn();
     let bootstrap = setup.seed().iter().map(|_| secret(0).public()).collect();
-    let options = JoinOptions { bootstrap, subscription_capacity: UNREAD_MAX };
-    let (sender, events) = gossip.subscribe_with_opts(TopicId::from_bytes([1; 32]), options).await?.split();
+    let options = JoinOptions {
+        bootstrap,
+        subscription_capacity: UNREAD_MAX,
+    };
+    let (sender, events) = gossip
+        .subscribe_with_opts(TopicId::from_bytes([1; 32]), options)
+        .await?
+        .split();
     let has_neighbour = Arc::default();
     tokio::spawn(listen(events, observer, Arc::clone(&has_neighbour)));
     Ok(Box::new(Started {
@@ -95,13 +106,19 @@ struct Started {
 impl Node for Started {
     /// A node knows only its neighbours, so it counts as joined once it has one.
     fn sees(&self) -> usize {
-        if self.has_neighbour.load(Relaxed) { self.nodes } else { 1 }
+        if self.has_neighbour.load(Relaxed) {
+            self.nodes
+        } else {
+            1
+        }
     }
 
     fn write(&self, updates: Range<u64>) {
         self.runtime.block_on(async {
             for update in updates {
-                let Ok(sent) = timeout(STALLED, self.sender.broadcast(message(update).into())).await else {
+                let Ok(sent) =
+                    timeout(STALLED, self.sender.broadcast(message(update).into())).await
+                else {
                     eprintln!("iroh-gossip has stalled at update {update}");
                     return;
                 };

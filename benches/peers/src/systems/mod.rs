@@ -73,12 +73,21 @@ impl Setup {
     }
 
     pub fn address_of(&self, number: usize) -> SocketAddr {
-        let host = if self.has_zones { zones::host(number % zones::COUNT) } else { Ipv4Addr::LOCALHOST };
-        (host, self.port + u16::try_from(number).expect("a thousand nodes at most")).into()
+        let host = if self.has_zones {
+            zones::host(number % zones::COUNT)
+        } else {
+            Ipv4Addr::LOCALHOST
+        };
+        (
+            host,
+            self.port + u16::try_from(number).expect("a thousand nodes at most"),
+        )
+            .into()
     }
 
     pub fn zone(&self) -> Option<String> {
-        self.has_zones.then(|| format!("z{}", self.number % zones::COUNT))
+        self.has_zones
+            .then(|| format!("z{}", self.number % zones::COUNT))
     }
 
     /// Whom it joins: the first node, unless it is that one.
@@ -200,7 +209,11 @@ impl Observer {
     }
 
     pub fn report(&self, news: News, at: Instant) {
-        let _ = self.observations.send(Observation { by: self.by, news, at }); // nobody listens any more: the case is over
+        let _ = self.observations.send(Observation {
+            by: self.by,
+            news,
+            at,
+        }); // nobody listens any more: the case is over
     }
 
     pub fn received(&self) -> u64 {
@@ -239,9 +252,10 @@ pub fn value(update: u64, changed: u64) -> String {
 /// Makes what the nodes of a cluster prove themselves with.
 pub fn prepare(system: System, home: &Path, nodes: usize) -> Result<(), Failure> {
     match system.product {
-        Product::Phalanx | Product::PhalanxWatch | Product::PhalanxProvider | Product::PhalanxAgent => {
-            phalanx::prepare(home, nodes)
-        }
+        Product::Phalanx
+        | Product::PhalanxWatch
+        | Product::PhalanxProvider
+        | Product::PhalanxAgent => phalanx::prepare(home, nodes),
         Product::BareQuinn => bare_quinn::prepare(home),
         Product::Nats | Product::Redis => nats::prepare(home),
         Product::MemberlistQuic => memberlist::certificates::prepare(home, nodes),
@@ -281,7 +295,12 @@ pub fn is_installed(system: System) -> bool {
 
 /// The names and versions of the installed peers that are programs.
 pub fn program_versions() -> impl Iterator<Item = String> {
-    let versions =
-        [("serf", serf::version()), ("nats-server", nats::version()), ("redis-server", redis::version())];
-    versions.into_iter().filter_map(|(name, version)| Some(format!("`{name}` {}", version?)))
+    let versions = [
+        ("serf", serf::version()),
+        ("nats-server", nats::version()),
+        ("redis-server", redis::version()),
+    ];
+    versions
+        .into_iter()
+        .filter_map(|(name, version)| Some(format!("`{name}` {}", version?)))
 }

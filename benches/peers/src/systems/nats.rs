@@ -25,22 +25,31 @@ const MONITORING: u16 = 500;
 const CONNECT: &str = "CONNECT {\"verbose\":false}\r\n";
 
 pub(super) fn version() -> Option<String> {
-    machine::said("nats-server", &["--version"]).strip_prefix("nats-server: v").map(Into::into)
+    machine::said("nats-server", &["--version"])
+        .strip_prefix("nats-server: v")
+        .map(Into::into)
 }
 
 pub(super) fn prepare(home: &Path) -> Result<(), Failure> {
-    let hosts = (0..zones::COUNT).map(zones::host).chain([Ipv4Addr::LOCALHOST]);
-    let made = rcgen::generate_simple_self_signed(hosts.map(|host| host.to_string()).collect::<Vec<_>>())?;
+    let hosts = (0..zones::COUNT)
+        .map(zones::host)
+        .chain([Ipv4Addr::LOCALHOST]);
+    let made =
+        rcgen::generate_simple_self_signed(hosts.map(|host| host.to_string()).collect::<Vec<_>>())?;
     fs::write(home.join("cert.pem"), made.cert.pem())?;
-    Ok(fs::write(home.join("key.pem"), made.signing_key.serialize_pem())?)
+    Ok(fs::write(
+        home.join("key.pem"),
+        made.signing_key.serialize_pem(),
+    )?)
 }
 
 pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let address = setup.address();
     let clients = SocketAddr::new(address.ip(), address.port() + CLIENTS);
     let monitoring = SocketAddr::new(address.ip(), address.port() + MONITORING);
-    let routes: Vec<_> =
-        (0..setup.number).map(|other| format!("nats://{}", setup.address_of(other))).collect();
+    let routes: Vec<_> = (0..setup.number)
+        .map(|other| format!("nats://{}", setup.address_of(other)))
+        .collect();
     let config = format!(
         "listen: {clients}
          http: {monitoring}
@@ -51,14 +60,22 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
     );
     let path = setup.home.join(setup.name());
     fs::write(&path, config)?;
-    let process =
-        ServerProcess::spawn(Command::new("nats-server").arg("-c").arg(path).current_dir(&setup.home))?;
+    let process = ServerProcess::spawn(
+        Command::new("nats-server")
+            .arg("-c")
+            .arg(path)
+            .current_dir(&setup.home),
+    )?;
     let mut writer = when_open(|| TcpStream::connect(clients)).await?;
     writer.set_nodelay(true)?;
     writer.write_all(CONNECT.as_bytes())?;
     let mut reader = tokio::net::TcpStream::connect(clients).await?;
-    reader.write_all(format!("{CONNECT}SUB updates 1\r\n").as_bytes()).await?;
-    tokio::spawn(read_lines(reader, move |line| observer.message(line.as_bytes())));
+    reader
+        .write_all(format!("{CONNECT}SUB updates 1\r\n").as_bytes())
+        .await?;
+    tokio::spawn(read_lines(reader, move |line| {
+        observer.message(line.as_bytes())
+    }));
     Ok(Box::new(ServerNode {
         process,
         writer: Mutex::new(Box::new(writer)),
@@ -76,7 +93,9 @@ fn count_members(monitoring: SocketAddr) -> Result<usize, Failure> {
     let mut stream = TcpStream::connect(monitoring)?;
     stream.write_all(b"GET /varz HTTP/1.0\r\n\r\n")?;
     let response = io::read_to_string(stream)?;
-    let (_, body) = response.split_once("\r\n\r\n").ok_or("the response has no body")?;
+    let (_, body) = response
+        .split_once("\r\n\r\n")
+        .ok_or("the response has no body")?;
     let remotes = serde_json::from_str::<serde_json::Value>(body)?["remotes"].take();
     Ok(1 + serde_json::from_value::<usize>(remotes)?)
 }

@@ -4,8 +4,8 @@ use std::{fs, ops::Range, path::Path, sync::Arc, time::Duration};
 
 use futures_util::StreamExt as _;
 use phalanx::{
-    Applied, Authority, Cluster, Config, Error, Map, NodeId, StateChange, StateProvider, StateStream,
-    StateType, SyncableState,
+    Applied, Authority, Cluster, Config, Error, Map, NodeId, StateChange, StateProvider,
+    StateStream, StateType, SyncableState,
 };
 
 use super::{Node, Observer, Product, Reporting, Setup, key, name, value};
@@ -22,7 +22,9 @@ pub(super) fn prepare(home: &Path, nodes: usize) -> Result<(), Failure> {
     for number in 0..nodes {
         let dir = home.join(name(number));
         fs::create_dir(&dir)?;
-        authority.issue(&NodeId::new(name(number))?)?.write_to(dir)?;
+        authority
+            .issue(&NodeId::new(name(number))?)?
+            .write_to(dir)?;
     }
     Ok(())
 }
@@ -44,7 +46,9 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
         config.push_pull_interval = Duration::from_secs(1);
     }
     let cluster = Cluster::new(config)?;
-    let map = (setup.system.product == Product::Phalanx).then(|| cluster.map(OF)).transpose()?;
+    let map = (setup.system.product == Product::Phalanx)
+        .then(|| cluster.map(OF))
+        .transpose()?;
     if setup.reporting != Reporting::Off {
         listen(&cluster, setup, observer)?;
     }
@@ -59,7 +63,10 @@ fn listen(cluster: &Cluster, setup: &Setup, observer: Observer) -> Result<(), Fa
         cluster.register_provider(Arc::new(Listener { of: OF, observer }))?;
         return Ok(());
     }
-    cluster.register_provider(Arc::new(Listener { of: "unwritten", observer: observer.clone() }))?; // for the deaths
+    cluster.register_provider(Arc::new(Listener {
+        of: "unwritten",
+        observer: observer.clone(),
+    }))?; // for the deaths
     if product == Product::Phalanx {
         tokio::spawn(read_map(cluster.map(OF)?, observer));
     } else {
@@ -93,7 +100,10 @@ impl Started {
     fn put(&self, update: u64, changed: u64) -> Result<(), Error> {
         match &self.map {
             Some(map) => map.insert(&key(update), &value(update, changed)),
-            None => self.cluster.broadcast(OF, key(update), &value(update, changed)).map(drop),
+            None => self
+                .cluster
+                .broadcast(OF, key(update), &value(update, changed))
+                .map(drop),
         }
     }
 }
@@ -142,9 +152,15 @@ impl StateProvider for Listener {
 
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
         for record in &states {
-            self.observer.store(&record.key, record.value.decode().expect("every value is a text"));
+            self.observer.store(
+                &record.key,
+                record.value.decode().expect("every value is a text"),
+            );
         }
-        Applied { applied: states.len(), ..Applied::default() }
+        Applied {
+            applied: states.len(),
+            ..Applied::default()
+        }
     }
 
     fn on_node_failure(&self, node: &NodeId) {

@@ -12,7 +12,14 @@ const SETTINGS: &str = "--unixsocket sock --protected-mode no --tls-replication 
     --tls-key-file ../key.pem --tls-ca-cert-file ../cert.pem --repl-diskless-sync-delay 0 --repl-diskless-load swapdb";
 
 pub(super) fn version() -> Option<String> {
-    Some(machine::said("redis-server", &["--version"]).split_once("v=")?.1.split(' ').next()?.into())
+    Some(
+        machine::said("redis-server", &["--version"])
+            .split_once("v=")?
+            .1
+            .split(' ')
+            .next()?
+            .into(),
+    )
 }
 
 pub(super) fn for_clients(server: SocketAddr) -> SocketAddr {
@@ -24,11 +31,23 @@ pub(super) fn spawn(setup: &Setup) -> Result<ServerProcess, Failure> {
     fs::create_dir(&dir)?;
     let address = setup.address();
     let mut command = Command::new("redis-server");
-    command.current_dir(dir).args(SETTINGS.split(' ')).args(["--save", ""]);
-    command.args(["--bind", &address.ip().to_string(), "--tls-port", &address.port().to_string()]);
+    command
+        .current_dir(dir)
+        .args(SETTINGS.split(' '))
+        .args(["--save", ""]);
+    command.args([
+        "--bind",
+        &address.ip().to_string(),
+        "--tls-port",
+        &address.port().to_string(),
+    ]);
     command.args(["--port", &for_clients(address).port().to_string()]);
     if let Some(primary) = setup.seed() {
-        command.args(["--replicaof", &primary.ip().to_string(), &primary.port().to_string()]);
+        command.args([
+            "--replicaof",
+            &primary.ip().to_string(),
+            &primary.port().to_string(),
+        ]);
     }
     Ok(ServerProcess::spawn(&mut command)?)
 }

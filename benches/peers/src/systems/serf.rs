@@ -26,19 +26,24 @@ const RPC: u16 = 250;
 /// What the installed agent says of itself, in one line.
 pub(super) fn version() -> Option<String> {
     let output = Command::new("serf").arg("version").output().ok()?;
-    String::from_utf8_lossy(&output.stdout).lines().next().map(|line| line.trim_start_matches("Serf ").into())
+    String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .next()
+        .map(|line| line.trim_start_matches("Serf ").into())
 }
 
 pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
     let address = setup.address();
     let rpc = (address.ip(), address.port() + RPC);
     let mut agent = Command::new("serf");
-    agent.args(["agent", "-profile=lan", "-log-level=err"]).args([
-        format!("-encrypt={KEY}"),
-        format!("-node={}", setup.name()),
-        format!("-bind={address}"),
-        format!("-rpc-addr={}:{}", rpc.0, rpc.1),
-    ]);
+    agent
+        .args(["agent", "-profile=lan", "-log-level=err"])
+        .args([
+            format!("-encrypt={KEY}"),
+            format!("-node={}", setup.name()),
+            format!("-bind={address}"),
+            format!("-rpc-addr={}:{}", rpc.0, rpc.1),
+        ]);
     agent.args(setup.seed().map(|seed| format!("-join={seed}")));
     let agent = ServerProcess::spawn(&mut agent)?;
     let orders = when_open(|| Link::open(rpc)).await?;
@@ -48,12 +53,18 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
         while let Ok(event) = news.head().and_then(|()| news.body::<Event>()) {
             match event.kind.as_str() {
                 "user" => observer.store(&event.name, event.payload.unwrap_or_default()),
-                "member-failed" => event.members.iter().for_each(|member| observer.death(&member.name)),
+                "member-failed" => event
+                    .members
+                    .iter()
+                    .for_each(|member| observer.death(&member.name)),
                 _ => {}
             }
         }
     });
-    Ok(Box::new(Started { agent, orders: Mutex::new(orders) }))
+    Ok(Box::new(Started {
+        agent,
+        orders: Mutex::new(orders),
+    }))
 }
 
 struct Started {
@@ -73,15 +84,23 @@ impl Started {
     }
 
     fn event(&self, update: u64) -> Result<(), Failure> {
-        let event = UserEvent { name: key(update), payload: value(update, 0), coalesce: false };
-        self.orders().order("event", &rmp_serde::to_vec_named(&event)?)
+        let event = UserEvent {
+            name: key(update),
+            payload: value(update, 0),
+            coalesce: false,
+        };
+        self.orders()
+            .order("event", &rmp_serde::to_vec_named(&event)?)
     }
 }
 
 impl Node for Started {
     fn sees(&self) -> usize {
         let members = self.members().unwrap_or_default();
-        members.iter().filter(|member| member.status == "alive").count()
+        members
+            .iter()
+            .filter(|member| member.status == "alive")
+            .count()
     }
 
     fn write(&self, updates: Range<u64>) {
@@ -106,15 +125,25 @@ impl Link {
     fn open(address: impl ToSocketAddrs) -> Result<Self, Failure> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        let mut link = Self { reader: BufReader::new(stream.try_clone()?), stream, ordered: 0 };
-        link.order("handshake", &rmp_serde::to_vec_named(&Handshake { version: 1 })?)?;
+        let mut link = Self {
+            reader: BufReader::new(stream.try_clone()?),
+            stream,
+            ordered: 0,
+        };
+        link.order(
+            "handshake",
+            &rmp_serde::to_vec_named(&Handshake { version: 1 })?,
+        )?;
         Ok(link)
     }
 
     /// Sends a command, and reads whether it was taken.
     fn order(&mut self, command: &str, body: &[u8]) -> Result<(), Failure> {
         self.ordered += 1;
-        let mut order = rmp_serde::to_vec_named(&Order { command, seq: self.ordered })?;
+        let mut order = rmp_serde::to_vec_named(&Order {
+            command,
+            seq: self.ordered,
+        })?;
         order.extend_from_slice(body);
         self.stream.write_all(&order)?;
         self.head()
@@ -122,7 +151,11 @@ impl Link {
 
     fn head(&mut self) -> Result<(), Failure> {
         let head: Head = rmp_serde::from_read(&mut self.reader)?;
-        if head.error.is_empty() { Ok(()) } else { Err(head.error.into()) }
+        if head.error.is_empty() {
+            Ok(())
+        } else {
+            Err(head.error.into())
+        }
     }
 
     fn body<T: DeserializeOwned>(&mut self) -> Result<T, Failure> {

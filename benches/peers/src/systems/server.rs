@@ -21,7 +21,12 @@ pub(super) struct ServerProcess(Child);
 
 impl ServerProcess {
     pub(super) fn spawn(command: &mut Command) -> io::Result<Self> {
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Self)
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .map(Self)
     }
 
     pub(super) fn id(&self) -> u32 {
@@ -52,7 +57,9 @@ impl Node for ServerNode {
     fn write(&self, updates: Range<u64>) {
         let requests: String = updates.map(self.request).collect();
         let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
-        writer.write_all(requests.as_bytes()).expect("a running server takes updates");
+        writer
+            .write_all(requests.as_bytes())
+            .expect("a running server takes updates");
     }
 
     fn process(&self) -> Option<u32> {

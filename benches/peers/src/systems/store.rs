@@ -28,7 +28,11 @@ impl StoreNode {
         let path = setup.home.join(setup.name()).join("sock");
         until(|| Ok(UnixStream::connect(&path).is_ok()))?;
         let client = BufReader::new(OwnedFd::from(UnixStream::connect(&path)?).into());
-        Ok(Self { process, setup, client })
+        Ok(Self {
+            process,
+            setup,
+            client,
+        })
     }
 
     pub fn process(&self) -> u32 {
@@ -88,9 +92,12 @@ impl StoreNode {
             self.ask(&format!("SET k 1\r\nWAIT {others} 5000\r\n"))?;
             return Ok(self.answer()? == format!(":{others}\r\n"));
         }
-        let answer =
-            self.ask("{\"command\":\"set\",\"state_type\":\"t\",\"key\":\"k\",\"value\":1,\"wait\":5000}\n")?;
-        Ok(serde_json::from_str::<Value>(&answer)?["reached"].as_array().map(Vec::len)
+        let answer = self.ask(
+            "{\"command\":\"set\",\"state_type\":\"t\",\"key\":\"k\",\"value\":1,\"wait\":5000}\n",
+        )?;
+        Ok(serde_json::from_str::<Value>(&answer)?["reached"]
+            .as_array()
+            .map(Vec::len)
             == Some(self.setup.nodes))
     }
 
@@ -110,7 +117,11 @@ impl StoreNode {
             return Ok(self.ask("DBSIZE\r\n")?[1..].trim().parse().unwrap_or(0)); // a loading replica refuses
         }
         let answer: Value = serde_json::from_str(&self.ask("{\"command\":\"keys\"}\n")?)?;
-        let of_type = answer["types"].as_array().into_iter().flatten().find(|row| row["state_type"] == "t");
+        let of_type = answer["types"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|row| row["state_type"] == "t");
         Ok(of_type.and_then(|row| row["records"].as_u64()).unwrap_or(0))
     }
 
@@ -121,7 +132,11 @@ impl StoreNode {
 
     fn answer(&mut self) -> Result<String, Failure> {
         let mut line = String::new();
-        if self.client.read_line(&mut line)? == 0 { Err("the server has gone".into()) } else { Ok(line) }
+        if self.client.read_line(&mut line)? == 0 {
+            Err("the server has gone".into())
+        } else {
+            Ok(line)
+        }
     }
 }
 

@@ -31,17 +31,32 @@ const REJOINED: Duration = Duration::from_secs(4);
 
 /// From the first node's start until each has seen all; then the updates of the next second.
 pub(super) fn start(case: &Case) -> Result<(), Failure> {
-    let shape =
-        Shape { nodes: case.size, children: 0, at_once: true, quiet: false, reporting: Reporting::Each };
+    let shape = Shape {
+        nodes: case.size,
+        children: 0,
+        at_once: true,
+        quiet: false,
+        reporting: Reporting::Each,
+    };
     let fleet = Fleet::start(case.system, shape)?;
     let limit = Duration::from_secs(if case.quick { 15 } else { 60 });
     fleet.until_all_see(case.size, limit);
-    tell_within("start", case.size, millis(fleet.begun.elapsed()), millis(limit));
+    tell_within(
+        "start",
+        case.size,
+        millis(fleet.begun.elapsed()),
+        millis(limit),
+    );
     let mut series = Series::new(&fleet, case.size);
     series.write(0..FIRST_UPDATES, updates::INTERVAL);
     let times = series.finish();
     for (measure, percent) in [("start-update-p50", 50.0), ("start-update-max", 100.0)] {
-        tell_within(measure, case.size, table::percentile(&times, percent), millis(LATE));
+        tell_within(
+            measure,
+            case.size,
+            table::percentile(&times, percent),
+            millis(LATE),
+        );
     }
     Ok(())
 }
@@ -51,8 +66,13 @@ pub(super) fn live(case: &Case) -> Result<(), Failure> {
     let own = std::process::id();
     let memory = machine::memory(own)?;
     let children = usize::from(case.does(Work::Crash)) + usize::from(case.does(Work::Freeze));
-    let shape =
-        Shape { nodes: case.size, children, at_once: false, quiet: false, reporting: Reporting::Each };
+    let shape = Shape {
+        nodes: case.size,
+        children,
+        at_once: false,
+        quiet: false,
+        reporting: Reporting::Each,
+    };
     let mut fleet = Fleet::formed(case.system, shape)?;
     // Connections are made and detectors learn what is usual.
     fleet.rest(Duration::from_secs(if case.quick { 5 } else { 12 }));
@@ -69,7 +89,11 @@ pub(super) fn live(case: &Case) -> Result<(), Failure> {
     }
     if case.does(Work::Freeze) {
         for (measure, seconds) in [("freeze-1", 1), ("freeze-3", 3)] {
-            tell(measure, case.size, freeze(&fleet, Duration::from_secs(seconds))? as f64);
+            tell(
+                measure,
+                case.size,
+                freeze(&fleet, Duration::from_secs(seconds))? as f64,
+            );
         }
     }
     if case.does(Work::Overload) {
@@ -91,12 +115,27 @@ fn idle(fleet: &Fleet, case: &Case, here: usize, memory: f64) -> Result<(), Fail
     let used = Usage::of(&processes)?.since(used).time;
     let each = |value: f64, nodes: usize| value / nodes as f64;
     tell("idle-processor", case.size, each(millis(used), here) / span);
-    let held = processes.iter().map(|process| machine::memory(*process)).sum::<Result<f64, _>>()?;
-    let before = if fleet.nodes[0].process().is_some() { 0.0 } else { memory };
+    let held = processes
+        .iter()
+        .map(|process| machine::memory(*process))
+        .sum::<Result<f64, _>>()?;
+    let before = if fleet.nodes[0].process().is_some() {
+        0.0
+    } else {
+        memory
+    };
     tell("idle-memory", case.size, each(held - before, here));
     if case.has_network {
-        tell("idle-bytes", case.size, each(carried.bytes, case.size) / span);
-        tell("idle-packets", case.size, each(carried.packets, case.size) / span);
+        tell(
+            "idle-bytes",
+            case.size,
+            each(carried.bytes, case.size) / span,
+        );
+        tell(
+            "idle-packets",
+            case.size,
+            each(carried.packets, case.size) / span,
+        );
     }
     Ok(())
 }
@@ -117,7 +156,12 @@ fn crash(fleet: &mut Fleet, case: &Case) -> Result<(), Failure> {
     fleet.nodes.pop();
     let times = table::sorted(times.iter().map(Duration::as_secs_f64).collect());
     for (measure, percent) in [("crash", 50.0), ("crash-max", 100.0)] {
-        tell_within(measure, case.size, table::percentile(&times, percent), CRASH_LIMIT.as_secs_f64());
+        tell_within(
+            measure,
+            case.size,
+            table::percentile(&times, percent),
+            CRASH_LIMIT.as_secs_f64(),
+        );
     }
     tell("crash-kills", case.size, times.len() as f64);
     Ok(())
@@ -126,7 +170,10 @@ fn crash(fleet: &mut Fleet, case: &Case) -> Result<(), Failure> {
 fn kill(fleet: &Fleet) -> Result<Duration, Failure> {
     let victim = fleet.nodes.len() - 1;
     let begun = Instant::now();
-    machine::signal(fleet.nodes[victim].process().ok_or("it has a process")?, Signal::KILL)?;
+    machine::signal(
+        fleet.nodes[victim].process().ok_or("it has a process")?,
+        Signal::KILL,
+    )?;
     let mut known = BTreeSet::new();
     fleet.listen(CRASH_LIMIT, |observation| {
         if observation.news == News::Death(victim) {

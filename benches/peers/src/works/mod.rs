@@ -30,9 +30,14 @@ impl Case {
     /// As words for a process that is to do it.
     pub fn words(&self) -> Vec<String> {
         let mut works = String::new();
-        self.works.iter().for_each(|work| write!(works, "{},", work.name()).expect("memory is there"));
+        self.works
+            .iter()
+            .for_each(|work| write!(works, "{},", work.name()).expect("memory is there"));
         let flags = [self.quick, self.has_network].map(|flag| flag.to_string());
-        [self.system.name(), works, self.size.to_string()].into_iter().chain(flags).collect()
+        [self.system.name(), works, self.size.to_string()]
+            .into_iter()
+            .chain(flags)
+            .collect()
     }
 
     fn parse(words: &[String]) -> Result<Self, Failure> {
@@ -78,7 +83,11 @@ fn tell(measure: &str, size: usize, value: f64) {
 
 /// The same for what may take too long: from the limit on, it did.
 fn tell_within(measure: &str, size: usize, value: f64, limit: f64) {
-    if value < limit { tell(measure, size, value) } else { println!("{measure} {size} >{limit}") }
+    if value < limit {
+        tell(measure, size, value)
+    } else {
+        println!("{measure} {size} >{limit}")
+    }
 }
 
 fn millis(span: Duration) -> f64 {

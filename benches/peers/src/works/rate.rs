@@ -23,7 +23,11 @@ const WRITE_MAX: u64 = 10_000;
 pub(super) fn rate(case: &Case) -> Result<(), Failure> {
     let mut kept = 0;
     let mut failed = RATE_MAX;
-    let mut next = if case.system.gossips_in_rounds() { RATE_MIN } else { 10_000 };
+    let mut next = if case.system.gossips_in_rounds() {
+        RATE_MIN
+    } else {
+        10_000
+    };
     while failed * 10 > kept.max(RATE_MIN) * 11 {
         if keeps_up(case, next)? {
             kept = next;
@@ -37,8 +41,13 @@ pub(super) fn rate(case: &Case) -> Result<(), Failure> {
 }
 
 fn keeps_up(case: &Case, rate: u64) -> Result<bool, Failure> {
-    let shape =
-        Shape { nodes: NODES, children: 0, at_once: false, quiet: false, reporting: Reporting::Counts };
+    let shape = Shape {
+        nodes: NODES,
+        children: 0,
+        at_once: false,
+        quiet: false,
+        reporting: Reporting::Counts,
+    };
     let fleet = Fleet::formed(case.system, shape)?;
     fleet.rest(Duration::from_secs(1));
     let span = Duration::from_secs(if case.quick { 3 } else { 5 });
@@ -55,7 +64,12 @@ fn keeps_up(case: &Case, rate: u64) -> Result<bool, Failure> {
         }
         fleet.rest(TICK);
     }
-    let all = || written == total && fleet.observers[1..].iter().all(|observer| observer.received() >= total);
+    let all = || {
+        written == total
+            && fleet.observers[1..]
+                .iter()
+                .all(|observer| observer.received() >= total)
+    };
     while !all() && Instant::now() < end {
         fleet.rest(TICK);
     }

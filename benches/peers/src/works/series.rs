@@ -31,7 +31,11 @@ struct TimedUpdate {
 
 impl<'a> Series<'a> {
     pub(super) fn new(fleet: &'a Fleet, nodes: usize) -> Self {
-        Self { fleet, nodes, updates: BTreeMap::new() }
+        Self {
+            fleet,
+            nodes,
+            updates: BTreeMap::new(),
+        }
     }
 
     /// Lets the nodes write these updates in turn, with a pause after each.
@@ -40,7 +44,13 @@ impl<'a> Series<'a> {
             let writer = self.updates.len() % self.fleet.observers.len();
             let written = Instant::now();
             self.fleet.nodes[writer].write(update..update + 1);
-            self.updates.insert(update, TimedUpdate { written, arrivals: [(writer, written)].into() });
+            self.updates.insert(
+                update,
+                TimedUpdate {
+                    written,
+                    arrivals: [(writer, written)].into(),
+                },
+            );
             // Arrivals carry their time. A thread that woke for each would take processors from the nodes.
             std::thread::sleep(pause);
         }
@@ -50,9 +60,16 @@ impl<'a> Series<'a> {
     pub(super) fn finish(mut self) -> Vec<f64> {
         self.fleet.listen(LATE, |observation| {
             self.note(observation);
-            self.updates.values().all(|update| update.arrivals.len() == self.nodes)
+            self.updates
+                .values()
+                .all(|update| update.arrivals.len() == self.nodes)
         });
-        table::sorted(self.updates.values().map(|update| update.millis_until(self.nodes)).collect())
+        table::sorted(
+            self.updates
+                .values()
+                .map(|update| update.millis_until(self.nodes))
+                .collect(),
+        )
     }
 
     fn note(&mut self, observation: &Observation) {
@@ -60,7 +77,10 @@ impl<'a> Series<'a> {
             && let Some(update) = self.updates.get_mut(&number)
             && observation.by < self.nodes
         {
-            update.arrivals.entry(observation.by).or_insert(observation.at);
+            update
+                .arrivals
+                .entry(observation.by)
+                .or_insert(observation.at);
         }
     }
 }

@@ -16,7 +16,13 @@ const HELD: u64 = 100_000;
 /// A node joins one that holds many keys.
 pub(super) fn join(case: &Case) -> Result<(), Failure> {
     let limit = Duration::from_secs(if case.quick { 10 } else { 150 });
-    let shape = Shape { nodes: 1, children: 0, at_once: true, quiet: false, reporting: Reporting::Off };
+    let shape = Shape {
+        nodes: 1,
+        children: 0,
+        at_once: true,
+        quiet: false,
+        reporting: Reporting::Off,
+    };
     let fleet = Fleet::start(case.system, shape)?;
     fleet.nodes[0].load(0..case.size as u64, 0);
     let newcomer = fleet.newcomer()?;
@@ -32,7 +38,11 @@ pub(super) fn join(case: &Case) -> Result<(), Failure> {
     tell("join-memory", case.size, joined.memory);
     tell("join-peak", case.size, joined.memory_peak);
     if case.has_network {
-        tell("join-bytes", case.size, Carried::now()?.since(carried).bytes / 1e6);
+        tell(
+            "join-bytes",
+            case.size,
+            Carried::now()?.since(carried).bytes / 1e6,
+        );
     }
     Ok(())
 }
@@ -43,7 +53,13 @@ pub(super) fn repair(case: &Case) -> Result<(), Failure> {
     if !case.has_network {
         return Err("it needs a network of its own, to cut it".into());
     }
-    let shape = Shape { nodes: 2, children: 0, at_once: false, quiet: true, reporting: Reporting::Counts };
+    let shape = Shape {
+        nodes: 2,
+        children: 0,
+        at_once: false,
+        quiet: true,
+        reporting: Reporting::Counts,
+    };
     let fleet = Fleet::formed(case.system, shape)?;
     fleet.nodes[0].load(0..HELD, 0);
     let observer = fleet.observers[1].clone();
@@ -66,7 +82,11 @@ pub(super) fn repair(case: &Case) -> Result<(), Failure> {
     let (carried, span) = (Carried::now()?, Duration::from_secs(10));
     fleet.rest(span);
     let comparisons = 2.0 * span.as_secs_f64() / interval.as_secs_f64();
-    tell("repair", 0, Carried::now()?.since(carried).bytes / comparisons / 1e3);
+    tell(
+        "repair",
+        0,
+        Carried::now()?.since(carried).bytes / comparisons / 1e3,
+    );
 
     let mut received = observer.received();
     for (changed, count) in (1..).zip([100, 10_000]) {

@@ -18,22 +18,40 @@ pub(super) fn store(case: &Case) -> Result<(), Failure> {
         return read_in_process(case);
     }
     on_loopback(case)?;
-    if case.has_network { across_zones(case) } else { Ok(()) }
+    if case.has_network {
+        across_zones(case)
+    } else {
+        Ok(())
+    }
 }
 
 fn read_in_process(case: &Case) -> Result<(), Failure> {
-    let shape = Shape { nodes: 1, children: 0, at_once: true, quiet: false, reporting: Reporting::Off };
+    let shape = Shape {
+        nodes: 1,
+        children: 0,
+        at_once: true,
+        quiet: false,
+        reporting: Reporting::Off,
+    };
     let fleet = Fleet::start(case.system, shape)?;
     fleet.nodes[0].load(0..KEYS, 0);
     let key = systems::key(0);
-    tell("store-read", NODES, 1e3 * median(1_000, Duration::ZERO, || Ok(fleet.nodes[0].has(&key)))?);
+    tell(
+        "store-read",
+        NODES,
+        1e3 * median(1_000, Duration::ZERO, || Ok(fleet.nodes[0].has(&key)))?,
+    );
     Ok(())
 }
 
 fn on_loopback(case: &Case) -> Result<(), Failure> {
     let home = tempfile::tempdir()?;
     let mut nodes = form(case, home.path(), None)?;
-    tell("store-confirm", NODES, median(100, PAUSE, || nodes[0].confirm())?);
+    tell(
+        "store-confirm",
+        NODES,
+        median(100, PAUSE, || nodes[0].confirm())?,
+    );
 
     let requests = nodes[0].requests(0..KEYS);
     let processes: Vec<_> = nodes.iter().map(StoreNode::process).collect();
@@ -47,10 +65,25 @@ fn on_loopback(case: &Case) -> Result<(), Failure> {
         until(|| Ok(node.count()? > KEYS))?;
     }
     tell("store-pipeline", NODES, begun.elapsed().as_secs_f64());
-    tell("store-processor", NODES, machine::Usage::of(&processes)?.since(used).time.as_secs_f64());
+    tell(
+        "store-processor",
+        NODES,
+        machine::Usage::of(&processes)?
+            .since(used)
+            .time
+            .as_secs_f64(),
+    );
     sleep(Duration::from_secs(1));
-    tell("store-bytes", NODES, (machine::memory(processes[1])? - memory) * 1_048_576.0 / KEYS as f64);
-    tell("store-read", NODES, 1e3 * median(1_000, Duration::ZERO, || nodes[1].read())?);
+    tell(
+        "store-bytes",
+        NODES,
+        (machine::memory(processes[1])? - memory) * 1_048_576.0 / KEYS as f64,
+    );
+    tell(
+        "store-read",
+        NODES,
+        1e3 * median(1_000, Duration::ZERO, || nodes[1].read())?,
+    );
 
     let begun = Instant::now();
     let mut newcomer = StoreNode::start(setup(case, home.path(), NODES))?;
@@ -69,10 +102,18 @@ fn across_zones(case: &Case) -> Result<(), Failure> {
     let zones = Zones::new()?;
     let home = tempfile::tempdir()?;
     let mut nodes = form(case, home.path(), Some(&zones))?;
-    tell("store-far-confirm", NODES, median(20, PAUSE, || nodes[0].confirm())?);
+    tell(
+        "store-far-confirm",
+        NODES,
+        median(20, PAUSE, || nodes[0].confirm())?,
+    );
     zones.enter(1)?;
     nodes[1].turn_to_writer()?;
-    tell("store-far-write", NODES, median(20, PAUSE, || nodes[1].write())?);
+    tell(
+        "store-far-write",
+        NODES,
+        median(20, PAUSE, || nodes[1].write())?,
+    );
     Ok(())
 }
 
@@ -96,7 +137,10 @@ fn form(case: &Case, home: &Path, zones: Option<&Zones>) -> Result<Vec<StoreNode
         if let Some(zones) = zones {
             zones.enter(number % zones::COUNT)?;
         }
-        nodes.push(StoreNode::start(Setup { has_zones: zones.is_some(), ..setup(case, home, number) })?);
+        nodes.push(StoreNode::start(Setup {
+            has_zones: zones.is_some(),
+            ..setup(case, home, number)
+        })?);
     }
     sleep(Duration::from_secs(3));
     until(|| nodes[0].confirm())?;

@@ -39,25 +39,51 @@ pub(super) fn on_loopback(fleet: &Fleet, case: &Case) -> Result<(), Failure> {
     let carried = Carried::now()?.since(carried);
     let used = Usage::of(&processes)?.since(used);
     let times = series.finish();
-    for (measure, percent) in [("update-p50", 50.0), ("update-p90", 90.0), ("update-max", 100.0)] {
-        tell_within(measure, size, table::percentile(&times, percent), millis(LATE));
+    for (measure, percent) in [
+        ("update-p50", 50.0),
+        ("update-p90", 90.0),
+        ("update-max", 100.0),
+    ] {
+        tell_within(
+            measure,
+            size,
+            table::percentile(&times, percent),
+            millis(LATE),
+        );
     }
-    tell("update-late", size, times.iter().filter(|time| **time >= millis(LATE)).count() as f64);
+    tell(
+        "update-late",
+        size,
+        times.iter().filter(|time| **time >= millis(LATE)).count() as f64,
+    );
     let deliveries = UPDATES as f64 * fleet.observers.len() as f64;
-    tell("update-processor", size, used.time.as_micros() as f64 / deliveries);
+    tell(
+        "update-processor",
+        size,
+        used.time.as_micros() as f64 / deliveries,
+    );
     if case.system.is_server() {
         tell("update-wakeups", size, used.wakeups as f64 / deliveries); // a library's nodes share their threads
     }
     if case.has_network {
-        tell("update-packets", size, carried.packets / UPDATES as f64 / size as f64);
+        tell(
+            "update-packets",
+            size,
+            carried.packets / UPDATES as f64 / size as f64,
+        );
     }
     Ok(())
 }
 
 pub(super) fn across_zones(case: &Case) -> Result<(), Failure> {
     let zones = Arc::new(Zones::new()?);
-    let shape =
-        Shape { nodes: case.size, children: 1, at_once: false, quiet: false, reporting: Reporting::Each };
+    let shape = Shape {
+        nodes: case.size,
+        children: 1,
+        at_once: false,
+        quiet: false,
+        reporting: Reporting::Each,
+    };
     let fleet = Fleet::formed_in(Some(&zones), case.system, shape)?;
     fleet.rest(Duration::from_secs(5)); // connections are made, and round trips measured
     let mut first = 0;
@@ -72,7 +98,12 @@ pub(super) fn across_zones(case: &Case) -> Result<(), Failure> {
     let victim = case.size - 1;
     let mut series = Series::new(&fleet, victim);
     series.write(first..first + BEFORE_KILL, FAR_INTERVAL / 2);
-    machine::signal(fleet.nodes[victim].process().ok_or("the last node has no process")?, Signal::KILL)?;
+    machine::signal(
+        fleet.nodes[victim]
+            .process()
+            .ok_or("the last node has no process")?,
+        Signal::KILL,
+    )?;
     series.write(first + BEFORE_KILL..first + FAR_UPDATES, FAR_INTERVAL);
     report("zones-death", case.size, &series.finish());
     Ok(())
@@ -80,7 +111,16 @@ pub(super) fn across_zones(case: &Case) -> Result<(), Failure> {
 
 fn report(measure: &str, size: usize, times: &[f64]) {
     for percent in [50.0, 99.0] {
-        tell_within(&format!("{measure}-p{percent}"), size, table::percentile(times, percent), millis(LATE));
+        tell_within(
+            &format!("{measure}-p{percent}"),
+            size,
+            table::percentile(times, percent),
+            millis(LATE),
+        );
     }
-    tell(&format!("{measure}-lost"), size, times.iter().filter(|time| time.is_infinite()).count() as f64);
+    tell(
+        &format!("{measure}-lost"),
+        size,
+        times.iter().filter(|time| time.is_infinite()).count() as f64,
+    );
 }

@@ -24,10 +24,17 @@ pub(crate) struct AgentDiagnosis {
 /// of an agent that already runs with this file are no faults.
 pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
     let mut found = AgentDiagnosis::default();
-    let Some(has_table) = AgentSettings::are_in(config) else { return found };
+    let Some(has_table) = AgentSettings::are_in(config) else {
+        return found;
+    };
     let settings = match AgentSettings::read(config) {
         Ok(settings) => settings,
-        Err(fault) if has_table => return AgentDiagnosis { faults: vec![fault], ..found },
+        Err(fault) if has_table => {
+            return AgentDiagnosis {
+                faults: vec![fault],
+                ..found
+            };
+        }
         Err(fault) => {
             return AgentDiagnosis {
                 warnings: vec![format!("phalanx agent refuses this file: {fault}")],
@@ -37,13 +44,18 @@ pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
     };
     found.warnings = settings.warnings();
     found.warnings.extend(open_ports(&settings));
-    match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    match tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+    {
         Ok(runtime) => {
             let tried = runtime.block_on(settings.balancers.examine());
             found.balancer_faults = tried.faults;
             found.warnings.extend(tried.warnings);
         }
-        Err(error) => found.warnings.push(format!("the balancers cannot be tried: {error}")),
+        Err(error) => found
+            .warnings
+            .push(format!("the balancers cannot be tried: {error}")),
     }
     if !has_table {
         return found;
@@ -51,7 +63,9 @@ pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
     let socket = settings.socket();
     // The unit gives the agent root's default socket, which is not the default in a shell of the service's user.
     found.is_running = client::runs_by(config, &socket)
-        || default_sockets(0).iter().any(|other| *other != socket && client::runs_by(config, other));
+        || default_sockets(0)
+            .iter()
+            .any(|other| *other != socket && client::runs_by(config, other));
     // The node's own faults are reported with its settings.
     if let Ok(of_node) = Config::load(config) {
         if let Err(fault) = read_config(config, &settings) {
@@ -62,7 +76,11 @@ pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
         {
             let info = issuer.info();
             let now = super::clock::wall_now();
-            let findings = if now > info.not_after { &mut found.faults } else { &mut found.warnings };
+            let findings = if now > info.not_after {
+                &mut found.faults
+            } else {
+                &mut found.warnings
+            };
             findings.extend(info.warning(now));
         }
     }

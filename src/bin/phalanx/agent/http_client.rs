@@ -53,7 +53,11 @@ pub(super) struct HttpReply {
 impl HttpReply {
     /// Returns the next part of the body, or the trailers; `None` at the end.
     pub(super) async fn frame(&mut self) -> io::Result<Option<Frame<Bytes>>> {
-        self.response.frame().await.transpose().map_err(|_| invalid("the response is incomplete"))
+        self.response
+            .frame()
+            .await
+            .transpose()
+            .map_err(|_| invalid("the response is incomplete"))
     }
 }
 
@@ -80,7 +84,8 @@ pub(super) async fn send(
     let spawner = Spawner(Arc::downgrade(&tasks));
     let response = async {
         if mode == HttpMode::Http2 {
-            let (mut sender, connection) = http2::handshake(spawner.clone(), TokioIo::new(stream)).await?;
+            let (mut sender, connection) =
+                http2::handshake(spawner.clone(), TokioIo::new(stream)).await?;
             spawner.execute(connection);
             return sender.send_request(request).await;
         }
@@ -90,14 +95,20 @@ pub(super) async fn send(
             .allow_obsolete_multiline_headers_in_responses(true)
             .ignore_invalid_headers_in_responses(true)
             .max_headers(HEADERS_MAX)
-            .handshake(TokioIo::new(TolerantStream::new(stream, mode == HttpMode::StatusOnly)))
+            .handshake(TokioIo::new(TolerantStream::new(
+                stream,
+                mode == HttpMode::StatusOnly,
+            )))
             .await?;
         let response = sender.send_request(request);
         spawner.execute(connection);
         response.await
     };
     let response = response.await.map_err(|error| cause(&error, mode))?;
-    Ok(HttpReply { response, _tasks: tasks })
+    Ok(HttpReply {
+        response,
+        _tasks: tasks,
+    })
 }
 
 /// The target of a request for a path that begins with `/`. Encodes the characters that hyper refuses.
@@ -117,7 +128,10 @@ pub(super) fn target(path: &str) -> io::Result<PathAndQuery> {
 
 /// The error of the socket or of TLS behind one of hyper's, or else a text that does not depend on timing.
 fn cause(error: &hyper::Error, mode: HttpMode) -> io::Error {
-    match error.source().and_then(|source| source.downcast_ref::<io::Error>()) {
+    match error
+        .source()
+        .and_then(|source| source.downcast_ref::<io::Error>())
+    {
         Some(cause) if cause.kind() == io::ErrorKind::InvalidData => invalid(&cause.to_string()),
         _ if mode == HttpMode::Http2 => invalid("no response over HTTP/2"),
         Some(cause) => cause.kind().into(),

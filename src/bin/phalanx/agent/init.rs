@@ -35,6 +35,8 @@ pub(crate) fn run_as_init() -> io::Result<ExitCode> {
 fn reap(agent: Pid) -> Option<ExitCode> {
     let mut ended = std::iter::from_fn(|| wait(WaitOptions::NOHANG).ok()?);
     let (_, status) = ended.find(|(process, _)| *process == agent)?;
-    let code = status.exit_status().unwrap_or_else(|| 128 + status.terminating_signal().unwrap_or(0));
+    let code = status
+        .exit_status()
+        .unwrap_or_else(|| 128 + status.terminating_signal().unwrap_or(0));
     Some(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from))
 }

@@ -23,13 +23,18 @@ pub(super) struct IssuerSettings {
 
 impl IssuerSettings {
     pub(super) fn below(self, dir: &Path) -> Self {
-        Self { cert: path_below(dir, &self.cert), key: path_below(dir, &self.key), ..self }
+        Self {
+            cert: path_below(dir, &self.cert),
+            key: path_below(dir, &self.key),
+            ..self
+        }
     }
 
     pub(super) fn load(&self, config: &Config) -> Result<Issuer, String> {
         if config.state_dir.is_none() {
             return Err(
-                "[issuer]: it must remember which tokens were used; set state-dir under [cluster]".into()
+                "[issuer]: it must remember which tokens were used; set state-dir under [cluster]"
+                    .into(),
             );
         }
         let refused = |error: phalanx::Error| format!("[issuer]: {error}");
@@ -44,8 +49,15 @@ impl IssuerSettings {
     }
 
     pub(super) fn bind(&self, issuer: &Issuer, host: IpAddr) -> Result<UdpSocket, String> {
-        let port = issuer.info().address.rsplit(':').next().and_then(|port| port.parse().ok());
-        let address = self.listen.unwrap_or(SocketAddr::new(host, port.unwrap_or_default()));
+        let port = issuer
+            .info()
+            .address
+            .rsplit(':')
+            .next()
+            .and_then(|port| port.parse().ok());
+        let address = self
+            .listen
+            .unwrap_or(SocketAddr::new(host, port.unwrap_or_default()));
         UdpSocket::bind(address).map_err(|error| {
             format!("[issuer]: cannot listen at {address} ({error}); set listen, or stop the program that has the port")
         })

@@ -42,10 +42,14 @@ impl Log {
         let is_journal = is_journal();
         let (queue, lines) = Queue::new(WAITING_MAX, if is_journal { "<4>" } else { "" });
         let writer = thread::Builder::new().name("phalanx-log".into());
-        writer.spawn(move || write_all(&lines, io::stderr())).map_err(|error| failed(&error))?;
+        writer
+            .spawn(move || write_all(&lines, io::stderr()))
+            .map_err(|error| failed(&error))?;
         let (filter, handle) = reload::Layer::new(targets);
         let end = queue.clone();
-        let lines = tracing_subscriber::fmt::layer().with_writer(move || queue.clone()).with_ansi(false);
+        let lines = tracing_subscriber::fmt::layer()
+            .with_writer(move || queue.clone())
+            .with_ansi(false);
         let registry = tracing_subscriber::registry().with(filter);
         let begun = if is_journal {
             tracing::subscriber::set_global_default(registry.with(lines.event_format(ForJournal)))
@@ -53,17 +57,24 @@ impl Log {
             tracing::subscriber::set_global_default(registry.with(lines))
         };
         begun.map_err(|error| failed(&error))?;
-        Ok(Self { filter: handle, queue: end })
+        Ok(Self {
+            filter: handle,
+            queue: end,
+        })
     }
 
     /// Replaces the filter, and describes the change if there is one.
     pub(super) fn follow(&self, targets: Targets) -> Result<Option<String>, String> {
-        let Some(before) = self.filter.clone_current() else { return Ok(None) };
+        let Some(before) = self.filter.clone_current() else {
+            return Ok(None);
+        };
         if before == targets {
             return Ok(None);
         }
         let change = format!("log: {:?} to {:?}", before.to_string(), targets.to_string());
-        self.filter.reload(targets).map_err(|error| format!("the log cannot be changed: {error}"))?;
+        self.filter
+            .reload(targets)
+            .map_err(|error| format!("the log cannot be changed: {error}"))?;
         tracing::info!("{change}");
         Ok(Some(change))
     }
@@ -99,7 +110,14 @@ struct Queue {
 impl Queue {
     fn new(size: usize, priority: &'static str) -> (Self, Receiver<Item>) {
         let (waiting, lines) = sync_channel(size);
-        (Self { waiting, missed: Arc::default(), priority }, lines)
+        (
+            Self {
+                waiting,
+                missed: Arc::default(),
+                priority,
+            },
+            lines,
+        )
     }
 
     /// Queues the count of dropped lines and the flush marker. Blocks while the queue is full.
@@ -113,7 +131,10 @@ impl Queue {
     }
 
     fn missing(&self, lines: u64) -> Item {
-        let text = format!("{}{lines} lines are missing here: the log was not read in time\n", self.priority);
+        let text = format!(
+            "{}{lines} lines are missing here: the log was not read in time\n",
+            self.priority
+        );
         Item::Line(text.into())
     }
 }
@@ -143,7 +164,11 @@ fn one_line(text: &[u8]) -> Vec<u8> {
     let is_break = |c: char| c.is_control() && c != '\t' || matches!(c, '\u{2028}' | '\u{2029}');
     let mut line = String::with_capacity(text.len());
     for c in text.trim_end_matches('\n').chars() {
-        if is_break(c) { line.extend(c.escape_default()) } else { line.push(c) }
+        if is_break(c) {
+            line.extend(c.escape_default())
+        } else {
+            line.push(c)
+        }
     }
     line.push('\n');
     line.into_bytes()
@@ -161,7 +186,8 @@ fn write_all(lines: &Receiver<Item>, mut out: impl Write) {
 /// Whether standard error goes to the journal, rather than being redirected by the unit.
 fn is_journal() -> bool {
     let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
-    std::fs::metadata("/dev/stderr").is_ok_and(|file| stream == format!("{}:{}", file.dev(), file.ino()))
+    std::fs::metadata("/dev/stderr")
+        .is_ok_and(|file| stream == format!("{}:{}", file.dev(), file.ino()))
 }
 
 struct ForJournal;
@@ -198,7 +224,9 @@ mod tests {
     #[test]
     fn line_breaks_in_an_event_are_escaped() {
         let (mut queue, lines) = Queue::new(3, "");
-        queue.write_all(" WARN error=3 faults:\n  a\r\n\u{1b}[2Jb\u{2028}c\td\n".as_bytes()).unwrap();
+        queue
+            .write_all(" WARN error=3 faults:\n  a\r\n\u{1b}[2Jb\u{2028}c\td\n".as_bytes())
+            .unwrap();
         drop(queue);
         let mut read = Vec::new();
         write_all(&lines, &mut read);
@@ -213,7 +241,9 @@ mod tests {
         (1..=6).for_each(&mut write);
         let mut read = Vec::new();
         for _ in 0..2 {
-            let Ok(Item::Line(line)) = lines.recv() else { panic!("two lines wait at least") };
+            let Ok(Item::Line(line)) = lines.recv() else {
+                panic!("two lines wait at least")
+            };
             read.extend(line);
         }
         write(7);

@@ -101,7 +101,11 @@ enum Ended {
 
 impl StopCause {
     const fn ended(&self) -> Ended {
-        if matches!(self, Self::NewId) { Ended::ToRestart } else { Ended::ForGood }
+        if matches!(self, Self::NewId) {
+            Ended::ToRestart
+        } else {
+            Ended::ForGood
+        }
     }
 
     fn confirm(self) {
@@ -126,7 +130,10 @@ pub(crate) fn run(options: &AgentOptions, socket: Option<PathBuf>) -> Result<(),
     let start = Start::new(options, socket)?;
     let log = Log::begin(start.settings.log()?)?;
     let no_threads = |error| format!("cannot start threads: {error}; raise the thread limit");
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(no_threads)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .map_err(no_threads)?;
     let node = NodeThread::spawn().map_err(no_threads)?;
     let ended = runtime.block_on(serve(&start, &log, &node));
     runtime.shutdown_timeout(THREADS_END);
@@ -143,18 +150,23 @@ fn restart() -> String {
         Ok(program) => Command::new(program).args(env::args_os().skip(1)).exec(),
         Err(error) => error,
     };
-    format!("the node has enrolled again under a new id, and cannot restart itself ({error}); start it again")
+    format!(
+        "the node has enrolled again under a new id, and cannot restart itself ({error}); start it again"
+    )
 }
 
 async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended, String> {
-    let Start { options, settings, .. } = start;
+    let Start {
+        options, settings, ..
+    } = start;
     for warning in settings.warnings() {
         tracing::warn!(
             advice = "give the duration its unit, or correct the address",
             "check the configuration: {warning}"
         );
     }
-    let mut signals = Signals::new().map_err(|error| format!("cannot install signal handlers: {error}"))?;
+    let mut signals =
+        Signals::new().map_err(|error| format!("cannot install signal handlers: {error}"))?;
     let config = read_config(&options.config, settings)?;
     let host = config.bind_address;
     let memory_file = settings.memory_file(&config);
@@ -166,19 +178,25 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     let (orders, mut ordered) = mpsc::channel(1);
     let (end, ended) = watch::channel(false);
     // Created before the start, so that the history has every event.
-    let control = commands(&cluster, &fleet, &options.config, &orders, &ended).with_limit_rules(&rules);
+    let control =
+        commands(&cluster, &fleet, &options.config, &orders, &ended).with_limit_rules(&rules);
     // Opened before the start, so that a duplicate agent fails without disturbing the cluster.
     let socket = ControlSocket::open_with(&settings.socket(), settings.socket_readers()?)
         .map_err(|error| error.to_string())?;
     if let Some(path) = settings.ready_file() {
         ReadyFile::make_room(path, host)?;
     }
-    let limit_ports = LimitPorts::bind(&cluster, &rules, settings.limit_ports(), settings.limits())?;
+    let limit_ports =
+        LimitPorts::bind(&cluster, &rules, settings.limit_ports(), settings.limits())?;
     let sites = web::sites(settings.metrics, settings.ui)?;
     let checks = &settings.checks;
     let shared_pools = settings.policy().shared_pools();
-    let setup =
-        BalancerSetup { settings: &settings.balancers, checks, shared_pools, memory_file: &memory_file };
+    let setup = BalancerSetup {
+        settings: &settings.balancers,
+        checks,
+        shared_pools,
+        memory_file: &memory_file,
+    };
     let balancers = Balancers::new(&cluster, &fleet, &names, setup, &ended).await;
     let stick_tables = match settings.haproxy_peer {
         Some(peer) => Some(StickTables::bind(&cluster, peer).await?),
@@ -194,11 +212,20 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     };
 
     let serving = control.with_watches_on(node.runtime()).serve_at(socket);
-    let service =
-        Service { cluster: cluster.clone(), fleet: fleet.clone(), control: serving.service().clone(), ended };
+    let service = Service {
+        cluster: cluster.clone(),
+        fleet: fleet.clone(),
+        control: serving.service().clone(),
+        ended,
+    };
     let mut services = JoinSet::new();
     let last_look = balancers.last_look();
-    services.spawn(boxed(checks::run(fleet, names, settings.checks.clone(), service.ended.clone())));
+    services.spawn(boxed(checks::run(
+        fleet,
+        names,
+        settings.checks.clone(),
+        service.ended.clone(),
+    )));
     services.spawn(boxed(balancers.run()));
     if let Some(stick_tables) = stick_tables {
         services.spawn(boxed(stick_tables.run(service.ended.clone())));
@@ -251,19 +278,32 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
 }
 
 /// Loads the issuer and binds its port, if the agent has one.
-fn bind_issuer(settings: &AgentSettings, config: &Config) -> Result<Option<(Issuer, UdpSocket)>, String> {
-    let Some(own) = &settings.issuer else { return Ok(None) };
+fn bind_issuer(
+    settings: &AgentSettings,
+    config: &Config,
+) -> Result<Option<(Issuer, UdpSocket)>, String> {
+    let Some(own) = &settings.issuer else {
+        return Ok(None);
+    };
     let issuer = own.load(config)?;
     let socket = own.bind(&issuer, config.bind_address)?;
     Ok(Some((issuer, socket)))
 }
 
 fn serve_issuer(cluster: &Cluster, bound: Option<(Issuer, UdpSocket)>) -> Result<(), String> {
-    let Some((issuer, socket)) = bound else { return Ok(()) };
-    cluster.serve_issuer(issuer, socket).map_err(|error| error.to_string())
+    let Some((issuer, socket)) = bound else {
+        return Ok(());
+    };
+    cluster
+        .serve_issuer(issuer, socket)
+        .map_err(|error| error.to_string())
 }
 
-fn attach_fleet(cluster: &Cluster, settings: &AgentSettings, memory_file: &Path) -> Result<Fleet, String> {
+fn attach_fleet(
+    cluster: &Cluster,
+    settings: &AgentSettings,
+    memory_file: &Path,
+) -> Result<Fleet, String> {
     let rules = settings.policy().rules(memory_file.into());
     let fleet = Fleet::attach_with(cluster, rules).map_err(|error| error.to_string())?;
     fleet.set_pools(checks::pools(&settings.checks));
@@ -303,9 +343,15 @@ async fn supervise(
 
 /// Announces readiness through the ready file and to systemd.
 fn ready(settings: &AgentSettings, started: &Started) -> Result<Option<ReadyFile>, String> {
-    let Started { node_id, address, .. } = started;
+    let Started {
+        node_id, address, ..
+    } = started;
     let file = match settings.ready_file() {
-        Some(path) => Some(ReadyFile::write(path, node_id.as_str(), &address.to_string())?),
+        Some(path) => Some(ReadyFile::write(
+            path,
+            node_id.as_str(),
+            &address.to_string(),
+        )?),
         None => None,
     };
     notify::systemd(&format!("READY=1\nSTATUS={node_id} serves at {address}"));
@@ -317,7 +363,10 @@ fn read_config(path: &Path, settings: &AgentSettings) -> Result<Config, String> 
     let mut config = Config::load(path).map_err(|error| error.to_string())?;
     if settings.checks.is_empty() && settings.balancers.is_empty() {
         let (tag, value) = phalanx::lb::ONLOOKER;
-        config.tags.entry(tag.into()).or_insert_with(|| value.into());
+        config
+            .tags
+            .entry(tag.into())
+            .or_insert_with(|| value.into());
     }
     config.token_file = settings.token_file.clone().or(config.token_file);
     if let Some(issuer) = &settings.issuer {
@@ -405,8 +454,13 @@ mod tests {
         let cluster = Cluster::new(Config::default()).unwrap(); // it never serves
         let (_orders, mut ordered) = mpsc::channel(1);
         let mut signals = Signals::new().unwrap();
-        let ended = supervise(&cluster, &mut signals, &mut ordered, || Ok(Reloaded::default()));
-        let fault = timeout(Duration::from_secs(30), ended).await.unwrap().unwrap_err();
+        let ended = supervise(&cluster, &mut signals, &mut ordered, || {
+            Ok(Reloaded::default())
+        });
+        let fault = timeout(Duration::from_secs(30), ended)
+            .await
+            .unwrap()
+            .unwrap_err();
         assert!(fault.contains("stopped unexpectedly"), "{fault}");
     }
 }

@@ -26,11 +26,17 @@ impl NodeThread {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (end, ended) = oneshot::channel();
-        let thread = thread::Builder::new().name("phalanx-node".into()).spawn(move || {
-            let _ = runtime.block_on(ended); // a dropped sender also means the end
-            runtime.shutdown_timeout(THREADS_END);
-        })?;
-        Ok(Self { runtime: handle, end, thread })
+        let thread = thread::Builder::new()
+            .name("phalanx-node".into())
+            .spawn(move || {
+                let _ = runtime.block_on(ended); // a dropped sender also means the end
+                runtime.shutdown_timeout(THREADS_END);
+            })?;
+        Ok(Self {
+            runtime: handle,
+            end,
+            thread,
+        })
     }
 
     pub(super) fn runtime(&self) -> Handle {

@@ -12,7 +12,8 @@ use phalanx::for_command::files::{self, Replacement};
 
 /// Sends a state such as `READY=1` to systemd, if it started the agent (`sd_notify(3)`).
 pub(super) fn systemd(state: &str) {
-    let Some(address) = std::env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty()) else {
+    let Some(address) = std::env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty())
+    else {
         return;
     };
     if let Err(error) = send(&address, state.as_bytes()) {
@@ -46,16 +47,22 @@ pub(super) struct ReadyFile {
 impl ReadyFile {
     /// Checks that the file can be written.
     pub(super) fn check(path: &Path) -> Result<(), String> {
-        Replacement::of(path, 0o666).map(drop).map_err(|error| unwritable(path, &error))
+        Replacement::of(path, 0o666)
+            .map(drop)
+            .map_err(|error| unwritable(path, &error))
     }
 
     /// Removes a file left by a killed agent. Keeps it if its port is in use on `host`, as that agent may still run.
     pub(super) fn make_room(path: &Path, host: IpAddr) -> Result<(), String> {
         Self::check(path)?;
         let content = files::read_text(path).unwrap_or_default();
-        let port = content.trim_end().rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+        let port = content
+            .trim_end()
+            .rsplit_once(':')
+            .and_then(|(_, port)| port.parse::<u16>().ok());
         if let Some(port) = port
-            && UdpSocket::bind((host, port)).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+            && UdpSocket::bind((host, port))
+                .is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
         {
             return Ok(());
         }
@@ -71,12 +78,18 @@ impl ReadyFile {
     pub(super) fn write(path: &Path, node: &str, address: &str) -> Result<Self, String> {
         let content = format!("{node} {address}\n");
         files::replace(path, content.as_bytes()).map_err(|error| unwritable(path, &error))?;
-        Ok(Self { path: path.into(), content })
+        Ok(Self {
+            path: path.into(),
+            content,
+        })
     }
 }
 
 fn unwritable(path: &Path, error: &io::Error) -> String {
-    format!("ready-file {}: it cannot be written ({error}); name another", path.display())
+    format!(
+        "ready-file {}: it cannot be written ({error}); name another",
+        path.display()
+    )
 }
 
 impl Drop for ReadyFile {
@@ -99,7 +112,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join(".ready.phalanx-new")).unwrap(); // the temporary name of `ready`
         let file = ReadyFile::write(&dir.path().join("ready.lb-1"), "lb-1", "127.0.0.1:1").unwrap();
-        assert_eq!(fs::read_to_string(&file.path).unwrap(), "lb-1 127.0.0.1:1\n");
+        assert_eq!(
+            fs::read_to_string(&file.path).unwrap(),
+            "lb-1 127.0.0.1:1\n"
+        );
     }
 
     #[test]

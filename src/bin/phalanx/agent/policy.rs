@@ -72,7 +72,9 @@ fn share<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>, D::E
         return Ok(Some(share));
     }
     let value = shown::bare(&value.to_string());
-    Err(D::Error::custom(format!("unhealthy-max = {value}: use a share over 0, such as \"50%\"")))
+    Err(D::Error::custom(format!(
+        "unhealthy-max = {value}: use a share over 0, such as \"50%\""
+    )))
 }
 
 impl<'de> Deserialize<'de> for Rule {
@@ -82,7 +84,10 @@ impl<'de> Deserialize<'de> for Rule {
             (Some("any"), _) => Some(Self::Any),
             (Some("majority"), _) => Some(Self::Majority),
             (Some("latest"), _) => Some(Self::Latest),
-            (_, Some(count)) => usize::try_from(count).ok().filter(|count| *count > 0).map(Self::AtLeast),
+            (_, Some(count)) => usize::try_from(count)
+                .ok()
+                .filter(|count| *count > 0)
+                .map(Self::AtLeast),
             _ => share_of(&value).map(Self::Fraction),
         };
         rule.ok_or_else(|| {
@@ -115,7 +120,11 @@ impl FleetPolicy {
 
     /// The pools that follow the fleet's verdicts in any case.
     pub(super) fn shared_pools(&self) -> BTreeSet<String> {
-        self.pools.iter().filter(|(_, pool)| pool.shared_health).map(|(name, _)| name.clone()).collect()
+        self.pools
+            .iter()
+            .filter(|(_, pool)| pool.shared_health)
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 }
 
@@ -140,8 +149,18 @@ mod tests {
 
     fn rules(health: &str) -> Result<String, String> {
         let health = toml::from_str(health).map_err(|error| error.message().to_owned())?;
-        let HealthRules { rule, per_zone, unhealthy_max, checkers, .. } =
-            FleetPolicy { health, ..FleetPolicy::default() }.rules(PathBuf::new()).health;
+        let HealthRules {
+            rule,
+            per_zone,
+            unhealthy_max,
+            checkers,
+            ..
+        } = FleetPolicy {
+            health,
+            ..FleetPolicy::default()
+        }
+        .rules(PathBuf::new())
+        .health;
         Ok(format!("{rule:?} {per_zone} {unhealthy_max} {checkers}"))
     }
 
@@ -149,15 +168,20 @@ mod tests {
     fn the_rules_of_health_are_those_of_the_library() {
         for (text, read) in [
             ("", "Majority true 1 2"),
-            ("rule = 'any'\nper-zone = false\nunhealthy-max = '50%'\ncheckers = 3", "Any false 0.5 3"),
+            (
+                "rule = 'any'\nper-zone = false\nunhealthy-max = '50%'\ncheckers = 3",
+                "Any false 0.5 3",
+            ),
             ("rule = 2\nunhealthy-max = 0.25", "AtLeast(2) true 0.25 2"),
             ("rule = '75%'\nunhealthy-max = 1", "Fraction(0.75) true 1 2"),
         ] {
             assert_eq!(rules(text).as_deref(), Ok(read));
         }
-        for (text, says) in
-            [("rule = 'most'", "\"majority\""), ("rule = 0", "number"), ("unhealthy-max = 50", "50%")]
-        {
+        for (text, says) in [
+            ("rule = 'most'", "\"majority\""),
+            ("rule = 0", "number"),
+            ("unhealthy-max = 50", "50%"),
+        ] {
             assert!(rules(text).unwrap_err().contains(says), "{text}");
         }
     }
@@ -165,6 +189,9 @@ mod tests {
     #[test]
     fn without_a_setting_only_health_has_a_floor() {
         let floors = FleetPolicy::default().rules(PathBuf::new()).min_ready;
-        assert_eq!((floors.health, floors.orders), (MinReady::percent(50), MinReady::NONE));
+        assert_eq!(
+            (floors.health, floors.orders),
+            (MinReady::percent(50), MinReady::NONE)
+        );
     }
 }

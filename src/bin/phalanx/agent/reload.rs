@@ -1,6 +1,8 @@
 //! Applies a changed configuration file, and lists the changes that need a restart. An invalid file changes nothing.
 
-use phalanx::{Cluster, Config, Error, control::Reloaded, for_command::log_standing_drains, lb::Fleet};
+use phalanx::{
+    Cluster, Config, Error, control::Reloaded, for_command::log_standing_drains, lb::Fleet,
+};
 
 use crate::agent::{log::Log, read_config, settings::Start};
 
@@ -38,7 +40,10 @@ fn apply(cluster: &Cluster, start: &Start<'_>, log: &Log) -> Result<Reloaded, St
             let now = without_fixed_changes(config.clone(), cluster);
             let kept = cluster.config();
             if now.persist_state != config.persist_state {
-                waiting.push(format!("persist-state: {} to {}", kept.persist_state, config.persist_state));
+                waiting.push(format!(
+                    "persist-state: {} to {}",
+                    kept.persist_state, config.persist_state
+                ));
             }
             (cluster.update_config(now), waiting)
         }

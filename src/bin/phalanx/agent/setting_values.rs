@@ -33,12 +33,18 @@ impl<'de> Deserialize<'de> for GivenDuration {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = text(deserializer)?;
         if let Some(span) = duration(&text) {
-            return Ok(Self { span, is_bare: false });
+            return Ok(Self {
+                span,
+                is_bare: false,
+            });
         }
         if let Ok(seconds) = text.trim().parse::<f64>()
             && let Ok(span) = Duration::try_from_secs_f64(seconds)
         {
-            return Ok(Self { span, is_bare: true });
+            return Ok(Self {
+                span,
+                is_bare: true,
+            });
         }
         Err(D::Error::custom(format!(
             "{} is no duration: use seconds, or a unit as in \"2s\" and \"500ms\"",
@@ -60,7 +66,11 @@ pub(super) fn within<T: PartialOrd>(
     default: T,
 ) -> Result<T, T> {
     let value: T = given.map_or(default, Into::into);
-    if range.contains(&value) { Ok(value) } else { Err(value) }
+    if range.contains(&value) {
+        Ok(value)
+    } else {
+        Err(value)
+    }
 }
 
 /// Whether a text can stand in a request line or in `Host`: it is not empty, and has only visible ASCII characters.
@@ -83,7 +93,9 @@ pub(super) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String,
 pub(super) fn address<'de, T: From<SocketAddr>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {
-    web_address(&text(deserializer)?).map(T::from).map_err(D::Error::custom)
+    web_address(&text(deserializer)?)
+        .map(T::from)
+        .map_err(D::Error::custom)
 }
 
 /// Resolves a path as the node's are: relative to the configuration's directory, and with `~` for the home directory.

@@ -45,7 +45,11 @@ impl<'a> Start<'a> {
     pub(super) fn new(options: &'a AgentOptions, socket: Option<PathBuf>) -> Result<Self, String> {
         let settings = AgentSettings::of_start(&options.config)?.under(options, socket.clone());
         settings.check_limit_ports()?;
-        Ok(Self { options, socket, settings })
+        Ok(Self {
+            options,
+            socket,
+            settings,
+        })
     }
 
     /// Reads the settings again, with the same command line.
@@ -102,7 +106,9 @@ fn name_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<S
 }
 
 fn wait<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
-    limits_wait(&setting_values::text(deserializer)?).map(Some).map_err(D::Error::custom)
+    limits_wait(&setting_values::text(deserializer)?)
+        .map(Some)
+        .map_err(D::Error::custom)
 }
 
 /// The tables that a configuration file can have.
@@ -147,7 +153,9 @@ impl AgentSettings {
     /// Whether the file has an `[agent]` table; `None` if it is unreadable or not TOML.
     pub(super) fn are_in(path: &Path) -> Option<bool> {
         let text = std::fs::read_to_string(path).ok()?;
-        toml::from_str::<toml::Table>(&text).ok().map(|tables| tables.contains_key("agent"))
+        toml::from_str::<toml::Table>(&text)
+            .ok()
+            .map(|tables| tables.contains_key("agent"))
     }
 
     /// Reads the settings and validates the node's too. Reports all errors, the node's first.
@@ -181,7 +189,9 @@ impl AgentSettings {
             issuer,
             source,
         } = toml::from_str(&text).map_err(|error| {
-            let line = error.span().map_or(0, |span| text[..span.start].matches('\n').count() + 1);
+            let line = error
+                .span()
+                .map_or(0, |span| text[..span.start].matches('\n').count() + 1);
             let fault = shown::whole(error.message().into());
             format!("configuration {shown} line {line}: {fault}; see docs/configuration.md")
         })?;
@@ -201,7 +211,12 @@ impl AgentSettings {
         }
         settings.haproxy_peer = haproxy_peer;
         settings.issuer = issuer.map(|issuer| issuer.below(dir));
-        settings.balancers = balancers::BalancerSettings { haproxy, envoy, template }.below(dir);
+        settings.balancers = balancers::BalancerSettings {
+            haproxy,
+            envoy,
+            template,
+        }
+        .below(dir);
         settings.balancers.check().map_err(in_file)?;
         settings.log()?;
         settings.check_limit_ports()?;
@@ -248,26 +263,38 @@ impl AgentSettings {
     pub(super) fn memory_file(&self, config: &Config) -> PathBuf {
         match &config.state_dir {
             Some(dir) => dir.join("steering"),
-            None => beside(&self.balancers.first_file().unwrap_or_else(|| self.socket()), "steering"),
+            None => beside(
+                &self.balancers.first_file().unwrap_or_else(|| self.socket()),
+                "steering",
+            ),
         }
     }
 
     pub(super) fn socket(&self) -> PathBuf {
-        self.socket.clone().unwrap_or_else(|| default_sockets(me()).swap_remove(0))
+        self.socket
+            .clone()
+            .unwrap_or_else(|| default_sockets(me()).swap_remove(0))
     }
 
     /// The id of the group that may read from the socket.
     pub(super) fn socket_readers(&self) -> Result<Option<u32>, String> {
-        self.socket_readers.as_deref().map(socket_group::id_of).transpose()
+        self.socket_readers
+            .as_deref()
+            .map(socket_group::id_of)
+            .transpose()
     }
 
     /// Parses the log filter.
     pub(super) fn log(&self) -> Result<Targets, String> {
         let text = self.log.as_deref().unwrap_or("info");
         // `Targets` reads a bare word as a module, so a misspelt level would silence the log.
-        let mut levels =
-            text.split(',').map(|part| part.rsplit_once('=').map_or(part, |(_, level)| level).trim());
-        let has_levels = levels.all(|level| !level.is_empty() && level.parse::<LevelFilter>().is_ok());
+        let mut levels = text.split(',').map(|part| {
+            part.rsplit_once('=')
+                .map_or(part, |(_, level)| level)
+                .trim()
+        });
+        let has_levels =
+            levels.all(|level| !level.is_empty() && level.parse::<LevelFilter>().is_ok());
         if has_levels && let Ok(targets) = text.parse::<Targets>() {
             return Ok(targets);
         }
@@ -281,23 +308,35 @@ impl AgentSettings {
     }
 
     pub(super) fn limit_ports(&self) -> impl Iterator<Item = (Dialect, SocketAddr)> {
-        let ports = [(Dialect::Http, self.limits_http), (Dialect::Envoy, self.limits_envoy)];
-        ports.into_iter().filter_map(|(dialect, address)| Some((dialect, address?)))
+        let ports = [
+            (Dialect::Http, self.limits_http),
+            (Dialect::Envoy, self.limits_envoy),
+        ];
+        ports
+            .into_iter()
+            .filter_map(|(dialect, address)| Some((dialect, address?)))
     }
 
     pub(super) fn limits(&self) -> LimitSettings {
-        LimitSettings { wait: self.limits_wait, trusted_proxies: self.limits_trusted_proxies.clone() }
+        LimitSettings {
+            wait: self.limits_wait,
+            trusted_proxies: self.limits_trusted_proxies.clone(),
+        }
     }
 
     fn check_limit_ports(&self) -> Result<(), String> {
         if self.limits_envoy.is_some() && !cfg!(feature = "envoy-limits") {
-            return Err("limits-envoy: this program was built without Envoy's rate limit service; \
+            return Err(
+                "limits-envoy: this program was built without Envoy's rate limit service; \
                         install it with --features envoy-limits"
-                .into());
+                    .into(),
+            );
         }
         // Two ports that overlap in another way fail when they are bound, with the system's message.
         for (dialect, address) in self.limit_ports() {
-            if address.port() != 0 && self.ports().filter(|(_, other)| *other == address).count() > 1 {
+            if address.port() != 0
+                && self.ports().filter(|(_, other)| *other == address).count() > 1
+            {
                 return Err(format!(
                     "{}: another setting uses {address}; give it a port of its own",
                     dialect.setting()
@@ -314,13 +353,20 @@ impl AgentSettings {
             ("ui", self.ui),
             ("haproxy-peer", self.haproxy_peer.map(|peer| peer.listen)),
         ];
-        let others = others.into_iter().filter_map(|(setting, address)| Some((setting, address?)));
-        self.limit_ports().map(|(dialect, address)| (dialect.setting(), address)).chain(others)
+        let others = others
+            .into_iter()
+            .filter_map(|(setting, address)| Some((setting, address?)));
+        self.limit_ports()
+            .map(|(dialect, address)| (dialect.setting(), address))
+            .chain(others)
     }
 
     /// Names two settings that cannot both listen. The metrics and the live view may share one address.
     pub(super) fn port_used_twice(&self) -> Option<String> {
-        let ports: Vec<_> = self.ports().filter(|(_, address)| address.port() != 0).collect();
+        let ports: Vec<_> = self
+            .ports()
+            .filter(|(_, address)| address.port() != 0)
+            .collect();
         for (index, &(one, at)) in ports.iter().enumerate() {
             for &(other, other_at) in &ports[index + 1..] {
                 let is_one_site = one == "metrics" && other == "ui" && at == other_at;
@@ -337,8 +383,11 @@ impl AgentSettings {
 
     /// The settings that are valid, but are probably not what their writer meant.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let mut warnings: Vec<_> =
-            self.checks.iter().flat_map(|check| check.warnings.iter().cloned()).collect();
+        let mut warnings: Vec<_> = self
+            .checks
+            .iter()
+            .flat_map(|check| check.warnings.iter().cloned())
+            .collect();
         if let Ok(Some(readers)) = self.socket_readers() {
             warnings.extend(socket_group::closed_directory(&self.socket(), readers));
         }
@@ -360,9 +409,15 @@ impl AgentSettings {
             ("[issuer]", self.issuer != new.issuer),
             ("[haproxy]", self.balancers.haproxy != new.balancers.haproxy),
             ("[envoy]", self.balancers.envoy != new.balancers.envoy),
-            ("[template]", self.balancers.template != new.balancers.template),
+            (
+                "[template]",
+                self.balancers.template != new.balancers.template,
+            ),
             ("min-ready", self.min_ready != new.min_ready),
-            ("backend-networks", self.backend_networks != new.backend_networks),
+            (
+                "backend-networks",
+                self.backend_networks != new.backend_networks,
+            ),
             ("observe", self.observe != new.observe),
             ("[pool]", self.pools != new.pools),
             ("[health]", self.health != new.health),
@@ -400,18 +455,31 @@ impl AgentSettings {
             token_file: _,
         } = self;
         let path = |path: &Path| path.display().to_string();
-        let shown = |value: Option<String>| value.map_or_else(|| "none".into(), |value| format!("{value:?}"));
-        let proxies =
-            limits_trusted_proxies.iter().map(ToString::to_string).reduce(|all, next| all + ", " + &next);
+        let shown = |value: Option<String>| {
+            value.map_or_else(|| "none".into(), |value| format!("{value:?}"))
+        };
+        let proxies = limits_trusted_proxies
+            .iter()
+            .map(ToString::to_string)
+            .reduce(|all, next| all + ", " + &next);
         [
             ("socket", shown(Some(path(&self.socket())))),
             ("socket-readers", shown(socket_readers.clone())),
             ("ready-file", shown(ready_file.as_deref().map(path))),
             ("metrics", shown(metrics.as_ref().map(ToString::to_string))),
             ("ui", shown(ui.as_ref().map(ToString::to_string))),
-            ("limits-http", shown(limits_http.as_ref().map(ToString::to_string))),
-            ("limits-envoy", shown(limits_envoy.as_ref().map(ToString::to_string))),
-            ("limits-wait", shown(limits_wait.map(|wait| format!("{wait:?}")))),
+            (
+                "limits-http",
+                shown(limits_http.as_ref().map(ToString::to_string)),
+            ),
+            (
+                "limits-envoy",
+                shown(limits_envoy.as_ref().map(ToString::to_string)),
+            ),
+            (
+                "limits-wait",
+                shown(limits_wait.map(|wait| format!("{wait:?}"))),
+            ),
             ("limits-trusted-proxies", shown(proxies)),
         ]
     }
@@ -420,18 +488,29 @@ impl AgentSettings {
 /// Refuses a table that no agent has, a key outside all tables, and a pasted key or certificate in `[agent]`.
 fn check_tables(text: &str) -> Result<(), String> {
     let tables: toml::Table = toml::from_str(text).unwrap_or_default();
-    if let Some((other, value)) = tables.iter().find(|(name, _)| !TABLES.contains(&name.as_str())) {
+    if let Some((other, value)) = tables
+        .iter()
+        .find(|(name, _)| !TABLES.contains(&name.as_str()))
+    {
         let other = shown::quoted(other);
-        return Err(if value.is_table() || value.get(0).is_some_and(toml::Value::is_table) {
-            format!("an agent has no table {other}; use [{}]", TABLES.join("], ["))
-        } else {
-            format!("{other} stands above [cluster]; write it below that line")
-        });
+        return Err(
+            if value.is_table() || value.get(0).is_some_and(toml::Value::is_table) {
+                format!(
+                    "an agent has no table {other}; use [{}]",
+                    TABLES.join("], [")
+                )
+            } else {
+                format!("{other} stands above [cluster]; write it below that line")
+            },
+        );
     }
     if let Some(own) = tables.get("agent").and_then(toml::Value::as_table)
         && let Some((key, _)) = own.iter().find(|(_, value)| is_pem(value))
     {
-        return Err(format!("{} of [agent] is a key or certificate; take it out", shown::quoted(key)));
+        return Err(format!(
+            "{} of [agent] is a key or certificate; take it out",
+            shown::quoted(key)
+        ));
     }
     Ok(())
 }
@@ -439,6 +518,7 @@ fn check_tables(text: &str) -> Result<(), String> {
 /// Whether two sockets cannot both listen at these addresses.
 fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
     let has_wildcard = one.ip().is_unspecified() || other.ip().is_unspecified();
-    let has_common_ip = one.ip() == other.ip() || (has_wildcard && one.is_ipv4() == other.is_ipv4());
+    let has_common_ip =
+        one.ip() == other.ip() || (has_wildcard && one.is_ipv4() == other.is_ipv4());
     has_common_ip && one.port() == other.port()
 }

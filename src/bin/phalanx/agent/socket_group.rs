@@ -6,25 +6,37 @@ use crate::shown;
 
 /// The id of a group that is given by name or number.
 pub(super) fn id_of(group: &str) -> Result<u32, String> {
-    group.parse().ok().or_else(|| local_id(group)).or_else(|| remote_id(group)).ok_or_else(|| {
-        format!(
-            "socket-readers {}: there is no such group; create it, or give its number",
-            shown::quoted(group)
-        )
-    })
+    group
+        .parse()
+        .ok()
+        .or_else(|| local_id(group))
+        .or_else(|| remote_id(group))
+        .ok_or_else(|| {
+            format!(
+                "socket-readers {}: there is no such group; create it, or give its number",
+                shown::quoted(group)
+            )
+        })
 }
 
 /// A warning if the mode of a directory above the socket keeps the group out.
 pub(super) fn closed_directory(socket: &Path, group: u32) -> Option<String> {
     let socket = std::path::absolute(socket).ok()?;
-    let dir = shown::path(socket.ancestors().skip(1).find(|dir| is_closed(dir, group))?);
+    let dir = shown::path(
+        socket
+            .ancestors()
+            .skip(1)
+            .find(|dir| is_closed(dir, group))?,
+    );
     Some(format!(
         "socket-readers: the group cannot enter {dir}; allow it with chmod go+x, or move the socket"
     ))
 }
 
 fn is_closed(dir: &Path, group: u32) -> bool {
-    let Ok(dir) = dir.metadata() else { return false };
+    let Ok(dir) = dir.metadata() else {
+        return false;
+    };
     let right_to_enter = if dir.gid() == group { 0o010 } else { 0o001 };
     dir.mode() & right_to_enter == 0
 }
@@ -35,11 +47,16 @@ fn local_id(group: &str) -> Option<u32> {
 
 /// `getgrnam` would need `unsafe`. `getent` asks the same sources, such as LDAP.
 fn remote_id(group: &str) -> Option<u32> {
-    let output = Command::new("getent").args(["group", "--", group]).output().ok()?;
+    let output = Command::new("getent")
+        .args(["group", "--", group])
+        .output()
+        .ok()?;
     find(&String::from_utf8_lossy(&output.stdout), group)
 }
 
 fn find(entries: &str, name: &str) -> Option<u32> {
-    let entry = entries.lines().find(|entry| entry.split(':').next() == Some(name))?;
+    let entry = entries
+        .lines()
+        .find(|entry| entry.split(':').next() == Some(name))?;
     entry.split(':').nth(2)?.parse().ok()
 }

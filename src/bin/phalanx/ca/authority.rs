@@ -20,14 +20,29 @@ pub(crate) fn init(cluster: &str, dir: &Path) -> Result<Report, Failure> {
     let authority = Authority::generate(cluster)?;
     authority.write_to(dir)?;
     let end = utc(authority.not_after());
-    Ok(Report::new(format!("made the authority of cluster {cluster} in {}", dir.display()))
-        .line(format!("  {}  its certificate, valid until {end}", dir.join("ca.pem").display()))
-        .line(format!("  {}  its key: whoever has it can be any node", dir.join("ca.key").display()))
-        .line(format!("  {}  its revocation list, still empty", dir.join("crl.pem").display()))
-        .next(format!("phalanx node issue lb-1 --out certs/lb-1{}", dir_option(dir)))
-        .field("cluster", cluster)
-        .field("dir", dir.display().to_string())
-        .field("not_after", end))
+    Ok(Report::new(format!(
+        "made the authority of cluster {cluster} in {}",
+        dir.display()
+    ))
+    .line(format!(
+        "  {}  its certificate, valid until {end}",
+        dir.join("ca.pem").display()
+    ))
+    .line(format!(
+        "  {}  its key: whoever has it can be any node",
+        dir.join("ca.key").display()
+    ))
+    .line(format!(
+        "  {}  its revocation list, still empty",
+        dir.join("crl.pem").display()
+    ))
+    .next(format!(
+        "phalanx node issue lb-1 --out certs/lb-1{}",
+        dir_option(dir)
+    ))
+    .field("cluster", cluster)
+    .field("dir", dir.display().to_string())
+    .field("not_after", end))
 }
 
 pub(crate) fn allow_issuers(dir: &Path) -> Result<Report, Failure> {
@@ -44,8 +59,10 @@ pub(crate) fn allow_issuers(dir: &Path) -> Result<Report, Failure> {
     } else {
         Report::new("the root allows issuers already")
     };
-    let create =
-        format!("phalanx issuer create NAME --address HOST:7947 --out issuer-NAME{}", dir_option(dir));
+    let create = format!(
+        "phalanx issuer create NAME --address HOST:7947 --out issuer-NAME{}",
+        dir_option(dir)
+    );
     Ok(report.next(create).field("changed", changed))
 }
 
@@ -62,15 +79,25 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
     let mut report = Report::new(format!("wrote the revocation list {}", out.display()));
     let mut lists = Vec::new();
     for found in Inspected::read_file(out)? {
-        let Inspected::List(list) = found else { continue };
+        let Inspected::List(list) = found else {
+            continue;
+        };
         let number = &list.number;
         let revoked = list.revoked.len();
-        report = report.line(format!("  of {}: number {number}, {revoked} revoked", list.issuer));
+        report = report.line(format!(
+            "  of {}: number {number}, {revoked} revoked",
+            list.issuer
+        ));
         lists.push(serde_json::json!({
             "issuer": list.issuer, "number": number, "revoked": revoked, "this_update": utc(list.this_update),
         }));
     }
-    if !with_issuers && authority.issuers().iter().any(|issuer| issuer.standing == Standing::Valid) {
+    if !with_issuers
+        && authority
+            .issuers()
+            .iter()
+            .any(|issuer| issuer.standing == Standing::Valid)
+    {
         report = report.line(
             "  it lacks the issuers' lists: if nodes set tls.crl-required, publish with --with-issuers",
         );
@@ -97,7 +124,9 @@ pub(super) fn load(dir: &Path) -> Result<Authority, Failure> {
     };
     // A node's directory has a ca.pem too, but no ca.key.
     let is_missing = |name: &&str| matches!(dir.join(name).try_exists(), Ok(false));
-    let Some(missing) = ["ca.pem", "ca.key"].into_iter().find(is_missing) else { return Err(error.into()) };
+    let Some(missing) = ["ca.pem", "ca.key"].into_iter().find(is_missing) else {
+        return Err(error.into());
+    };
     Err(Failure::new(format!(
         "there is no {}; name the authority's directory with --dir DIR, or create an authority with phalanx ca init",
         shown::path(&dir.join(missing))

@@ -36,9 +36,14 @@ tls.crl = \"crl.pem\"
 pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, Failure> {
     let token = read_token(token_file)?;
     let dir = config.parent().unwrap_or(Path::new(""));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime
-        .map_err(|error| Failure::new(format!("cannot start threads: {error}; raise the thread limit")))?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let runtime = runtime.map_err(|error| {
+        Failure::new(format!(
+            "cannot start threads: {error}; raise the thread limit"
+        ))
+    })?;
     let identity = runtime.block_on(token.enrol(dir))?;
     let is_new = !config.exists();
     if is_new {
@@ -48,27 +53,33 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
     let node = identity.node_id();
     let end = utc(identity.not_after());
     let node = node.as_ref().map_or("", NodeId::as_str);
-    Ok(Report::new(format!("enrolled {node} in cluster {}", identity.cluster_name()))
-        .line(format!("  in {}", dir.display()))
-        .line(format!("  cert.pem    valid until {end}; a running node renews it"))
-        .line("  key.pem     its key, which stays here")
-        .line(if is_new {
-            "  agent.toml  a configuration that uses them"
-        } else {
-            "  agent.toml  left as it was"
-        })
-        .next(start_command(config, Path::new("/")))
-        .field("node_id", node)
-        .field("cluster", identity.cluster_name())
-        .field("zone", identity.zone())
-        .field("serial", identity.serial())
-        .field("not_after", end)
-        .field("dir", dir.display().to_string()))
+    Ok(Report::new(format!(
+        "enrolled {node} in cluster {}",
+        identity.cluster_name()
+    ))
+    .line(format!("  in {}", dir.display()))
+    .line(format!(
+        "  cert.pem    valid until {end}; a running node renews it"
+    ))
+    .line("  key.pem     its key, which stays here")
+    .line(if is_new {
+        "  agent.toml  a configuration that uses them"
+    } else {
+        "  agent.toml  left as it was"
+    })
+    .next(start_command(config, Path::new("/")))
+    .field("node_id", node)
+    .field("cluster", identity.cluster_name())
+    .field("zone", identity.zone())
+    .field("serial", identity.serial())
+    .field("not_after", end)
+    .field("dir", dir.display().to_string()))
 }
 
 /// The command that starts the agent of a configuration, on the system below `root`.
 fn start_command(config: &Path, root: &Path) -> String {
-    let is_of_service = std::path::absolute(config).is_ok_and(|config| config == Path::new(SYSTEM_CONFIG));
+    let is_of_service =
+        std::path::absolute(config).is_ok_and(|config| config == Path::new(SYSTEM_CONFIG));
     if is_of_service && systemd_unit::is_installed(root) {
         return systemd_unit::START.into();
     }
@@ -78,7 +89,8 @@ fn start_command(config: &Path, root: &Path) -> String {
 /// Sets a new host up for `phalanx agent`, if it has a token and no configuration yet.
 #[cfg(feature = "agent")]
 pub(crate) fn if_unconfigured(token_file: Option<&Path>, config: &Path) -> Result<(), Failure> {
-    let has_token = token_file.is_some() || env::var_os(VARIABLE).is_some_and(|token| !token.is_empty());
+    let has_token =
+        token_file.is_some() || env::var_os(VARIABLE).is_some_and(|token| !token.is_empty());
     if has_token && config.symlink_metadata().is_err() {
         enrol(token_file, config)?;
     }
@@ -92,13 +104,17 @@ fn read_token(file: Option<&Path>) -> Result<Token, Failure> {
             let mut bytes = Vec::new();
             let read = io::stdin().take(INPUT_LEN_MAX).read_to_end(&mut bytes);
             read.map_err(|error| {
-                Failure::new(format!("standard input: it cannot be read ({error}); name a file"))
+                Failure::new(format!(
+                    "standard input: it cannot be read ({error}); name a file"
+                ))
             })?;
             String::from_utf8_lossy(&bytes).into_owned()
         }
         (None, Some(text)) => text.to_string_lossy().into_owned(),
         (None, None) => {
-            return Err(Failure::new(format!("there is no token; use --token-file FILE, or set {VARIABLE}")));
+            return Err(Failure::new(format!(
+                "there is no token; use --token-file FILE, or set {VARIABLE}"
+            )));
         }
     };
     Ok(text.parse()?)
@@ -107,7 +123,10 @@ fn read_token(file: Option<&Path>) -> Result<Token, Failure> {
 /// Creates a file whole or not at all, and never replaces one.
 pub(super) fn write_new(path: &Path, text: &str) -> Result<(), Failure> {
     publish_new(path, text).map_err(|error| {
-        Failure::new(format!("{}: it cannot be written ({error}); check the directory", path.display()))
+        Failure::new(format!(
+            "{}: it cannot be written ({error}); check the directory",
+            path.display()
+        ))
     })
 }
 
@@ -127,6 +146,8 @@ mod tests {
         let config = Path::new(SYSTEM_CONFIG);
         assert_eq!(start_command(config, root.path()), systemd_unit::START);
         assert!(start_command(config, &root.path().join("bare")).starts_with("phalanx agent"));
-        assert!(start_command(Path::new("lb-4/agent.toml"), root.path()).starts_with("phalanx agent"));
+        assert!(
+            start_command(Path::new("lb-4/agent.toml"), root.path()).starts_with("phalanx agent")
+        );
     }
 }

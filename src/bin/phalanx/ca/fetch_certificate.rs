@@ -23,13 +23,15 @@ const LIMIT: Duration = Duration::from_secs(5);
 
 /// The certificate of the node at `address`, in DER.
 pub(crate) fn certificate(address: &str) -> Result<CertificateDer<'static>, String> {
-    let addresses = address
-        .to_socket_addrs()
-        .map_err(|error| format!("address {address}: it cannot be resolved ({error}); use HOST:PORT"))?;
+    let addresses = address.to_socket_addrs().map_err(|error| {
+        format!("address {address}: it cannot be resolved ({error}); use HOST:PORT")
+    })?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| format!("cannot ask {address}: {error}; check the limits of this process"))?;
+        .map_err(|error| {
+            format!("cannot ask {address}: {error}; check the limits of this process")
+        })?;
     let mut reason = "it has no address".to_owned();
     for address in addresses {
         match runtime.block_on(shown_by(address)) {
@@ -45,7 +47,10 @@ pub(crate) fn certificate(address: &str) -> Result<CertificateDer<'static>, Stri
 
 async fn shown_by(address: SocketAddr) -> Result<CertificateDer<'static>, String> {
     let provider = Arc::new(backend::default_provider());
-    let witness = Arc::new(Witness { provider: Arc::clone(&provider), shown: Mutex::default() });
+    let witness = Arc::new(Witness {
+        provider: Arc::clone(&provider),
+        shown: Mutex::default(),
+    });
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| error.to_string())?
@@ -60,10 +65,16 @@ async fn shown_by(address: SocketAddr) -> Result<CertificateDer<'static>, String
     };
     let mut endpoint = quinn::Endpoint::client(local).map_err(|error| error.to_string())?;
     endpoint.set_default_client_config(quinn::ClientConfig::new(Arc::new(tls)));
-    let dialling = endpoint.connect(address, "phalanx").map_err(|error| error.to_string())?;
+    let dialling = endpoint
+        .connect(address, "phalanx")
+        .map_err(|error| error.to_string())?;
     // The node refuses us for lack of a certificate, but only after presenting its own.
     let ended = tokio::time::timeout(LIMIT, dialling).await;
-    let shown = witness.shown.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let shown = witness
+        .shown
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .take();
     endpoint.close(0_u32.into(), b"asked");
     shown.ok_or_else(|| match ended {
         Err(_) => format!("no answer within {LIMIT:?}"),
@@ -107,13 +118,16 @@ impl ServerCertVerifier for Witness {
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        let valid = rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)?;
+        let valid =
+            rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)?;
         let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         *shown = Some(certificate.clone().into_owned());
         Ok(valid)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }

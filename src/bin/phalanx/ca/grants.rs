@@ -50,10 +50,18 @@ pub(super) fn adoption<'a>(
 
 /// The grants for the end of a line, or nothing.
 pub(super) fn suffix(grants: &Grants) -> String {
-    if grants.is_empty() { String::new() } else { format!(" (grants {grants})") }
+    if grants.is_empty() {
+        String::new()
+    } else {
+        format!(" (grants {grants})")
+    }
 }
 
 fn listed(nodes: &BTreeSet<NodeId>) -> String {
     let names: Vec<_> = nodes.iter().map(NodeId::as_str).collect();
-    if names.is_empty() { "none".into() } else { names.join(", ") }
+    if names.is_empty() {
+        "none".into()
+    } else {
+        names.join(", ")
+    }
 }

@@ -12,7 +12,11 @@ const REVOKED_SHOWN: usize = 20;
 
 pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
     let found = Inspected::read_file(file)?;
-    let things = if found.len() == 1 { "1 item" } else { &format!("{} items", found.len()) };
+    let things = if found.len() == 1 {
+        "1 item"
+    } else {
+        &format!("{} items", found.len())
+    };
     let mut report = Report::new(format!("{}: {things}", file.display()));
     let mut items = Vec::with_capacity(found.len());
     for one in &found {
@@ -26,12 +30,30 @@ pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
         report = report.lines(lines);
         items.push(item);
     }
-    Ok(report.field("file", file.display().to_string()).field("items", items))
+    Ok(report
+        .field("file", file.display().to_string())
+        .field("items", items))
 }
 
 fn of_certificate(found: &InspectedCertificate) -> (Vec<String>, Value) {
-    let InspectedCertificate { name, subject, issuer, serial, not_before, not_after, .. } = found;
-    let InspectedCertificate { is_authority, key, public_key, fingerprint, fault, grants, .. } = found;
+    let InspectedCertificate {
+        name,
+        subject,
+        issuer,
+        serial,
+        not_before,
+        not_after,
+        ..
+    } = found;
+    let InspectedCertificate {
+        is_authority,
+        key,
+        public_key,
+        fingerprint,
+        fault,
+        grants,
+        ..
+    } = found;
     let not_before = utc(*not_before);
     let not_after = utc(*not_after);
     let whose = match name.as_deref().and_then(|name| name.split('/').nth(3)) {
@@ -41,7 +63,10 @@ fn of_certificate(found: &InspectedCertificate) -> (Vec<String>, Value) {
     };
     let mut lines = vec![
         format!("  {whose}"),
-        format!("    name         {}", name.as_deref().unwrap_or("none that nodes know")),
+        format!(
+            "    name         {}",
+            name.as_deref().unwrap_or("none that nodes know")
+        ),
         format!("    subject      {subject}"),
         format!("    issuer       {issuer}"),
         format!("    serial       {serial}"),
@@ -65,7 +90,14 @@ fn of_certificate(found: &InspectedCertificate) -> (Vec<String>, Value) {
 }
 
 fn of_list(found: &InspectedList) -> (Vec<String>, Value) {
-    let InspectedList { issuer, number, this_update, next_update, revoked, .. } = found;
+    let InspectedList {
+        issuer,
+        number,
+        this_update,
+        next_update,
+        revoked,
+        ..
+    } = found;
     let made = utc(*this_update);
     let mut lines = vec![
         "  a revocation list".to_owned(),
@@ -75,13 +107,18 @@ fn of_list(found: &InspectedList) -> (Vec<String>, Value) {
         format!("    revoked      {}", revoked.len()),
     ];
     lines.extend(
-        revoked.iter().take(REVOKED_SHOWN).map(|(serial, at)| format!("      {serial}  at {}", utc(*at))),
+        revoked
+            .iter()
+            .take(REVOKED_SHOWN)
+            .map(|(serial, at)| format!("      {serial}  at {}", utc(*at))),
     );
     if revoked.len() > REVOKED_SHOWN {
         lines.push(format!("      and {} more", revoked.len() - REVOKED_SHOWN));
     }
-    let revoked: Vec<_> =
-        revoked.iter().map(|(serial, at)| json!({ "serial": serial, "revoked_at": utc(*at) })).collect();
+    let revoked: Vec<_> = revoked
+        .iter()
+        .map(|(serial, at)| json!({ "serial": serial, "revoked_at": utc(*at) }))
+        .collect();
     let item = json!({
         "kind": "revocation-list", "issuer": issuer, "number": number, "this_update": made,
         "next_update": next_update.map(utc), "revoked": revoked,
@@ -90,7 +127,15 @@ fn of_list(found: &InspectedList) -> (Vec<String>, Value) {
 }
 
 fn of_request(found: &InspectedRequest) -> (Vec<String>, Value) {
-    let InspectedRequest { subject, asks_for, asks_for_authority, key, public_key, fault, .. } = found;
+    let InspectedRequest {
+        subject,
+        asks_for,
+        asks_for_authority,
+        key,
+        public_key,
+        fault,
+        ..
+    } = found;
     let mut lines = vec![
         "  a signing request".to_owned(),
         format!("    subject      {subject}"),
@@ -98,10 +143,14 @@ fn of_request(found: &InspectedRequest) -> (Vec<String>, Value) {
         format!("    public key   {public_key}"),
     ];
     if !asks_for.is_empty() {
-        lines.push(format!("    asks for     {} (ignored when it is signed)", asks_for.join(", ")));
+        lines.push(format!(
+            "    asks for     {} (ignored when it is signed)",
+            asks_for.join(", ")
+        ));
     }
     if *asks_for_authority {
-        lines.push("    asks for     the rights of an authority (ignored when it is signed)".into());
+        lines
+            .push("    asks for     the rights of an authority (ignored when it is signed)".into());
     }
     if let Some(fault) = fault {
         lines.push(format!("    fault        {fault}"));
@@ -114,7 +163,12 @@ fn of_request(found: &InspectedRequest) -> (Vec<String>, Value) {
 }
 
 fn of_key(found: &InspectedKey) -> (Vec<String>, Value) {
-    let InspectedKey { key, public_key, fault, .. } = found;
+    let InspectedKey {
+        key,
+        public_key,
+        fault,
+        ..
+    } = found;
     let mut lines = vec![
         "  a private key, which is not shown".to_owned(),
         format!("    key          {key}"),

@@ -2,7 +2,9 @@
 
 use std::{net::SocketAddr, path::Path};
 
-use phalanx::{Authority, Grants, Identity, Issuer, IssuerInfo, NodeId, Standing, TokenInfo, Validity};
+use phalanx::{
+    Authority, Grants, Identity, Issuer, IssuerInfo, NodeId, Standing, TokenInfo, Validity,
+};
 use serde_json::{Value, json};
 
 use super::{
@@ -21,8 +23,16 @@ use crate::{
 const CLUSTER_PORT: u16 = 7946;
 
 pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
-    let NewIssuer { name, address, out, home, .. } = new;
-    let mut files = ["issuer.key", "key.pem", "agent.toml"].into_iter().map(|name| out.join(name));
+    let NewIssuer {
+        name,
+        address,
+        out,
+        home,
+        ..
+    } = new;
+    let mut files = ["issuer.key", "key.pem", "agent.toml"]
+        .into_iter()
+        .map(|name| out.join(name));
     if let Some(taken) = files.find(|file| file.symlink_metadata().is_ok()) {
         return Err(Failure::new(format!(
             "{}: it is there already; choose another directory",
@@ -31,7 +41,11 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
     }
     let authority = authority::load(&home.dir)?;
     let validity = Validity::days(new.days);
-    let seeds = if new.seed.is_empty() { agents_of_others(&authority, name) } else { new.seed.clone() };
+    let seeds = if new.seed.is_empty() {
+        agents_of_others(&authority, name)
+    } else {
+        new.seed.clone()
+    };
     let grants = new.grant.iter().cloned().collect();
     let issuer = authority.create_issuer_granted(name, address, validity, &grants)?;
     let node = node_of(name)?;
@@ -42,29 +56,45 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
         authority.grant_next(&node, &Grants::operator());
     }
     let identity = write_files(&authority, &home.dir, &issuer, validity, out)?;
-    write_new(&out.join("agent.toml"), &settings(address, seeds, identity.zone()))?;
+    write_new(
+        &out.join("agent.toml"),
+        &settings(address, seeds, identity.zone()),
+    )?;
     let info = issuer.info();
-    let done = format!("made the issuer {name} at {address}, valid until {}", utc(info.not_after));
+    let done = format!(
+        "made the issuer {name} at {address}, valid until {}",
+        utc(info.not_after)
+    );
     Ok(Report::new(done + &suffix(&grants))
         .warning(lost_grants(&authority, info))
         .line(format!("  in {}", out.display()))
-        .line("  issuer.key  its key: whoever has it can be any node, so keep it away from the edge")
+        .line(
+            "  issuer.key  its key: whoever has it can be any node, so keep it away from the edge",
+        )
         .line("  agent.toml  the configuration of its agent, which uses the other files")
-        .line(format!("  cert.pem    the certificate of that agent, {node}{}", suffix(&identity.grants())))
+        .line(format!(
+            "  cert.pem    the certificate of that agent, {node}{}",
+            suffix(&identity.grants())
+        ))
         .lines(tokens_of_predecessors(&authority, info))
         .next(format!(
             "move {} to the issuer's host, and run there: phalanx agent --config agent.toml",
             shell(out)
         ))
-        .next(format!("phalanx token lb-1 --out token{}", dir_option(&home.dir)))
+        .next(format!(
+            "phalanx token lb-1 --out token{}",
+            dir_option(&home.dir)
+        ))
         .field("dir", out.display().to_string())
         .field("issuer", described(info)))
 }
 
 pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Report, Failure> {
     let authority = authority::load(dir)?;
-    let newest =
-        authority.issuers().into_iter().rfind(|it| it.name == name && it.standing != Standing::Revoked);
+    let newest = authority
+        .issuers()
+        .into_iter()
+        .rfind(|it| it.name == name && it.standing != Standing::Revoked);
     let Some(old) = newest else {
         return Err(Failure::new(format!(
             "issuer {}: none has that name, or it is revoked; see phalanx issuer list{}, or use phalanx issuer create",
@@ -76,18 +106,31 @@ pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Rep
     refuse_foreign_key(out, &node)?;
     let mut of_agent = authority.issued();
     of_agent.retain(|leaf| {
-        leaf.node_id.as_ref() == Some(&node) && matches!(leaf.standing, Standing::Valid | Standing::Expired)
+        leaf.node_id.as_ref() == Some(&node)
+            && matches!(leaf.standing, Standing::Valid | Standing::Expired)
     });
-    authority.grant_next(&node, &of_agent.into_iter().map(|leaf| leaf.grants).collect());
+    authority.grant_next(
+        &node,
+        &of_agent.into_iter().map(|leaf| leaf.grants).collect(),
+    );
     let validity = Validity::days(days);
     let issuer = authority.create_issuer_granted(name, &old.address, validity, &old.grants)?;
     let identity = write_files(&authority, dir, &issuer, validity, out)?;
     let info = issuer.info();
-    let done = format!("renewed the issuer {name} at {}, valid until {}", info.address, utc(info.not_after));
+    let done = format!(
+        "renewed the issuer {name} at {}, valid until {}",
+        info.address,
+        utc(info.not_after)
+    );
     Ok(Report::new(done + &suffix(&info.grants))
         .line(format!("  in {}", out.display()))
-        .line("  issuer.key  its key: whoever has it can be any node, so keep it away from the edge")
-        .line(format!("  cert.pem    the certificate of its agent, {node}{}", suffix(&identity.grants())))
+        .line(
+            "  issuer.key  its key: whoever has it can be any node, so keep it away from the edge",
+        )
+        .line(format!(
+            "  cert.pem    the certificate of its agent, {node}{}",
+            suffix(&identity.grants())
+        ))
         .lines(tokens_of_predecessors(&authority, info))
         .next(format!(
             "copy the files in {} over those at the issuer's host, and restart its agent",
@@ -119,17 +162,27 @@ fn tokens_of_predecessors(authority: &Authority, new: &IssuerInfo) -> Vec<String
     let mut replaced = authority.issuers();
     replaced.retain(|old| old.address == new.address && old.serial != new.serial);
     let ends = |token: &TokenInfo| token.under_old_root || is_bound_to(token, &replaced);
-    token::ending(authority, "these tokens do not work at the new issuer", ends)
+    token::ending(
+        authority,
+        "these tokens do not work at the new issuer",
+        ends,
+    )
 }
 
 fn is_bound_to(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
-    issuers.iter().any(|issuer| token.issuer.as_ref() == Some(&issuer.serial))
+    issuers
+        .iter()
+        .any(|issuer| token.issuer.as_ref() == Some(&issuer.serial))
 }
 
 /// Refuses a name that would end a valid issuer together with its predecessor or successor.
 fn refuse_ambiguous(name: &str, mut meant: Vec<IssuerInfo>, dir: &Path) -> Result<(), Failure> {
     meant.retain(|issuer| matches!(issuer.standing, Standing::Valid | Standing::Expired));
-    if meant.len() < 2 || meant.iter().all(|issuer| issuer.standing == Standing::Expired) {
+    if meant.len() < 2
+        || meant
+            .iter()
+            .all(|issuer| issuer.standing == Standing::Expired)
+    {
         return Ok(());
     }
     let each = |issuer: &IssuerInfo| format!("{} (until {})", issuer.serial, utc(issuer.not_after));
@@ -166,7 +219,9 @@ fn agents_of_others(authority: &Authority, name: &str) -> Vec<String> {
         .filter(|other| other.standing == Standing::Valid && other.name != name);
     let mut seeds = Vec::new();
     for other in others {
-        let Some((host, _)) = other.address.rsplit_once(':') else { continue };
+        let Some((host, _)) = other.address.rsplit_once(':') else {
+            continue;
+        };
         let seed = format!("{host}:{CLUSTER_PORT}");
         if !seeds.contains(&seed) {
             seeds.push(seed);
@@ -176,30 +231,48 @@ fn agents_of_others(authority: &Authority, name: &str) -> Vec<String> {
 }
 
 fn settings(address: &str, seeds: Vec<String>, zone: Option<&str>) -> String {
-    let is_ipv6 = address.parse::<SocketAddr>().is_ok_and(|address| address.is_ipv6());
+    let is_ipv6 = address
+        .parse::<SocketAddr>()
+        .is_ok_and(|address| address.is_ipv6());
     format!(
         "{NODE_SETTINGS}tls.watch = true # copy each new crl.pem here, and it spreads to all nodes\n\
          seeds = {}\n{}{}\n[agent]\n\n[issuer]\ncert = \"issuer.pem\"\nkey = \"issuer.key\"\n",
         toml::Value::from(seeds),
-        zone.map(|zone| format!("zone = {}\n", toml::Value::from(zone))).unwrap_or_default(),
-        if is_ipv6 { "bind-address = \"::\"\n" } else { "" },
+        zone.map(|zone| format!("zone = {}\n", toml::Value::from(zone)))
+            .unwrap_or_default(),
+        if is_ipv6 {
+            "bind-address = \"::\"\n"
+        } else {
+            ""
+        },
     )
 }
 
 pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
     let authority = authority::load(dir)?;
     let issuers = authority.issuers();
-    Ok(Report::new(format!("{} on record for cluster {}", issuers.len(), authority.cluster_name()))
-        .lines(issuers.iter().map(line))
-        .field("issuers", issuers.iter().map(described).collect::<Vec<_>>()))
+    Ok(Report::new(format!(
+        "{} on record for cluster {}",
+        issuers.len(),
+        authority.cluster_name()
+    ))
+    .lines(issuers.iter().map(line))
+    .field("issuers", issuers.iter().map(described).collect::<Vec<_>>()))
 }
 
 pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure> {
     let dir = &revoking.home.dir;
     let authority = authority::load(dir)?;
     let operators = OperatorsBefore::of(&authority);
-    let is_meant = |issuer: &IssuerInfo| issuer.name == what || issuer.serial.eq_ignore_ascii_case(what);
-    let meant = || authority.issuers().into_iter().filter(is_meant).collect::<Vec<_>>();
+    let is_meant =
+        |issuer: &IssuerInfo| issuer.name == what || issuer.serial.eq_ignore_ascii_case(what);
+    let meant = || {
+        authority
+            .issuers()
+            .into_iter()
+            .filter(is_meant)
+            .collect::<Vec<_>>()
+    };
     if meant().is_empty() {
         let what = crate::shown::quoted(what);
         let dir = dir_option(dir);
@@ -221,13 +294,23 @@ pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure>
         None => warning.into(),
     };
     let revoked = meant();
-    let is_orphaned = |token: &TokenInfo| is_bound_to(token, &revoked) || !has_issuer(&authority, token);
-    Ok(Report::new(format!("revoked the issuer {what}, and its agent"))
-        .lines(revoked.iter().map(line))
-        .lines(token::ending(&authority, "these tokens have no issuer now", is_orphaned))
-        .warning(Some(warning))
-        .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
-        .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))
+    let is_orphaned =
+        |token: &TokenInfo| is_bound_to(token, &revoked) || !has_issuer(&authority, token);
+    Ok(
+        Report::new(format!("revoked the issuer {what}, and its agent"))
+            .lines(revoked.iter().map(line))
+            .lines(token::ending(
+                &authority,
+                "these tokens have no issuer now",
+                is_orphaned,
+            ))
+            .warning(Some(warning))
+            .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
+            .next(format!(
+                "phalanx crl publish --out crl.pem{}",
+                dir_option(dir)
+            )),
+    )
 }
 
 /// Revokes the certificate of an issuer's agent, which was made with the issuer and lay beside its key. Returns the grants
@@ -236,7 +319,8 @@ fn revoke_agent(authority: &Authority, issuer: &IssuerInfo) -> Result<Vec<Grants
     let node = node_of(&issuer.name)?;
     let mut grants = Vec::new();
     for leaf in authority.issued() {
-        let is_of_agent = leaf.node_id.as_ref() == Some(&node) && leaf.not_after == issuer.not_after;
+        let is_of_agent =
+            leaf.node_id.as_ref() == Some(&node) && leaf.not_after == issuer.not_after;
         // The key of an expired operator can still backdate an order.
         let has_rights = leaf.standing == Standing::Valid
             || (leaf.standing == Standing::Expired && !leaf.grants.is_empty());
@@ -251,13 +335,24 @@ fn revoke_agent(authority: &Authority, issuer: &IssuerInfo) -> Result<Vec<Grants
 /// Whether a valid issuer may give the token's grants.
 fn has_issuer(authority: &Authority, token: &TokenInfo) -> bool {
     let issuers = authority.issuers();
-    issuers.iter().any(|issuer| issuer.standing == Standing::Valid && issuer.grants.covers(&token.grants))
+    issuers
+        .iter()
+        .any(|issuer| issuer.standing == Standing::Valid && issuer.grants.covers(&token.grants))
 }
 
 fn line(issuer: &IssuerInfo) -> String {
-    let IssuerInfo { serial, standing, name, address, .. } = issuer;
+    let IssuerInfo {
+        serial,
+        standing,
+        name,
+        address,
+        ..
+    } = issuer;
     let grants = suffix(&issuer.grants);
-    format!("  {serial}  {standing:<7}  until {}  {name} at {address}{grants}", utc(issuer.not_after))
+    format!(
+        "  {serial}  {standing:<7}  until {}  {name} at {address}{grants}",
+        utc(issuer.not_after)
+    )
 }
 
 fn described(issuer: &IssuerInfo) -> Value {
@@ -279,11 +374,18 @@ mod tests {
     #[test]
     fn a_host_of_several_issuers_is_one_seed() {
         let authority = Authority::generate("edge").unwrap();
-        for (name, address) in
-            [("a", "one.example:7947"), ("b", "two.example:7947"), ("c", "one.example:7948")]
-        {
-            authority.create_issuer(name, address, Validity::days(400)).unwrap();
+        for (name, address) in [
+            ("a", "one.example:7947"),
+            ("b", "two.example:7947"),
+            ("c", "one.example:7948"),
+        ] {
+            authority
+                .create_issuer(name, address, Validity::days(400))
+                .unwrap();
         }
-        assert_eq!(agents_of_others(&authority, "d"), ["one.example:7946", "two.example:7946"]);
+        assert_eq!(
+            agents_of_others(&authority, "d"),
+            ["one.example:7946", "two.example:7946"]
+        );
     }
 }

@@ -3,8 +3,8 @@
 use std::{path::Path, time::SystemTime};
 
 use phalanx::{
-    Authority, Grants, Inspected, InspectedRequest, Issued, NodeId, SigningRequest, Standing, TokenInfo,
-    Validity,
+    Authority, Grants, Inspected, InspectedRequest, Issued, NodeId, SigningRequest, Standing,
+    TokenInfo, Validity,
 };
 use serde_json::{Value, json};
 
@@ -20,13 +20,17 @@ use crate::{
 pub(crate) fn issue(dir: &Path, id: &str, out: &Path, terms: &Terms) -> Result<Report, Failure> {
     let id = NodeId::new(id)?;
     let authority = authority::load(dir)?;
-    let in_force = |leaf: &Issued| leaf.node_id.as_ref() == Some(&id) && leaf.standing == Standing::Valid;
+    let in_force =
+        |leaf: &Issued| leaf.node_id.as_ref() == Some(&id) && leaf.standing == Standing::Valid;
     if let Some(leaf) = authority.issued().iter().find(|leaf| in_force(leaf)) {
         let serial = &leaf.serial;
         let out = shell(out);
         let dir = dir_option(dir);
-        let grants: Vec<_> =
-            terms.grant.iter().map(|it| format!(" --grant {}", shell(it.to_string().as_ref()))).collect();
+        let grants: Vec<_> = terms
+            .grant
+            .iter()
+            .map(|it| format!(" --grant {}", shell(it.to_string().as_ref())))
+            .collect();
         return Err(Failure::new(format!(
             "node {id}: it has a certificate already ({serial}, valid until {}); to replace it: phalanx \
              node renew {id}{} --out {out}{dir}; two nodes may not share an id",
@@ -36,18 +40,31 @@ pub(crate) fn issue(dir: &Path, id: &str, out: &Path, terms: &Terms) -> Result<R
     }
     let key = out.join("key.pem");
     if key.symlink_metadata().is_ok() {
-        let text = format!("private key {}: it is there already; choose another directory", key.display());
+        let text = format!(
+            "private key {}: it is there already; choose another directory",
+            key.display()
+        );
         return Err(Failure::new(text));
     }
     let validity = agree(&authority, &id, terms)?;
     let identity = authority.issue_for(&id, validity)?;
-    let leaf = Fresh::new(&id, identity.serial(), identity.not_after(), terms, &authority);
+    let leaf = Fresh::new(
+        &id,
+        identity.serial(),
+        identity.not_after(),
+        terms,
+        &authority,
+    );
     authority.write_to(dir)?;
-    identity.write_to(out).map_err(|error| leaf.unwritten(&error))?;
+    identity
+        .write_to(out)
+        .map_err(|error| leaf.unwritten(&error))?;
     let report = leaf
         .report(format!("issued a certificate to {id}"), out)
         .line("  key.pem    its key: move it, do not leave a copy here");
-    Ok(report.next(to_node(out)).next("phalanx doctor --config FILE   (on the node, before it starts)"))
+    Ok(report
+        .next(to_node(out))
+        .next("phalanx doctor --config FILE   (on the node, before it starts)"))
 }
 
 /// Sets the requested zone and grants, and returns the validity of the node's next certificate.
@@ -69,20 +86,35 @@ pub(crate) fn csr(id: &str, out: &Path, keep_key: bool) -> Result<Report, Failur
         SigningRequest::generate(&id)
     };
     let paths = request?.write_to(out)?;
-    let made = if keep_key { "the key that was there" } else { "a new key" };
-    Ok(Report::new(format!("made a signing request for {made} of {id}"))
-        .line(format!("  {}  the key; it stays here", paths.key.display()))
-        .line(format!("  {}  the request, for the authority", paths.csr.display()))
-        .next(format!(
-            "phalanx node sign {} --id {id} --out certs/{id}   (where the authority is)",
-            shell(&paths.csr)
-        ))
-        .field("node_id", id.as_str())
-        .field("key", paths.key.display().to_string())
-        .field("csr", paths.csr.display().to_string()))
+    let made = if keep_key {
+        "the key that was there"
+    } else {
+        "a new key"
+    };
+    Ok(
+        Report::new(format!("made a signing request for {made} of {id}"))
+            .line(format!("  {}  the key; it stays here", paths.key.display()))
+            .line(format!(
+                "  {}  the request, for the authority",
+                paths.csr.display()
+            ))
+            .next(format!(
+                "phalanx node sign {} --id {id} --out certs/{id}   (where the authority is)",
+                shell(&paths.csr)
+            ))
+            .field("node_id", id.as_str())
+            .field("key", paths.key.display().to_string())
+            .field("csr", paths.csr.display().to_string()),
+    )
 }
 
-pub(crate) fn sign(dir: &Path, csr: &Path, id: &str, out: &Path, terms: &Terms) -> Result<Report, Failure> {
+pub(crate) fn sign(
+    dir: &Path,
+    csr: &Path,
+    id: &str,
+    out: &Path,
+    terms: &Terms,
+) -> Result<Report, Failure> {
     let id = NodeId::new(id)?;
     let authority = authority::load(dir)?;
     let validity = agree(&authority, &id, terms)?;
@@ -91,24 +123,44 @@ pub(crate) fn sign(dir: &Path, csr: &Path, id: &str, out: &Path, terms: &Terms) 
         refuse_foreign_key(out, &id)?;
     }
     let certificate = authority.sign_csr_file(csr, &id, validity)?;
-    let leaf = Fresh::new(&id, certificate.serial(), certificate.not_after(), terms, &authority);
+    let leaf = Fresh::new(
+        &id,
+        certificate.serial(),
+        certificate.not_after(),
+        terms,
+        &authority,
+    );
     authority.write_to(dir)?;
-    certificate.write_to(out).map_err(|error| leaf.unwritten(&error))?;
-    let mut report = leaf.report(format!("certified the key of {} as {id}'s", csr.display()), out);
+    certificate
+        .write_to(out)
+        .map_err(|error| leaf.unwritten(&error))?;
+    let mut report = leaf.report(
+        format!("certified the key of {} as {id}'s", csr.display()),
+        out,
+    );
     let ignored = requested(csr);
     if !ignored.is_empty() {
-        report = report.line(format!("  ignored    the request asks for {}", ignored.join(", ")));
+        report = report.line(format!(
+            "  ignored    the request asks for {}",
+            ignored.join(", ")
+        ));
     }
-    Ok(report
-        .field("ignored", ignored)
-        .next(format!("copy ca.pem and cert.pem from {} to the node, beside its key.pem", shell(out))))
+    Ok(report.field("ignored", ignored).next(format!(
+        "copy ca.pem and cert.pem from {} to the node, beside its key.pem",
+        shell(out)
+    )))
 }
 
 /// The requested extensions, which the authority ignores.
 fn requested(csr: &Path) -> Vec<String> {
     let found = Inspected::read_file(csr).unwrap_or_default();
-    let Some(Inspected::Request(InspectedRequest { asks_for, asks_for_authority, .. })) =
-        found.into_iter().find(|found| matches!(found, Inspected::Request(_)))
+    let Some(Inspected::Request(InspectedRequest {
+        asks_for,
+        asks_for_authority,
+        ..
+    })) = found
+        .into_iter()
+        .find(|found| matches!(found, Inspected::Request(_)))
     else {
         return Vec::new();
     };
@@ -132,20 +184,43 @@ pub(crate) fn renew(
     refuse_foreign_key(out, &id)?;
     let leaf = if keep_key {
         let certificate = authority.renew_certificate(&id, validity)?;
-        let leaf = Fresh::new(&id, certificate.serial(), certificate.not_after(), terms, &authority);
+        let leaf = Fresh::new(
+            &id,
+            certificate.serial(),
+            certificate.not_after(),
+            terms,
+            &authority,
+        );
         authority.write_to(dir)?;
-        certificate.write_to(out).map_err(|error| leaf.unwritten(&error))?;
+        certificate
+            .write_to(out)
+            .map_err(|error| leaf.unwritten(&error))?;
         leaf
     } else {
         let identity = authority.renew_for(&id, validity)?;
-        let leaf = Fresh::new(&id, identity.serial(), identity.not_after(), terms, &authority);
+        let leaf = Fresh::new(
+            &id,
+            identity.serial(),
+            identity.not_after(),
+            terms,
+            &authority,
+        );
         authority.write_to(dir)?;
-        identity.write_to(out).map_err(|error| leaf.unwritten(&error))?;
+        identity
+            .write_to(out)
+            .map_err(|error| leaf.unwritten(&error))?;
         leaf
     };
-    let with = if keep_key { "the key that it has" } else { "a new key" };
+    let with = if keep_key {
+        "the key that it has"
+    } else {
+        "a new key"
+    };
     let report = leaf.report(format!("renewed the certificate of {id}, with {with}"), out);
-    Ok(report.field("key_kept", keep_key).next(to_node(out)).next("reload the node's identity"))
+    Ok(report
+        .field("key_kept", keep_key)
+        .next(to_node(out))
+        .next("reload the node's identity"))
 }
 
 pub(crate) fn revoke(
@@ -165,8 +240,9 @@ pub(crate) fn revoke(
         (_, Some(cert)) => vec![authority.revoke_certificate_file(cert)?],
         (Some(what), None) => {
             let known = authority.issued();
-            let is_node =
-                known.iter().any(|leaf| leaf.node_id.as_ref().is_some_and(|id| id.as_str() == what));
+            let is_node = known
+                .iter()
+                .any(|leaf| leaf.node_id.as_ref().is_some_and(|id| id.as_str() == what));
             // A serial number is also a possible id; what is on record decides.
             match NodeId::new(what) {
                 Ok(id) if is_node => authority.revoke_node(&id)?,
@@ -195,17 +271,27 @@ pub(crate) fn revoke(
             "revoked {}: its certificates, their renewals and its tokens; a new token readmits the id",
             what.unwrap_or_default()
         )),
-        0 => Report::new(format!("{}: no certificate of it is in force", what.unwrap_or_default())),
+        0 => Report::new(format!(
+            "{}: no certificate of it is in force",
+            what.unwrap_or_default()
+        )),
         1 => Report::new("revoked 1 certificate"),
         many => Report::new(format!("revoked {many} certificates")),
     };
     Ok(report
-        .lines(revoked.iter().map(|leaf| format!("  {}  {}", leaf.serial, of_whom(leaf))))
+        .lines(
+            revoked
+                .iter()
+                .map(|leaf| format!("  {}  {}", leaf.serial, of_whom(leaf))),
+        )
         .lines(group.and_then(|group| open_tokens(&authority, &group, dir)))
         .warning(advice(&authority, &revoked, enrolled.as_ref()))
         .field("revoked_id", enrolled.as_ref().map(NodeId::as_str))
         .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
-        .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))
+        .next(format!(
+            "phalanx crl publish --out crl.pem{}",
+            dir_option(dir)
+        )))
 }
 
 /// The id that `what` names, if a token on record can have enrolled it, or with `force`.
@@ -217,7 +303,10 @@ fn enrolled_id(authority: &Authority, what: &str, force: bool) -> Option<NodeId>
 
 /// The group whose tokens can have enrolled a node.
 fn group_of(authority: &Authority, id: &NodeId) -> Option<NodeId> {
-    let token = authority.tokens().into_iter().find(|token| token.is_group && token.may_enrol(id))?;
+    let token = authority
+        .tokens()
+        .into_iter()
+        .find(|token| token.is_group && token.may_enrol(id))?;
     Some(token.name)
 }
 
@@ -237,12 +326,20 @@ fn open_tokens(authority: &Authority, group: &NodeId, dir: &Path) -> Option<Stri
 fn advice(authority: &Authority, revoked: &[Issued], enrolled: Option<&NodeId>) -> Option<String> {
     let mut tokens = authority.tokens();
     tokens.retain(|token| enrolled.is_some_and(|id| token.may_enrol(id)));
-    let grants = revoked.iter().map(|leaf| &leaf.grants).chain(tokens.iter().map(|token| &token.grants));
+    let grants = revoked
+        .iter()
+        .map(|leaf| &leaf.grants)
+        .chain(tokens.iter().map(|token| &token.grants));
     let adoption = adoption(authority, grants)?;
-    let left = authority.issued().into_iter().find(|other| keeps_grants(other, revoked));
+    let left = authority
+        .issued()
+        .into_iter()
+        .find(|other| keeps_grants(other, revoked));
     Some(match left.and_then(|other| other.node_id) {
         Some(id) => {
-            format!("{id} keeps its grants by other certificates, until you revoke its id; {adoption}")
+            format!(
+                "{id} keeps its grants by other certificates, until you revoke its id; {adoption}"
+            )
         }
         None => adoption,
     })
@@ -256,20 +353,33 @@ fn keeps_grants(other: &Issued, revoked: &[Issued]) -> bool {
 }
 
 fn looks_like_serial(text: &str) -> bool {
-    text.len() >= 16 && text.bytes().all(|c| c.is_ascii_hexdigit() || c == b':' || c == b'x')
+    text.len() >= 16
+        && text
+            .bytes()
+            .all(|c| c.is_ascii_hexdigit() || c == b':' || c == b'x')
 }
 
 pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
     let authority = authority::load(dir)?;
     let issued = authority.issued();
     let count = issued.len();
-    let mut report = Report::new(format!("{count} on record for cluster {}", authority.cluster_name()));
+    let mut report = Report::new(format!(
+        "{count} on record for cluster {}",
+        authority.cluster_name()
+    ));
     for leaf in &issued {
-        let old = if leaf.under_old_root { "  under the old root" } else { "" };
+        let old = if leaf.under_old_root {
+            "  under the old root"
+        } else {
+            ""
+        };
         let standing = leaf.standing;
         let end = utc(leaf.not_after);
-        report =
-            report.line(format!("  {}  {standing:<7}  until {end}  {}{old}", leaf.serial, of_whom(leaf)));
+        report = report.line(format!(
+            "  {}  {standing:<7}  until {end}  {}{old}",
+            leaf.serial,
+            of_whom(leaf)
+        ));
     }
     Ok(report
         .field("cluster", authority.cluster_name())
@@ -277,7 +387,9 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
 }
 
 fn of_whom(leaf: &Issued) -> String {
-    leaf.node_id.as_ref().map_or_else(|| "shared by nodes".into(), ToString::to_string)
+    leaf.node_id
+        .as_ref()
+        .map_or_else(|| "shared by nodes".into(), ToString::to_string)
         + &suffix(&leaf.grants)
 }
 
@@ -314,7 +426,9 @@ impl<'a> Fresh<'a> {
     ) -> Self {
         let days = terms.days;
         let note = if not_after > Validity::days(days).not_after {
-            Some(format!("asked for {days} days: a renewal ends no earlier than what it replaces"))
+            Some(format!(
+                "asked for {days} days: a renewal ends no earlier than what it replaces"
+            ))
         } else if not_after == authority.not_after() {
             Some(format!(
                 "asked for {days} days: the authority itself ends then; move to another root: phalanx ca rotate begin"
@@ -322,9 +436,18 @@ impl<'a> Fresh<'a> {
         } else {
             None
         };
-        let recorded = authority.issued().into_iter().find(|leaf| leaf.serial == serial);
+        let recorded = authority
+            .issued()
+            .into_iter()
+            .find(|leaf| leaf.serial == serial);
         let grants = recorded.map(|leaf| leaf.grants).unwrap_or_default();
-        Self { id, serial: serial.to_owned(), end: utc(not_after), note, grants }
+        Self {
+            id,
+            serial: serial.to_owned(),
+            end: utc(not_after),
+            note,
+            grants,
+        }
     }
 
     fn report(&self, done: String, out: &Path) -> Report {
@@ -332,8 +455,14 @@ impl<'a> Fresh<'a> {
         let end = self.end.as_str();
         Report::new(done + &suffix(&self.grants))
             .line(format!("  in {}", out.display()))
-            .line(format!("  cert.pem   serial number {serial}, valid until {end}"))
-            .lines(self.note.as_ref().map(|note| format!("             ({note})")))
+            .line(format!(
+                "  cert.pem   serial number {serial}, valid until {end}"
+            ))
+            .lines(
+                self.note
+                    .as_ref()
+                    .map(|note| format!("             ({note})")),
+            )
             .line("  ca.pem     the trusted roots")
             .field("dir", out.display().to_string())
             .field("node_id", self.id.as_str())
@@ -364,7 +493,8 @@ pub(super) fn refuse_foreign_key(out: &Path, id: &NodeId) -> Result<(), Failure>
     let found = Inspected::read_file(&cert).map_err(|error| match error {
         // The library's remedy assumes that the user named this file.
         phalanx::Error::Identity { what, fault, .. } => {
-            let remedy = format!("remove it if the directory is {id}'s, or choose another with --out");
+            let remedy =
+                format!("remove it if the directory is {id}'s, or choose another with --out");
             Failure::new(format!("{what}: {fault}; {remedy}"))
         }
         other => Failure::new(other),
@@ -375,12 +505,18 @@ pub(super) fn refuse_foreign_key(out: &Path, id: &NodeId) -> Result<(), Failure>
     if is_own {
         return Ok(());
     }
-    let text = format!("directory {}: its cert.pem is not {id}'s; choose another directory", out.display());
+    let text = format!(
+        "directory {}: its cert.pem is not {id}'s; choose another directory",
+        out.display()
+    );
     Err(Failure::new(text))
 }
 
 fn to_node(out: &Path) -> String {
-    format!("copy the files in {} to the node, and keep key.pem readable to its owner only", shell(out))
+    format!(
+        "copy the files in {} to the node, and keep key.pem readable to its owner only",
+        shell(out)
+    )
 }
 
 #[cfg(test)]
@@ -391,8 +527,15 @@ mod tests {
     fn signing_keeps_the_certificate_beside_the_key_of_another_node() {
         let dir = tempfile::tempdir().unwrap();
         let [home, first, second] = ["ca", "lb-1", "lb-2"].map(|name| dir.path().join(name));
-        let terms = Terms { days: 90, zone: None, grant: Vec::new() };
-        Authority::generate("edge").unwrap().write_to(&home).unwrap();
+        let terms = Terms {
+            days: 90,
+            zone: None,
+            grant: Vec::new(),
+        };
+        Authority::generate("edge")
+            .unwrap()
+            .write_to(&home)
+            .unwrap();
         assert!(issue(&home, "lb-1", &first, &terms).is_ok());
         assert!(csr("lb-2", &second, false).is_ok());
         let request = second.join("node.csr");

@@ -18,8 +18,13 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
     authority.write_to(dir)?;
     let bundle = dir.join("ca.pem");
     let end = utc(authority.not_after());
-    let waiting = authority.rotation(&Shown::default()).map_or(0, |rotation| rotation.waiting.len());
-    let has_issuers = authority.issuers().iter().any(|issuer| issuer.standing == Standing::Valid);
+    let waiting = authority
+        .rotation(&Shown::default())
+        .map_or(0, |rotation| rotation.waiting.len());
+    let has_issuers = authority
+        .issuers()
+        .iter()
+        .any(|issuer| issuer.standing == Standing::Valid);
     Ok(Report::new(format!("made a second root for cluster {}", authority.cluster_name()))
         .line(format!("  {}  both roots, the new one first; it ends {end}", bundle.display()))
         .line(format!("  {waiting} certificates are under the old root; from now on the new one issues"))
@@ -47,10 +52,14 @@ pub(crate) fn status(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
     };
     let done = match rotation.waiting.len() {
         0 => "a rotation is under way, and it can be finished".into(),
-        many => format!("a rotation is under way; {many} certificates of the old root may be in use"),
+        many => {
+            format!("a rotation is under way; {many} certificates of the old root may be in use")
+        }
     };
     let next = next_step(&rotation, seen, dir);
-    Ok(with_waiting(Report::new(done), &rotation, shown.len()).lines(old_tokens(&authority)).next(next))
+    Ok(with_waiting(Report::new(done), &rotation, shown.len())
+        .lines(old_tokens(&authority))
+        .next(next))
 }
 
 pub(crate) fn finish(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
@@ -62,24 +71,36 @@ pub(crate) fn finish(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
         let many = rotation.waiting.len();
         let done = format!("not finished: {many} certificates of the old root may be in use");
         let next = next_step(&rotation, seen, dir);
-        return Ok(with_waiting(Report::new(done), &rotation, shown.len()).next(next).no());
+        return Ok(with_waiting(Report::new(done), &rotation, shown.len())
+            .next(next)
+            .no());
     }
     let ended_tokens = old_tokens(&authority);
     authority.finish_rotation(&shown)?;
     authority.write_to(dir)?;
     let ca = dir.join("ca.pem");
-    Ok(Report::new(format!("dropped the old root of cluster {}", authority.cluster_name()))
-        .line(format!("  {}  the new root alone", ca.display()))
-        .lines(ended_tokens)
-        .next(format!("copy {} to tls.ca of every node", shell(&ca)))
-        .next(format!("phalanx crl publish --out crl.pem{}   (if nodes have a tls.crl)", dir_option(dir)))
-        .field("ca", ca.display().to_string())
-        .field("rotating", false)
-        .field("waiting", Vec::<Value>::new()))
+    Ok(Report::new(format!(
+        "dropped the old root of cluster {}",
+        authority.cluster_name()
+    ))
+    .line(format!("  {}  the new root alone", ca.display()))
+    .lines(ended_tokens)
+    .next(format!("copy {} to tls.ca of every node", shell(&ca)))
+    .next(format!(
+        "phalanx crl publish --out crl.pem{}   (if nodes have a tls.crl)",
+        dir_option(dir)
+    ))
+    .field("ca", ca.display().to_string())
+    .field("rotating", false)
+    .field("waiting", Vec::<Value>::new()))
 }
 
 fn old_tokens(authority: &Authority) -> Vec<String> {
-    token::ending(authority, "these tokens work at no issuer of the new root", |token| token.under_old_root)
+    token::ending(
+        authority,
+        "these tokens work at no issuer of the new root",
+        |token| token.under_old_root,
+    )
 }
 
 /// Collects the certificates given by `--shown` and `--ask`.
@@ -97,22 +118,38 @@ fn shown(seen: &Seen) -> Result<Shown, Failure> {
 
 fn with_waiting(mut report: Report, rotation: &Rotation, shown: usize) -> Report {
     for leaf in &rotation.waiting {
-        let of =
-            leaf.node_id.as_ref().map(NodeId::as_str).or(leaf.issuer.as_deref()).unwrap_or("shared by nodes");
+        let of = leaf
+            .node_id
+            .as_ref()
+            .map(NodeId::as_str)
+            .or(leaf.issuer.as_deref())
+            .unwrap_or("shared by nodes");
         let how = match (leaf.seen, &leaf.renewed_as) {
             _ if leaf.issuer.is_some() => {
                 "an issuer, whose nodes may not have renewed at a new one".to_owned()
             }
             (true, _) => "seen in use".to_owned(),
-            (false, Some(serial)) => format!("renewed as {serial}; nobody has seen the node with it"),
+            (false, Some(serial)) => {
+                format!("renewed as {serial}; nobody has seen the node with it")
+            }
             (false, None) => "not renewed".to_owned(),
         };
-        report = report.line(format!("  {}  until {}  {of}: {how}", leaf.serial, utc(leaf.not_after)));
+        report = report.line(format!(
+            "  {}  until {}  {of}: {how}",
+            leaf.serial,
+            utc(leaf.not_after)
+        ));
     }
     report
-        .line(format!("  {} certificates are under the new root; {shown} were shown", rotation.moved))
+        .line(format!(
+            "  {} certificates are under the new root; {shown} were shown",
+            rotation.moved
+        ))
         .field("rotating", true)
-        .field("waiting", rotation.waiting.iter().map(described).collect::<Vec<_>>())
+        .field(
+            "waiting",
+            rotation.waiting.iter().map(described).collect::<Vec<_>>(),
+        )
         .field("moved", rotation.moved)
         .field("shown", shown)
         .field("old_root_not_after", utc(rotation.old_root_not_after))
@@ -131,17 +168,30 @@ fn described(leaf: &Waiting) -> Value {
 
 fn next_step(rotation: &Rotation, seen: &Seen, dir: &Path) -> String {
     let option = dir_option(dir);
-    match rotation.waiting.iter().find(|leaf| leaf.renewed_as.is_none()) {
-        Some(Waiting { node_id: Some(id), .. }) => match id.as_str().strip_prefix("issuer-") {
+    match rotation
+        .waiting
+        .iter()
+        .find(|leaf| leaf.renewed_as.is_none())
+    {
+        Some(Waiting {
+            node_id: Some(id), ..
+        }) => match id.as_str().strip_prefix("issuer-") {
             Some(issuer) => format!("phalanx issuer renew {issuer} --out {id}{option}"),
             None => format!("phalanx node renew {id} --out certs/{id}{option}"),
         },
-        Some(Waiting { issuer: Some(_), serial, .. }) => {
+        Some(Waiting {
+            issuer: Some(_),
+            serial,
+            ..
+        }) => {
             format!(
                 "phalanx issuer revoke {serial}{option}   (once its nodes have renewed at an issuer of the new root)"
             )
         }
-        Some(leaf) => format!("phalanx node revoke {}{option}   (once no node uses it)", leaf.serial),
+        Some(leaf) => format!(
+            "phalanx node revoke {}{option}   (once no node uses it)",
+            leaf.serial
+        ),
         None if rotation.waiting.is_empty() && seen.shown.is_empty() && seen.ask.is_empty() => {
             format!("phalanx ca rotate finish{option}")
         }

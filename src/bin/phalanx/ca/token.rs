@@ -18,12 +18,22 @@ pub(crate) fn run(options: &TokenOptions) -> Result<Report, Failure> {
     match &options.command {
         None => create(options),
         Some(TokenCommand::List { home }) => list(&home.dir),
-        Some(TokenCommand::Revoke { what, with_nodes, revoking }) => revoke(revoking, what, *with_nodes),
+        Some(TokenCommand::Revoke {
+            what,
+            with_nodes,
+            revoking,
+        }) => revoke(revoking, what, *with_nodes),
     }
 }
 
 fn create(options: &TokenOptions) -> Result<Report, Failure> {
-    let name = NodeId::new(options.group.as_deref().or(options.id.as_deref()).unwrap_or_default())?;
+    let name = NodeId::new(
+        options
+            .group
+            .as_deref()
+            .or(options.id.as_deref())
+            .unwrap_or_default(),
+    )?;
     let terms = if options.group.is_some() {
         TokenTerms::for_group(name, options.uses)
     } else {
@@ -38,7 +48,10 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
     }
     let terms = terms.with_grants(options.grant.iter().cloned().collect());
     let authority = authority::load(&options.home.dir)?;
-    let doubt = options.zone.as_deref().and_then(|zone| unknown_zone(&authority, zone));
+    let doubt = options
+        .zone
+        .as_deref()
+        .and_then(|zone| unknown_zone(&authority, zone));
     let token = authority.create_token(&terms)?;
     authority.write_to(&options.home.dir)?; // on record before anybody has it, so that it can be revoked
     let info = token.info();
@@ -57,14 +70,25 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
                 .line(format!("  in {}; whoever has it can enrol", out.display()))
                 .field("file", out.display().to_string())
         }
-        None => report.field("token", token.reveal()).product(token.reveal()),
+        None => report
+            .field("token", token.reveal())
+            .product(token.reveal()),
     })
 }
 
 /// A warning if the authority has not met a zone before. An issuer is often named like its zone.
 fn unknown_zone(authority: &Authority, zone: &str) -> Option<String> {
-    let mut known: BTreeSet<_> = authority.issued().into_iter().filter_map(|leaf| leaf.zone).collect();
-    known.extend(authority.tokens().into_iter().filter_map(|token| token.zone));
+    let mut known: BTreeSet<_> = authority
+        .issued()
+        .into_iter()
+        .filter_map(|leaf| leaf.zone)
+        .collect();
+    known.extend(
+        authority
+            .tokens()
+            .into_iter()
+            .filter_map(|token| token.zone),
+    );
     known.extend(authority.issuers().into_iter().map(|issuer| issuer.name));
     if known.contains(zone) {
         return None;
@@ -76,7 +100,11 @@ fn unknown_zone(authority: &Authority, zone: &str) -> Option<String> {
 }
 
 /// The lines that name the valid tokens which another command ends, under a heading.
-pub(super) fn ending(authority: &Authority, heading: &str, ends: impl Fn(&TokenInfo) -> bool) -> Vec<String> {
+pub(super) fn ending(
+    authority: &Authority,
+    heading: &str,
+    ends: impl Fn(&TokenInfo) -> bool,
+) -> Vec<String> {
     let mut tokens = authority.tokens();
     tokens.retain(|token| token.standing == Standing::Valid && ends(token));
     if tokens.is_empty() {
@@ -90,16 +118,23 @@ pub(super) fn ending(authority: &Authority, heading: &str, ends: impl Fn(&TokenI
 fn list(dir: &Path) -> Result<Report, Failure> {
     let authority = authority::load(dir)?;
     let tokens = authority.tokens();
-    Ok(Report::new(format!("{} on record for cluster {}", tokens.len(), authority.cluster_name()))
-        .lines(tokens.iter().map(line))
-        .field("tokens", tokens.iter().map(described).collect::<Vec<_>>()))
+    Ok(Report::new(format!(
+        "{} on record for cluster {}",
+        tokens.len(),
+        authority.cluster_name()
+    ))
+    .lines(tokens.iter().map(line))
+    .field("tokens", tokens.iter().map(described).collect::<Vec<_>>()))
 }
 
 fn revoke(revoking: &Revoking, what: &str, with_nodes: bool) -> Result<Report, Failure> {
     let dir = &revoking.home.dir;
     let authority = authority::load(dir)?;
     let operators = OperatorsBefore::of(&authority);
-    let named = authority.tokens().into_iter().filter(|token| token.name.as_str() == what);
+    let named = authority
+        .tokens()
+        .into_iter()
+        .filter(|token| token.name.as_str() == what);
     let mut serials: Vec<_> = named.map(|token| token.serial).collect();
     if serials.is_empty() {
         serials.push(what.into());
@@ -115,28 +150,57 @@ fn revoke(revoking: &Revoking, what: &str, with_nodes: bool) -> Result<Report, F
     operators.store(&authority, revoking)?;
     let mut revoked = authority.tokens();
     revoked.retain(|token| serials.contains(&token.serial) || !before.contains(token));
-    let advice =
-        if with_nodes { adoption(&authority, revoked.iter().map(|token| &token.grants)) } else { None };
-    let nodes = if with_nodes { "are revoked too" } else { "stay; --with-nodes revokes them" };
-    Ok(Report::new(format!("revoked {what}; the nodes that have enrolled with it {nodes}"))
-        .lines(revoked.iter().map(line))
-        .warning(advice)
-        .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
-        .field("with_nodes", with_nodes)
-        .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))
+    let advice = if with_nodes {
+        adoption(&authority, revoked.iter().map(|token| &token.grants))
+    } else {
+        None
+    };
+    let nodes = if with_nodes {
+        "are revoked too"
+    } else {
+        "stay; --with-nodes revokes them"
+    };
+    Ok(Report::new(format!(
+        "revoked {what}; the nodes that have enrolled with it {nodes}"
+    ))
+    .lines(revoked.iter().map(line))
+    .warning(advice)
+    .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
+    .field("with_nodes", with_nodes)
+    .next(format!(
+        "phalanx crl publish --out crl.pem{}",
+        dir_option(dir)
+    )))
 }
 
 fn line(token: &TokenInfo) -> String {
-    let TokenInfo { serial, standing, .. } = token;
-    let old = if token.under_old_root { "  under the old root" } else { "" };
-    format!("  {serial}  {standing:<7}  until {}  {}{old}", utc(token.not_after), for_whom(token))
+    let TokenInfo {
+        serial, standing, ..
+    } = token;
+    let old = if token.under_old_root {
+        "  under the old root"
+    } else {
+        ""
+    };
+    format!(
+        "  {serial}  {standing:<7}  until {}  {}{old}",
+        utc(token.not_after),
+        for_whom(token)
+    )
 }
 
 fn for_whom(token: &TokenInfo) -> String {
-    let zone = token.zone.as_ref().map(|zone| format!(" in zone {zone}")).unwrap_or_default();
+    let zone = token
+        .zone
+        .as_ref()
+        .map(|zone| format!(" in zone {zone}"))
+        .unwrap_or_default();
     let grants = suffix(&token.grants);
     if token.is_group {
-        format!("up to {} nodes of group {}{zone} at each issuer{grants}", token.uses, token.name)
+        format!(
+            "up to {} nodes of group {}{zone} at each issuer{grants}",
+            token.uses, token.name
+        )
     } else {
         format!("{}{zone}{grants}", token.name)
     }

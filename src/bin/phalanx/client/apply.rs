@@ -12,7 +12,8 @@ use crate::{
         options::ApplyOptions,
         orders,
         protocol::{
-            AppliedChanges, ApplyReport, ApplyRequest, DeclaredList, REQUEST_LEN_MAX, Request, SourceList,
+            AppliedChanges, ApplyReport, ApplyRequest, DeclaredList, REQUEST_LEN_MAX, Request,
+            SourceList,
         },
         show::{clean, plural, report_of, table},
     },
@@ -25,14 +26,19 @@ const PART_LEN_MAX: usize = REQUEST_LEN_MAX - 4_096;
 pub(super) fn exported(items: Vec<Value>, json: bool) -> Result<Report, Failure> {
     let mut list = DeclaredList::default();
     for item in items {
-        let DeclaredList { backends, limits, .. } = typed(item)?;
+        let DeclaredList {
+            backends, limits, ..
+        } = typed(item)?;
         list.backends.extend(backends);
         list.limits.extend(limits);
     }
     if !json {
         return Ok(Report::new(list_file::written(&list)));
     }
-    let counts = [plural(list.backends.len(), "backend"), plural(list.limits.len(), "limit rule")];
+    let counts = [
+        plural(list.backends.len(), "backend"),
+        plural(list.limits.len(), "limit rule"),
+    ];
     Ok(Report::new(counts.join(", ")).fields(&list))
 }
 
@@ -48,7 +54,10 @@ pub(super) fn request(options: &ApplyOptions) -> ApplyRequest {
 }
 
 /// Sends a file in parts that fit a request. The agent acts only on the last.
-pub(super) async fn apply(options: &ApplyOptions, socket: Option<PathBuf>) -> Result<Report, Failure> {
+pub(super) async fn apply(
+    options: &ApplyOptions,
+    socket: Option<PathBuf>,
+) -> Result<Report, Failure> {
     let refused = |fault: String| Failure::new(format!("{}; nothing was changed", clean(&fault)));
     let (file, list) = ListFile::read(&options.file).map_err(refused)?;
     let mut agent = Agent::connect(socket).await?;
@@ -93,29 +102,61 @@ pub(super) fn applied(answer: &ApplyReport) -> Report {
         (true, false) => "applied",
     };
     let mut lines = vec![outcome.to_owned()];
-    for (what, changes) in [("backends", &answer.backends), ("limit rules", &answer.limits)] {
-        let AppliedChanges { added, changed, removed, undeclared, .. } = changes;
+    for (what, changes) in [
+        ("backends", &answer.backends),
+        ("limit rules", &answer.limits),
+    ] {
+        let AppliedChanges {
+            added,
+            changed,
+            removed,
+            undeclared,
+            ..
+        } = changes;
         lines.push(format!("{what}: {changes}"));
         lines.extend(added.iter().map(|name| format!("  + {name}")));
-        lines.extend(changed.iter().map(|(name, how)| format!("  ~ {name}: {how}")));
+        lines.extend(
+            changed
+                .iter()
+                .map(|(name, how)| format!("  ~ {name}: {how}")),
+        );
         lines.extend(removed.iter().map(|name| format!("  - {name}")));
         if *undeclared > 0 {
-            lines.push(format!("  {undeclared} not in the file, which --prune would remove"));
+            lines.push(format!(
+                "  {undeclared} not in the file, which --prune would remove"
+            ));
         }
     }
-    lines.extend(answer.notes.iter().cloned().chain(orders::consequences(&answer.emptied, &answer.silent)));
+    lines.extend(
+        answer
+            .notes
+            .iter()
+            .cloned()
+            .chain(orders::consequences(&answer.emptied, &answer.silent)),
+    );
     report_of(lines).fields(answer)
 }
 
 pub(super) fn sources(answer: &SourceList) -> Report {
-    let count = answer.sources.chunk_by(|one, other| one.source == other.source).count();
+    let count = answer
+        .sources
+        .chunk_by(|one, other| one.source == other.source)
+        .count();
     let report = Report::new(plural(count, "source")).fields(answer);
     if count == 0 {
         return report.next("add a [[source]] to an agent's configuration: docs/sources.md");
     }
     let rows = answer.sources.iter().map(|row| {
-        let found = row.found.map_or_else(|| "-".into(), |found| found.to_string());
-        [clean(&row.source), row.node_id.to_string(), row.state.as_str().into(), found, clean(&row.why)]
+        let found = row
+            .found
+            .map_or_else(|| "-".into(), |found| found.to_string());
+        [
+            clean(&row.source),
+            row.node_id.to_string(),
+            row.state.as_str().into(),
+            found,
+            clean(&row.why),
+        ]
     });
     report.lines(table(&["SOURCE", "NODE", "STATE", "FOUND", "DETAIL"], rows))
 }

@@ -12,18 +12,30 @@ use crate::{
 
 pub(super) fn list(answer: &BalancerList) -> Report {
     let all = &answer.balancers;
-    let troubled = all.iter().filter(|row| row.condition != BalancerCondition::Ok).count();
-    let empty = all.iter().filter(|row| row.level != SummaryLevel::Ok).count();
+    let troubled = all
+        .iter()
+        .filter(|row| row.condition != BalancerCondition::Ok)
+        .count();
+    let empty = all
+        .iter()
+        .filter(|row| row.level != SummaryLevel::Ok)
+        .count();
     let report = match (plural(all.len(), "balancer"), troubled) {
         (count, _) if all.is_empty() => {
             Report::new(count).next("connect one: docs/haproxy.md, envoy.md or templates.md")
         }
-        (count, 0) if empty > 0 => Report::new(format!("{count}: {empty} without a backend for some pool")),
+        (count, 0) if empty > 0 => {
+            Report::new(format!("{count}: {empty} without a backend for some pool"))
+        }
         (count, 0) => Report::new(format!("{count}: all answer, obey and are up to date")),
         (count, _) => Report::new(format!("{count}: {troubled} not following the fleet")),
     };
     report
-        .lines(rows(&all.iter().collect::<Vec<_>>(), |row| row.condition.to_string(), has_colours()))
+        .lines(rows(
+            &all.iter().collect::<Vec<_>>(),
+            |row| row.condition.to_string(),
+            has_colours(),
+        ))
         .fields(answer)
 }
 
@@ -36,11 +48,26 @@ pub(super) fn rows(
     if all.is_empty() {
         return Vec::new();
     }
-    let heads = ["BALANCER", "CONDITION", "ZONE", "BACKENDS", "OPEN", "DETAIL"];
+    let heads = [
+        "BALANCER",
+        "CONDITION",
+        "ZONE",
+        "BACKENDS",
+        "OPEN",
+        "DETAIL",
+    ];
     let cells = all.iter().map(|row| cells_of(row, condition_of(row)));
-    let levels = std::iter::once("")
-        .chain(all.iter().map(|row| if row.level == SummaryLevel::Ok { "" } else { row.level.as_str() }));
-    levels.zip(table(&heads, cells)).map(|(level, line)| painted(level, &line, colours)).collect()
+    let levels = std::iter::once("").chain(all.iter().map(|row| {
+        if row.level == SummaryLevel::Ok {
+            ""
+        } else {
+            row.level.as_str()
+        }
+    }));
+    levels
+        .zip(table(&heads, cells))
+        .map(|(level, line)| painted(level, &line, colours))
+        .collect()
 }
 
 fn cells_of(row: &BalancerRow, condition: String) -> [String; 6] {

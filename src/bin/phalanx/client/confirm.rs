@@ -18,13 +18,39 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
         return Ok(true);
     }
     let (backend, also, zone) = match request.clone() {
-        Request::Drain { backend, also, zone, below_floor: false, .. }
-        | Request::Disable { backend, also, zone, below_floor: false, .. }
-        | Request::Weight { backend, also, zone, weight: Some(0), below_floor: false, .. } => {
-            (backend, also, zone)
+        Request::Drain {
+            backend,
+            also,
+            zone,
+            below_floor: false,
+            ..
         }
-        Request::AddBackend { backend, weight: Some(0), below_floor: false, .. }
-        | Request::RemoveBackend { backend, below_floor: false, .. } => (backend, Vec::new(), None),
+        | Request::Disable {
+            backend,
+            also,
+            zone,
+            below_floor: false,
+            ..
+        }
+        | Request::Weight {
+            backend,
+            also,
+            zone,
+            weight: Some(0),
+            below_floor: false,
+            ..
+        } => (backend, also, zone),
+        Request::AddBackend {
+            backend,
+            weight: Some(0),
+            below_floor: false,
+            ..
+        }
+        | Request::RemoveBackend {
+            backend,
+            below_floor: false,
+            ..
+        } => (backend, Vec::new(), None),
         _ => return Ok(true),
     };
     let taken = if also.is_empty() && zone.is_none() {
@@ -33,16 +59,35 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
         "The order takes".into()
     };
     // An older agent does not know this request; any other failure shows again with the order itself.
-    let Ok(MarginList { margins, .. }) = agent.ask_for(&Request::Margins { backend, also, zone }).await
+    let Ok(MarginList { margins, .. }) = agent
+        .ask_for(&Request::Margins {
+            backend,
+            also,
+            zone,
+        })
+        .await
     else {
         return Ok(true);
     };
-    let emptied: Vec<_> = margins.iter().filter(|margin| margin.is_last).map(pool).collect();
+    let emptied: Vec<_> = margins
+        .iter()
+        .filter(|margin| margin.is_last)
+        .map(pool)
+        .collect();
     if emptied.is_empty() || margins.iter().any(|margin| margin.crosses_floor) {
         return Ok(true); // the agent refuses an order that crosses a floor
     }
-    agent.check_write(if matches!(request, Request::Drain { .. }) { DRAINS } else { BACKENDS }).await?;
-    eprint!("{taken} the last ready backend of {}. Continue? [y/N] ", emptied.join(" and "));
+    agent
+        .check_write(if matches!(request, Request::Drain { .. }) {
+            DRAINS
+        } else {
+            BACKENDS
+        })
+        .await?;
+    eprint!(
+        "{taken} the last ready backend of {}. Continue? [y/N] ",
+        emptied.join(" and ")
+    );
     let mut answer = String::new();
     let read = stdin().read_line(&mut answer);
     Ok(read.is_ok() && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))

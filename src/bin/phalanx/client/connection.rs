@@ -47,7 +47,9 @@ pub(super) struct Agent {
 /// Reads an answer as its type.
 pub(super) fn typed<T: DeserializeOwned>(answer: Value) -> Result<T, Failure> {
     serde_json::from_value(answer).map_err(|error| {
-        Failure::new(format!("the agent's answer cannot be read ({error}); upgrade this command"))
+        Failure::new(format!(
+            "the agent's answer cannot be read ({error}); upgrade this command"
+        ))
     })
 }
 
@@ -62,7 +64,12 @@ impl Agent {
     /// without limiting slow commands.
     pub(super) async fn connect(socket: Option<PathBuf>) -> Result<Self, Failure> {
         let (mut agent, place) = Self::open(socket).await?;
-        let process = agent.stream.get_ref().peer_cred().ok().and_then(|peer| peer.pid());
+        let process = agent
+            .stream
+            .get_ref()
+            .peer_cred()
+            .ok()
+            .and_then(|peer| peer.pid());
         if let Ok(greeting) = timeout(GREETING_WITHIN, agent.ask(&Request::Latency {})).await {
             // Every command greets, so none may depend on the shape of the latencies.
             let (_, end) = greeting?;
@@ -71,7 +78,9 @@ impl Agent {
         }
         let shown = place.display();
         let seconds = GREETING_WITHIN.as_secs();
-        let process = process.map(|id| format!(" (process {id})")).unwrap_or_default();
+        let process = process
+            .map(|id| format!(" (process {id})"))
+            .unwrap_or_default();
         let fault = format!(
             "the agent at {shown}{process} has not answered within {seconds} s: it is stopped, or the machine is \
              overloaded; continue it with kill -CONT, or start it again"
@@ -81,7 +90,10 @@ impl Agent {
 
     /// Connects without timeouts, for views that outlast a pause of the agent.
     pub(super) async fn connect_patiently(socket: Option<PathBuf>) -> Result<Self, Failure> {
-        Ok(Self { patience: Duration::MAX, ..Self::open(socket).await?.0 })
+        Ok(Self {
+            patience: Duration::MAX,
+            ..Self::open(socket).await?.0
+        })
     }
 
     async fn open(socket: Option<PathBuf>) -> Result<(Self, PathBuf), Failure> {
@@ -93,21 +105,34 @@ impl Agent {
             let stream = match UnixStream::connect(place).await {
                 Ok(stream) => stream,
                 Err(error) => {
-                    is_service_stopped |= shows_stopped_service(place, error.kind(), Path::new("/"));
+                    is_service_stopped |=
+                        shows_stopped_service(place, error.kind(), Path::new("/"));
                     faults.push(format!("{shown}: {}", why_unconnected(place, &error)));
                     continue;
                 }
             };
-            if stream.peer_cred().is_ok_and(|peer| socket_owner::is_trusted(place, peer.uid())) {
+            if stream
+                .peer_cred()
+                .is_ok_and(|peer| socket_owner::is_trusted(place, peer.uid()))
+            {
                 let stream = BufReader::new(stream);
-                let agent = Self { stream, line: Vec::new(), patience: ANSWER_WITHIN, is_older: false };
+                let agent = Self {
+                    stream,
+                    line: Vec::new(),
+                    patience: ANSWER_WITHIN,
+                    is_older: false,
+                };
                 return Ok((agent, place.clone()));
             }
             faults.push(format!(
                 "{shown}: another user's program listens there, at a path that is not reserved for that user"
             ));
         }
-        let start = if is_service_stopped { systemd_unit::START } else { "phalanx agent --config FILE" };
+        let start = if is_service_stopped {
+            systemd_unit::START
+        } else {
+            "phalanx agent --config FILE"
+        };
         let fault = format!(
             "no agent answers ({}); start one with {start}, or name its socket with --socket",
             faults.join("; ")
@@ -123,15 +148,26 @@ impl Agent {
     }
 
     /// Sends a request whose answer has no items, and returns that answer.
-    pub(super) async fn ask_for<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Failure> {
+    pub(super) async fn ask_for<T: DeserializeOwned>(
+        &mut self,
+        request: &Request,
+    ) -> Result<T, Failure> {
         let (_, end) = self.ask(request).await?;
         typed(end)
     }
 
     /// Fails if the agent would refuse this client's write of a type.
     pub(super) async fn check_write(&mut self, state_type: &str) -> Result<(), Failure> {
-        match self.ask_for(&Request::CheckWrite { state_type: state_type.into() }).await {
-            Ok(WriteCheck { refusal: Some(refusal), .. }) => Err(Failure::new(refusal)),
+        match self
+            .ask_for(&Request::CheckWrite {
+                state_type: state_type.into(),
+            })
+            .await
+        {
+            Ok(WriteCheck {
+                refusal: Some(refusal),
+                ..
+            }) => Err(Failure::new(refusal)),
             // An older agent does not know this request; any other failure shows again with the next one.
             _ => Ok(()),
         }
@@ -145,14 +181,20 @@ impl Agent {
     ) -> Result<Value, Failure> {
         self.send(request).await?;
         let patience = match request {
-            Request::Set { wait: Some(wait), .. } | Request::Drain { wait: Some(wait), .. } => {
-                self.patience.saturating_add(Duration::from_millis(*wait))
+            Request::Set {
+                wait: Some(wait), ..
             }
+            | Request::Drain {
+                wait: Some(wait), ..
+            } => self.patience.saturating_add(Duration::from_millis(*wait)),
             _ => self.patience,
         };
         loop {
             let Ok(line) = timeout(patience, self.next()).await else {
-                return Err(failed(&format!("no answer within {} s", patience.as_secs())));
+                return Err(failed(&format!(
+                    "no answer within {} s",
+                    patience.as_secs()
+                )));
             };
             match line? {
                 AnswerLine::Item(item) => take(item),
@@ -241,12 +283,17 @@ impl RefusalLine {
 }
 
 fn failed(error: &impl std::fmt::Display) -> Failure {
-    Failure::unheard(format!("the connection to the agent failed ({error}); see its log"))
+    Failure::unheard(format!(
+        "the connection to the agent failed ({error}); see its log"
+    ))
 }
 
 /// Whether a failed connection means that the service of the system below `root` is installed and does not run.
 fn shows_stopped_service(place: &Path, error: io::ErrorKind, root: &Path) -> bool {
-    let is_unserved = matches!(error, io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused);
+    let is_unserved = matches!(
+        error,
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
+    );
     place == Path::new(SERVICE_SOCKET) && is_unserved && systemd_unit::is_installed(root)
 }
 
@@ -264,7 +311,9 @@ fn why_unconnected(place: &Path, error: &io::Error) -> String {
 
 /// Whether the path exists but is not a socket. `connect` gives the same error as for a stale socket.
 fn is_something_else(place: &Path) -> bool {
-    place.metadata().is_ok_and(|found| !found.file_type().is_socket())
+    place
+        .metadata()
+        .is_ok_and(|found| !found.file_type().is_socket())
 }
 
 pub(super) enum AnswerLine {
@@ -285,9 +334,25 @@ mod tests {
         let root = systemd_unit::root_with_unit();
         let socket = Path::new(SERVICE_SOCKET);
         assert!(shows_stopped_service(socket, NotFound, root.path()));
-        assert!(shows_stopped_service(socket, ConnectionRefused, root.path()));
-        assert!(!shows_stopped_service(socket, PermissionDenied, root.path()));
-        assert!(!shows_stopped_service(Path::new("lb-1.sock"), NotFound, root.path()));
-        assert!(!shows_stopped_service(socket, NotFound, &root.path().join("bare")));
+        assert!(shows_stopped_service(
+            socket,
+            ConnectionRefused,
+            root.path()
+        ));
+        assert!(!shows_stopped_service(
+            socket,
+            PermissionDenied,
+            root.path()
+        ));
+        assert!(!shows_stopped_service(
+            Path::new("lb-1.sock"),
+            NotFound,
+            root.path()
+        ));
+        assert!(!shows_stopped_service(
+            socket,
+            NotFound,
+            &root.path().join("bare")
+        ));
     }
 }

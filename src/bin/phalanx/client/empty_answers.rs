@@ -14,7 +14,10 @@ const POLL: Duration = Duration::from_millis(50);
 const POLLS: usize = 100;
 
 /// Sends a request. If it finds nothing, repeats it once the agent is known to have state.
-pub(super) async fn ask(agent: &mut Agent, request: &Request) -> Result<(Vec<Value>, Value), Failure> {
+pub(super) async fn ask(
+    agent: &mut Agent,
+    request: &Request,
+) -> Result<(Vec<Value>, Value), Failure> {
     let (items, answer) = agent.ask(request).await?;
     if !items.is_empty() || !is_empty(request, &answer) {
         return Ok((items, answer));
@@ -32,9 +35,18 @@ pub(super) async fn ask(agent: &mut Agent, request: &Request) -> Result<(Vec<Val
 }
 
 fn is_empty(request: &Request, answer: &Value) -> bool {
-    let rows = |field: &str| answer[field].as_array().map(Vec::as_slice).unwrap_or_default();
+    let rows = |field: &str| {
+        answer[field]
+            .as_array()
+            .map(Vec::as_slice)
+            .unwrap_or_default()
+    };
     match request {
-        Request::Get { .. } | Request::Keys { state_type: Some(_), .. } => true,
+        Request::Get { .. }
+        | Request::Keys {
+            state_type: Some(_),
+            ..
+        } => true,
         Request::Keys { .. } => rows("types").iter().all(|of| of["per_node"] == true), // the node's own reports
         Request::Backends { backend: None } => rows("backends").is_empty(),
         Request::Balancers {} => rows("balancers").is_empty(),

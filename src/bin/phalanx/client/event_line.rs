@@ -40,21 +40,32 @@ pub(super) fn happening(item: &Value) -> String {
 /// Formats an event with its date and time.
 pub(super) fn dated(event: &Value) -> String {
     let event = Happening::deserialize(event).unwrap_or_default();
-    let date = event.timestamp.as_deref().and_then(|moment| moment.get(..10));
+    let date = event
+        .timestamp
+        .as_deref()
+        .and_then(|moment| moment.get(..10));
     format!("{} {}", date.unwrap_or_default(), event.line())
 }
 
 impl Happening {
     fn line(&self) -> String {
         if let Some(record) = &self.record {
-            return format!("{}  {:<7}  {}", time_of_day(&record.timestamp), self.kind, record_text(record));
+            return format!(
+                "{}  {:<7}  {}",
+                time_of_day(&record.timestamp),
+                self.kind,
+                record_text(record)
+            );
         }
         let time = self.timestamp.as_deref().map_or("        ", time_of_day);
         format!("{time}  {}", self.description())
     }
 
     fn description(&self) -> String {
-        if let Some(EventSubject::State { record, removed, .. }) = &self.data {
+        if let Some(EventSubject::State {
+            record, removed, ..
+        }) = &self.data
+        {
             let what = if *removed { "removed" } else { "put" };
             return format!("{what:<7}  {}", record_text(record));
         }
@@ -66,7 +77,10 @@ impl Happening {
             ("gone", Some(backend), _) => format!("{} is no longer known", clean(&backend.name)),
             ("complete", ..) => format!("complete; backends: {}", self.backends),
             (.., Some(text)) => clean(text),
-            (.., None) => format!("lagged: {} changes missed; all current records follow", self.missed),
+            (.., None) => format!(
+                "lagged: {} changes missed; all current records follow",
+                self.missed
+            ),
         }
     }
 }
@@ -77,7 +91,11 @@ fn time_of_day(moment: &str) -> &str {
 
 fn record_text(record: &RecordRow) -> String {
     let name = clean(&format!("{}/{}", record.state_type, record.key));
-    format!("{name} = {}  by {}", value(&record.value), clean(&record.source_node))
+    format!(
+        "{name} = {}  by {}",
+        value(&record.value),
+        clean(&record.source_node)
+    )
 }
 
 #[cfg(test)]
@@ -89,20 +107,34 @@ mod tests {
     #[test]
     fn each_kind_of_item_has_its_line_and_so_has_an_unknown_kind() {
         let at = "2026-01-02T03:04:05.678Z";
-        let record =
-            json!({ "state_type": "t", "key": "k", "value": 1, "source_node": "a", "timestamp": at });
+        let record = json!({ "state_type": "t", "key": "k", "value": 1, "source_node": "a", "timestamp": at });
         let removal = json!({ "state": { "record": record, "removed": true } });
         let down = json!({ "name": "web-1", "state": "down", "why": "refused" });
         for (item, line) in [
-            (json!({ "kind": "novel", "record": record }), "03:04:05  novel    t/k = 1  by a"),
-            (json!({ "timestamp": at, "data": removal }), "03:04:05  removed  t/k = 1  by a"),
-            (json!({ "kind": "novel", "timestamp": at, "data": "none", "text": "x" }), "03:04:05  x"),
-            (json!({ "kind": "backend", "timestamp": at, "backend": "web-1", "text": "x" }), "03:04:05  x"),
+            (
+                json!({ "kind": "novel", "record": record }),
+                "03:04:05  novel    t/k = 1  by a",
+            ),
+            (
+                json!({ "timestamp": at, "data": removal }),
+                "03:04:05  removed  t/k = 1  by a",
+            ),
+            (
+                json!({ "kind": "novel", "timestamp": at, "data": "none", "text": "x" }),
+                "03:04:05  x",
+            ),
+            (
+                json!({ "kind": "backend", "timestamp": at, "backend": "web-1", "text": "x" }),
+                "03:04:05  x",
+            ),
             (
                 json!({ "kind": "backend", "timestamp": at, "backend": down }),
                 "03:04:05  web-1 is down: refused",
             ),
-            (json!({ "kind": "complete", "backends": 2 }), "          complete; backends: 2"),
+            (
+                json!({ "kind": "complete", "backends": 2 }),
+                "          complete; backends: 2",
+            ),
         ] {
             assert_eq!(happening(&item), line);
         }

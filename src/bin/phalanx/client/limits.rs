@@ -35,7 +35,16 @@ pub(super) fn request(command: Option<LimitsCommand>, who: String) -> Result<Req
             }
             let rate = rate.map(|rate| burst.map_or(rate, |burst| rate.burst(burst)));
             let rate = rate.map(|rate| if strict { rate.strict() } else { rate });
-            Request::SetLimit { name, keys, rate, shared, unlimited: rate.is_none(), dry_run, debt, who }
+            Request::SetLimit {
+                name,
+                keys,
+                rate,
+                shared,
+                unlimited: rate.is_none(),
+                dry_run,
+                debt,
+                who,
+            }
         }
         Some(LimitsCommand::Remove { name }) => Request::RemoveLimit { name, who },
         Some(LimitsCommand::Show { key }) => Request::ShowLimit { key },
@@ -69,9 +78,16 @@ pub(super) fn report(command: Option<&LimitsCommand>, answer: Value) -> Result<R
             let summary = match (answer.rules.len(), rule) {
                 (0, Some(rule)) => format!("{}: no rule {rule} counts it", answer.key),
                 (0, None) => {
-                    format!("{}: it has no bucket of its own; name a shared rule with --rule", answer.key)
+                    format!(
+                        "{}: it has no bucket of its own; name a shared rule with --rule",
+                        answer.key
+                    )
                 }
-                (count, _) => format!("reset {} under {}; before:", answer.key, plural(count, "rule")),
+                (count, _) => format!(
+                    "reset {} under {}; before:",
+                    answer.key,
+                    plural(count, "rule")
+                ),
             };
             with_buckets(report(summary), &answer)
         }
@@ -79,10 +95,12 @@ pub(super) fn report(command: Option<&LimitsCommand>, answer: Value) -> Result<R
             RuleRemoval { removed: true, .. } => {
                 report(format!("removed the rule {name}")).field("removed", true)
             }
-            RuleRemoval { current, .. } => unless_stale(report(format!("there is no rule {name}")), current)
-                .field("removed", false)
-                .next("phalanx limits")
-                .no(),
+            RuleRemoval { current, .. } => {
+                unless_stale(report(format!("there is no rule {name}")), current)
+                    .field("removed", false)
+                    .next("phalanx limits")
+                    .no()
+            }
         },
     })
 }
@@ -94,14 +112,36 @@ fn with_buckets(report: Report, answer: &KeyUsage) -> Report {
     }
     let rows = answer.rules.iter().map(|row| {
         let [used, remaining, full_in, keeper] = match &row.usage {
-            Some(it) => {
-                [it.used.to_string(), it.remaining.to_string(), rounded_up(it.full_in), it.keeper.clone()]
-            }
+            Some(it) => [
+                it.used.to_string(),
+                it.remaining.to_string(),
+                rounded_up(it.full_in),
+                it.keeper.clone(),
+            ],
             None => ["-"; 4].map(String::from),
         };
-        [row.rule.name.clone(), rate(&row.rule), scope(&row.rule).into(), used, remaining, full_in, keeper]
+        [
+            row.rule.name.clone(),
+            rate(&row.rule),
+            scope(&row.rule).into(),
+            used,
+            remaining,
+            full_in,
+            keeper,
+        ]
     });
-    report.lines(table(&["RULE", "RATE", "FOR", "USED", "REMAINING", "FULL IN", "KEEPER"], rows))
+    report.lines(table(
+        &[
+            "RULE",
+            "RATE",
+            "FOR",
+            "USED",
+            "REMAINING",
+            "FULL IN",
+            "KEEPER",
+        ],
+        rows,
+    ))
 }
 
 fn rounded_up(millis: u64) -> String {
@@ -118,7 +158,11 @@ fn rate(rule: &RuleRow) -> String {
 }
 
 fn marked(rate: &str, is_dry_run: bool) -> String {
-    if is_dry_run { format!("{rate} (dry run)") } else { rate.into() }
+    if is_dry_run {
+        format!("{rate} (dry run)")
+    } else {
+        rate.into()
+    }
 }
 
 fn described(rule: &RuleRow) -> String {
@@ -126,13 +170,21 @@ fn described(rule: &RuleRow) -> String {
 }
 
 const fn scope(rule: &RuleRow) -> &'static str {
-    if rule.shared { "the sum of keys" } else { "each key" }
+    if rule.shared {
+        "the sum of keys"
+    } else {
+        "each key"
+    }
 }
 
 fn list(answer: &LimitList) -> Report {
     let LimitList { rules, limited, .. } = answer;
     let dry = limited.iter().filter(|one| one.dry_run).count();
-    let of_dry_runs = if dry > 0 { format!(", {dry} over a dry run") } else { String::new() };
+    let of_dry_runs = if dry > 0 {
+        format!(", {dry} over a dry run")
+    } else {
+        String::new()
+    };
     let summary = format!(
         "{}, {} limited now{of_dry_runs}",
         plural(rules.len(), "rule"),
@@ -140,11 +192,22 @@ fn list(answer: &LimitList) -> Report {
     );
     let mut report = Report::new(summary);
     if rules.is_empty() {
-        report =
-            report.next("phalanx limits set per-client '*' 100/s, and connect a balancer: docs/limits.md");
+        report = report.next(
+            "phalanx limits set per-client '*' 100/s, and connect a balancer: docs/limits.md",
+        );
     } else {
-        let row = |rule: &RuleRow| [rule.name.clone(), rule.keys.clone(), rate(rule), scope(rule).into()];
-        report = report.lines(table(&["RULE", "KEYS", "RATE", "FOR"], rules.iter().map(row)));
+        let row = |rule: &RuleRow| {
+            [
+                rule.name.clone(),
+                rule.keys.clone(),
+                rate(rule),
+                scope(rule).into(),
+            ]
+        };
+        report = report.lines(table(
+            &["RULE", "KEYS", "RATE", "FOR"],
+            rules.iter().map(row),
+        ));
     }
     if !limited.is_empty() {
         let rows = limited.iter().map(|one| {
@@ -153,9 +216,16 @@ fn list(answer: &LimitList) -> Report {
             } else {
                 one.nodes.join(", ")
             };
-            [one.key.clone(), marked(&one.limit, one.dry_run), one.denied.to_string(), nodes]
+            [
+                one.key.clone(),
+                marked(&one.limit, one.dry_run),
+                one.denied.to_string(),
+                nodes,
+            ]
         });
-        report = report.line("").lines(table(&["LIMITED", "LIMIT", "DENIED", "AT"], rows));
+        report = report
+            .line("")
+            .lines(table(&["LIMITED", "LIMIT", "DENIED", "AT"], rows));
     }
     report.fields(answer)
 }

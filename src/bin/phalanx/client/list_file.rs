@@ -42,19 +42,40 @@ impl ListFile {
     /// Reads a file, or the standard input for `-`.
     pub(super) fn read(path: &Path) -> Result<(Self, DeclaredList), String> {
         let is_input = path == Path::new("-");
-        let name = if is_input { "the standard input".into() } else { shown::path(path) };
-        let read = if is_input { read_bounded(stdin()) } else { File::open(path).and_then(read_bounded) };
+        let name = if is_input {
+            "the standard input".into()
+        } else {
+            shown::path(path)
+        };
+        let read = if is_input {
+            read_bounded(stdin())
+        } else {
+            File::open(path).and_then(read_bounded)
+        };
         let bytes = read.map_err(|error| format!("{name}: it cannot be read ({error})"))?;
         if bytes.len() as u64 > FILE_LEN_MAX {
-            return Err(format!("{name}: it has more than {} MiB, which is the limit", FILE_LEN_MAX >> 20));
+            return Err(format!(
+                "{name}: it has more than {} MiB, which is the limit",
+                FILE_LEN_MAX >> 20
+            ));
         }
         let text = decoded(&bytes).map_err(|fault| format!("{name} {fault}"))?;
-        let mut file = Self { name, text, starts: Vec::new() };
+        let mut file = Self {
+            name,
+            text,
+            starts: Vec::new(),
+        };
         file.check_extent()?;
         let Tables { backend, limit } = toml::from_str(&file.text).map_err(|error| {
-            file.at(error.span().map_or(0, |span| span.start), &explained(error.message()))
+            file.at(
+                error.span().map_or(0, |span| span.start),
+                &explained(error.message()),
+            )
         })?;
-        let spans = backend.iter().map(Spanned::span).chain(limit.iter().map(Spanned::span));
+        let spans = backend
+            .iter()
+            .map(Spanned::span)
+            .chain(limit.iter().map(Spanned::span));
         file.starts = spans.map(|span| span.start).collect();
         let mut list = DeclaredList::default();
         list.backends = backend.into_iter().map(Spanned::into_inner).collect();
@@ -64,11 +85,21 @@ impl ListFile {
 
     /// Refuses a file that is cut off or has too many tables, without the cost of parsing it.
     fn check_extent(&self) -> Result<(), String> {
-        let count =
-            |start: &str| self.text.lines().filter(|line| line.trim_start().starts_with(start)).count();
-        let begins = self.text.lines().filter(|line| line.trim() == FIRST_LINE).count();
+        let count = |start: &str| {
+            self.text
+                .lines()
+                .filter(|line| line.trim_start().starts_with(start))
+                .count()
+        };
+        let begins = self
+            .text
+            .lines()
+            .filter(|line| line.trim() == FIRST_LINE)
+            .count();
         if begins > count(LAST_LINE) {
-            let fault = format!("the export is cut off; if it is whole, end it with the line {LAST_LINE:?}");
+            let fault = format!(
+                "the export is cut off; if it is whole, end it with the line {LAST_LINE:?}"
+            );
             return Err(self.at(self.text.trim_end().len(), &fault));
         }
         for (head, max) in [("[[backend]]", BACKENDS_MAX), ("[[limit]]", RULES_MAX)] {
@@ -86,18 +117,33 @@ impl ListFile {
     /// Names the line of a mistake's key, or that of its table if the key has no line of its own.
     pub(super) fn locate(&self, mistake: &DeclaredMistake) -> String {
         let start = self.starts.get(mistake.index).copied().unwrap_or_default();
-        let end = self.starts.iter().copied().filter(|other| *other > start).min().unwrap_or(self.text.len());
+        let end = self
+            .starts
+            .iter()
+            .copied()
+            .filter(|other| *other > start)
+            .min()
+            .unwrap_or(self.text.len());
         let table = &self.text[start..end];
         let has_key = |at: &usize| {
             let line = table[*at..].trim_start_matches([' ', '\t', '"', '\'']);
-            line.trim_start_matches("[backend.").starts_with(&mistake.key)
+            line.trim_start_matches("[backend.")
+                .starts_with(&mistake.key)
         };
-        let line = table.match_indices('\n').map(|(at, _)| at + 1).find(has_key);
+        let line = table
+            .match_indices('\n')
+            .map(|(at, _)| at + 1)
+            .find(has_key);
         self.at(start + line.unwrap_or_default(), &mistake.fault)
     }
 
     fn at(&self, offset: usize, fault: &str) -> String {
-        let line = self.text.match_indices('\n').take_while(|(at, _)| *at < offset).count() + 1;
+        let line = self
+            .text
+            .match_indices('\n')
+            .take_while(|(at, _)| *at < offset)
+            .count()
+            + 1;
         format!("{} line {line}: {fault}", self.name)
     }
 }
@@ -112,20 +158,39 @@ fn read_bounded(source: impl Read) -> io::Result<Vec<u8>> {
 /// Rewords the parser's messages for the usual slips.
 fn explained(message: &str) -> String {
     let rewordings = [
-        ("expected u32", "expected a whole number from 0 to 4294967295"),
-        ("map, expected a sequence", "begin each table with [[backend]] or [[limit]]"),
-        ("invalid boolean", "a text must be quoted; otherwise an invalid boolean"),
-        ("invalid float", "a text must be quoted; otherwise an invalid number"),
+        (
+            "expected u32",
+            "expected a whole number from 0 to 4294967295",
+        ),
+        (
+            "map, expected a sequence",
+            "begin each table with [[backend]] or [[limit]]",
+        ),
+        (
+            "invalid boolean",
+            "a text must be quoted; otherwise an invalid boolean",
+        ),
+        (
+            "invalid float",
+            "a text must be quoted; otherwise an invalid number",
+        ),
     ];
     let message = format!("{:.400}", shown::whole(message.into()));
-    rewordings.iter().fold(message, |message, (theirs, ours)| message.replace(theirs, ours))
+    rewordings.iter().fold(message, |message, (theirs, ours)| {
+        message.replace(theirs, ours)
+    })
 }
 
 /// Decodes UTF-8, or the UTF-16 that a Windows shell writes. The error begins with the line.
 pub(crate) fn decoded(bytes: &[u8]) -> Result<String, String> {
     let utf16 = |rest: &[u8], read: fn([u8; 2]) -> u16| {
-        let units: Option<Vec<_>> = rest.chunks(2).map(|pair| pair.try_into().ok().map(read)).collect();
-        units.and_then(|units| String::from_utf16(&units).ok()).ok_or(1)
+        let units: Option<Vec<_>> = rest
+            .chunks(2)
+            .map(|pair| pair.try_into().ok().map(read))
+            .collect();
+        units
+            .and_then(|units| String::from_utf16(&units).ok())
+            .ok_or(1)
     };
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
@@ -133,7 +198,9 @@ pub(crate) fn decoded(bytes: &[u8]) -> Result<String, String> {
         [0, ..] | [_, 0, ..] => Err(1),
         _ => match str::from_utf8(bytes) {
             Ok(text) => Ok(text.trim_start_matches('\u{feff}').into()),
-            Err(error) => Err(bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count()),
+            Err(error) => Err(bytes[..error.valid_up_to()]
+                .split(|byte| *byte == b'\n')
+                .count()),
         },
     };
     text.map_err(|line| format!("line {line}: it is not UTF-8; save it as UTF-8"))
@@ -142,25 +209,51 @@ pub(crate) fn decoded(bytes: &[u8]) -> Result<String, String> {
 /// Writes a list with one line for each value, so that a change makes a small diff.
 pub(super) fn written(list: &DeclaredList) -> String {
     let mut text = format!("{FIRST_LINE}\n");
-    for DeclaredBackend { name, address, pools, weight, zone, labels, .. } in &list.backends {
+    for DeclaredBackend {
+        name,
+        address,
+        pools,
+        weight,
+        zone,
+        labels,
+        ..
+    } in &list.backends
+    {
         let pools: Vec<_> = pools.iter().map(|pool| quoted(pool)).collect();
         let values = [
             ("name", Some(quoted(name))),
             ("address", address.as_deref().map(quoted)),
             ("pool", (pools.len() == 1).then(|| pools.concat())),
-            ("pools", (pools.len() > 1).then(|| format!("[{}]", pools.join(", ")))),
+            (
+                "pools",
+                (pools.len() > 1).then(|| format!("[{}]", pools.join(", "))),
+            ),
             ("weight", weight.map(|weight| weight.to_string())),
             ("zone", zone.as_deref().map(quoted)),
         ];
         write_table(&mut text, "backend", &values);
         for (label, value) in labels.iter() {
-            let label = if label.contains(['.', '/']) { quoted(label) } else { label.clone() };
+            let label = if label.contains(['.', '/']) {
+                quoted(label)
+            } else {
+                label.clone()
+            };
             let _ = writeln!(text, "labels.{label} = {}", quoted(value)); // cannot fail
         }
     }
-    for DeclaredRule { name, keys, rate, shared, dry_run, debt, .. } in &list.limits {
+    for DeclaredRule {
+        name,
+        keys,
+        rate,
+        shared,
+        dry_run,
+        debt,
+        ..
+    } in &list.limits
+    {
         let [name, keys, rate] = [name, keys, rate].map(|text| Some(quoted(text)));
-        let [shared, dry_run, debt] = [shared, dry_run, debt].map(|is_set| is_set.then(|| "true".into()));
+        let [shared, dry_run, debt] =
+            [shared, dry_run, debt].map(|is_set| is_set.then(|| "true".into()));
         let values = [
             ("name", name),
             ("keys", keys),

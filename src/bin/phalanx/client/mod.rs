@@ -41,16 +41,29 @@ use self::{
 };
 use crate::report::Failure;
 
-pub(crate) fn run(ask: &Ask, name: &str, socket: Option<PathBuf>, json: bool) -> Result<ExitCode, Failure> {
-    match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+pub(crate) fn run(
+    ask: &Ask,
+    name: &str,
+    socket: Option<PathBuf>,
+    json: bool,
+) -> Result<ExitCode, Failure> {
+    match tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+    {
         Ok(runtime) => runtime.block_on(asked(ask, name, socket, json)),
-        Err(error) => Ok(Failure::new(format!("{error}; raise this user's limits")).print("ask", json)),
+        Err(error) => {
+            Ok(Failure::new(format!("{error}; raise this user's limits")).print("ask", json))
+        }
     }
 }
 
 /// Whether the agent at `socket` was started with this configuration file.
 pub(crate) fn runs_by(config: &Path, socket: &Path) -> bool {
-    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+    else {
         return false;
     };
     let file = runtime.block_on(async {
@@ -59,11 +72,18 @@ pub(crate) fn runs_by(config: &Path, socket: &Path) -> bool {
         answer.info.config
     });
     let Some(file) = file else { return false };
-    let Ok(running) = Path::new(&file).canonicalize() else { return false };
+    let Ok(running) = Path::new(&file).canonicalize() else {
+        return false;
+    };
     config.canonicalize().is_ok_and(|config| config == running)
 }
 
-async fn asked(ask: &Ask, name: &str, socket: Option<PathBuf>, json: bool) -> Result<ExitCode, Failure> {
+async fn asked(
+    ask: &Ask,
+    name: &str,
+    socket: Option<PathBuf>,
+    json: bool,
+) -> Result<ExitCode, Failure> {
     let again = match ask {
         Ask::Members { every }
         | Ask::Stats { every }
@@ -75,8 +95,12 @@ async fn asked(ask: &Ask, name: &str, socket: Option<PathBuf>, json: bool) -> Re
     match (ask, again) {
         (Ask::Top { filter }, _) if !json => top::top(socket, filter.clone()).await?,
         (Ask::Watch { .. }, _) => watch::watch(one_shot::request(ask, json)?, socket, json).await?,
-        (Ask::Apply(options), _) => return Ok(apply::apply(options, socket).await?.print(name, json)),
-        (Ask::Roll(options), _) => return Ok(roll::roll(options, socket, json).await?.print(name, json)),
+        (Ask::Apply(options), _) => {
+            return Ok(apply::apply(options, socket).await?.print(name, json));
+        }
+        (Ask::Roll(options), _) => {
+            return Ok(roll::roll(options, socket, json).await?.print(name, json));
+        }
         (_, Some(every)) => watch::refresh(ask, name, every, socket, json).await?,
         (_, None) => {
             let report = one_shot::once(ask, socket.clone(), json).await?;

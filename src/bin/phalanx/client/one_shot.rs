@@ -18,12 +18,13 @@ use crate::{
         options::{Ask, BackendsCommand, DEFAULT_WAIT, Floor, Which},
         orders,
         protocol::{
-            EventList, ExplainAnswer, FORGETS, InfoAnswer, JoinAnswer, LIMIT, MemberList, MemberPart,
-            REQUEST_LEN_MAX, RecordRow, ReloadAnswer, Request, StatsAnswer, TypeList,
+            EventList, ExplainAnswer, FORGETS, InfoAnswer, JoinAnswer, LIMIT, MemberList,
+            MemberPart, REQUEST_LEN_MAX, RecordRow, ReloadAnswer, Request, StatsAnswer, TypeList,
         },
         records, roles, roll,
         show::{
-            MEMBER, clean, counted, counters, has_colours, member, painted, plural, report_of, table, value,
+            MEMBER, clean, counted, counters, has_colours, member, painted, plural, report_of,
+            table, value,
         },
         top, undrain_wait,
     },
@@ -31,19 +32,30 @@ use crate::{
 };
 
 /// Runs a command. With `json`, the value of `set` is parsed as JSON too.
-pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Result<Report, Failure> {
+pub(super) async fn once(
+    ask: &Ask,
+    socket: Option<PathBuf>,
+    json: bool,
+) -> Result<Report, Failure> {
     let request = request(ask, json)?;
     let mut agent = Agent::connect(socket).await?;
     if let Ask::Forget { node } = ask {
         agent.check_write(FORGETS).await?;
         if agent.ask(&request).await.is_err() {
             // `forget` has one error for all refusals, but an unknown node needs exit code 1.
-            let known: ExplainAnswer = agent.ask_for(&Request::Explain { node: node.clone() }).await?;
+            let known: ExplainAnswer = agent
+                .ask_for(&Request::Explain { node: node.clone() })
+                .await?;
             if known.explanation.is_null() {
                 return Ok(with_backend_hint(&mut agent, node, unknown(node)).await);
             }
             // An agent of an earlier release refuses `who`. Any other refusal shows again.
-            agent.ask(&Request::Forget { node: node.clone(), who: String::new() }).await?;
+            agent
+                .ask(&Request::Forget {
+                    node: node.clone(),
+                    who: String::new(),
+                })
+                .await?;
         }
         return report(ask, Vec::new(), Value::Null, None, json);
     }
@@ -51,10 +63,16 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
         return Ok(Report::new("nothing was changed").no());
     }
     if let Ask::Drain { wait: Some(_), .. } = ask {
-        let answer = agent.follow(&request, |item| orders::show_progress(item, json)).await?;
+        let answer = agent
+            .follow(&request, |item| orders::show_progress(item, json))
+            .await?;
         return report(ask, Vec::new(), answer, None, json);
     }
-    let warning = if json { None } else { lacking_json_flag(&mut agent, &request).await };
+    let warning = if json {
+        None
+    } else {
+        lacking_json_flag(&mut agent, &request).await
+    };
     let (items, answer) = empty_answers::ask(&mut agent, &request).await?;
     if let Ask::Undrain { wait, .. } = ask
         && let Some(limit) = waited(*wait, None)
@@ -62,25 +80,47 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
         return undrain_wait::wait(&mut agent, &typed(answer)?, limit).await;
     }
     let report = report(ask, items, answer, None, json)?.warning(warning);
-    if let Ask::Explain { node } | Ask::Roles { adopt_from: Some(node), .. } = ask
+    if let Ask::Explain { node }
+    | Ask::Roles {
+        adopt_from: Some(node),
+        ..
+    } = ask
         && report.is_no()
     {
         return Ok(with_backend_hint(&mut agent, node, report).await);
     }
-    let Ask::Top { filter } = ask else { return Ok(report) };
+    let Ask::Top { filter } = ask else {
+        return Ok(report);
+    };
     let mut snapshot = top::poll(&mut agent, Some(LIMIT)).await?;
-    snapshot.backends.retain(|row| backends::matches(row, filter));
-    snapshot.balancers.retain(|row| balancers::matches(row, filter));
+    snapshot
+        .backends
+        .retain(|row| backends::matches(row, filter));
+    snapshot
+        .balancers
+        .retain(|row| balancers::matches(row, filter));
     Ok(report.fields(&snapshot))
 }
 
 /// Warns if `set` is about to replace an object or a list by a text that looks like one.
 async fn lacking_json_flag(agent: &mut Agent, request: &Request) -> Option<String> {
-    let Request::Set { state_type, key, value: Value::String(text), .. } = request else { return None };
+    let Request::Set {
+        state_type,
+        key,
+        value: Value::String(text),
+        ..
+    } = request
+    else {
+        return None;
+    };
     if !text.trim_start().starts_with(['{', '[']) {
         return None;
     }
-    let get = Request::Get { state_type: state_type.clone(), key: Some(key.clone()), limit: 1 };
+    let get = Request::Get {
+        state_type: state_type.clone(),
+        key: Some(key.clone()),
+        limit: 1,
+    };
     let (records, _) = agent.ask(&get).await.ok()?;
     let old = &records.first()?["value"];
     let warning = "the value is now a text, which readers of the old value may not understand; to store JSON, add --json";
@@ -94,9 +134,32 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
         Ask::Members { .. } | Ask::Top { .. } => Request::Members {},
         Ask::Balancers { .. } => Request::Balancers {},
         Ask::Info => Request::Info {},
-        Ask::Watch { state_type, nodes, backends } => Request::Watch { state_type, nodes, backends },
-        Ask::Get { state_type, key, limit } => Request::Get { state_type, key, limit },
-        Ask::Set { state_type, key, value, ttl, urgent, wait } => Request::Set {
+        Ask::Watch {
+            state_type,
+            nodes,
+            backends,
+        } => Request::Watch {
+            state_type,
+            nodes,
+            backends,
+        },
+        Ask::Get {
+            state_type,
+            key,
+            limit,
+        } => Request::Get {
+            state_type,
+            key,
+            limit,
+        },
+        Ask::Set {
+            state_type,
+            key,
+            value,
+            ttl,
+            urgent,
+            wait,
+        } => Request::Set {
             state_type,
             key,
             value: given(&value, json)?,
@@ -105,7 +168,15 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
             wait: wait.as_ref().map(millis),
         },
         Ask::Remove { state_type, key } => Request::Remove { state_type, key },
-        Ask::Keys { state_type, prefix, limit } => Request::Keys { state_type, prefix, limit },
+        Ask::Keys {
+            state_type,
+            prefix,
+            limit,
+        } => Request::Keys {
+            state_type,
+            prefix,
+            limit,
+        },
         Ask::Stats { .. } => Request::Stats {},
         Ask::Explain { node } => Request::Explain { node },
         Ask::Forget { node } => Request::Forget { node, who },
@@ -114,12 +185,23 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
         Ask::Reload => Request::Reload {},
         Ask::Events { limit } => Request::Events { limit },
         Ask::Backends { about: None, .. } => Request::Backends { backend: None },
-        Ask::Backends { about: Some(about), .. } => about_backend(about, who),
+        Ask::Backends {
+            about: Some(about), ..
+        } => about_backend(about, who),
         Ask::Export => Request::Export {},
         Ask::Apply(options) => Request::Apply(apply::request(&options)),
         Ask::Sources => Request::Sources {},
         Ask::Roll(options) => roll::request(&options)?,
-        Ask::Drain { which, why, wait, then_close, strict, lasts, force, floor: Floor { below_floor } } => {
+        Ask::Drain {
+            which,
+            why,
+            wait,
+            then_close,
+            strict,
+            lasts,
+            force,
+            floor: Floor { below_floor },
+        } => {
             let wait = waited(wait, then_close).as_ref().map(millis);
             let lasts = lasts.as_ref().map(millis);
             let then_close = then_close.as_ref().map(millis);
@@ -140,22 +222,62 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
         }
         Ask::Undrain { which, .. } => {
             let (backend, also, zone) = which.into_fields();
-            Request::Undrain { backend, also, zone, who }
+            Request::Undrain {
+                backend,
+                also,
+                zone,
+                who,
+            }
         }
         Ask::Enable { which } => {
             let (backend, also, zone) = which.into_fields();
-            Request::Enable { backend, also, zone, who }
+            Request::Enable {
+                backend,
+                also,
+                zone,
+                who,
+            }
         }
-        Ask::Disable { which, why, force, floor: Floor { below_floor } } => {
+        Ask::Disable {
+            which,
+            why,
+            force,
+            floor: Floor { below_floor },
+        } => {
             let (backend, also, zone) = which.into_fields();
-            Request::Disable { backend, also, zone, why, who, force, below_floor }
+            Request::Disable {
+                backend,
+                also,
+                zone,
+                why,
+                who,
+                force,
+                below_floor,
+            }
         }
-        Ask::Weight { mut words, zone, force, floor: Floor { below_floor } } => {
+        Ask::Weight {
+            mut words,
+            zone,
+            force,
+            floor: Floor { below_floor },
+        } => {
             let last = words.pop();
             let has_backends = !words.is_empty() || zone.is_some();
             let weight = weight(if has_backends { last.as_deref() } else { None })?;
-            let (backend, also, zone) = Which { backends: words, zone }.into_fields();
-            Request::Weight { backend, also, zone, who, weight, force, below_floor }
+            let (backend, also, zone) = Which {
+                backends: words,
+                zone,
+            }
+            .into_fields();
+            Request::Weight {
+                backend,
+                also,
+                zone,
+                who,
+                weight,
+                force,
+                below_floor,
+            }
         }
         Ask::Roles { adopt_from, .. } => {
             adopt_from.map_or(Request::Roles {}, |from| Request::AdoptOrders { from })
@@ -168,14 +290,29 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
 
 fn about_backend(command: BackendsCommand, who: String) -> Request {
     match command {
-        BackendsCommand::Show { backend } => Request::Backends { backend: Some(backend) },
-        BackendsCommand::Add { backend, address, weight, zone, pool, label, remove_label, floor } => {
+        BackendsCommand::Show { backend } => Request::Backends {
+            backend: Some(backend),
+        },
+        BackendsCommand::Add {
+            backend,
+            address,
+            weight,
+            zone,
+            pool,
+            label,
+            remove_label,
+            floor,
+        } => {
             let mut pools = pool.into_iter();
             let pool = pools.next();
             let other_pools = pools.collect();
             let below_floor = floor.below_floor;
             let set = label.into_iter().map(|(name, text)| (name, Some(text)));
-            let labels = remove_label.into_iter().map(|name| (name, None)).chain(set).collect();
+            let labels = remove_label
+                .into_iter()
+                .map(|name| (name, None))
+                .chain(set)
+                .collect();
             Request::AddBackend {
                 backend,
                 who,
@@ -188,14 +325,22 @@ fn about_backend(command: BackendsCommand, who: String) -> Request {
                 below_floor,
             }
         }
-        BackendsCommand::Remove { backend, floor: Floor { below_floor } } => {
-            Request::RemoveBackend { backend, who, below_floor }
-        }
+        BackendsCommand::Remove {
+            backend,
+            floor: Floor { below_floor },
+        } => Request::RemoveBackend {
+            backend,
+            who,
+            below_floor,
+        },
     }
 }
 
 /// The time limit of a drain's `--wait`. Without a value it outlasts `--then-close`.
-#[expect(clippy::option_option, reason = "clap's type of an option whose value may be left out")]
+#[expect(
+    clippy::option_option,
+    reason = "clap's type of an option whose value may be left out"
+)]
 fn waited(wait: Option<Option<Duration>>, then_close: Option<Duration>) -> Option<Duration> {
     wait.map(|limit| limit.unwrap_or(DEFAULT_WAIT + then_close.unwrap_or_default()))
 }
@@ -207,7 +352,9 @@ fn weight(word: Option<&str>) -> Result<Option<u32>, Failure> {
     }
     match word.map(str::parse::<u32>) {
         Some(Ok(weight)) => Ok(Some(weight)),
-        _ => Err(Failure::usage("name the backends, and then the weight: use a whole number, or default")),
+        _ => Err(Failure::usage(
+            "name the backends, and then the weight: use a whole number, or default",
+        )),
     }
 }
 
@@ -218,9 +365,13 @@ fn given(typed: &str, json: bool) -> Result<Value, Failure> {
         text.clear();
         let most = REQUEST_LEN_MAX as u64;
         let read = stdin().take(most + 1).read_to_string(&mut text);
-        read.map_err(|error| Failure::new(format!("the standard input: {error}; give it as UTF-8")))?;
+        read.map_err(|error| {
+            Failure::new(format!("the standard input: {error}; give it as UTF-8"))
+        })?;
         if text.len() as u64 > most {
-            return Err(Failure::new(format!("the standard input has over {most} bytes; write less")));
+            return Err(Failure::new(format!(
+                "the standard input has over {most} bytes; write less"
+            )));
         }
         if text.ends_with('\n') {
             text.pop(); // the newline that `echo` adds
@@ -231,7 +382,9 @@ fn given(typed: &str, json: bool) -> Result<Value, Failure> {
     }
     serde_json::from_str(&text).map_err(|error| {
         let text = text.chars().take(40).collect::<String>();
-        Failure::new(format!("value {text:?}: not valid JSON ({error}); quote a string, or omit --json"))
+        Failure::new(format!(
+            "value {text:?}: not valid JSON ({error}); quote a string, or omit --json"
+        ))
     })
 }
 
@@ -248,17 +401,22 @@ pub(super) fn report(
         Ask::Members { .. } | Ask::Top { .. } => members(typed(answer)?)?,
         Ask::Info => info(&typed(answer)?),
         Ask::Stats { .. } => stats(typed(answer)?, before),
-        Ask::Get { state_type, key, .. } => {
+        Ask::Get {
+            state_type, key, ..
+        } => {
             let rows: Vec<RecordRow> = typed_items(items)?;
             records::list(state_type, key.as_deref(), &rows, &typed(answer)?, json)
         }
-        Ask::Keys { state_type: None, .. } => records::types(&typed::<TypeList>(answer)?.types),
-        Ask::Keys { state_type: Some(state_type), .. } => {
-            records::keys(state_type, typed_items(items)?, &typed(answer)?)
-        }
-        Ask::Set { state_type, key, .. } => {
-            records::written(&clean(&format!("{state_type}/{key}")), &typed(answer)?)
-        }
+        Ask::Keys {
+            state_type: None, ..
+        } => records::types(&typed::<TypeList>(answer)?.types),
+        Ask::Keys {
+            state_type: Some(state_type),
+            ..
+        } => records::keys(state_type, typed_items(items)?, &typed(answer)?),
+        Ask::Set {
+            state_type, key, ..
+        } => records::written(&clean(&format!("{state_type}/{key}")), &typed(answer)?),
         Ask::Remove { state_type, key } => {
             records::removed(&clean(&format!("{state_type}/{key}")), &typed(answer)?)
         }
@@ -270,18 +428,32 @@ pub(super) fn report(
         Ask::Watch { .. } | Ask::Roll(_) => Report::new("it is shown as it happens"),
         Ask::Events { .. } => events(typed(answer)?),
         Ask::Backends { about: None, .. } => backends::list(&typed(answer)?),
-        Ask::Backends { about: Some(BackendsCommand::Show { .. }), .. } => backends::one(typed(answer)?),
-        Ask::Backends { about: Some(BackendsCommand::Remove { .. }), .. } => orders::removed(&typed(answer)?),
+        Ask::Backends {
+            about: Some(BackendsCommand::Show { .. }),
+            ..
+        } => backends::one(typed(answer)?),
+        Ask::Backends {
+            about: Some(BackendsCommand::Remove { .. }),
+            ..
+        } => orders::removed(&typed(answer)?),
         Ask::Export => apply::exported(items, json)?,
         Ask::Apply(_) => apply::applied(&typed(answer)?),
         Ask::Sources => apply::sources(&typed(answer)?),
         Ask::Freeze | Ask::Thaw => orders::frozen(&typed(answer)?),
-        Ask::Backends { about: Some(BackendsCommand::Add { .. }), .. }
+        Ask::Backends {
+            about: Some(BackendsCommand::Add { .. }),
+            ..
+        }
         | Ask::Enable { .. }
         | Ask::Disable { .. }
         | Ask::Weight { .. } => orders::changed(&typed(answer)?),
-        Ask::Drain { wait, then_close, .. } => orders::drained(waited(*wait, *then_close), &typed(answer)?),
-        Ask::Roles { adopt_from: Some(from), .. } => roles::adopted(from, &typed(answer)?),
+        Ask::Drain {
+            wait, then_close, ..
+        } => orders::drained(waited(*wait, *then_close), &typed(answer)?),
+        Ask::Roles {
+            adopt_from: Some(from),
+            ..
+        } => roles::adopted(from, &typed(answer)?),
         Ask::Roles { check, .. } => roles::status(&typed(answer)?, *check),
         Ask::Undrain { .. } => orders::undrained(&typed(answer)?),
         Ask::Limits { about, .. } => limits::report(about.as_ref(), answer)?,
@@ -290,7 +462,13 @@ pub(super) fn report(
 
 /// Adds to a negative answer about a node that the name is a backend's, if it is.
 async fn with_backend_hint(agent: &mut Agent, name: &str, report: Report) -> Report {
-    if agent.ask(&Request::Backends { backend: Some(name.into()) }).await.is_err() {
+    if agent
+        .ask(&Request::Backends {
+            backend: Some(name.into()),
+        })
+        .await
+        .is_err()
+    {
         return report;
     }
     let name = clean(name);
@@ -306,11 +484,15 @@ fn unknown(node: &str) -> Report {
 fn events(answer: EventList<Value>) -> Report {
     let events = answer.events;
     let report = Report::new(format!("{} remembered", plural(events.len(), "event")));
-    report.lines(events.iter().map(dated)).field("events", events)
+    report
+        .lines(events.iter().map(dated))
+        .field("events", events)
 }
 
 fn explained(node: &str, answer: ExplainAnswer) -> Report {
-    let Some(text) = answer.text else { return unknown(node) };
+    let Some(text) = answer.text else {
+        return unknown(node);
+    };
     report_of(text.lines().map(Into::into)).field("explanation", answer.explanation)
 }
 
@@ -328,9 +510,17 @@ fn members(answer: MemberList<Value>) -> Result<Report, Failure> {
 
 /// Lists every field, also those that only a newer agent knows.
 fn info(answer: &InfoAnswer) -> Report {
-    let mut report = Report::new(clean(&format!("{}: {}", answer.info.node_id, answer.info.status)));
+    let mut report = Report::new(clean(&format!(
+        "{}: {}",
+        answer.info.node_id, answer.info.status
+    )));
     let fields = json!(answer.info);
-    for (name, shown) in fields.as_object().into_iter().flatten().filter(|(_, shown)| !shown.is_null()) {
+    for (name, shown) in fields
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(_, shown)| !shown.is_null())
+    {
         report = report.line(format!("  {:<16} {}", name.replace('_', " "), value(shown)));
     }
     report.field("info", fields)
@@ -338,18 +528,29 @@ fn info(answer: &InfoAnswer) -> Report {
 
 fn stats(answer: StatsAnswer, before: Option<&Value>) -> Report {
     let stats = answer.stats;
-    let report = Report::new(format!("what {} counts", value(&stats["membership"]["node_id"])));
+    let report = Report::new(format!(
+        "what {} counts",
+        value(&stats["membership"]["node_id"])
+    ));
     report.lines(counters(&stats, before)).field("stats", stats)
 }
 
 fn joined(asked: usize, answer: &JoinAnswer) -> Report {
     let report = Report::new(format!("{} of {asked} answered", answer.answered)).fields(answer);
-    if answer.answered == 0 { report.next("see the agent's log for the reason").no() } else { report }
+    if answer.answered == 0 {
+        report.next("see the agent's log for the reason").no()
+    } else {
+        report
+    }
 }
 
 fn reloaded(answer: &ReloadAnswer) -> Report {
     let indented = |change: &String| format!("  {}", clean(change));
-    let text = if answer.changes.is_empty() { "nothing new was taken over" } else { "taken over:" };
+    let text = if answer.changes.is_empty() {
+        "nothing new was taken over"
+    } else {
+        "taken over:"
+    };
     let mut report = Report::new(text).lines(answer.changes.iter().map(indented));
     if !answer.needs_restart.is_empty() {
         report = report
@@ -367,25 +568,38 @@ mod tests {
     fn json_output_keeps_unknown_fields_and_words_and_adds_none_to_a_member() {
         let members = json!([{ "node_id": "a", "status": "novel", "novel": 1 }]);
         let answer = json!({ "members": members, "summary": { "level": "novel", "text": "" } });
-        let top = Ask::Top { filter: String::new() };
+        let top = Ask::Top {
+            filter: String::new(),
+        };
         let shown = report(&top, Vec::new(), answer, None, true).ok().unwrap();
         assert_eq!(shown.into_json("top")["members"], members);
 
         let answer = json!({ "info": { "node_id": "a", "novel": 1 } });
-        let shown = report(&Ask::Info, Vec::new(), answer, None, true).ok().unwrap();
+        let shown = report(&Ask::Info, Vec::new(), answer, None, true)
+            .ok()
+            .unwrap();
         assert_eq!(shown.into_json("info")["info"]["novel"], 1);
     }
 
     #[test]
     fn records_are_a_table_for_people_only() {
-        let get = Ask::Get { state_type: "notes".into(), key: None, limit: 9 };
+        let get = Ask::Get {
+            state_type: "notes".into(),
+            key: None,
+            limit: 9,
+        };
         let long = "x".repeat(70_000);
         let text = |json| {
             let record = json!({ "key": "k", "value": long, "source_node": "a", "age": 0 });
-            report(&get, vec![record], json!({ "per_node": false }), None, json).ok().unwrap()
+            report(&get, vec![record], json!({ "per_node": false }), None, json)
+                .ok()
+                .unwrap()
         };
         let row = text(false).text()[2].clone();
-        assert!(row.ends_with("x…  a   0.0 s") && row.chars().count() < 100, "{row}");
+        assert!(
+            row.ends_with("x…  a   0.0 s") && row.chars().count() < 100,
+            "{row}"
+        );
         assert_eq!(text(true).text(), ["1 record of notes"]);
         assert_eq!(text(true).into_json("get")["records"][0]["value"], long);
     }

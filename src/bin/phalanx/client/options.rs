@@ -85,7 +85,12 @@ pub(crate) enum Ask {
     #[command(after_help = "Example:\n  phalanx top --filter web")]
     Top {
         /// Show only the backends and balancers whose name, pool, address, zone, labels or state has this text
-        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+        #[arg(
+            long,
+            value_name = "TEXT",
+            default_value = "",
+            hide_default_value = true
+        )]
         filter: String,
     },
     /// Follow the cluster's events
@@ -172,7 +177,10 @@ Examples:
         why: String,
         /// Wait up to this long, or 10 minutes, until no request is open and none can begin; exit code 1 otherwise
         #[arg(long, value_name = "SECONDS", value_parser = seconds, num_args = 0..=1)]
-        #[expect(clippy::option_option, reason = "clap's type of an option whose value may be left out")]
+        #[expect(
+            clippy::option_option,
+            reason = "clap's type of an option whose value may be left out"
+        )]
         wait: Option<Option<std::time::Duration>>,
         /// Close the connections that are still open after this long. Of the agent's balancers, only HAProxy can
         #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
@@ -196,7 +204,10 @@ Examples:
         which: Which,
         /// Wait up to this long, or 10 minutes, until every balancer uses the backend; exit code 1 otherwise
         #[arg(long, value_name = "SECONDS", value_parser = seconds, num_args = 0..=1)]
-        #[expect(clippy::option_option, reason = "clap's type of an option whose value may be left out")]
+        #[expect(
+            clippy::option_option,
+            reason = "clap's type of an option whose value may be left out"
+        )]
         wait: Option<Option<std::time::Duration>>,
     },
     /// Deploy to one backend after the other, each while it is drained
@@ -346,7 +357,12 @@ Examples:
         #[arg(value_name = "TYPE")]
         state_type: Option<String>,
         /// List only keys with this prefix
-        #[arg(long, default_value = "", hide_default_value = true, requires = "state_type")]
+        #[arg(
+            long,
+            default_value = "",
+            hide_default_value = true,
+            requires = "state_type"
+        )]
         prefix: String,
         /// How many to show at most
         #[arg(long, value_name = "COUNT", default_value_t = LIMIT)]
@@ -560,8 +576,14 @@ impl FromStr for PoolFloor {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.rsplit_once('=') {
-            Some((pool, floor)) => Ok(Self { pool: Some(pool.into()), floor: floor.parse()? }),
-            None => Ok(Self { pool: None, floor: text.parse()? }),
+            Some((pool, floor)) => Ok(Self {
+                pool: Some(pool.into()),
+                floor: floor.parse()?,
+            }),
+            None => Ok(Self {
+                pool: None,
+                floor: text.parse()?,
+            }),
         }
     }
 }
@@ -576,7 +598,9 @@ impl fmt::Display for PoolFloor {
 }
 
 fn label(text: &str) -> Result<(String, String), &'static str> {
-    let (name, text) = text.split_once('=').ok_or("write NAME=TEXT, as in track=canary")?;
+    let (name, text) = text
+        .split_once('=')
+        .ok_or("write NAME=TEXT, as in track=canary")?;
     Ok((name.into(), text.into()))
 }
 
@@ -592,7 +616,9 @@ fn rule_rate(text: &str) -> Result<RuleRate, phalanx::Error> {
 }
 
 pub(crate) fn limits_wait(text: &str) -> Result<std::time::Duration, String> {
-    let span = seconds_from_zero(text).ok().filter(|span| span.as_millis() <= 5_000);
+    let span = seconds_from_zero(text)
+        .ok()
+        .filter(|span| span.as_millis() <= 5_000);
     span.ok_or_else(|| "limits-wait: use a time from 0 to 5s, with a unit as in \"50ms\"".into())
 }
 
@@ -619,7 +645,11 @@ impl Which {
     /// The fields `backend`, `also` and `zone` of a request.
     pub(crate) fn into_fields(self) -> (String, Vec<String>, Option<String>) {
         let mut backends = self.backends.into_iter();
-        (backends.next().unwrap_or_default(), backends.collect(), self.zone)
+        (
+            backends.next().unwrap_or_default(),
+            backends.collect(),
+            self.zone,
+        )
     }
 }
 
@@ -635,18 +665,28 @@ pub(crate) struct Every {
 /// Parses `PORT` or `IP:PORT`. A bare port means localhost.
 pub(crate) fn web_address(text: &str) -> Result<SocketAddr, String> {
     let port = text.parse().map(|port: u16| ([127, 0, 0, 1], port).into());
-    port.or_else(|_| text.replace("localhost:", "127.0.0.1:").parse()).map_err(|_| {
-        "use a port (on localhost) or a local address and port: 8946, 10.0.0.1:8946, [::1]:8946".into()
-    })
+    port.or_else(|_| text.replace("localhost:", "127.0.0.1:").parse())
+        .map_err(|_| {
+            "use a port (on localhost) or a local address and port: 8946, 10.0.0.1:8946, [::1]:8946"
+                .into()
+        })
 }
 
 fn seconds(text: &str) -> Result<std::time::Duration, String> {
-    let span = seconds_from_zero(text).ok().filter(|span| span.as_millis() >= 100);
-    span.ok_or_else(|| "use a number of seconds, from 0.1 to a year, or a unit: 500ms, 30s, 10m, 2h".into())
+    let span = seconds_from_zero(text)
+        .ok()
+        .filter(|span| span.as_millis() >= 100);
+    span.ok_or_else(|| {
+        "use a number of seconds, from 0.1 to a year, or a unit: 500ms, 30s, 10m, 2h".into()
+    })
 }
 
 fn seconds_from_zero(text: &str) -> Result<std::time::Duration, String> {
     let bare = || std::time::Duration::try_from_secs_f64(text.parse().ok()?).ok();
-    let span = duration(text).or_else(bare).filter(|span| span.as_secs() <= 31_536_000);
-    span.ok_or_else(|| "use a number of seconds, up to a year, or a unit: 500ms, 30s, 10m, 2h".into())
+    let span = duration(text)
+        .or_else(bare)
+        .filter(|span| span.as_secs() <= 31_536_000);
+    span.ok_or_else(|| {
+        "use a number of seconds, up to a year, or a unit: 500ms, 30s, 10m, 2h".into()
+    })
 }

@@ -17,7 +17,8 @@ use crate::{
     client::{
         backends::{entry_fields, standing},
         protocol::{
-            DrainProgress, DrainReport, EntryChange, EntryRemoval, ForEach, FreezeState, OrderPart, Undrained,
+            DrainProgress, DrainReport, EntryChange, EntryRemoval, ForEach, FreezeState, OrderPart,
+            Undrained,
         },
         show::{clean, report_of},
     },
@@ -26,7 +27,9 @@ use crate::{
 
 /// The user name recorded with an order.
 pub(super) fn who() -> String {
-    let mut named = ["SUDO_USER", "USER", "LOGNAME"].into_iter().filter_map(|name| std::env::var(name).ok());
+    let mut named = ["SUDO_USER", "USER", "LOGNAME"]
+        .into_iter()
+        .filter_map(|name| std::env::var(name).ok());
     named.find(|name| !name.is_empty()).unwrap_or_default()
 }
 
@@ -35,31 +38,51 @@ pub(super) fn unless_stale(report: Report, is_current: bool) -> Report {
     if is_current {
         report
     } else {
-        report.line("  this node is not in sync with its cluster: others may have it, so try again later")
+        report.line(
+            "  this node is not in sync with its cluster: others may have it, so try again later",
+        )
     }
 }
 
 /// The lines on the pools that an order has emptied, and on the nodes that could not be asked.
 pub(super) fn consequences(emptied: &[PoolMargin], silent: &BTreeSet<NodeId>) -> Vec<String> {
-    let emptied =
-        emptied.iter().map(|it| format!("  {} has no ready backend left: its requests fail", pool(it)));
-    let silent =
-        silent.iter().map(|node| format!("  no answer from {node}: its servers and floor were not checked"));
+    let emptied = emptied.iter().map(|it| {
+        format!(
+            "  {} has no ready backend left: its requests fail",
+            pool(it)
+        )
+    });
+    let silent = silent
+        .iter()
+        .map(|node| format!("  no answer from {node}: its servers and floor were not checked"));
     emptied.chain(silent).collect()
 }
 
 /// An order with its author, time and reason: `alice's order of 2026-01-02T03:04:05Z: disk swap`.
 fn order_text(order: &OrderPart) -> String {
-    let whose =
-        if order.drain.who.is_empty() { "an order".into() } else { format!("{}'s order", order.drain.who) };
-    let why = if order.drain.why.is_empty() { String::new() } else { format!(": {}", order.drain.why) };
+    let whose = if order.drain.who.is_empty() {
+        "an order".into()
+    } else {
+        format!("{}'s order", order.drain.who)
+    };
+    let why = if order.drain.why.is_empty() {
+        String::new()
+    } else {
+        format!(": {}", order.drain.why)
+    };
     format!("{whose} of {}{why}", order.given_at)
 }
 
 pub(super) fn ended(answer: &Undrained) -> impl Iterator<Item = String> {
-    let orders = answer.orders.iter().map(|order| format!("  this ends {}", order_text(order)));
+    let orders = answer
+        .orders
+        .iter()
+        .map(|order| format!("  this ends {}", order_text(order)));
     let rolls = answer.rolls.iter().map(|roll| {
-        format!("  {roll} is running there, and stops; drain {} again if it is not ready", answer.backend)
+        format!(
+            "  {roll} is running there, and stops; drain {} again if it is not ready",
+            answer.backend
+        )
     });
     orders.chain(rolls)
 }
@@ -74,12 +97,16 @@ pub(super) fn pool(margin: &PoolMargin) -> String {
 }
 
 pub(super) fn words<'a>(backends: impl Iterator<Item = &'a String>) -> String {
-    backends.map(|backend| shell(Path::new(&clean(backend)))).collect::<Vec<_>>().join(" ")
+    backends
+        .map(|backend| shell(Path::new(&clean(backend))))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 pub(super) fn removed(answer: &EntryRemoval) -> Report {
     let done = format!("{} was removed from the shared list", answer.backend);
-    report_of(std::iter::once(done).chain(consequences(&answer.emptied, &answer.silent))).fields(answer)
+    report_of(std::iter::once(done).chain(consequences(&answer.emptied, &answer.silent)))
+        .fields(answer)
 }
 
 /// The report of `freeze` and `thaw`.
@@ -87,7 +114,10 @@ pub(super) fn frozen(answer: &FreezeState) -> Report {
     let node = &answer.node_id;
     let already = if answer.changed { "" } else { " (unchanged)" };
     let report = if answer.frozen {
-        Report::new(format!("{node} is frozen: its balancers ignore the fleet{already}")).next("phalanx thaw")
+        Report::new(format!(
+            "{node} is frozen: its balancers ignore the fleet{already}"
+        ))
+        .next("phalanx thaw")
     } else {
         Report::new(format!("{node} follows the fleet{already}"))
     };
@@ -97,16 +127,40 @@ pub(super) fn frozen(answer: &FreezeState) -> Report {
 /// The report of a command that edits the shared list.
 pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
     let mut lines = Vec::new();
-    for EntryChange { backend, entry, changed, state, held, notes, .. } in answer.all() {
-        let fields: Vec<_> = entry_fields(entry).map(|(name, value)| field_text(name, value)).collect();
-        let said =
-            if fields.is_empty() { "as configured at each balancer".into() } else { fields.join(", ") };
-        lines.push(format!("{backend}: {said}{}", if *changed { "" } else { " (unchanged)" }));
+    for EntryChange {
+        backend,
+        entry,
+        changed,
+        state,
+        held,
+        notes,
+        ..
+    } in answer.all()
+    {
+        let fields: Vec<_> = entry_fields(entry)
+            .map(|(name, value)| field_text(name, value))
+            .collect();
+        let said = if fields.is_empty() {
+            "as configured at each balancer".into()
+        } else {
+            fields.join(", ")
+        };
+        lines.push(format!(
+            "{backend}: {said}{}",
+            if *changed { "" } else { " (unchanged)" }
+        ));
         if *state != BackendState::Ready && entry.disabled.is_none() {
-            let effect = if answer.ignored_by.is_empty() { "it takes no requests: " } else { "" };
+            let effect = if answer.ignored_by.is_empty() {
+                "it takes no requests: "
+            } else {
+                ""
+            };
             lines.push(format!("  {effect}it is {state}"));
         }
-        lines.extend(held.as_ref().map(|held| format!("  at this node, {}", held.why)));
+        lines.extend(
+            held.as_ref()
+                .map(|held| format!("  at this node, {}", held.why)),
+        );
         lines.extend(notes.iter().map(|note| format!("  {note}")));
     }
     lines.extend(consequences(&answer.emptied, &answer.silent));
@@ -116,7 +170,11 @@ pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
 
 /// The lines on the nodes at which an order has no effect.
 fn ignored<T>(answer: &ForEach<T>) -> impl Iterator<Item = String> {
-    answer.ignored_by.notes().into_iter().map(|note| format!("  {note}"))
+    answer
+        .ignored_by
+        .notes()
+        .into_iter()
+        .map(|note| format!("  {note}"))
 }
 
 fn field_text(name: &str, value: String) -> String {
@@ -139,10 +197,18 @@ pub(super) fn show_progress(item: Value, json: bool) {
 
 /// With a wait, the exit code is 0 only if the answer on every backend is *drained*.
 pub(super) fn drained(waited: Option<Duration>, answer: &ForEach<DrainReport>) -> Report {
-    let mut lines: Vec<_> = answer.all().flat_map(|one| drain_lines(waited, one)).collect();
-    let pending: Vec<_> = answer.all().filter(|one| one.answer() != DrainAnswer::Drained).collect();
+    let mut lines: Vec<_> = answer
+        .all()
+        .flat_map(|one| drain_lines(waited, one))
+        .collect();
+    let pending: Vec<_> = answer
+        .all()
+        .filter(|one| one.answer() != DrainAnswer::Drained)
+        .collect();
     if !pending.is_empty() && !answer.current {
-        lines.push("  this node is not in sync with its cluster: others may not have the order yet".into());
+        lines.push(
+            "  this node is not in sync with its cluster: others may not have the order yet".into(),
+        );
     }
     lines.extend(consequences(&answer.emptied, &answer.silent));
     let mut report = report_of(lines).fields(answer);
@@ -152,9 +218,13 @@ pub(super) fn drained(waited: Option<Duration>, answer: &ForEach<DrainReport>) -
     let named = words(pending.iter().map(|one| &one.progress.backend));
     match waited {
         _ if pending.is_empty() => report,
-        None => report.next(format!("phalanx drain {named} --wait 600   (returns once none is open)")),
+        None => report.next(format!(
+            "phalanx drain {named} --wait 600   (returns once none is open)"
+        )),
         Some(_) => report
-            .next(format!("phalanx drain {named} --wait 600   (keeps waiting)"))
+            .next(format!(
+                "phalanx drain {named} --wait 600   (keeps waiting)"
+            ))
             .next(format!("phalanx undrain {named}"))
             .no(),
     }
@@ -181,7 +251,9 @@ fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
                 "{backend} is drained: no balancer has a connection left in use; a program may keep idle ones"
             )
         }
-        (DrainAnswer::Drained, _) => format!("{backend} is drained: no balancer has a connection left"),
+        (DrainAnswer::Drained, _) => {
+            format!("{backend} is drained: no balancer has a connection left")
+        }
         (DrainAnswer::Unknown { because, .. }, _) if progress.unknown.is_empty() => {
             return vec![format!("{backend} is not known to be drained: {because}")];
         }
@@ -191,15 +263,24 @@ fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
     if answer != DrainAnswer::Drained {
         lines.push(format!("  {}", progress.still_open()));
     }
-    lines.extend(one.other_orders.iter().map(|order| format!("  it also has {}", order_text(order))));
+    lines.extend(
+        one.other_orders
+            .iter()
+            .map(|order| format!("  it also has {}", order_text(order))),
+    );
     lines.extend(progress.notes().map(|note| clean(&format!("  {note}"))));
     let balancers = || one.balancers.iter().flatten();
     lines.extend(balancers().map(standing));
-    let unnamed =
-        progress.unknown.iter().filter(|(node, _)| balancers().all(|at| at.node_id != node.as_str()));
+    let unnamed = progress
+        .unknown
+        .iter()
+        .filter(|(node, _)| balancers().all(|at| at.node_id != node.as_str()));
     lines.extend(unnamed.map(|(node, why)| format!("  {node}: unknown, because {why}")));
     if !lost.is_empty() {
-        lines.push(format!("  {} never confirmed, and may still send it requests", lost.join(", ")));
+        lines.push(format!(
+            "  {} never confirmed, and may still send it requests",
+            lost.join(", ")
+        ));
     }
     lines
 }
@@ -214,7 +295,12 @@ fn effect_of_drain(one: &DrainReport) -> &'static str {
         return "is ordered to drain, but not every balancer obeys";
     }
     // The record of a balancer with a fault does not say that its node only observes.
-    if one.balancers.iter().flatten().any(|at| matches!(at.answer, Some(DrainAnswer::Unknown { .. }))) {
+    if one
+        .balancers
+        .iter()
+        .flatten()
+        .any(|at| matches!(at.answer, Some(DrainAnswer::Unknown { .. })))
+    {
         return "is ordered to drain, but not every balancer is known to obey";
     }
     "gets no new requests"
@@ -226,7 +312,9 @@ pub(super) fn undrained(answer: &ForEach<Undrained>) -> Report {
         let backend = &one.backend;
         lines.push(match one.state {
             _ if !one.undrained => format!("{backend} was not drained"),
-            BackendState::Ready if answer.ignored_by.is_empty() => format!("{backend} takes requests again"),
+            BackendState::Ready if answer.ignored_by.is_empty() => {
+                format!("{backend} takes requests again")
+            }
             BackendState::Ready => format!("{backend} is undrained"),
             state => format!("{backend} is undrained, but still {state}"),
         });
@@ -234,8 +322,14 @@ pub(super) fn undrained(answer: &ForEach<Undrained>) -> Report {
     }
     lines.extend(ignored(answer));
     let mut report = report_of(lines).fields(answer);
-    if let Some(one) = answer.all().find(|one| one.undrained && one.state != BackendState::Ready) {
-        report = report.next(format!("phalanx backends show {}", words(std::iter::once(&one.backend))));
+    if let Some(one) = answer
+        .all()
+        .find(|one| one.undrained && one.state != BackendState::Ready)
+    {
+        report = report.next(format!(
+            "phalanx backends show {}",
+            words(std::iter::once(&one.backend))
+        ));
     }
     match answer.all().filter(|one| !one.undrained).count() {
         0 => report,

@@ -19,14 +19,23 @@ pub(super) fn types(all: &[TypeRow]) -> Report {
         let of = if one.per_node { "each node" } else { "all" };
         [one.state_type.clone(), one.records.to_string(), of.into()]
     });
-    let lines = if all.is_empty() { Vec::new() } else { table(&["TYPE", "RECORDS", "OF"], rows) };
-    Report::new(format!("{} of state", plural(all.len(), "type"))).lines(lines).field("types", json!(all))
+    let lines = if all.is_empty() {
+        Vec::new()
+    } else {
+        table(&["TYPE", "RECORDS", "OF"], rows)
+    };
+    Report::new(format!("{} of state", plural(all.len(), "type")))
+        .lines(lines)
+        .field("types", json!(all))
 }
 
 pub(super) fn keys(state_type: &str, keys: Vec<String>, end: &ScanEnd) -> Report {
     let heading = amount(keys.len(), "key", state_type, end);
     let report = Report::new(heading).lines(keys.iter().map(|key| clean(key)));
-    report.field("keys", keys).field("more", end.more).warning(cut_short(end))
+    report
+        .field("keys", keys)
+        .field("more", end.more)
+        .warning(cut_short(end))
 }
 
 /// Prints a single shared record as its bare value, for scripts, and anything else as a table.
@@ -39,18 +48,31 @@ pub(super) fn list(
 ) -> Report {
     let heading = amount(records.len(), "record", state_type, end);
     let report = match (key, records) {
-        (Some(key), []) => {
-            Report::new(clean(&format!("{state_type}/{key}: there is no such record"))).without_output().no()
-        }
+        (Some(key), []) => Report::new(clean(&format!(
+            "{state_type}/{key}: there is no such record"
+        )))
+        .without_output()
+        .no(),
         (Some(_), [record]) if !end.per_node => Report::new(bare(&record.value)),
         _ if json || records.is_empty() => Report::new(heading),
-        _ => Report::new(heading).lines(table(&["KEY", "VALUE", "BY", "AGE"], records.iter().map(row))),
+        _ => Report::new(heading).lines(table(
+            &["KEY", "VALUE", "BY", "AGE"],
+            records.iter().map(row),
+        )),
     };
-    report.field("records", json!(records)).field("more", end.more).warning(cut_short(end))
+    report
+        .field("records", json!(records))
+        .field("more", end.more)
+        .warning(cut_short(end))
 }
 
 fn cut_short(end: &ScanEnd) -> Option<String> {
-    end.more.then(|| format!("the list ends after {}; raise --limit to get the rest", end.count))
+    end.more.then(|| {
+        format!(
+            "the list ends after {}; raise --limit to get the rest",
+            end.count
+        )
+    })
 }
 
 /// A value on its own. The control characters of a text are replaced only on a terminal.
@@ -62,7 +84,12 @@ fn bare(of: &Value) -> String {
 }
 
 fn row(record: &RecordRow) -> [String; 4] {
-    [record.key.clone(), shortened(&record.value), record.source_node.clone(), ago(record.age.as_ref())]
+    [
+        record.key.clone(),
+        shortened(&record.value),
+        record.source_node.clone(),
+        ago(record.age.as_ref()),
+    ]
 }
 
 /// A heading such as `3 keys of drain`, which notes truncation.
@@ -77,25 +104,42 @@ pub(super) fn written(name: &str, answer: &RecordWritten) -> Report {
     let mut report = Report::new(format!("{name} = {shown}"))
         .field("record", json!(record))
         .warning(answer.warning.as_deref().map(clean));
-    let (Some(reached), Some(missing)) = (&answer.reached, &answer.missing) else { return report };
+    let (Some(reached), Some(missing)) = (&answer.reached, &answer.missing) else {
+        return report;
+    };
     report = report.line(format!("  known to {}", plural(reached.len(), "node")));
     for (node, helper) in answer.second_hand.iter().flatten() {
         report = report.line(format!("  {node} confirmed second-hand, through {helper}"));
     }
     // Older agents do not send `silent`.
-    let is_silent = |node: &&str| answer.silent.iter().flatten().any(|silent| silent.as_str() == *node);
+    let is_silent = |node: &&str| {
+        answer
+            .silent
+            .iter()
+            .flatten()
+            .any(|silent| silent.as_str() == *node)
+    };
     let (mut silent, lacking): (Vec<&str>, Vec<&str>) =
         missing.iter().map(NodeId::as_str).partition(is_silent);
     if !lacking.is_empty() {
-        report = report.line(format!("  not yet to {}", lacking.join(", "))).no();
+        report = report
+            .line(format!("  not yet to {}", lacking.join(", ")))
+            .no();
     }
     let writer = record.map(|record| record.source_node.as_str());
     if let Some(at) = silent.iter().position(|node| Some(*node) == writer) {
         let own = silent.remove(at);
-        report = report.line(format!("  {own} has it, but has not found its cluster yet")).no();
+        report = report
+            .line(format!("  {own} has it, but has not found its cluster yet"))
+            .no();
     }
     if !silent.is_empty() {
-        report = report.line(format!("  no answer from {}, which may have it", silent.join(", "))).no();
+        report = report
+            .line(format!(
+                "  no answer from {}, which may have it",
+                silent.join(", ")
+            ))
+            .no();
     }
     report
         .field("reached", json!(reached))
@@ -107,6 +151,9 @@ pub(super) fn written(name: &str, answer: &RecordWritten) -> Report {
 pub(super) fn removed(name: &str, answer: &RecordRemoval) -> Report {
     match &answer.removed {
         Some(record) => Report::new(format!("removed {name}")).field("removed", json!(record)),
-        None => unless_stale(Report::new(format!("{name}: there is no such record")).no(), answer.current),
+        None => unless_stale(
+            Report::new(format!("{name}: there is no such record")).no(),
+            answer.current,
+        ),
     }
 }

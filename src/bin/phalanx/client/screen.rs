@@ -22,7 +22,11 @@ pub(super) struct Screen {
 impl Screen {
     pub(super) fn open() -> Self {
         let is_terminal = Self::is_usable();
-        let mut screen = Self { is_terminal, keyboard: None, has_drawn: false };
+        let mut screen = Self {
+            is_terminal,
+            keyboard: None,
+            has_drawn: false,
+        };
         if is_terminal {
             screen.keyboard = quiet_keyboard();
             // Switch to the alternate screen and hide the cursor.
@@ -44,7 +48,9 @@ impl Screen {
     /// Columns and rows.
     pub(super) fn size() -> (usize, usize) {
         match tcgetwinsize(stdout()) {
-            Ok(size) if size.ws_col > 0 && size.ws_row > 0 => (size.ws_col.into(), size.ws_row.into()),
+            Ok(size) if size.ws_col > 0 && size.ws_row > 0 => {
+                (size.ws_col.into(), size.ws_row.into())
+            }
             _ => (USUAL_COLUMNS, USUAL_ROWS),
         }
     }

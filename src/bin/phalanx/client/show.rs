@@ -16,12 +16,22 @@ const VALUE_COLUMNS_MAX: usize = 64;
 /// Whether to use colours: <https://no-color.org>.
 pub(super) fn has_colours() -> bool {
     let is_dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-    stdout().is_terminal() && !is_dumb && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+    stdout().is_terminal()
+        && !is_dumb
+        && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
 /// Makes untrusted text safe to print on one line.
 pub(super) fn clean(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() || can_disguise(c) { '\u{fffd}' } else { c }).collect()
+    text.chars()
+        .map(|c| {
+            if c.is_control() || can_disguise(c) {
+                '\u{fffd}'
+            } else {
+                c
+            }
+        })
+        .collect()
 }
 
 /// Makes a report of lines that may hold text of peers.
@@ -63,7 +73,9 @@ pub(super) fn shortened(of: &Value) -> String {
 
 /// A string without quotes, or any other value as JSON.
 pub(super) fn value(value: &Value) -> String {
-    value.as_str().map_or_else(|| clean(&value.to_string()), clean)
+    value
+        .as_str()
+        .map_or_else(|| clean(&value.to_string()), clean)
 }
 
 /// The lines of a header and its rows, in aligned columns.
@@ -72,10 +84,19 @@ pub(super) fn table<R: IntoIterator<Item = String>>(
     rows: impl IntoIterator<Item = R>,
 ) -> Vec<String> {
     let mut all: Vec<Vec<String>> = vec![heads.iter().map(ToString::to_string).collect()];
-    all.extend(rows.into_iter().map(|cells| cells.into_iter().map(|cell| clean(&cell)).collect()));
+    all.extend(
+        rows.into_iter()
+            .map(|cells| cells.into_iter().map(|cell| clean(&cell)).collect()),
+    );
     let last = heads.len() - 1;
-    let widths: Vec<_> =
-        (0..last).map(|column| all.iter().map(|row| width(&row[column])).max().unwrap_or_default()).collect();
+    let widths: Vec<_> = (0..last)
+        .map(|column| {
+            all.iter()
+                .map(|row| width(&row[column]))
+                .max()
+                .unwrap_or_default()
+        })
+        .collect();
     let mut lines = Vec::new();
     for row in &all {
         let mut line = String::new();
@@ -89,16 +110,26 @@ pub(super) fn table<R: IntoIterator<Item = String>>(
     lines
 }
 
-pub(super) const MEMBER: [&str; 8] = ["NODE", "STATUS", "ZONE", "ADDRESS", "RTT", "SEEN", "PROBE", "TAGS"];
+pub(super) const MEMBER: [&str; 8] = [
+    "NODE", "STATUS", "ZONE", "ADDRESS", "RTT", "SEEN", "PROBE", "TAGS",
+];
 
 pub(super) fn member(member: &MemberPart) -> [String; 8] {
     let zone = member.zone.clone().unwrap_or_else(|| "-".into());
-    let seen = if member.is_self { "now".into() } else { ago(member.seen_ago.as_ref()) };
+    let seen = if member.is_self {
+        "now".into()
+    } else {
+        ago(member.seen_ago.as_ref())
+    };
     let probe = match &member.last_probe {
         Some(probe) => format!("{} {}", probe.outcome, ago(member.probed_ago.as_ref())),
         None => "-".into(),
     };
-    let tags: Vec<_> = member.tags.iter().map(|(key, text)| format!("{key}={text}")).collect();
+    let tags: Vec<_> = member
+        .tags
+        .iter()
+        .map(|(key, text)| format!("{key}={text}"))
+        .collect();
     [
         member.node_id.clone(),
         member.status.clone(),
@@ -154,11 +185,20 @@ pub(super) fn latency(millis: Option<&Number>) -> String {
 
 /// A sort key that puts the worst node status or backend state first, and `web-2` before `web-10`.
 pub(super) fn worst_first(state: &str, name: &str) -> impl Ord + use<> {
-    const ORDER: [&str; 10] =
-        ["dead", "suspect", "alive", "left", "down", "broken", "draining", "drained", "disabled", "ready"];
+    const ORDER: [&str; 10] = [
+        "dead", "suspect", "alive", "left", "down", "broken", "draining", "drained", "disabled",
+        "ready",
+    ];
     let name = name.to_owned();
-    let stem = name.trim_end_matches(|c: char| c.is_ascii_digit()).to_owned();
-    (ORDER.iter().position(|known| state == *known), stem, name.len(), name)
+    let stem = name
+        .trim_end_matches(|c: char| c.is_ascii_digit())
+        .to_owned();
+    (
+        ORDER.iter().position(|known| state == *known),
+        stem,
+        name.len(),
+        name,
+    )
 }
 
 /// Breaks a list such as `a; b; c` between its items, so that a narrow terminal shows them all.
@@ -182,14 +222,21 @@ pub(super) fn painted(status: &str, line: &str, has_colours: bool) -> String {
         "left" | "drained" | "disabled" => 90,
         _ => return line.into(),
     };
-    if has_colours { format!("\x1b[{colour}m{line}\x1b[0m") } else { line.into() }
+    if has_colours {
+        format!("\x1b[{colour}m{line}\x1b[0m")
+    } else {
+        line.into()
+    }
 }
 
 /// How many nodes have each status: `3 alive, 1 dead`.
 pub(super) fn counted<'a>(members: &(impl Iterator<Item = &'a MemberPart> + Clone)) -> String {
     let mut counts = Vec::new();
     for status in ["alive", "suspect", "dead", "left"] {
-        let count = members.clone().filter(|member| member.status == status).count();
+        let count = members
+            .clone()
+            .filter(|member| member.status == status)
+            .count();
         if count > 0 || status == "alive" {
             counts.push(format!("{count} {status}"));
         }
@@ -200,7 +247,9 @@ pub(super) fn counted<'a>(members: &(impl Iterator<Item = &'a MemberPart> + Clon
 /// Whether any of the texts contains the filter, in either case.
 pub(super) fn has_text<'a>(texts: impl IntoIterator<Item = &'a String>, filter: &str) -> bool {
     let filter = filter.to_lowercase();
-    texts.into_iter().any(|text| text.to_lowercase().contains(&filter))
+    texts
+        .into_iter()
+        .any(|text| text.to_lowercase().contains(&filter))
 }
 
 pub(super) fn plural(count: usize, what: &str) -> String {
@@ -208,28 +257,43 @@ pub(super) fn plural(count: usize, what: &str) -> String {
 }
 
 pub(super) fn no_answer_for(silent: Duration) -> String {
-    format!("The agent has not answered for {} s; this view is out of date.", silent.as_secs())
+    format!(
+        "The agent has not answered for {} s; this view is out of date.",
+        silent.as_secs()
+    )
 }
 
 /// A table of the non-zero counters by path, with their increase since `before`.
 pub(super) fn counters(stats: &Value, before: Option<&Value>) -> Vec<String> {
     let mut rows = Vec::new();
     add_counters(&mut rows, "", stats, before);
-    table(&["COUNTER", "VALUE", if before.is_some() { "NEW" } else { "" }], rows)
+    table(
+        &[
+            "COUNTER",
+            "VALUE",
+            if before.is_some() { "NEW" } else { "" },
+        ],
+        rows,
+    )
 }
 
 fn add_counters(rows: &mut Vec<[String; 3]>, path: &str, value: &Value, before: Option<&Value>) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields.iter().filter(|(name, _)| *name != "config") {
-                let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
+                let path = if path.is_empty() {
+                    name.clone()
+                } else {
+                    format!("{path}.{name}")
+                };
                 add_counters(rows, &path, value, before.map(|before| &before[name]));
             }
         }
         Value::Number(number) if number.as_f64() != Some(0.0) => {
             let grown = before.and_then(|before| value.as_u64()?.checked_sub(before.as_u64()?));
-            let grown =
-                grown.filter(|grown| *grown > 0).map_or_else(String::new, |grown| format!("+{grown}"));
+            let grown = grown
+                .filter(|grown| *grown > 0)
+                .map_or_else(String::new, |grown| format!("+{grown}"));
             rows.push([path.to_owned(), number.to_string(), grown]);
         }
         _ => {}
@@ -254,7 +318,9 @@ mod tests {
     #[test]
     fn bidirectional_controls_are_replaced() {
         // As in `admin\u{202e}…`, which reads as something else from there on.
-        for c in ['\u{61c}', '\u{200f}', '\u{2028}', '\u{202a}', '\u{202e}', '\u{2066}', '\u{2069}'] {
+        for c in [
+            '\u{61c}', '\u{200f}', '\u{2028}', '\u{202a}', '\u{202e}', '\u{2066}', '\u{2069}',
+        ] {
             assert_eq!(clean(&format!("a{c}b")), "a\u{fffd}b", "{c:?}");
         }
         assert_eq!(clean("שלום, 世界 – é"), "שלום, 世界 – é");
@@ -262,9 +328,16 @@ mod tests {
 
     #[test]
     fn columns_align_with_wide_and_combining_characters() {
-        let lines =
-            |cells: &[[&str; 2]]| table(&["KEY", "BY"], cells.iter().map(|row| row.map(str::to_owned)));
-        assert_eq!(lines(&[["名前", "a"], ["e\u{301}", "b"]]), ["KEY   BY", "名前  a", "e\u{301}     b"]);
+        let lines = |cells: &[[&str; 2]]| {
+            table(
+                &["KEY", "BY"],
+                cells.iter().map(|row| row.map(str::to_owned)),
+            )
+        };
+        assert_eq!(
+            lines(&[["名前", "a"], ["e\u{301}", "b"]]),
+            ["KEY   BY", "名前  a", "e\u{301}     b"]
+        );
         // Wider than `format!` can pad. The last column widens no other row.
         let long = "x".repeat(70_000);
         assert_eq!(lines(&[[&long, "a"]])[1], format!("{long}  a"));
@@ -276,14 +349,21 @@ mod tests {
         let shown = |c: &str, count| shortened(&json!(c.repeat(count)));
         assert_eq!(shown("x", VALUE_COLUMNS_MAX), "x".repeat(VALUE_COLUMNS_MAX));
         assert_eq!(shown("x", 70_000), "x".repeat(VALUE_COLUMNS_MAX - 1) + "…");
-        assert_eq!(shown("字", 70_000), "字".repeat(VALUE_COLUMNS_MAX / 2 - 1) + "…");
+        assert_eq!(
+            shown("字", 70_000),
+            "字".repeat(VALUE_COLUMNS_MAX / 2 - 1) + "…"
+        );
     }
 
     #[test]
     fn durations_use_a_readable_unit() {
-        for (millis, text) in
-            [(0, "0.0 s"), (9_400, "9.4 s"), (90_000, "90 s"), (600_000, "10 min"), (86_400_000, "24 h")]
-        {
+        for (millis, text) in [
+            (0, "0.0 s"),
+            (9_400, "9.4 s"),
+            (90_000, "90 s"),
+            (600_000, "10 min"),
+            (86_400_000, "24 h"),
+        ] {
             assert_eq!(ago(Some(&Number::from(millis))), text);
         }
     }
@@ -292,7 +372,10 @@ mod tests {
     fn non_zero_counters_are_listed_with_their_increase() {
         let before = json!({ "net": { "dials": 3, "lost": 0 }, "config": { "port": 1 } });
         let now = json!({ "net": { "dials": 5, "lost": 0 }, "config": { "port": 1 } });
-        assert_eq!(counters(&now, Some(&before)), ["COUNTER    VALUE  NEW", "net.dials  5      +2"]);
+        assert_eq!(
+            counters(&now, Some(&before)),
+            ["COUNTER    VALUE  NEW", "net.dials  5      +2"]
+        );
         assert_eq!(counters(&now, None), ["COUNTER    VALUE", "net.dials  5"]);
     }
 }

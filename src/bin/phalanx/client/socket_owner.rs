@@ -14,7 +14,9 @@ const STICKY: u32 = 0o1000;
 
 /// Whether the user `listener` may serve at `socket`.
 pub(super) fn is_trusted(socket: &Path, listener: u32) -> bool {
-    me() == 0 || is_me_or_root(listener) || is_reserved(socket, listener, LINKS_MAX).unwrap_or(false)
+    me() == 0
+        || is_me_or_root(listener)
+        || is_reserved(socket, listener, LINKS_MAX).unwrap_or(false)
 }
 
 fn is_me_or_root(user: u32) -> bool {
@@ -34,7 +36,8 @@ fn is_reserved(path: &Path, listener: u32, links_left: u8) -> io::Result<bool> {
             return Ok(false);
         }
         if entry.is_symlink()
-            && (links_left == 0 || !is_reserved(&parent.join(part.read_link()?), listener, links_left - 1)?)
+            && (links_left == 0
+                || !is_reserved(&parent.join(part.read_link()?), listener, links_left - 1)?)
         {
             return Ok(false);
         }

@@ -21,13 +21,13 @@ use crate::{
         event_line::happening,
         protocol::{
             BackendList, BackendRow, BalancerList, BalancerRow, EventList, InfoAnswer, LatencyList,
-            LatencyRow, MemberList, MemberPart, NodeDescription, RecordRow, Request, Summary, TypeList,
-            TypeRow,
+            LatencyRow, MemberList, MemberPart, NodeDescription, RecordRow, Request, Summary,
+            TypeList, TypeRow,
         },
         screen::Screen,
         show::{
-            MEMBER, ago, clean, counted, has_colours, latency, member, no_answer_for, painted, plural,
-            shortened, table, worst_first, wrapped,
+            MEMBER, ago, clean, counted, has_colours, latency, member, no_answer_for, painted,
+            plural, shortened, table, worst_first, wrapped,
         },
         stop_signal,
     },
@@ -45,22 +45,37 @@ const PART_ROWS: usize = 8;
 /// Rows needed to start another section.
 const ROWS_MIN: usize = 4;
 /// Types of records that the table of backends shows.
-const OF_BACKENDS: [BuiltIn; 4] =
-    [BuiltIn::Backend, BuiltIn::Health, BuiltIn::CircuitBreaker, BuiltIn::Drain];
+const OF_BACKENDS: [BuiltIn; 4] = [
+    BuiltIn::Backend,
+    BuiltIn::Health,
+    BuiltIn::CircuitBreaker,
+    BuiltIn::Drain,
+];
 const KEYS: &str = "Tab: next section   /: filter   q: quit";
 
 pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), Failure> {
-    let InfoAnswer { info, .. } = Agent::connect(socket.clone()).await?.ask_for(&Request::Info {}).await?;
+    let InfoAnswer { info, .. } = Agent::connect(socket.clone())
+        .await?
+        .ask_for(&Request::Info {})
+        .await?;
     let mut asked = Agent::connect_patiently(socket.clone()).await?;
     // An agent of 0.1.0 keeps no history, so its events are followed from here on.
     let mut watch = None;
     if asked.ask(&Request::Events { limit: 1 }).await.is_err() {
-        let request = Request::Watch { state_type: None, nodes: true, backends: false };
+        let request = Request::Watch {
+            state_type: None,
+            nodes: true,
+            backends: false,
+        };
         let mut agent = Agent::connect_patiently(socket).await?;
         agent.send(&request).await?;
         watch = Some(agent);
     }
-    let mut picture = Picture { info, filter, ..Picture::default() };
+    let mut picture = Picture {
+        info,
+        filter,
+        ..Picture::default()
+    };
     let (sender, mut answers) = mpsc::channel(1);
     tokio::spawn(boxed(keep_asking(asked, sender)));
     if let Some(first) = answers.recv().await {
@@ -132,7 +147,10 @@ async fn keep_asking(mut agent: Agent, answers: mpsc::Sender<Result<TopSnapshot,
     loop {
         ticks.tick().await;
         let answer = poll(&mut agent, (wait == 0).then_some(ROWS_MAX)).await;
-        if let Ok(TopSnapshot { state: Some(state), .. }) = &answer {
+        if let Ok(TopSnapshot {
+            state: Some(state), ..
+        }) = &answer
+        {
             let records = state.iter().map(|one| one.row.records).sum::<usize>();
             wait = 1 + records / RECORDS_PER_POLL;
         }
@@ -145,20 +163,38 @@ async fn keep_asking(mut agent: Agent, answers: mpsc::Sender<Result<TopSnapshot,
 }
 
 /// Fetches everything that `top` shows, with up to `records` records per type.
-pub(super) async fn poll(agent: &mut Agent, records: Option<usize>) -> Result<TopSnapshot, Failure> {
+pub(super) async fn poll(
+    agent: &mut Agent,
+    records: Option<usize>,
+) -> Result<TopSnapshot, Failure> {
     // Older agents refuse these three requests, and programs without a fleet the first two.
     let list = match agent.ask(&Request::Backends { backend: None }).await {
         Ok((_, answer)) => typed::<BackendList>(answer),
         Err(_) => Ok(BackendList::default()),
     };
     let has_unreadable_backends = list.is_err();
-    let BackendList { backends, summary: of_list, .. } = list.unwrap_or_default();
-    let BalancerList { balancers, .. } = agent.ask_for(&Request::Balancers {}).await.unwrap_or_default();
-    let history = agent.ask_for::<EventList<Value>>(&Request::Events { limit: ROWS_MAX }).await;
+    let BackendList {
+        backends,
+        summary: of_list,
+        ..
+    } = list.unwrap_or_default();
+    let BalancerList { balancers, .. } = agent
+        .ask_for(&Request::Balancers {})
+        .await
+        .unwrap_or_default();
+    let history = agent
+        .ask_for::<EventList<Value>>(&Request::Events { limit: ROWS_MAX })
+        .await;
     let events = history.map(|list| list.events).unwrap_or_default();
-    let MemberList { members, summary, .. } = agent.ask_for::<MemberList>(&Request::Members {}).await?;
+    let MemberList {
+        members, summary, ..
+    } = agent.ask_for::<MemberList>(&Request::Members {}).await?;
     let LatencyList { latencies, .. } = agent.ask_for(&Request::Latency {}).await?;
-    let state = if let Some(limit) = records { Some(state(agent, limit).await?) } else { None };
+    let state = if let Some(limit) = records {
+        Some(state(agent, limit).await?)
+    } else {
+        None
+    };
     Ok(TopSnapshot {
         // The list's own summary has the same counts as the list. An older agent sends none.
         summary: of_list.or(summary),
@@ -189,12 +225,21 @@ fn keys(screen: &Screen) -> mpsc::Receiver<u8> {
 
 /// Fetches the types of state, each with up to `limit` records.
 async fn state(agent: &mut Agent, limit: usize) -> Result<Vec<TypeRecords>, Failure> {
-    let request = Request::Keys { state_type: None, prefix: String::new(), limit };
+    let request = Request::Keys {
+        state_type: None,
+        prefix: String::new(),
+        limit,
+    };
     let TypeList { types, .. } = agent.ask_for(&request).await?;
     let mut all = Vec::new();
     for row in types {
-        let (items, _) =
-            agent.ask(&Request::Get { state_type: row.state_type.clone(), key: None, limit }).await?;
+        let (items, _) = agent
+            .ask(&Request::Get {
+                state_type: row.state_type.clone(),
+                key: None,
+                limit,
+            })
+            .await?;
         let mut items: Vec<RecordRow> = typed_items(items)?;
         items.cold_sort_by_cached_key(|record| (clean(&record.key), clean(&record.source_node)));
         all.push(TypeRecords { row, items });
@@ -270,17 +315,28 @@ impl Picture {
         if size.is_some() && !summary.starts_with(&headline) {
             lines.insert(0, headline);
         }
-        let mut lines: Vec<_> = lines.iter().map(|line| painted(level, line, colours)).collect();
+        let mut lines: Vec<_> = lines
+            .iter()
+            .map(|line| painted(level, line, colours))
+            .collect();
         lines.push(format!("{node} of cluster {cluster}: {counted}"));
         if self.silent >= GREETING_WITHIN {
             lines.push(no_answer_for(self.silent));
         }
-        lines.extend(wrapped(&zones(&self.members), columns).into_iter().take(rows / PART_ROWS));
+        lines.extend(
+            wrapped(&zones(&self.members), columns)
+                .into_iter()
+                .take(rows / PART_ROWS),
+        );
         let most = rows.saturating_sub(1); // the last row lists the keys
         lines.extend(self.balancers(most.saturating_sub(lines.len()) / 4, colours));
         // Backends come before healthy nodes.
         let room = most.saturating_sub(lines.len() + PART_ROWS);
-        let room = if self.backends.len() > PART_ROWS { room.min(most / 4) } else { room };
+        let room = if self.backends.len() > PART_ROWS {
+            room.min(most / 4)
+        } else {
+            room
+        };
         lines.extend(nodes(&self.members, room, colours));
         for turn in 0..PARTS {
             let left = most.saturating_sub(lines.len());
@@ -289,7 +345,11 @@ impl Picture {
             }
             // Leave half of the rows to later sections, if that fits one.
             let half = (left / 2).max(PART_ROWS);
-            let room = if turn + 1 == PARTS || left.saturating_sub(half) < PART_ROWS { left } else { half };
+            let room = if turn + 1 == PARTS || left.saturating_sub(half) < PART_ROWS {
+                left
+            } else {
+                half
+            };
             lines.push(String::new());
             let part = match (self.first + turn) % PARTS {
                 0 => self.backends(columns, room - 1, colours),
@@ -312,13 +372,21 @@ impl Picture {
 
     fn events(&self) -> Vec<String> {
         let none = self.events.is_empty();
-        let heading = if none { "No events yet." } else { "Events, newest first:" };
-        std::iter::once(heading.into()).chain(self.events.iter().cloned()).collect()
+        let heading = if none {
+            "No events yet."
+        } else {
+            "Events, newest first:"
+        };
+        std::iter::once(heading.into())
+            .chain(self.events.iter().cloned())
+            .collect()
     }
 
     fn backends(&self, columns: usize, room: usize, colours: bool) -> Vec<String> {
         if self.has_unreadable_backends {
-            return vec!["The agent's list of backends cannot be read; upgrade this command.".into()];
+            return vec![
+                "The agent's list of backends cannot be read; upgrade this command.".into(),
+            ];
         }
         if self.backends.is_empty() {
             return vec!["No backends yet.".into()];
@@ -336,8 +404,11 @@ impl Picture {
             all.retain(|one| backends::matches(one, &self.filter));
             backends::sort(&mut all);
             all.cold_sort_by_key(|one| one.is_ready());
-            let name =
-                if pool.is_empty() { "without a pool".into() } else { format!("pool {}", clean(pool)) };
+            let name = if pool.is_empty() {
+                "without a pool".into()
+            } else {
+                format!("pool {}", clean(pool))
+            };
             if !all.is_empty() {
                 groups.push((
                     format!("{name}: {ready} of {size} ready"),
@@ -348,8 +419,16 @@ impl Picture {
         }
         // Pools that lack a backend come first, and named ones before the rest.
         groups.cold_sort_by_key(|(_, rank, _)| *rank);
-        let all: Vec<_> = groups.iter().flat_map(|(.., all)| all.iter().copied()).collect();
-        let mut rows = indented(backends::rows(&all, BackendRow::condition, columns, colours));
+        let all: Vec<_> = groups
+            .iter()
+            .flat_map(|(.., all)| all.iter().copied())
+            .collect();
+        let mut rows = indented(backends::rows(
+            &all,
+            BackendRow::condition,
+            columns,
+            colours,
+        ));
         let mut lines = vec![if all.is_empty() {
             "No backend matches the filter.".into()
         } else {
@@ -360,29 +439,50 @@ impl Picture {
         let room = room.saturating_sub(lines.len());
         let count = groups.len();
         groups.truncate((room / 3).max(1));
-        let more =
-            (count > groups.len()).then(|| format!("and {}", plural(count - groups.len(), "more pool")));
+        let more = (count > groups.len())
+            .then(|| format!("and {}", plural(count - groups.len(), "more pool")));
         let mut shown = Vec::new();
         for (heading, _, all) in groups {
-            shown.push(Group { heading, rows: rows.by_ref().take(all.len()).collect(), count: all.len() });
+            shown.push(Group {
+                heading,
+                rows: rows.by_ref().take(all.len()).collect(),
+                count: all.len(),
+            });
         }
-        lines.extend(shared_out(shown, room.saturating_sub(usize::from(more.is_some()))));
+        lines.extend(shared_out(
+            shown,
+            room.saturating_sub(usize::from(more.is_some())),
+        ));
         lines.extend(more);
         lines
     }
 
     fn balancers(&self, room: usize, colours: bool) -> Vec<String> {
-        let all: Vec<_> = self.balancers.iter().filter(|row| balancers::matches(row, &self.filter)).collect();
+        let all: Vec<_> = self
+            .balancers
+            .iter()
+            .filter(|row| balancers::matches(row, &self.filter))
+            .collect();
         let mut rows = indented(balancers::rows(&all, BalancerRow::shown_condition, colours));
-        let Some(heading) = rows.next() else { return Vec::new() };
-        shared_out(vec![Group { heading, rows: rows.collect(), count: all.len() }], room)
+        let Some(heading) = rows.next() else {
+            return Vec::new();
+        };
+        shared_out(
+            vec![Group {
+                heading,
+                rows: rows.collect(),
+                count: all.len(),
+            }],
+            room,
+        )
     }
 
     fn state(&self, room: usize) -> Vec<String> {
         // Skip internal types and those that the backend table covers, unless it is empty.
         let is_skipped = |of: BuiltIn| of.is_internal() || OF_BACKENDS.contains(&of);
         let is_shown = |of: &&TypeRecords| {
-            self.backends.is_empty() || !BuiltIn::named(of.row.state_type.as_str()).is_some_and(is_skipped)
+            self.backends.is_empty()
+                || !BuiltIn::named(of.row.state_type.as_str()).is_some_and(is_skipped)
         };
         let shown: Vec<_> = self.state.iter().filter(is_shown).collect();
         if shown.is_empty() {
@@ -403,7 +503,11 @@ impl Picture {
         for TypeRecords { row, items } in shown {
             let count = row.records.max(items.len());
             let heading = format!("{}: {}", clean(&row.state_type), plural(count, "record"));
-            groups.push(Group { heading, rows: rows.by_ref().take(items.len()).collect(), count });
+            groups.push(Group {
+                heading,
+                rows: rows.by_ref().take(items.len()).collect(),
+                count,
+            });
         }
         lines.extend(shared_out(groups, room.saturating_sub(lines.len())));
         lines
@@ -422,14 +526,21 @@ impl Picture {
             ]
         });
         let rows = indented(table(&["WRITTEN BY", "CHANGES", "MEDIAN", "99 %"], cells));
-        std::iter::once("Replication latency:".into()).chain(rows).collect()
+        std::iter::once("Replication latency:".into())
+            .chain(rows)
+            .collect()
     }
 }
 
 /// The pools under which a backend is shown. The empty name stands for no pool.
 fn pools_of(one: &BackendRow) -> BTreeSet<&str> {
     // An older agent names a pool only in the entry.
-    let mut pools: BTreeSet<_> = one.pools.iter().chain(&one.entry.pool).map(String::as_str).collect();
+    let mut pools: BTreeSet<_> = one
+        .pools
+        .iter()
+        .chain(&one.entry.pool)
+        .map(String::as_str)
+        .collect();
     if pools.is_empty() {
         pools.insert("");
     }
@@ -440,10 +551,15 @@ fn pools_of(one: &BackendRow) -> BTreeSet<&str> {
 fn zones(members: &[MemberPart]) -> String {
     let mut zones: BTreeMap<String, Vec<&MemberPart>> = BTreeMap::new();
     for member in members {
-        let zone = member.zone.as_deref().map_or("no zone".into(), |zone| format!("zone {}", clean(zone)));
+        let zone = member
+            .zone
+            .as_deref()
+            .map_or("no zone".into(), |zone| format!("zone {}", clean(zone)));
         zones.entry(zone).or_default().push(member);
     }
-    let zones = zones.iter().map(|(zone, members)| format!("{zone}: {}", counted(&members.iter().copied())));
+    let zones = zones
+        .iter()
+        .map(|(zone, members)| format!("{zone}: {}", counted(&members.iter().copied())));
     zones.collect::<Vec<_>>().join("; ")
 }
 
@@ -454,13 +570,27 @@ fn nodes(members: &[MemberPart], room: usize, colours: bool) -> Vec<String> {
     let heads = [&MEMBER[..2], &["FOR"], &MEMBER[2..]].concat();
     let cells = members.iter().map(|one| {
         let [node, status, rest @ ..] = member(one);
-        let since = if one.since_ago.is_none() { "-".into() } else { ago(one.since_ago.as_ref()) };
+        let since = if one.since_ago.is_none() {
+            "-".into()
+        } else {
+            ago(one.since_ago.as_ref())
+        };
         [node, status, since].into_iter().chain(rest)
     });
     let mut lines = indented(table(&heads, cells));
     let heading = lines.next().unwrap_or_default();
-    let rows = members.iter().zip(lines).map(|(one, row)| painted(&one.status, &row, colours));
-    shared_out(vec![Group { heading, rows: rows.collect(), count: members.len() }], room)
+    let rows = members
+        .iter()
+        .zip(lines)
+        .map(|(one, row)| painted(&one.status, &row, colours));
+    shared_out(
+        vec![Group {
+            heading,
+            rows: rows.collect(),
+            count: members.len(),
+        }],
+        room,
+    )
 }
 
 fn indented(lines: Vec<String>) -> impl Iterator<Item = String> {
@@ -478,9 +608,18 @@ struct Group {
 fn shared_out(groups: Vec<Group>, room: usize) -> Vec<String> {
     let share = room / groups.len().max(1);
     let mut lines = Vec::new();
-    for Group { heading, rows, count } in groups {
+    for Group {
+        heading,
+        rows,
+        count,
+    } in groups
+    {
         lines.push(heading);
-        let most = if count < share { count } else { share.saturating_sub(2).max(1) };
+        let most = if count < share {
+            count
+        } else {
+            share.saturating_sub(2).max(1)
+        };
         let shown = most.min(rows.len());
         lines.extend(rows.into_iter().take(shown));
         if count > shown {
@@ -504,14 +643,21 @@ mod tests {
     fn picture() -> Picture {
         let member = |number: u64| {
             let zone = if number < 3 { "ams" } else { "fra" };
-            read::<MemberPart>(json!({ "node_id": format!("lb-{number}"), "status": "alive", "zone": zone }))
+            read::<MemberPart>(
+                json!({ "node_id": format!("lb-{number}"), "status": "alive", "zone": zone }),
+            )
         };
         let item = |key: &str| {
-            read::<RecordRow>(json!({ "key": key, "source_node": "lb-2", "value": "up", "age": 1_000 }))
+            read::<RecordRow>(
+                json!({ "key": key, "source_node": "lb-2", "value": "up", "age": 1_000 }),
+            )
         };
         let of = |name: &str, items: &[&str]| {
             let items: Vec<_> = items.iter().map(|key| item(key)).collect();
-            TypeRecords { row: read(json!({ "state_type": name, "records": items.len() })), items }
+            TypeRecords {
+                row: read(json!({ "state_type": name, "records": items.len() })),
+                items,
+            }
         };
         Picture {
             info: read(json!({ "node_id": "lb-1", "cluster": "edge" })),
@@ -537,7 +683,10 @@ mod tests {
     /// The headings of the sections that fit, in order.
     fn parts(picture: &Picture, rows: Option<usize>) -> Vec<String> {
         let lines = picture.lines(rows.map(|rows| (80, rows)), false);
-        assert!(rows.is_none_or(|rows| lines.len() == rows && lines[rows - 1] == KEYS), "{lines:#?}");
+        assert!(
+            rows.is_none_or(|rows| lines.len() == rows && lines[rows - 1] == KEYS),
+            "{lines:#?}"
+        );
         lines
             .into_iter()
             .filter(|line| [BACKENDS, EVENTS, STATE, LATENCIES].contains(&line.as_str()))
@@ -548,7 +697,10 @@ mod tests {
     fn a_small_terminal_shows_some_sections_and_a_large_one_all() {
         let mut picture = picture();
         assert_eq!(parts(&picture, Some(24)), [BACKENDS, EVENTS]);
-        assert_eq!(parts(&picture, Some(80)), [BACKENDS, EVENTS, STATE, LATENCIES]);
+        assert_eq!(
+            parts(&picture, Some(80)),
+            [BACKENDS, EVENTS, STATE, LATENCIES]
+        );
         assert_eq!(parts(&picture, None), [BACKENDS, EVENTS, STATE, LATENCIES]);
         for (first, part) in [(1, EVENTS), (2, STATE), (3, LATENCIES)] {
             picture.first = first;
@@ -579,31 +731,58 @@ mod tests {
                 _ => "alive",
             };
             let id = format!("lb-{number}");
-            read::<MemberPart>(json!({ "node_id": id, "status": status, "zone": "lon", "since_ago": 12_000 }))
+            read::<MemberPart>(
+                json!({ "node_id": id, "status": status, "zone": "lon", "since_ago": 12_000 }),
+            )
         };
         let text = "Zone lon does not answer (10 nodes); 1 node dead: lb-30; 2 backends down: web-1, web-2";
         let members = (1..=30).map(member).collect();
         let summary = serde_json::from_value(json!({ "level": "bad", "text": text })).unwrap();
-        let lines = Picture { summary, members, ..picture() }.lines(Some((80, 24)), false);
-        assert!(lines.contains(&"  web-1    down   refused".into()), "{lines:#?}");
+        let lines = Picture {
+            summary,
+            members,
+            ..picture()
+        }
+        .lines(Some((80, 24)), false);
+        assert!(
+            lines.contains(&"  web-1    down   refused".into()),
+            "{lines:#?}"
+        );
         assert_eq!(lines[1], "2 backends down: web-1, web-2");
-        assert!(lines[5].starts_with("  lb-30  dead     12 s") && lines[6].contains("lb-9 "), "{lines:#?}");
+        assert!(
+            lines[5].starts_with("  lb-30  dead     12 s") && lines[6].contains("lb-9 "),
+            "{lines:#?}"
+        );
     }
 
     #[test]
     fn a_terminal_leads_with_the_headline_and_a_pipe_with_the_whole_summary() {
         let text = "1 node dead: lb-3; no backend takes requests";
-        let summary = read(json!({ "level": "bad", "text": text, "headline": "No backend is ready" }));
-        let picture = Picture { summary, ..picture() };
-        assert_eq!(picture.lines(Some((80, 24)), false)[..2], ["No backend is ready", text]);
+        let summary =
+            read(json!({ "level": "bad", "text": text, "headline": "No backend is ready" }));
+        let picture = Picture {
+            summary,
+            ..picture()
+        };
+        assert_eq!(
+            picture.lines(Some((80, 24)), false)[..2],
+            ["No backend is ready", text]
+        );
         assert_eq!(picture.lines(None, false)[0], text);
     }
 
     #[test]
     fn an_unreadable_list_of_backends_is_not_shown_as_empty() {
-        let picture = Picture { backends: Vec::new(), has_unreadable_backends: true, ..picture() };
+        let picture = Picture {
+            backends: Vec::new(),
+            has_unreadable_backends: true,
+            ..picture()
+        };
         let output = picture.lines(None, false).join("\n");
-        assert!(output.contains("upgrade this command") && !output.contains("No backends"), "{output}");
+        assert!(
+            output.contains("upgrade this command") && !output.contains("No backends"),
+            "{output}"
+        );
     }
 
     #[test]

@@ -45,7 +45,10 @@ pub(super) async fn wait(
     let obstacles = obstacles_in(&list, &keys);
     let named = words(answer.all().map(|one| &one.backend));
     let mut lines = vec![if !obstacles.is_empty() {
-        format!("{named}: undrained, but not in use at every balancer within {} s", limit.as_secs_f64())
+        format!(
+            "{named}: undrained, but not in use at every balancer within {} s",
+            limit.as_secs_f64()
+        )
     } else if list.usage(&keys).is_used() {
         format!("{named}: in use at every balancer")
     } else {
@@ -53,15 +56,25 @@ pub(super) async fn wait(
     }];
     lines.extend(answer.all().flat_map(ended));
     lines.extend(obstacles.iter().map(|obstacle| format!("  {obstacle}")));
-    let report = report_of(lines).fields(answer).field("in_use", obstacles.is_empty());
+    let report = report_of(lines)
+        .fields(answer)
+        .field("in_use", obstacles.is_empty());
     if obstacles.is_empty() {
         return Ok(report);
     }
-    Ok(report.next(format!("phalanx undrain {named} --wait 600   (keeps waiting)")).no())
+    Ok(report
+        .next(format!(
+            "phalanx undrain {named} --wait 600   (keeps waiting)"
+        ))
+        .no())
 }
 
 fn obstacles_in(list: &BackendList, keys: &[&str]) -> Vec<String> {
-    let mut found: Vec<_> = list.silent.iter().map(|node| format!("{node} does not answer")).collect();
+    let mut found: Vec<_> = list
+        .silent
+        .iter()
+        .map(|node| format!("{node} does not answer"))
+        .collect();
     if !list.current {
         found.push("this node is not in sync with its cluster".into());
     }

@@ -24,14 +24,24 @@ use crate::{
 };
 
 /// Prints each item of a watch on one line.
-pub(super) async fn watch(request: Request, socket: Option<PathBuf>, json: bool) -> Result<(), Failure> {
+pub(super) async fn watch(
+    request: Request,
+    socket: Option<PathBuf>,
+    json: bool,
+) -> Result<(), Failure> {
     let mut agent = Agent::connect(socket).await?;
     agent.send(&request).await?;
     loop {
         let AnswerLine::Item(item) = agent.next().await? else {
-            return Err(Failure::unheard("the agent has ended; watch again once it is back"));
+            return Err(Failure::unheard(
+                "the agent has ended; watch again once it is back",
+            ));
         };
-        let line = if json { item.to_string() } else { happening(&item) };
+        let line = if json {
+            item.to_string()
+        } else {
+            happening(&item)
+        };
         if !is_read(writeln!(stdout(), "{line}"))? {
             return Ok(());
         }

@@ -30,8 +30,11 @@ impl WrittenClaim {
     pub(super) fn write(cluster: &Cluster, mut claim: RollClaim) -> Result<Self, Error> {
         claim.id = format!("{:08x}", clock::entropy() >> 32);
         claim.node_id = cluster.node_id().to_string();
-        let mut own =
-            Self { cluster: cluster.clone(), written: claim.clone(), written_at: clock::monotonic() };
+        let mut own = Self {
+            cluster: cluster.clone(),
+            written: claim.clone(),
+            written_at: clock::monotonic(),
+        };
         own.replace(claim)?;
         Ok(own)
     }
@@ -42,8 +45,10 @@ impl WrittenClaim {
 
     /// Waits until the live nodes have the claim, and then looks for rivals.
     pub(super) async fn contest(&self) -> Result<Contest, Error> {
-        let holders =
-            self.cluster.holders(RollClaim::state_type(), &self.written.id, CONFIRMS_WITHIN).await?;
+        let holders = self
+            .cluster
+            .holders(RollClaim::state_type(), &self.written.id, CONFIRMS_WITHIN)
+            .await?;
         Ok(self.written.contest(&holders, &standing(&self.cluster)))
     }
 
@@ -76,7 +81,9 @@ impl WrittenClaim {
 
     fn replace(&mut self, mut claim: RollClaim) -> Result<(), Error> {
         claim.epoch = self.cluster.local_node().epoch;
-        let record = self.cluster.broadcast_with(RollClaim::state_type(), &claim.id, &claim, OPTIONS)?;
+        let record =
+            self.cluster
+                .broadcast_with(RollClaim::state_type(), &claim.id, &claim, OPTIONS)?;
         record.ok_or(Error::NotRunning)?;
         self.written = claim;
         self.written_at = clock::monotonic();
@@ -86,21 +93,30 @@ impl WrittenClaim {
 
 impl Drop for WrittenClaim {
     fn drop(&mut self) {
-        let _ = self.cluster.remove(RollClaim::state_type(), &self.written.id); // otherwise it expires
+        let _ = self
+            .cluster
+            .remove(RollClaim::state_type(), &self.written.id); // otherwise it expires
     }
 }
 
 /// The rolls that are under way.
 pub(in crate::control) fn running(cluster: &Cluster) -> Vec<RollClaim> {
-    standing(cluster).into_iter().filter(|claim| claim.is_running).collect()
+    standing(cluster)
+        .into_iter()
+        .filter(|claim| claim.is_running)
+        .collect()
 }
 
 /// The backends whose drain a roll has left behind, each with that drain's author.
 ///
 /// The drains are the evidence, since a roll that is killed can write nothing else.
-pub(in crate::control) fn left_drained(cluster: &Cluster, fleet: &Fleet) -> BTreeMap<String, String> {
+pub(in crate::control) fn left_drained(
+    cluster: &Cluster,
+    fleet: &Fleet,
+) -> BTreeMap<String, String> {
     let running = running(cluster);
-    let is_left = |order: &Order| is_of_roll(order) && !running.iter().any(|roll| roll.has_given(order));
+    let is_left =
+        |order: &Order| is_of_roll(order) && !running.iter().any(|roll| roll.has_given(order));
     let mut left = BTreeMap::new();
     for (backend, view) in fleet.drains().all() {
         if let Some(order) = view.orders.into_iter().find(is_left) {
@@ -137,10 +153,16 @@ fn standing(cluster: &Cluster) -> Vec<RollClaim> {
 }
 
 fn enforced_roles(cluster: &Cluster) -> Option<RolesStatus> {
-    if cluster.config().roles == Roles::Enforce { cluster.roles().ok() } else { None }
+    if cluster.config().roles == Roles::Enforce {
+        cluster.roles().ok()
+    } else {
+        None
+    }
 }
 
 fn is_operator(roles: &RolesStatus, node: &str) -> bool {
-    let member = NodeId::new(node).ok().and_then(|node| roles.members.get(&node));
+    let member = NodeId::new(node)
+        .ok()
+        .and_then(|node| roles.members.get(&node));
     member.is_some_and(|member| member.grants.is_operator())
 }

@@ -31,7 +31,11 @@ pub(super) struct Closing {
 
 impl Closing {
     pub(super) fn begin(after: Duration) -> Self {
-        Self { after, ordered_at: clock::monotonic(), obeyed_since: None }
+        Self {
+            after,
+            ordered_at: clock::monotonic(),
+            obeyed_since: None,
+        }
     }
 
     /// Whether the balancers' reports matter yet. Each report makes them count their connections.
@@ -60,7 +64,9 @@ pub(super) fn still_open(
     seen: &BalancerReports,
     is_strict: bool,
 ) -> Option<Vec<String>> {
-    if view.waiting_for.is_empty() || (is_strict && view.nodes.values().any(|it| it.old_worker.is_some())) {
+    if view.waiting_for.is_empty()
+        || (is_strict && view.nodes.values().any(|it| it.old_worker.is_some()))
+    {
         return None;
     }
     let balancers = awaited_balancers(seen, target, view);
@@ -71,18 +77,26 @@ pub(super) fn still_open(
         if progress.is_missing || progress.held.is_some() || !seen.nodes.contains_key(node) {
             return None;
         }
-        let own: Vec<_> = balancers.iter().filter(|at| at.node_id == node.as_str()).collect();
+        let own: Vec<_> = balancers
+            .iter()
+            .filter(|at| at.node_id == node.as_str())
+            .collect();
         let has_old_worker = |at: &AtBalancer| has_old_worker(seen, node, at, target);
         // The old worker is the only doubt that the deploy ends.
         if progress.unknown.is_some() && !own.iter().any(|at| has_old_worker(at)) {
             return None;
         }
         for at in &own {
-            let is_counted = matches!(at.answer, Some(DrainAnswer::Open { .. })) || has_old_worker(at);
+            let is_counted =
+                matches!(at.answer, Some(DrainAnswer::Open { .. })) || has_old_worker(at);
             if !at.obeys || at.silent || !is_counted || (is_strict && has_old_worker(at)) {
                 return None;
             }
-            let worker = if has_old_worker(at) { ", and an old worker still runs" } else { "" };
+            let worker = if has_old_worker(at) {
+                ", and an old worker still runs"
+            } else {
+                ""
+            };
             notes.push(format!("{}{worker}", open_at(&at.place(), at.open)));
         }
         if own.is_empty() && open > 0 {
@@ -93,7 +107,10 @@ pub(super) fn still_open(
 }
 
 fn has_old_worker(seen: &BalancerReports, node: &NodeId, at: &AtBalancer, target: &str) -> bool {
-    let view = seen.nodes.get(node).and_then(|views| views.get(&at.balancer));
+    let view = seen
+        .nodes
+        .get(node)
+        .and_then(|views| views.get(&at.balancer));
     view.is_some_and(|view| view.old_workers.contains_key(target))
 }
 
@@ -111,14 +128,20 @@ mod tests {
     /// The notes for a drain of `a` that waits for the nginx of lb-1. The arguments change its progress and its report.
     fn notes(progress: &Value, report: &Value, is_strict: bool) -> Option<Vec<String>> {
         let merged = |mut base: Value, changes: &Value| {
-            base.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+            base.as_object_mut()
+                .unwrap()
+                .extend(changes.as_object().unwrap().clone());
             base
         };
         let node = NodeId::new("lb-1").unwrap();
-        let progress = merged(json!({ "open": 1, "done": false, "serves": true }), progress);
+        let progress = merged(
+            json!({ "open": 1, "done": false, "serves": true }),
+            progress,
+        );
         let mut view = DrainView::default();
         view.waiting_for.insert(node.clone());
-        view.nodes.insert(node.clone(), serde_json::from_value(progress).unwrap());
+        view.nodes
+            .insert(node.clone(), serde_json::from_value(progress).unwrap());
         let given_at = clock::wall_now();
         let drain = crate::lb::Drain::default();
         view.orders.push(crate::lb::Order {
@@ -127,11 +150,18 @@ mod tests {
             given_at,
             drain,
         });
-        let obeying =
-            json!({ "carried": { "a": { "open": 1, "obeys": true } }, "is_silent": false, "differs": {} });
+        let obeying = json!({ "carried": { "a": { "open": 1, "obeys": true } }, "is_silent": false, "differs": {} });
         let report = serde_json::from_value(merged(obeying, report)).unwrap();
         let nodes = [(node, [("nginx".into(), report)].into())].into();
-        still_open("a", &view, &BalancerReports { nodes, silent: Vec::new() }, is_strict)
+        still_open(
+            "a",
+            &view,
+            &BalancerReports {
+                nodes,
+                silent: Vec::new(),
+            },
+            is_strict,
+        )
     }
 
     #[test]
@@ -153,7 +183,10 @@ mod tests {
             (&doubt, &same),
             (&same, &json!({ "unknown": { "a": "why" } })),
             (&same, &json!({ "is_silent": true })),
-            (&same, &json!({ "carried": { "a": { "open": 1, "obeys": false } } })),
+            (
+                &same,
+                &json!({ "carried": { "a": { "open": 1, "obeys": false } } }),
+            ),
         ] {
             assert_eq!(notes(progress, report, false), None, "{progress} {report}");
         }

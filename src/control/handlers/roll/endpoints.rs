@@ -36,11 +36,16 @@ impl RollScope {
             it.entry.address.as_ref()?;
             Some(it.entry.pools().map(str::to_owned).collect::<Vec<_>>())
         });
-        Self { pool, listed_pools: pools.into_iter().flatten().collect() }
+        Self {
+            pool,
+            listed_pools: pools.into_iter().flatten().collect(),
+        }
     }
 
     pub(super) fn has(&self, known: &KnownServer) -> bool {
-        self.pool.as_ref().is_none_or(|pool| known.server.pool == *pool)
+        self.pool
+            .as_ref()
+            .is_none_or(|pool| known.server.pool == *pool)
     }
 
     fn is_listed(&self, known: &KnownServer) -> bool {
@@ -60,22 +65,33 @@ pub(super) struct TurnEndpoints {
 }
 
 impl TurnEndpoints {
-    pub(super) fn of(servers: &[&KnownServer], scope: &RollScope, fleet: &Fleet) -> Result<Self, Refusal> {
+    pub(super) fn of(
+        servers: &[&KnownServer],
+        scope: &RollScope,
+        fleet: &Fleet,
+    ) -> Result<Self, Refusal> {
         let mut found = Self::default();
         let mut servers = servers.to_vec();
         // Listed servers come first, because they decide on the hosts of the others.
         servers.cold_sort_by_key(|known| known.origin);
-        let is_guarded = servers.iter().any(|known| scope.has(known) && scope.is_listed(known));
+        let is_guarded = servers
+            .iter()
+            .any(|known| scope.has(known) && scope.is_listed(known));
         let mut ranked = Vec::new();
         let mut listed_hosts = BTreeSet::new();
         for known in servers {
-            let Some(endpoint) = endpoint_of(known) else { continue };
+            let Some(endpoint) = endpoint_of(known) else {
+                continue;
+            };
             let accepted = if known.origin == AddressOrigin::List {
                 found.test_networks(endpoint, fleet)
             } else if scope.is_listed(known) {
                 found.refuse(
                     &endpoint,
-                    &format!("the shared list of pool {} lacks it", bare(&known.server.pool)),
+                    &format!(
+                        "the shared list of pool {} lacks it",
+                        bare(&known.server.pool)
+                    ),
                 )
             } else if is_guarded {
                 found.test_host(endpoint, known, &listed_hosts)
@@ -90,10 +106,15 @@ impl TurnEndpoints {
             ranked.push((!scope.has(known), known.origin, endpoint));
         }
         ranked.cold_sort();
-        if ranked.first().is_some_and(|(is_of_other_pool, ..)| !is_of_other_pool) {
+        if ranked
+            .first()
+            .is_some_and(|(is_of_other_pool, ..)| !is_of_other_pool)
+        {
             let mut seen = BTreeSet::new();
             found.accepted = ranked.into_iter().map(|(.., endpoint)| endpoint).collect();
-            found.accepted.retain(|endpoint| seen.insert(endpoint.clone()));
+            found
+                .accepted
+                .retain(|endpoint| seen.insert(endpoint.clone()));
         }
         Ok(found)
     }
@@ -120,7 +141,11 @@ impl TurnEndpoints {
             return Some(endpoint);
         }
         // The balancer alone says that its host name leads to the listed address, so the command gets that address.
-        match known.server.address.filter(|address| listed_hosts.contains(&address.ip().to_string())) {
+        match known
+            .server
+            .address
+            .filter(|address| listed_hosts.contains(&address.ip().to_string()))
+        {
             Some(address) => Some(RollEndpoint {
                 host: address.ip().to_string(),
                 address: address.to_string(),
@@ -145,8 +170,16 @@ fn endpoint_of(known: &KnownServer) -> Option<RollEndpoint> {
     let address = known.address.clone()?;
     let host = host_of(&address)?;
     // Balancers give a server of DNS different names, so its address stands in.
-    let name = if known.server.is_dynamic { address.clone() } else { known.server.name.clone() };
-    Some(RollEndpoint { name, host, address })
+    let name = if known.server.is_dynamic {
+        address.clone()
+    } else {
+        known.server.name.clone()
+    };
+    Some(RollEndpoint {
+        name,
+        host,
+        address,
+    })
 }
 
 /// The host of `HOST:PORT`.
@@ -186,20 +219,41 @@ mod tests {
     /// The accepted addresses of the name `a`, which is listed in pool web, and which balancers report as `POOL ADDRESS [HOST]`.
     fn accepted(listed: &str, reported: &[&str], pool: Option<&str>) -> (String, usize) {
         let backend_networks = vec!["10.0.0.0/8".parse().unwrap()];
-        let rules = FleetRules { backend_networks, ..FleetRules::default() };
+        let rules = FleetRules {
+            backend_networks,
+            ..FleetRules::default()
+        };
         let fleet = Fleet::attach_with(&Cluster::new(Config::default()).unwrap(), rules).unwrap();
-        let entry = Backend { pool: Some("web".into()), ..Backend::at(listed) };
+        let entry = Backend {
+            pool: Some("web".into()),
+            ..Backend::at(listed)
+        };
         let mut known = KnownServers::default();
         known.add_listed("a", &entry);
         for text in reported {
             let words: Vec<_> = text.split(' ').collect();
             let host = words.get(2).map(|host| (*host).to_owned());
-            known.add(PoolServer { address: words[1].parse().ok(), host, ..by_name(words[0], "a") }, &entry);
+            known.add(
+                PoolServer {
+                    address: words[1].parse().ok(),
+                    host,
+                    ..by_name(words[0], "a")
+                },
+                &entry,
+            );
         }
-        let scope =
-            RollScope { pool: pool.map(Into::into), listed_pools: ["web".into(), "db".into()].into() };
-        let Ok(found) = TurnEndpoints::of(&known.named("a"), &scope, &fleet) else { unreachable!() };
-        let addresses: Vec<_> = found.accepted.into_iter().map(|endpoint| endpoint.address).collect();
+        let scope = RollScope {
+            pool: pool.map(Into::into),
+            listed_pools: ["web".into(), "db".into()].into(),
+        };
+        let Ok(found) = TurnEndpoints::of(&known.named("a"), &scope, &fleet) else {
+            unreachable!()
+        };
+        let addresses: Vec<_> = found
+            .accepted
+            .into_iter()
+            .map(|endpoint| endpoint.address)
+            .collect();
         (addresses.join(" "), found.refused.len())
     }
 
@@ -207,12 +261,30 @@ mod tests {
     async fn in_a_listed_pool_no_balancer_chooses_a_host() {
         for (listed, reported, pool, addresses, refused) in [
             ("10.0.0.1:80", "web 10.9.9.9:80", None, "10.0.0.1:80", 0),
-            ("10.0.0.1:80", "api 10.0.0.1:79", None, "10.0.0.1:80 10.0.0.1:79", 0),
-            ("10.0.0.1:80", "api 10.0.0.1:81 other.example", Some("web"), "10.0.0.1:80 10.0.0.1:81", 0),
+            (
+                "10.0.0.1:80",
+                "api 10.0.0.1:79",
+                None,
+                "10.0.0.1:80 10.0.0.1:79",
+                0,
+            ),
+            (
+                "10.0.0.1:80",
+                "api 10.0.0.1:81 other.example",
+                Some("web"),
+                "10.0.0.1:80 10.0.0.1:81",
+                0,
+            ),
             ("10.0.0.1:80", "api 10.9.9.9:81", None, "10.0.0.1:80", 1),
             ("10.0.0.1:80", "db 10.0.0.1:81", None, "10.0.0.1:80", 1),
             ("10.0.0.1:80", "db 10.0.0.1:81", Some("db"), "", 1),
-            ("10.0.0.1:80", "api 10.0.0.1:81", Some("api"), "10.0.0.1:81 10.0.0.1:80", 0),
+            (
+                "10.0.0.1:80",
+                "api 10.0.0.1:81",
+                Some("api"),
+                "10.0.0.1:81 10.0.0.1:80",
+                0,
+            ),
             ("192.0.2.1:80", "api 192.0.2.1:81", None, "", 2),
         ] {
             assert_eq!(

@@ -27,7 +27,8 @@ use crate::{
 const HALF: MinReady = MinReady::percent(50);
 /// The most turns that a plan tests. Each test may ask all nodes.
 const TESTS_MAX: usize = 16;
-const UNCOUNTED: &str = "no balancer says how many backends work; --min-ready 0 goes on without that";
+const UNCOUNTED: &str =
+    "no balancer says how many backends work; --min-ready 0 goes on without that";
 
 /// The floors' effect on a whole roll.
 pub(super) enum RoomOutlook {
@@ -46,12 +47,22 @@ pub(super) async fn outlook(
 ) -> Result<RoomOutlook, Refusal> {
     let mut kinds = SmallMap::new();
     for found in turns.iter().filter(|found| found.needs_room()) {
-        kinds.entry((taken_by_pool(found), found.usage.backups.is_empty())).or_insert(found);
+        kinds
+            .entry((taken_by_pool(found), found.usage.backups.is_empty()))
+            .or_insert(found);
     }
     // The backends that are out or down go first, and each then counts for the later turns.
-    let is_repaired =
-        |found: &&FoundTurn| matches!(found.turn.standing, TurnStanding::Inherited | TurnStanding::Down);
-    let repaired: Vec<_> = turns.iter().filter(is_repaired).map(taken_by_pool).collect();
+    let is_repaired = |found: &&FoundTurn| {
+        matches!(
+            found.turn.standing,
+            TurnStanding::Inherited | TurnStanding::Down
+        )
+    };
+    let repaired: Vec<_> = turns
+        .iter()
+        .filter(is_repaired)
+        .map(taken_by_pool)
+        .collect();
     let mut outlook = RoomOutlook::Enough;
     for ((taken, _), found) in kinds.iter().take(TESTS_MAX) {
         let backend = &found.turn.backend;
@@ -62,10 +73,14 @@ pub(super) async fn outlook(
         }
         for margin in margins.iter().filter(|margin| margin.crosses_floor) {
             let pool = &margin.pool;
-            let rest =
-                margin.size.saturating_sub(taken.get(pool).copied().unwrap_or(1)).max(margin.remaining);
+            let rest = margin
+                .size
+                .saturating_sub(taken.get(pool).copied().unwrap_or(1))
+                .max(margin.remaining);
             if rest < margin.floor {
-                return Ok(RoomOutlook::TooSmall(too_small(backend, margin, rest, terms)));
+                return Ok(RoomOutlook::TooSmall(too_small(
+                    backend, margin, rest, terms,
+                )));
             }
             let gained: usize = repaired.iter().filter_map(|taken| taken.get(pool)).sum();
             if margin.remaining + gained < margin.floor {
@@ -87,13 +102,23 @@ pub(super) async fn lack_of_room(
 ) -> Result<Option<String>, Refusal> {
     let (margins, silent) = margins(service, targets, terms).await?;
     if !silent.is_empty() {
-        return Ok(Some(format!("{} does not answer", listed(silent.iter().map(NodeId::as_str)))));
+        return Ok(Some(format!(
+            "{} does not answer",
+            listed(silent.iter().map(NodeId::as_str))
+        )));
     }
-    let pools = targets.iter().flat_map(|target| &target.pools).cloned().collect();
+    let pools = targets
+        .iter()
+        .flat_map(|target| &target.pools)
+        .cloned()
+        .collect();
     if is_uncounted(&margins, &pools, terms) {
         return Ok(Some(UNCOUNTED.into()));
     }
-    Ok(margins.iter().find(|margin| margin.crosses_floor).map(ToString::to_string))
+    Ok(margins
+        .iter()
+        .find(|margin| margin.crosses_floor)
+        .map(ToString::to_string))
 }
 
 async fn margins(
@@ -102,9 +127,13 @@ async fn margins(
     terms: &RollTerms,
 ) -> Result<(Vec<PoolMargin>, BTreeSet<NodeId>), Refusal> {
     let fleet = service.fleet()?;
-    let change = PoolChange { floors: floors(terms), ..targets::taking(targets) };
-    let (mut margins, silent) =
-        fleet.margins_everywhere(service.cluster(), &change, FloorAnswers::default()).await;
+    let change = PoolChange {
+        floors: floors(terms),
+        ..targets::taking(targets)
+    };
+    let (mut margins, silent) = fleet
+        .margins_everywhere(service.cluster(), &change, FloorAnswers::default())
+        .await;
     // A node without balancers counts by the list alone, even in a pool that the fleet's balancers lack.
     let records = BalancerRecords::of(service.cluster(), fleet);
     margins.retain(|margin| margin.pool.is_empty() || !records.lack(&margin.pool));
@@ -113,18 +142,29 @@ async fn margins(
 
 fn floors(terms: &RollTerms) -> FloorRules {
     let orders = terms.min_ready.unwrap_or(HALF);
-    FloorRules { orders, pools: terms.min_ready_in.clone(), ..FloorRules::default() }
+    FloorRules {
+        orders,
+        pools: terms.min_ready_in.clone(),
+        ..FloorRules::default()
+    }
 }
 
 /// Whether the roll has a floor in these pools, and nobody counts their backends.
 fn is_uncounted(margins: &[PoolMargin], pools: &BTreeSet<String>, terms: &RollTerms) -> bool {
     let floors = floors(terms);
-    margins.is_empty() && pools.iter().any(|pool| floors.for_orders(pool) != MinReady::NONE)
+    margins.is_empty()
+        && pools
+            .iter()
+            .any(|pool| floors.for_orders(pool) != MinReady::NONE)
 }
 
 /// The number of backends that a turn takes from each pool.
 fn taken_by_pool(found: &FoundTurn) -> BTreeMap<String, usize> {
-    let places: BTreeSet<_> = found.servers.iter().map(|server| (&server.pool, &server.name)).collect();
+    let places: BTreeSet<_> = found
+        .servers
+        .iter()
+        .map(|server| (&server.pool, &server.name))
+        .collect();
     let mut counts = BTreeMap::new();
     for (pool, _) in places {
         *counts.entry(pool.clone()).or_default() += 1;
@@ -133,7 +173,9 @@ fn taken_by_pool(found: &FoundTurn) -> BTreeMap<String, usize> {
 }
 
 fn too_small(backend: &str, margin: &PoolMargin, rest: usize, terms: &RollTerms) -> String {
-    let PoolMargin { pool, size, floor, .. } = margin;
+    let PoolMargin {
+        pool, size, floor, ..
+    } = margin;
     format!(
         "pool {:?} is too small: without {backend} it has {rest} of {size} backends, and its floor is {floor}; add a \
          backend, or lower {}; nothing was changed",

@@ -101,7 +101,11 @@ pub struct RollAnswer {
 impl RollAnswer {
     #[must_use]
     pub fn new(verdict: RollVerdict, why: impl Into<String>) -> Self {
-        Self { verdict, why: why.into(), ..Self::default() }
+        Self {
+            verdict,
+            why: why.into(),
+            ..Self::default()
+        }
     }
 
     #[must_use]

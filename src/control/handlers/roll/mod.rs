@@ -42,8 +42,13 @@ const WHO_MAX: usize = 120;
 pub(super) async fn plan(service: &Service, terms: &RollTerms) -> Result<RollAnswer, Refusal> {
     let scope = RollScope::new(service.fleet()?, terms.pool.clone());
     let (answer, pools) = planned(service, terms, &scope).await?;
-    let rivals = running(service.cluster()).into_iter().filter(|rival| !rival.pools.is_disjoint(&pools));
-    Ok(RollAnswer { notes: rivals.map(|rival| rival.progress()).collect(), ..answer })
+    let rivals = running(service.cluster())
+        .into_iter()
+        .filter(|rival| !rival.pools.is_disjoint(&pools));
+    Ok(RollAnswer {
+        notes: rivals.map(|rival| rival.progress()).collect(),
+        ..answer
+    })
 }
 
 /// Makes one attempt to claim the pools of a roll, which it puts into `claimed` if it wins.
@@ -59,8 +64,13 @@ pub(super) async fn claim(
         return Ok(answer);
     }
     let who = shown::beginning(&terms.who, WHO_MAX);
-    let claim =
-        RollClaim { pools, who, why: terms.why.clone(), total: answer.turns.len(), ..RollClaim::default() };
+    let claim = RollClaim {
+        pools,
+        who,
+        why: terms.why.clone(),
+        total: answer.turns.len(),
+        ..RollClaim::default()
+    };
     let claim = WrittenClaim::write(service.cluster(), claim)?;
     match claim.contest().await? {
         Contest::Won => {
@@ -71,9 +81,10 @@ pub(super) async fn claim(
             claim.back_off().await;
             Ok(RollAnswer::waiting(why))
         }
-        Contest::Lost(rival) => {
-            Ok(RollAnswer::stopped(format!("{}; wait for its end; nothing was changed", rival.progress())))
-        }
+        Contest::Lost(rival) => Ok(RollAnswer::stopped(format!(
+            "{}; wait for its end; nothing was changed",
+            rival.progress()
+        ))),
     }
 }
 
@@ -83,7 +94,8 @@ pub(in crate::control) async fn step(
     step: RollStep,
     selector: &str,
 ) -> Result<RollAnswer, Refusal> {
-    let roll = roll.ok_or_else(|| "this connection has no roll; send claim-roll first".to_owned())?;
+    let roll =
+        roll.ok_or_else(|| "this connection has no roll; send claim-roll first".to_owned())?;
     roll.step(step, selector).await
 }
 
@@ -102,20 +114,36 @@ async fn planned(
         Ok(turns) => turns.iter().flat_map(FoundTurn::pools).collect(),
         Err(_) => [terms.pool.clone().unwrap_or_default()].into(),
     };
-    if let Some(gap) = survey.gap(&pools).or_else(|| found.iter().flatten().find_map(FoundTurn::gap)) {
+    if let Some(gap) = survey
+        .gap(&pools)
+        .or_else(|| found.iter().flatten().find_map(FoundTurn::gap))
+    {
         return Ok((RollAnswer::waiting(gap), BTreeSet::new()));
     }
     if !was_current {
-        return Ok((RollAnswer::waiting("this node has only now synced with its cluster"), BTreeSet::new()));
+        return Ok((
+            RollAnswer::waiting("this node has only now synced with its cluster"),
+            BTreeSet::new(),
+        ));
     }
     let turns = found?;
     plan::check(service, &survey, &turns, terms).await?;
     let mut warnings = plan::warnings(&survey, &turns);
     match floor_check::outlook(service, &turns, terms).await? {
         RoomOutlook::Enough => {}
-        RoomOutlook::Lacking(why) => warnings.push(format!("the roll cannot finish as things stand: {why}")),
+        RoomOutlook::Lacking(why) => {
+            warnings.push(format!("the roll cannot finish as things stand: {why}"))
+        }
         RoomOutlook::TooSmall(why) => return Ok((RollAnswer::stopped(why), BTreeSet::new())),
     }
     let turns = turns.into_iter().map(|found| found.turn).collect();
-    Ok((RollAnswer { turns, warnings, can_review: true, ..RollAnswer::passed() }, pools))
+    Ok((
+        RollAnswer {
+            turns,
+            warnings,
+            can_review: true,
+            ..RollAnswer::passed()
+        },
+        pools,
+    ))
 }

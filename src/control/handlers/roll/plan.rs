@@ -38,9 +38,10 @@ pub(super) async fn turns(
         selectors.cold_sort_by_cached_key(|selector| numbered(selector));
     }
     if selectors.is_empty() || selectors.len() > SELECTORS_MAX {
-        return Err(
-            format!("a roll takes 1 to {SELECTORS_MAX} backends; name a pool, a zone or backends").into()
-        );
+        return Err(format!(
+            "a roll takes 1 to {SELECTORS_MAX} backends; name a pool, a zone or backends"
+        )
+        .into());
     }
     let mut turns = Vec::new();
     let mut refused = Vec::new();
@@ -59,7 +60,11 @@ pub(super) async fn turns(
             turns.push(found);
         }
     }
-    turns.extend(refused.into_iter().filter(|found| has_own_server(found, &owners)));
+    turns.extend(
+        refused
+            .into_iter()
+            .filter(|found| has_own_server(found, &owners)),
+    );
     if turns.is_empty() {
         return Err(Refusal::Unknown {
             backend: "in that zone and pool".into(),
@@ -86,7 +91,11 @@ pub(super) async fn check(
     let pools = survey.pools();
     if let Some(pool) = terms.min_ready_in.keys().find(|pool| !pools.contains(pool)) {
         let near = targets::near(pool, pools).map(|pool| format!("--min-ready {pool}=COUNT"));
-        return Err(Refusal::Unknown { backend: format!("in pool {pool}"), near, can_force: false });
+        return Err(Refusal::Unknown {
+            backend: format!("in pool {pool}"),
+            near,
+            can_force: false,
+        });
     }
     let selectors: BTreeSet<_> = turns.iter().flat_map(|found| &found.selectors).collect();
     if !selectors.is_empty() {
@@ -105,15 +114,29 @@ pub(super) fn warnings(survey: &Survey<'_>, turns: &[FoundTurn]) -> Vec<String> 
     }
     let mut warnings = Vec::new();
     let mut shared = BTreeMap::new();
-    for found in turns.iter().filter(|it| !matches!(it.turn.standing, TurnStanding::Skipped { .. })) {
+    for found in turns
+        .iter()
+        .filter(|it| !matches!(it.turn.standing, TurnStanding::Skipped { .. }))
+    {
         warnings.extend(found.refused.iter().cloned());
-        let Some((host, servers)) =
-            found.turn.endpoints.first().and_then(|it| by_host.get_key_value(&it.host))
+        let Some((host, servers)) = found
+            .turn
+            .endpoints
+            .first()
+            .and_then(|it| by_host.get_key_value(&it.host))
         else {
             continue;
         };
-        if !shared.contains_key(host) && servers.iter().any(|server| !found.servers.contains(server)) {
-            shared.insert(host, servers.iter().map(|server| bare(&server.name)).collect::<BTreeSet<_>>());
+        if !shared.contains_key(host)
+            && servers.iter().any(|server| !found.servers.contains(server))
+        {
+            shared.insert(
+                host,
+                servers
+                    .iter()
+                    .map(|server| bare(&server.name))
+                    .collect::<BTreeSet<_>>(),
+            );
         }
     }
     if let Some((host, names)) = shared.first_key_value() {
@@ -133,25 +156,38 @@ pub(super) async fn resolve<'a>(
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
     let mut selectors = selectors.into_iter().cloned();
-    let named = Named::new(selectors.next().unwrap_or_default(), selectors.collect(), None);
-    targets::resolve(service, &named, purpose).await.map_err(Refusal::without_force)
+    let named = Named::new(
+        selectors.next().unwrap_or_default(),
+        selectors.collect(),
+        None,
+    );
+    targets::resolve(service, &named, purpose)
+        .await
+        .map_err(Refusal::without_force)
 }
 
 /// An earlier turn may have all servers of a later one, as with two entries for one address.
 fn has_own_server(found: &FoundTurn, owners: &BTreeMap<PoolServer, String>) -> bool {
-    found.servers.iter().any(|server| !owners.contains_key(server))
+    found
+        .servers
+        .iter()
+        .any(|server| !owners.contains_key(server))
 }
 
 /// Enters a turn's servers into `owners`, and refuses a server that an earlier turn has.
-fn assign_servers(found: &FoundTurn, owners: &mut BTreeMap<PoolServer, String>) -> Result<(), Refusal> {
+fn assign_servers(
+    found: &FoundTurn,
+    owners: &mut BTreeMap<PoolServer, String>,
+) -> Result<(), Refusal> {
     let selector = &found.turn.backend;
     for server in &found.servers {
         // The end of one turn would end the other's drain.
         if let Some(other) = owners.insert(server.clone(), selector.clone()) {
             let name = bare(&server.name);
-            return Err(
-                format!("{other} and {selector} both take {name} out; name their host instead").into()
-            );
+            return Err(format!(
+                "{other} and {selector} both take {name} out; name their host instead"
+            )
+            .into());
         }
     }
     Ok(())
@@ -163,10 +199,20 @@ async fn unknown(service: &Service, selector: &str, pool: Option<&str>) -> Refus
         (Ok(()), Some(pool)) => format!("{selector} in pool {pool}"),
         (Ok(()), None) => format!("{selector} with an address"),
     };
-    Refusal::Unknown { backend, near: None, can_force: false }
+    Refusal::Unknown {
+        backend,
+        near: None,
+        can_force: false,
+    }
 }
 
 /// The key by which `web-9` comes before `web-10`.
 fn numbered(selector: &str) -> (String, usize, String) {
-    (selector.trim_end_matches(|c: char| c.is_ascii_digit()).into(), selector.len(), selector.into())
+    (
+        selector
+            .trim_end_matches(|c: char| c.is_ascii_digit())
+            .into(),
+        selector.len(),
+        selector.into(),
+    )
 }

@@ -59,12 +59,18 @@ impl FoundTurn {
     }
 
     pub(super) fn pools(&self) -> BTreeSet<String> {
-        self.servers.iter().map(|server| server.pool.clone()).collect()
+        self.servers
+            .iter()
+            .map(|server| server.pool.clone())
+            .collect()
     }
 
     /// Says why the turn's addresses are not known yet.
     pub(super) fn gap(&self) -> Option<String> {
-        Some(format!("the lookup of {} has not ended", shown::bare(self.unresolved.as_ref()?)))
+        Some(format!(
+            "the lookup of {} has not ended",
+            shown::bare(self.unresolved.as_ref()?)
+        ))
     }
 }
 
@@ -82,7 +88,12 @@ impl<'a> Survey<'a> {
                 known.add(server, &entry);
             }
         }
-        Ok(Self { service, fleet, seen, known })
+        Ok(Self {
+            service,
+            fleet,
+            seen,
+            known,
+        })
     }
 
     /// Says why the survey may lack a server or a balancer of these pools. The pool without a name stands for any.
@@ -91,11 +102,17 @@ impl<'a> Survey<'a> {
             return Some("this node is not in sync with its cluster".into());
         }
         let nodes = self.service.cluster().all_nodes();
-        if let Some(node) = self.seen.silent.iter().find(|node| !nodes.get(*node).is_some_and(is_behind_hub))
+        if let Some(node) = self
+            .seen
+            .silent
+            .iter()
+            .find(|node| !nodes.get(*node).is_some_and(is_behind_hub))
         {
             return Some(format!("{node} does not answer"));
         }
-        self.seen.unread().find_map(|balancer| balancer.doubt_on(pools))
+        self.seen
+            .unread()
+            .find_map(|balancer| balancer.doubt_on(pools))
     }
 
     /// One selector for each backend of a pool.
@@ -105,10 +122,17 @@ impl<'a> Survey<'a> {
             _ => server.name.clone(),
         };
         let servers = self.known.all().map(|known| &known.server);
-        let selectors: BTreeSet<_> = servers.filter(|server| server.pool == pool).map(selector).collect();
+        let selectors: BTreeSet<_> = servers
+            .filter(|server| server.pool == pool)
+            .map(selector)
+            .collect();
         if selectors.is_empty() {
             let near = near(pool, self.pools()).map(|pool| format!("--pool {pool}"));
-            return Err(Refusal::Unknown { backend: format!("in pool {pool}"), near, can_force: false });
+            return Err(Refusal::Unknown {
+                backend: format!("in pool {pool}"),
+                near,
+                can_force: false,
+            });
         }
         Ok(selectors)
     }
@@ -118,37 +142,65 @@ impl<'a> Survey<'a> {
     }
 
     /// The turn that a selector means, if it means a server in the roll's scope.
-    pub(super) fn turn(&self, selector: &str, scope: &RollScope) -> Result<Option<FoundTurn>, Refusal> {
+    pub(super) fn turn(
+        &self,
+        selector: &str,
+        scope: &RollScope,
+    ) -> Result<Option<FoundTurn>, Refusal> {
         let own_selector = match &scope.pool {
-            Some(pool) if are_several_machines(&self.known.named(selector)) => format!("{pool}/{selector}"),
+            Some(pool) if are_several_machines(&self.known.named(selector)) => {
+                format!("{pool}/{selector}")
+            }
             _ => selector.to_owned(),
         };
         let meant = self.known.meant_by(&own_selector);
-        let Some(first) = meant.iter().find(|known| scope.has(known)) else { return Ok(None) };
-        let TurnEndpoints { accepted, refused, unresolved } = TurnEndpoints::of(&meant, scope, self.fleet)?;
+        let Some(first) = meant.iter().find(|known| scope.has(known)) else {
+            return Ok(None);
+        };
+        let TurnEndpoints {
+            accepted,
+            refused,
+            unresolved,
+        } = TurnEndpoints::of(&meant, scope, self.fleet)?;
         if accepted.is_empty() && refused.is_empty() && unresolved.is_none() {
             let name = shown::bare(&first.server.name);
-            return Err(format!("the address of {name} is not known; add it to the shared list").into());
+            return Err(
+                format!("the address of {name} is not known; add it to the shared list").into(),
+            );
         }
         let mut found = FoundTurn {
-            turn: RollTurn { backend: selector.into(), endpoints: accepted, ..RollTurn::default() },
+            turn: RollTurn {
+                backend: selector.into(),
+                endpoints: accepted,
+                ..RollTurn::default()
+            },
             own_selector,
             selectors: BTreeSet::new(),
             servers: meant.iter().map(|known| known.server.clone()).collect(),
-            places: meant.iter().filter(|known| !known.server.is_dynamic).map(|it| place_of(it)).collect(),
+            places: meant
+                .iter()
+                .filter(|known| !known.server.is_dynamic)
+                .map(|it| place_of(it))
+                .collect(),
             required: BTreeSet::new(),
             usage: ServerUsage::default(),
             refused,
             unresolved,
         };
         if found.turn.endpoints.is_empty() {
-            found.turn.standing = TurnStanding::Skipped { why: self.why_refused(&found) };
+            found.turn.standing = TurnStanding::Skipped {
+                why: self.why_refused(&found),
+            };
             return Ok(Some(found));
         }
         self.add_twins(&mut found, &meant);
         found.usage = self.usage(&found.servers);
         found.turn.standing = self.standing(&found);
-        let own = meant.iter().filter(|known| scope.has(known)).map(|known| known.server.clone()).collect();
+        let own = meant
+            .iter()
+            .filter(|known| scope.has(known))
+            .map(|known| known.server.clone())
+            .collect();
         if scope.pool.is_some() && self.usage(&own).is_used() {
             found.required = own;
         }
@@ -156,17 +208,29 @@ impl<'a> Survey<'a> {
     }
 
     /// The present addresses of a turn that was found in an earlier survey.
-    pub(super) fn endpoints(&self, found: &FoundTurn, scope: &RollScope) -> Result<TurnEndpoints, Refusal> {
+    pub(super) fn endpoints(
+        &self,
+        found: &FoundTurn,
+        scope: &RollScope,
+    ) -> Result<TurnEndpoints, Refusal> {
         let mut servers = self.known.meant_by(&found.own_selector);
         for (pool, name) in &found.places {
-            servers.extend(self.known.named(name).into_iter().filter(|known| known.server.pool == *pool));
+            servers.extend(
+                self.known
+                    .named(name)
+                    .into_iter()
+                    .filter(|known| known.server.pool == *pool),
+            );
         }
         TurnEndpoints::of(&servers, scope, self.fleet)
     }
 
     /// Whether the list or a balancer still has a server of a turn.
     pub(super) fn knows(&self, found: &FoundTurn) -> bool {
-        found.servers.iter().any(|server| !self.known.named(&server.name).is_empty())
+        found
+            .servers
+            .iter()
+            .any(|server| !self.known.named(&server.name).is_empty())
     }
 
     /// Says who else keeps one of these servers out, by a drain or in the list.
@@ -174,7 +238,11 @@ impl<'a> Survey<'a> {
         for key in keys_of(servers) {
             let orders = self.fleet.drains().status(&key).orders;
             if let Some(Order { drain, .. }) = orders.iter().find(|order| !is_of_roll(order)) {
-                let who = if drain.who.is_empty() { "somebody" } else { &drain.who };
+                let who = if drain.who.is_empty() {
+                    "somebody"
+                } else {
+                    &drain.who
+                };
                 return Some(with_reason(format!("{who} has drained {key}"), &drain.why));
             }
             if let Some(why) = self.fleet.backends().get(&key).unwrap_or_default().off() {
@@ -187,7 +255,10 @@ impl<'a> Survey<'a> {
     /// Whether a source drains one of these servers, which has left its registry.
     pub(super) fn has_left_source(&self, servers: &BTreeSet<PoolServer>) -> bool {
         let orders = |server: &PoolServer| self.fleet.drains().status(&server.name).orders;
-        servers.iter().flat_map(orders).any(|order| sources::has_given(&order))
+        servers
+            .iter()
+            .flat_map(orders)
+            .any(|order| sources::has_given(&order))
     }
 
     /// The balancers' use of a turn that was found in an earlier survey.
@@ -204,13 +275,21 @@ impl<'a> Survey<'a> {
 
     /// Whether some balancer is known to have one of these pools, even if it does not run.
     pub(super) fn has_balancer_of(&self, pools: &BTreeSet<String>) -> bool {
-        self.seen.balancers().any(|(.., view)| view.pools.as_ref().is_some_and(|own| !own.is_disjoint(pools)))
+        self.seen.balancers().any(|(.., view)| {
+            view.pools
+                .as_ref()
+                .is_some_and(|own| !own.is_disjoint(pools))
+        })
     }
 
     fn usage(&self, servers: &BTreeSet<PoolServer>) -> ServerUsage {
         let use_of = |name: &str| {
             let view = self.fleet.look(name);
-            BackendUse { state: view.state, why: view.why, balancers: self.seen.of(name, None) }
+            BackendUse {
+                state: view.state,
+                why: view.why,
+                balancers: self.seen.of(name, None),
+            }
         };
         let mut usage = ServerUsage::default();
         usage.add(servers, &use_of);
@@ -222,7 +301,10 @@ impl<'a> Survey<'a> {
         if let Some(why) = self.foreign_order(servers) {
             return TurnStanding::Skipped { why };
         }
-        if keys_of(servers).iter().any(|key| !self.fleet.drains().status(key).orders.is_empty()) {
+        if keys_of(servers)
+            .iter()
+            .any(|key| !self.fleet.drains().status(key).orders.is_empty())
+        {
             return TurnStanding::Inherited;
         }
         // A balancer that has not been heard may use the backend.
@@ -246,15 +328,26 @@ impl<'a> Survey<'a> {
     /// Says why a turn has no address for the commands, and which balancers have its servers.
     fn why_refused(&self, found: &FoundTurn) -> String {
         let why = found.refused.first().cloned().unwrap_or_default();
-        let balancers = found.servers.iter().flat_map(|server| self.seen.of(&server.name, None));
+        let balancers = found
+            .servers
+            .iter()
+            .flat_map(|server| self.seen.of(&server.name, None));
         let places: BTreeSet<_> = balancers.map(|at| at.place()).collect();
-        if places.is_empty() { why } else { format!("{why} (reported by {})", listed(places)) }
+        if places.is_empty() {
+            why
+        } else {
+            format!("{why} (reported by {})", listed(places))
+        }
     }
 
     /// Adds the selectors for the turn's drain, and the other servers at its addresses.
     fn add_twins(&self, found: &mut FoundTurn, meant: &[&KnownServer]) {
         found.selectors.insert(found.own_selector.clone());
-        for twin in self.known.all().filter(|known| meant.iter().any(|own| own.is_at(known))) {
+        for twin in self
+            .known
+            .all()
+            .filter(|known| meant.iter().any(|own| own.is_at(known)))
+        {
             if found.servers.insert(twin.server.clone()) {
                 found.selectors.insert(self.selector_for(twin));
             }
@@ -266,7 +359,12 @@ impl<'a> Survey<'a> {
         let server = &known.server;
         let scope = if server.is_dynamic {
             server.scopes().last()
-        } else if self.known.named(&server.name).iter().all(|namesake| namesake.is_at(known)) {
+        } else if self
+            .known
+            .named(&server.name)
+            .iter()
+            .all(|namesake| namesake.is_at(known))
+        {
             None
         } else {
             server.scopes().next()
@@ -281,7 +379,9 @@ fn servers_of(view: &BalancerView) -> Vec<PoolServer> {
     }
     // A large balancer sends only the names.
     let members = view.members.iter();
-    members.flat_map(|(pool, names)| names.iter().map(|name| by_name(pool, name))).collect()
+    members
+        .flat_map(|(pool, names)| names.iter().map(|name| by_name(pool, name)))
+        .collect()
 }
 
 fn place_of(known: &KnownServer) -> (String, String) {
@@ -290,9 +390,16 @@ fn place_of(known: &KnownServer) -> (String, String) {
 
 /// The keys of all orders that could apply to these servers.
 fn keys_of(servers: &BTreeSet<PoolServer>) -> BTreeSet<String> {
-    servers.iter().flat_map(|server| server.scopes().chain([server.name.clone()])).collect()
+    servers
+        .iter()
+        .flat_map(|server| server.scopes().chain([server.name.clone()]))
+        .collect()
 }
 
 fn with_reason(text: String, why: &str) -> String {
-    if why.is_empty() { text } else { format!("{text}: {why}") }
+    if why.is_empty() {
+        text
+    } else {
+        format!("{text}: {why}")
+    }
 }

@@ -44,22 +44,30 @@ struct FollowUps {
 impl ServerSearch<'_> {
     pub(super) async fn run(&self) -> FoundServers {
         let cluster = self.service.cluster();
-        let mut answers =
-            FollowUps { asked: self.selectors.iter().cloned().collect(), ..FollowUps::default() };
+        let mut answers = FollowUps {
+            asked: self.selectors.iter().cloned().collect(),
+            ..FollowUps::default()
+        };
         let ahead = async {
             if self.fleet.must_ask_for_servers(cluster, self.selectors) {
                 let own = self.fleet.own_servers(self.selectors);
                 self.follow_up(&own, &self.names(&own), &mut answers).await;
             }
         };
-        let ((mut servers, silent), ()) =
-            tokio::join!(self.fleet.servers_everywhere(cluster, self.selectors), ahead);
+        let ((mut servers, silent), ()) = tokio::join!(
+            self.fleet.servers_everywhere(cluster, self.selectors),
+            ahead
+        );
         let names = self.names(&servers);
         if !names.is_subset(&answers.asked) {
             self.follow_up(&servers, &names, &mut answers).await;
         }
         servers.append(&mut answers.namesakes);
-        FoundServers { servers: self.with_list(servers, &names), silent, floors: answers.floors }
+        FoundServers {
+            servers: self.with_list(servers, &names),
+            silent,
+            floors: answers.floors,
+        }
     }
 
     /// Sends all questions at once that the order needs if it means these servers.
@@ -71,17 +79,25 @@ impl ServerSearch<'_> {
     ) {
         let cluster = self.service.cluster();
         let targets = self.expected_targets(servers, names);
-        let change = taking(targets.iter().filter(|target| (self.takes_out)(&target.key)));
+        let change = taking(
+            targets
+                .iter()
+                .filter(|target| (self.takes_out)(&target.key)),
+        );
         // A name that was found by an address may be another machine at a balancer that lacks that address.
         let further = Vec::from_iter(names - &answers.asked);
         let namesakes = async {
             if !further.is_empty() {
-                answers.namesakes.extend(self.fleet.servers_everywhere(cluster, &further).await.0);
+                answers
+                    .namesakes
+                    .extend(self.fleet.servers_everywhere(cluster, &further).await.0);
             }
         };
         let floors = async {
             if !change.taken.is_empty() {
-                self.fleet.ask_floors(cluster, &change, &mut answers.floors).await;
+                self.fleet
+                    .ask_floors(cluster, &change, &mut answers.floors)
+                    .await;
             }
         };
         let reports = async {
@@ -94,7 +110,11 @@ impl ServerSearch<'_> {
     }
 
     /// The targets of a new order if there are no other servers than these. A selector that means none is taken for a name.
-    fn expected_targets(&self, servers: &BTreeSet<PoolServer>, names: &BTreeSet<String>) -> Vec<OrderTarget> {
+    fn expected_targets(
+        &self,
+        servers: &BTreeSet<PoolServer>,
+        names: &BTreeSet<String>,
+    ) -> Vec<OrderTarget> {
         if !matches!(self.purpose, Purpose::Give { .. }) {
             return Vec::new();
         }
@@ -119,16 +139,27 @@ impl ServerSearch<'_> {
     /// The names of these servers, and of the listed backends that the selectors mean.
     fn names(&self, servers: &BTreeSet<PoolServer>) -> BTreeSet<String> {
         let mut names: BTreeSet<_> = servers.iter().map(|server| server.name.clone()).collect();
-        names
-            .extend(self.selectors.iter().filter(|selector| self.entry(selector).address.is_some()).cloned());
+        names.extend(
+            self.selectors
+                .iter()
+                .filter(|selector| self.entry(selector).address.is_some())
+                .cloned(),
+        );
         // Only a selector that is no name costs a search of the list.
-        let others: Vec<_> = self.selectors.iter().filter(|selector| !names.contains(*selector)).collect();
+        let others: Vec<_> = self
+            .selectors
+            .iter()
+            .filter(|selector| !names.contains(*selector))
+            .collect();
         if !others.is_empty() {
             names.extend(self.fleet.backends().select(|name, it| {
-                let mut servers =
-                    it.entry.servers(name).into_iter().map(|server| KnownServer::new(server, &it.entry));
-                let is_meant =
-                    servers.any(|server| others.iter().any(|selector| server.is_meant_by(selector)));
+                let mut servers = it
+                    .entry
+                    .servers(name)
+                    .into_iter()
+                    .map(|server| KnownServer::new(server, &it.entry));
+                let is_meant = servers
+                    .any(|server| others.iter().any(|selector| server.is_meant_by(selector)));
                 is_meant.then(|| name.to_owned())
             }));
         }

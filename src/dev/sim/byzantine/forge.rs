@@ -12,16 +12,25 @@ use crate::{
     wire::{
         codec::{self, Packet},
         message::{
-            Accusation, Ack, AskHeld, Chain, ClaimBody, Digests, DotList, Dots, Forget, Held, ListHead,
-            ListHeads, Nack, NeedChain, NeedClaim, NeedList, Ping, PingReq, Reached, RecordBatch,
-            SignedClaim, Solicit, Span, SpreadHead, TheList, Took, TypeName, WireRecord, kind,
+            Accusation, Ack, AskHeld, Chain, ClaimBody, Digests, DotList, Dots, Forget, Held,
+            ListHead, ListHeads, Nack, NeedChain, NeedClaim, NeedList, Ping, PingReq, Reached,
+            RecordBatch, SignedClaim, Solicit, Span, SpreadHead, TheList, Took, TypeName,
+            WireRecord, kind,
         },
     },
 };
 
 const DAY_MS: u64 = 86_400_000;
 /// Values at which a comparison or an addition could go wrong.
-const BORDERS: [u64; 7] = [0, 1, 1 << 32, (1 << 62) - 1, 1 << 62, (1 << 62) + 1, u64::MAX];
+const BORDERS: [u64; 7] = [
+    0,
+    1,
+    1 << 32,
+    (1 << 62) - 1,
+    1 << 62,
+    (1 << 62) + 1,
+    u64::MAX,
+];
 /// The number of invented node ids. Small, so that lies about one of them interact.
 const GHOSTS: u8 = 3;
 
@@ -65,7 +74,11 @@ impl Forger<'_> {
 
     /// An epoch or incarnation: near `truth`, or around the limit of one day ahead of the clock.
     pub(super) fn moment(&mut self, truth: u64) -> u64 {
-        if self.one_in(8) { self.now.wall_ms + DAY_MS - 2 + self.rng.u64(..4) } else { self.near(truth) }
+        if self.one_in(8) {
+            self.now.wall_ms + DAY_MS - 2 + self.rng.u64(..4)
+        } else {
+            self.near(truth)
+        }
     }
 
     fn ghost(&mut self) -> NodeId {
@@ -74,7 +87,11 @@ impl Forger<'_> {
 
     pub(super) fn node(&mut self) -> NodeId {
         let known = self.rng.usize(..self.members.len());
-        if self.one_in(16) { self.ghost() } else { self.members[known].node_id.clone() }
+        if self.one_in(16) {
+            self.ghost()
+        } else {
+            self.members[known].node_id.clone()
+        }
     }
 
     /// A node with an epoch and an incarnation.
@@ -92,7 +109,10 @@ impl Forger<'_> {
         let known = self.pick(&self.types.clone());
         match known.filter(|_| !self.one_in(24)) {
             Some(known) => (&known).into(),
-            None => TypeName { name: format!("lies{}", self.rng.u8(..3)), per_node: self.rng.bool() },
+            None => TypeName {
+                name: format!("lies{}", self.rng.u8(..3)),
+                per_node: self.rng.bool(),
+            },
         }
     }
 
@@ -100,7 +120,9 @@ impl Forger<'_> {
         if self.one_in(16) {
             return Bytes::from_static(b"\xc1 is no value");
         }
-        Value::encode(&format!("lie {}", self.rng.u32(..9))).expect("a text can be encoded").into_bytes()
+        Value::encode(&format!("lie {}", self.rng.u32(..9)))
+            .expect("a text can be encoded")
+            .into_bytes()
     }
 
     fn version(&mut self) -> u64 {
@@ -111,7 +133,10 @@ impl Forger<'_> {
             2 => u64::MAX,
             _ => {
                 let seen = self.memory.batches.iter().flat_map(|batch| &batch.records);
-                let seen = seen.map(|record| record.version).filter(|version| *version < bound / 2).max();
+                let seen = seen
+                    .map(|record| record.version)
+                    .filter(|version| *version < bound / 2)
+                    .max();
                 self.near(seen.unwrap_or(1))
             }
         }
@@ -119,9 +144,17 @@ impl Forger<'_> {
 
     /// Dots of a captured batch, possibly extended.
     pub(super) fn dots(&mut self) -> Dots {
-        let Some(batch) = self.pick(&self.memory.batches.iter().collect::<Vec<_>>()).cloned() else {
+        let Some(batch) = self
+            .pick(&self.memory.batches.iter().collect::<Vec<_>>())
+            .cloned()
+        else {
             let (source, epoch, _) = self.life();
-            return Dots { state_type: self.type_name(), source, epoch, ranges: vec![(1, 3)] };
+            return Dots {
+                state_type: self.type_name(),
+                source,
+                epoch,
+                ranges: vec![(1, 3)],
+            };
         };
         let seq = batch.records.first().map_or(1, |record| record.seq);
         let ranges = match self.rng.u32(..8) {
@@ -131,12 +164,23 @@ impl Forger<'_> {
             6 => vec![(1, 1 << 62)],
             _ => vec![(self.near(seq), self.near(seq))],
         };
-        let epoch = if self.one_in(4) { self.moment(batch.epoch) } else { batch.epoch };
-        Dots { state_type: batch.state_type, source: batch.source, epoch, ranges }
+        let epoch = if self.one_in(4) {
+            self.moment(batch.epoch)
+        } else {
+            batch.epoch
+        };
+        Dots {
+            state_type: batch.state_type,
+            source: batch.source,
+            epoch,
+            ranges,
+        }
     }
 
     fn some_dots(&mut self) -> DotList {
-        DotList { dots: (0..=self.rng.usize(..3)).map(|_| self.dots()).collect() }
+        DotList {
+            dots: (0..=self.rng.usize(..3)).map(|_| self.dots()).collect(),
+        }
     }
 }
 
@@ -151,11 +195,16 @@ impl Forger<'_> {
             _ => (me.epoch, self.fresh()),
         };
         if lie == Lie::TwoClaims {
-            (epoch, incarnation) =
-                self.pick(&self.forgeries.lives.clone()).unwrap_or((me.epoch, me.incarnation));
+            (epoch, incarnation) = self
+                .pick(&self.forgeries.lives.clone())
+                .unwrap_or((me.epoch, me.incarnation));
         }
         let elsewhere = self.rng.usize(..self.members.len());
-        let address = if self.one_in(8) { self.members[elsewhere].address } else { me.address };
+        let address = if self.one_in(8) {
+            self.members[elsewhere].address
+        } else {
+            me.address
+        };
         let tags = [("lie".to_owned(), self.rng.u32(..3).to_string())];
         let body = ClaimBody {
             node_id: me.node_id,
@@ -180,8 +229,14 @@ impl Forger<'_> {
     /// Another member's claim: current, replayed or forged.
     pub(super) fn others_claim(&mut self) -> Option<SignedClaim> {
         let known = self.node();
-        let heard = self.pick(&self.memory.claims.iter().collect::<Vec<_>>()).cloned();
-        let mut claim = if self.rng.bool() { heard } else { self.core.claim_heard_of(&known) }?;
+        let heard = self
+            .pick(&self.memory.claims.iter().collect::<Vec<_>>())
+            .cloned();
+        let mut claim = if self.rng.bool() {
+            heard
+        } else {
+            self.core.claim_heard_of(&known)
+        }?;
         match self.rng.u32(..8) {
             0..=2 => {}
             3 => claim.chain = None,
@@ -193,7 +248,11 @@ impl Forger<'_> {
                 body.incarnation = self.moment(body.incarnation);
                 body.left ^= self.rng.bool();
                 // Signed by the wrong key, if at all.
-                claim = if self.rng.bool() { self.sign(&body) } else { claim };
+                claim = if self.rng.bool() {
+                    self.sign(&body)
+                } else {
+                    claim
+                };
                 claim.body = codec::encode(&body).into();
             }
         }
@@ -201,7 +260,12 @@ impl Forger<'_> {
     }
 
     fn record(&mut self) -> WireRecord {
-        let known = self.memory.batches.iter().flat_map(|batch| &batch.records).map(|record| &record.key);
+        let known = self
+            .memory
+            .batches
+            .iter()
+            .flat_map(|batch| &batch.records)
+            .map(|record| &record.key);
         let known = known.cloned().collect::<Vec<_>>();
         let key = self.pick(&known).unwrap_or_else(|| "k0".into());
         let deleted = self.one_in(4);
@@ -211,7 +275,11 @@ impl Forger<'_> {
             _ => None,
         };
         WireRecord {
-            seq: if self.one_in(16) { (1 << 62) - self.fresh() } else { self.fresh() },
+            seq: if self.one_in(16) {
+                (1 << 62) - self.fresh()
+            } else {
+                self.fresh()
+            },
             key,
             version: self.version(),
             timestamp_ms: self.near(self.now.wall_ms),
@@ -227,12 +295,21 @@ impl Forger<'_> {
         let me = self.core.local_node();
         let mut batch = RecordBatch {
             state_type: self.type_name(),
-            epoch: if self.one_in(8) { self.moment(me.epoch) } else { me.epoch },
+            epoch: if self.one_in(8) {
+                self.moment(me.epoch)
+            } else {
+                me.epoch
+            },
             records: (0..=self.rng.usize(..3)).map(|_| self.record()).collect(),
             source: me.node_id,
             carried: Vec::new(),
         };
-        let own: Vec<_> = self.memory.batches.iter().filter(|seen| seen.source == batch.source).collect();
+        let own: Vec<_> = self
+            .memory
+            .batches
+            .iter()
+            .filter(|seen| seen.source == batch.source)
+            .collect();
         if lie == Lie::TwoContents
             && let Some(before) = self.pick(&own)
         {
@@ -254,8 +331,15 @@ impl Forger<'_> {
     /// Other members' records, replayed or altered.
     pub(super) fn others_records(&mut self) -> RecordBatch {
         let me = self.core.local_node().node_id;
-        let others: Vec<_> = self.memory.batches.iter().filter(|seen| seen.source != me).collect();
-        let Some(mut batch) = self.pick(&others).cloned() else { return self.own_records(Lie::OwnRecords) };
+        let others: Vec<_> = self
+            .memory
+            .batches
+            .iter()
+            .filter(|seen| seen.source != me)
+            .collect();
+        let Some(mut batch) = self.pick(&others).cloned() else {
+            return self.own_records(Lie::OwnRecords);
+        };
         match self.rng.u32(..8) {
             0 | 1 => {}
             2 => batch.source = self.node(),
@@ -279,8 +363,19 @@ impl Forger<'_> {
 
     /// An empty batch that reports dots as superseded.
     pub(super) fn carried(&mut self) -> RecordBatch {
-        let Dots { state_type, source, epoch, ranges } = self.dots();
-        RecordBatch { state_type, source, epoch, records: Vec::new(), carried: ranges }
+        let Dots {
+            state_type,
+            source,
+            epoch,
+            ranges,
+        } = self.dots();
+        RecordBatch {
+            state_type,
+            source,
+            epoch,
+            records: Vec::new(),
+            carried: ranges,
+        }
     }
 }
 
@@ -319,10 +414,19 @@ impl Forger<'_> {
             Lie::Accusations => self.accuse(packet),
             Lie::Forgets => {
                 let (node_id, epoch, incarnation) = self.life();
-                packet.push(kind::FORGET, &Forget { node_id, epoch, incarnation });
+                packet.push(
+                    kind::FORGET,
+                    &Forget {
+                        node_id,
+                        epoch,
+                        incarnation,
+                    },
+                );
             }
             Lie::Probes => self.probe(packet),
-            Lie::OwnRecords | Lie::TwoContents => packet.push(kind::RECORDS, &self.own_records(lie)),
+            Lie::OwnRecords | Lie::TwoContents => {
+                packet.push(kind::RECORDS, &self.own_records(lie))
+            }
             Lie::OthersRecords => packet.push(kind::RECORDS, &self.others_records()),
             Lie::Coverage => packet.push(kind::RECORDS, &self.carried()),
             Lie::Bygone => packet.push_raw(kind::GONE, &[]),
@@ -342,10 +446,26 @@ impl Forger<'_> {
     fn accuse(&mut self, packet: &mut Packet) {
         let (node_id, epoch, incarnation) = self.life();
         if self.one_in(4) {
-            packet.push(kind::SOLICIT, &Solicit { node_id, epoch, incarnation });
+            packet.push(
+                kind::SOLICIT,
+                &Solicit {
+                    node_id,
+                    epoch,
+                    incarnation,
+                },
+            );
         } else {
             let (dead, accuser) = (self.rng.bool(), self.node());
-            packet.push(kind::ACCUSATION, &Accusation { node_id, epoch, incarnation, dead, accuser });
+            packet.push(
+                kind::ACCUSATION,
+                &Accusation {
+                    node_id,
+                    epoch,
+                    incarnation,
+                    dead,
+                    accuser,
+                },
+            );
         }
     }
 
@@ -353,12 +473,20 @@ impl Forger<'_> {
         let heard = self.memory.pings.back().copied().unwrap_or(1);
         let seq = self.near(heard);
         let (state, members) = self.core.fingerprint();
-        let digests = Digests { state: self.near(state), members: self.near(members), settled: true };
+        let digests = Digests {
+            state: self.near(state),
+            members: self.near(members),
+            settled: true,
+        };
         match self.rng.u32(..5) {
             0 => packet.push(kind::PING, &Ping { seq, digests }),
             1 => packet.push(kind::ACK, &Ack { seq, digests }),
             2 => {
-                let request = PingReq { seq, target: self.node(), nack_ms: self.rng.u32(..1_000) };
+                let request = PingReq {
+                    seq,
+                    target: self.node(),
+                    nack_ms: self.rng.u32(..1_000),
+                };
                 packet.push(kind::PING_REQ, &request);
             }
             3 => packet.push(kind::NACK, &Nack { seq }),
@@ -370,16 +498,45 @@ impl Forger<'_> {
         match self.rng.u32(..7) {
             0 | 1 => packet.push(kind::NEWS, &self.some_dots()),
             2 => packet.push(kind::PULL, &self.some_dots()),
-            3 => packet.push(kind::HELD, &Held { ticket: self.rng.u64(..9) }),
-            4 => packet.push(kind::NEED_CLAIM, &NeedClaim { node_id: self.node() }),
+            3 => packet.push(
+                kind::HELD,
+                &Held {
+                    ticket: self.rng.u64(..9),
+                },
+            ),
+            4 => packet.push(
+                kind::NEED_CLAIM,
+                &NeedClaim {
+                    node_id: self.node(),
+                },
+            ),
             5 => {
                 let last = self.memory.heads.back().map_or(1, |head| head.handoff);
-                packet.push(kind::TOOK, &Took { handoffs: vec![self.near(last), self.near(last)] });
+                packet.push(
+                    kind::TOOK,
+                    &Took {
+                        handoffs: vec![self.near(last), self.near(last)],
+                    },
+                );
             }
             _ => {
-                let Dots { state_type, source, epoch, ranges } = self.dots();
+                let Dots {
+                    state_type,
+                    source,
+                    epoch,
+                    ranges,
+                } = self.dots();
                 let (ticket, seq) = (self.rng.u64(..9), ranges.first().map_or(1, |range| range.0));
-                packet.push(kind::ASK_HELD, &AskHeld { ticket, state_type, source, epoch, seq });
+                packet.push(
+                    kind::ASK_HELD,
+                    &AskHeld {
+                        ticket,
+                        state_type,
+                        source,
+                        epoch,
+                        seq,
+                    },
+                );
             }
         }
     }
@@ -387,19 +544,36 @@ impl Forger<'_> {
     /// Wraps parts in a hand-off. With `oddly`, its head is replayed and its range random.
     fn spread(&mut self, payload: Packet, oddly: bool) -> Bytes {
         let me = self.core.local_node();
-        let whole = Span { zone: None, lo: 0, hi: u64::MAX };
+        let whole = Span {
+            zone: None,
+            lo: 0,
+            hi: u64::MAX,
+        };
         let (handoff, number) = (self.fresh(), self.fresh());
-        let mut head = SpreadHead { handoff, origin: me.node_id, epoch: me.epoch, number, span: whole };
+        let mut head = SpreadHead {
+            handoff,
+            origin: me.node_id,
+            epoch: me.epoch,
+            number,
+            span: whole,
+        };
         if oddly {
             if let Some(heard) = self.pick(&self.memory.heads.iter().collect::<Vec<_>>()) {
                 head.clone_from(heard);
                 head.number = self.near(head.number);
             }
             let zone = self.one_in(4).then(|| "elsewhere".into());
-            head.span = Span { zone, lo: self.rng.u64(..), hi: self.rng.u64(..) };
+            head.span = Span {
+                zone,
+                lo: self.rng.u64(..),
+                hi: self.rng.u64(..),
+            };
         }
         let (head, mut packet) = (codec::encode(&head), Packet::new());
-        packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, &payload.into_parts()]);
+        packet.push_raw(
+            kind::SPREAD,
+            &[&codec::prefix(head.len()), &head, &payload.into_parts()],
+        );
         packet.into_bytes()
     }
 
@@ -411,14 +585,27 @@ impl Forger<'_> {
         match self.rng.u32(..6) {
             0 | 1 => {
                 let age = Bytes::copy_from_slice(&self.near(9).to_be_bytes());
-                packet.push(kind::LISTS, &ListHeads { heads: vec![ListHead { issuer, age }] });
+                packet.push(
+                    kind::LISTS,
+                    &ListHeads {
+                        heads: vec![ListHead { issuer, age }],
+                    },
+                );
             }
             2 => packet.push(kind::NEED_LIST, &NeedList { issuer }),
             3 => {
-                let list = self.pick(&lists).map_or(Bytes::from_static(b"no list"), |list| list.bytes);
+                let list = self
+                    .pick(&lists)
+                    .map_or(Bytes::from_static(b"no list"), |list| list.bytes);
                 packet.push(kind::LIST, &TheList { issuer, list });
             }
-            4 => packet.push(kind::NEED_CHAIN, &NeedChain { node_id, chain_hash: self.rng.u64(..) }),
+            4 => packet.push(
+                kind::NEED_CHAIN,
+                &NeedChain {
+                    node_id,
+                    chain_hash: self.rng.u64(..),
+                },
+            ),
             _ => {
                 let chain = Bytes::copy_from_slice(self.node().as_str().as_bytes());
                 packet.push(kind::CHAIN, &Chain { node_id, chain });

@@ -8,7 +8,8 @@ use crate::{
     wire::{
         codec::Packet,
         message::{
-            Bygone, Covers, DotSums, Dots, ExchangeOpen, MemberRow, RecordBatch, RowStatus, Wants, kind,
+            Bygone, Covers, DotSums, Dots, ExchangeOpen, MemberRow, RecordBatch, RowStatus, Wants,
+            kind,
         },
     },
 };
@@ -45,7 +46,12 @@ impl Forger<'_> {
             }
             Lie::Coverage => packet.push(kind::COVERS, &self.covers()),
             Lie::Bygone => {
-                packet.push(kind::BYGONE, &Bygone { dots: vec![self.dots()] });
+                packet.push(
+                    kind::BYGONE,
+                    &Bygone {
+                        dots: vec![self.dots()],
+                    },
+                );
                 packet.push(kind::COVERS, &self.covers());
             }
             Lie::OwnClaims | Lie::TwoClaims => packet.push(kind::CLAIM, &self.own_claim(lie)),
@@ -62,7 +68,10 @@ impl Forger<'_> {
 
     fn covers(&mut self) -> Covers {
         let vectors: Vec<_> = (0..=self.rng.usize(..2)).map(|_| self.dots()).collect();
-        let floors = vectors.iter().map(|_| if self.rng.bool() { 0 } else { self.near(9) }).collect();
+        let floors = vectors
+            .iter()
+            .map(|_| if self.rng.bool() { 0 } else { self.near(9) })
+            .collect();
         Covers { vectors, floors }
     }
 
@@ -72,8 +81,15 @@ impl Forger<'_> {
         let open = ExchangeOpen {
             clock: self.near(1_000),
             members: self.near(members),
-            types: types.iter().map(|of| (of.into(), self.near(state))).collect(),
-            disabled: if self.one_in(16) { vec![self.type_name()] } else { Vec::new() },
+            types: types
+                .iter()
+                .map(|of| (of.into(), self.near(state)))
+                .collect(),
+            disabled: if self.one_in(16) {
+                vec![self.type_name()]
+            } else {
+                Vec::new()
+            },
         };
         let mut packet = Packet::new();
         packet.push(kind::OPEN, &open);
@@ -82,22 +98,42 @@ impl Forger<'_> {
 
     /// Forges the liar's version vectors and member table.
     fn wants(&mut self, lie: Lie) -> Bytes {
-        let about_members =
-            matches!(lie, Lie::OwnClaims | Lie::TwoClaims | Lie::OthersClaims | Lie::Accusations);
+        let about_members = matches!(
+            lie,
+            Lie::OwnClaims | Lie::TwoClaims | Lie::OthersClaims | Lie::Accusations
+        );
         let rows = about_members.then(|| (0..self.rng.usize(..6)).map(|_| self.row()).collect());
-        let about_state = matches!(lie, Lie::Coverage | Lie::Bygone | Lie::Gossip | Lie::Nonsense);
-        let types = if about_state && self.rng.bool() { vec![self.type_name()] } else { Vec::new() };
+        let about_state = matches!(
+            lie,
+            Lie::Coverage | Lie::Bygone | Lie::Gossip | Lie::Nonsense
+        );
+        let types = if about_state && self.rng.bool() {
+            vec![self.type_name()]
+        } else {
+            Vec::new()
+        };
         let most = if about_state { 3 } else { 1 };
-        let dots =
-            |forger: &mut Self| (0..forger.rng.usize(..most)).map(|_| forger.dots()).collect::<Vec<_>>();
+        let dots = |forger: &mut Self| {
+            (0..forger.rng.usize(..most))
+                .map(|_| forger.dots())
+                .collect::<Vec<_>>()
+        };
         let vectors = dots(self);
         let wants = Wants {
             stays: vectors.iter().map(|_| self.rng.u64(..)).collect(),
             digests: types.iter().map(|_| self.rng.u64(..)).collect(),
-            compared: if self.rng.bool() { types.clone() } else { Vec::new() },
+            compared: if self.rng.bool() {
+                types.clone()
+            } else {
+                Vec::new()
+            },
             types,
             held: dots(self),
-            sums: if about_state && self.rng.bool() { self.sums() } else { Vec::new() },
+            sums: if about_state && self.rng.bool() {
+                self.sums()
+            } else {
+                Vec::new()
+            },
             vectors,
             members: rows,
             last: true,
@@ -109,15 +145,33 @@ impl Forger<'_> {
 
     /// Random block hashes.
     fn sums(&mut self) -> Vec<DotSums> {
-        let Dots { state_type, source, epoch, ranges } = self.dots();
-        let blocks = ranges.into_iter().map(|(first, _)| (first / 256, self.rng.u64(..))).collect();
-        vec![DotSums { state_type, source, epoch, blocks }]
+        let Dots {
+            state_type,
+            source,
+            epoch,
+            ranges,
+        } = self.dots();
+        let blocks = ranges
+            .into_iter()
+            .map(|(first, _)| (first / 256, self.rng.u64(..)))
+            .collect();
+        vec![DotSums {
+            state_type,
+            source,
+            epoch,
+            blocks,
+        }]
     }
 
     fn row(&mut self) -> MemberRow {
         let (node_id, epoch, incarnation) = self.life();
-        let standings =
-            [RowStatus::Alive, RowStatus::Suspect, RowStatus::Dead, RowStatus::Left, RowStatus::Closed];
+        let standings = [
+            RowStatus::Alive,
+            RowStatus::Suspect,
+            RowStatus::Dead,
+            RowStatus::Left,
+            RowStatus::Closed,
+        ];
         let standing = standings[self.rng.usize(..standings.len())];
         MemberRow {
             node_id,
@@ -133,10 +187,30 @@ impl Forger<'_> {
 /// Adds records and a `Covers` for their dots.
 fn push_covered(batch: &RecordBatch, packet: &mut Packet) {
     packet.push(kind::RECORDS, batch);
-    let mut seqs: Vec<_> = batch.records.iter().map(|record| (record.seq, record.seq)).collect();
+    let mut seqs: Vec<_> = batch
+        .records
+        .iter()
+        .map(|record| (record.seq, record.seq))
+        .collect();
     seqs.sort_unstable();
     seqs.dedup();
-    let RecordBatch { state_type, source, epoch, .. } = batch.clone();
-    let vectors = vec![Dots { state_type, source, epoch, ranges: seqs }];
-    packet.push(kind::COVERS, &Covers { vectors, floors: vec![0] });
+    let RecordBatch {
+        state_type,
+        source,
+        epoch,
+        ..
+    } = batch.clone();
+    let vectors = vec![Dots {
+        state_type,
+        source,
+        epoch,
+        ranges: seqs,
+    }];
+    packet.push(
+        kind::COVERS,
+        &Covers {
+            vectors,
+            floors: vec![0],
+        },
+    );
 }

@@ -53,7 +53,10 @@ pub(crate) fn run_with_liar(world: &mut World, span: Duration, terms: &LiarOptio
     let drawn = world.rng.usize(4..=8);
     let nodes = world.start(terms.nodes.unwrap_or(drawn));
     world.run_to_agreement(Duration::from_secs(60));
-    let lies = terms.lies.clone().unwrap_or_else(|| world.draw_lies(&Lie::all().collect()));
+    let lies = terms
+        .lies
+        .clone()
+        .unwrap_or_else(|| world.draw_lies(&Lie::all().collect()));
     let liar = nodes[world.rng.usize(..nodes.len())].clone();
     world.make_liar(&liar, &lies);
     let (writes, slowest) = write_meanwhile(world, span);
@@ -61,7 +64,13 @@ pub(crate) fn run_with_liar(world: &mut World, span: Duration, terms: &LiarOptio
     let agreed_after = world.run_to_agreement(AGREE_WITHIN);
     assert_eq!(world.all_applied(), Ok(()));
     let slowest = Duration::from_micros(slowest);
-    LiarOutcome { lies, signed, writes, slowest, agreed_after }
+    LiarOutcome {
+        lies,
+        signed,
+        writes,
+        slowest,
+        agreed_after,
+    }
 }
 
 /// Writes for `span`. Returns the number of writes and the longest propagation time, in microseconds.
@@ -103,12 +112,17 @@ impl World {
         let mut slowest = 0;
         let by = self.now.saturating_sub(micros(ARRIVES_WITHIN));
         while let Some(write) = self.checks.arrivals.next_by(by) {
-            let got = self.process(&write.source).core.get(&write.place.0, &write.place.1);
-            let stands =
-                got.is_some_and(|got| (&got.source_node, got.version) == (&write.source, write.version));
+            let got = self
+                .process(&write.source)
+                .core
+                .get(&write.place.0, &write.place.1);
+            let stands = got.is_some_and(|got| {
+                (&got.source_node, got.version) == (&write.source, write.version)
+            });
             // The liar can alter unsigned shared records, and can report the records of a node that left as deleted.
             let is_signed = write.place.0.is_per_node() || self.settings.signed != Signed::None;
-            let is_safe = is_signed && !(self.checks.may_be_hidden() && self.process(&write.source).leaving);
+            let is_safe =
+                is_signed && !(self.checks.may_be_hidden() && self.process(&write.source).leaving);
             let mut honest: Vec<NodeId> = self.live();
             honest.retain(|id| {
                 // Nodes that started later get the record when they join.
@@ -116,7 +130,10 @@ impl World {
                 *id != write.source && !self.is_liar(self.pid_of(id)) && process.started <= write.at
             });
             for node in honest.into_iter().filter(|_| stands && is_safe) {
-                let came = self.checks.arrivals.delivered_at(self.pid_of(&node), &write);
+                let came = self
+                    .checks
+                    .arrivals
+                    .delivered_at(self.pid_of(&node), &write);
                 let late = || format!("has not received {write:?} within {ARRIVES_WITHIN:?}");
                 self.require(node.as_str(), came.map(drop).ok_or_else(late));
                 slowest = slowest.max(came.unwrap_or(0).saturating_sub(write.at));
@@ -127,7 +144,10 @@ impl World {
 
     /// Sums a counter over all honest nodes.
     pub(crate) fn counted(&self, of: impl Fn(&ProtoCounters) -> u64) -> u64 {
-        let honest = self.procs.iter().filter(|process| self.revoked.get() != Some(&process.id));
+        let honest = self
+            .procs
+            .iter()
+            .filter(|process| self.revoked.get() != Some(&process.id));
         honest.map(|process| of(&process.core.counters())).sum()
     }
 }

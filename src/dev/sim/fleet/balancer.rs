@@ -117,16 +117,27 @@ impl SimBalancer {
         (is_terse, has_own_checks): (bool, bool),
         now: u64,
     ) -> Self {
-        let member = if has_own_checks { PoolMember::Passing } else { PoolMember::Unchecked };
+        let member = if has_own_checks {
+            PoolMember::Passing
+        } else {
+            PoolMember::Unchecked
+        };
         tables.configure(list, member, Duration::from_micros(now));
         // Stagger the balancers' checks.
-        let phase =
-            |backend: usize| now + (backend as u64 * 1_700_000 + tables.pid as u64 * 900_000) % 5_000_000;
-        let has = list.iter().map(|backend| (*backend, phase(*backend))).collect();
+        let phase = |backend: usize| {
+            now + (backend as u64 * 1_700_000 + tables.pid as u64 * 900_000) % 5_000_000
+        };
+        let has = list
+            .iter()
+            .map(|backend| (*backend, phase(*backend)))
+            .collect();
         Self {
             has_own_checks,
             views: CachedViews::default(),
-            counted_as: tables.pid.is_multiple_of(2).then(|| tables.fleet.drains.locals.add("proxy")),
+            counted_as: tables
+                .pid
+                .is_multiple_of(2)
+                .then(|| tables.fleet.drains.locals.add("proxy")),
             told: Default::default(),
             restarts_in_place: false,
             tables,
@@ -195,19 +206,40 @@ impl SimBalancer {
     /// Whether a checker that is gone found the backend healthy no earlier than another one found it unhealthy.
     pub(super) fn has_standing_objection(&self, backend: usize) -> bool {
         let opinions = self.tables.fleet.health.status(BACKENDS[backend]).opinions;
-        let with = |status| opinions.iter().filter(move |opinion| opinion.health.status == status);
-        let is_later = |version| with(HealthStatus::Unhealthy).any(|against| against.version <= version);
+        let with = |status| {
+            opinions
+                .iter()
+                .filter(move |opinion| opinion.health.status == status)
+        };
+        let is_later =
+            |version| with(HealthStatus::Unhealthy).any(|against| against.version <= version);
         with(HealthStatus::Healthy).any(|opinion| opinion.is_past && is_later(opinion.version))
     }
 
     pub(super) fn look_at(&self, backend: usize) -> BackendLook {
-        let Tables { fleet: FleetState { health, circuits, .. }, live, .. } = &self.tables;
+        let Tables {
+            fleet: FleetState {
+                health, circuits, ..
+            },
+            live,
+            ..
+        } = &self.tables;
         let view = health.status(BACKENDS[backend]);
         let circuit = circuits.view(BACKENDS[backend]);
-        let against = || view.opinions.iter().filter(|it| it.health.status == HealthStatus::Unhealthy);
+        let against = || {
+            view.opinions
+                .iter()
+                .filter(|it| it.health.status == HealthStatus::Unhealthy)
+        };
         // A report outlasts the check that it came from, as when the node was paused.
-        let own = view.opinions.iter().find(|it| it.node == live.me && !it.is_past).map(|it| &it.health);
-        let has_opened = circuit.as_ref().is_some_and(|it| it.opinions.iter().any(|it| it.node == live.me));
+        let own = view
+            .opinions
+            .iter()
+            .find(|it| it.node == live.me && !it.is_past)
+            .map(|it| &it.health);
+        let has_opened = circuit
+            .as_ref()
+            .is_some_and(|it| it.opinions.iter().any(|it| it.node == live.me));
         BackendLook {
             is_out: self.tables.is(backend, |it| it.is_drained)
                 && !self.tables.is(backend, |it| it.drain_hold.is_some()),
@@ -220,12 +252,15 @@ impl SimBalancer {
 
     /// Whether its own last check of the backend failed.
     pub(super) fn fails_here(&self, backend: usize) -> bool {
-        self.found.get(&backend).is_some_and(|(status, _)| *status == HealthStatus::Unhealthy)
+        self.found
+            .get(&backend)
+            .is_some_and(|(status, _)| *status == HealthStatus::Unhealthy)
     }
 
     /// Whether the fleet's verdict, as it sees it, leaves the backend in use.
     pub(super) fn sends_to(&self, backend: usize) -> bool {
-        (!self.views.is_down[backend] || self.does(Defect::IgnoresHealth)) && !self.does(Defect::SendsNothing)
+        (!self.views.is_down[backend] || self.does(Defect::IgnoresHealth))
+            && !self.does(Defect::SendsNothing)
     }
 
     pub(super) fn does(&self, defect: Defect) -> bool {
@@ -236,7 +271,12 @@ impl SimBalancer {
         self.open[backend].len()
     }
 
-    pub(super) fn act(&mut self, now: u64, backends: [Condition; BACKENDS.len()], rng: &mut fastrand::Rng) {
+    pub(super) fn act(
+        &mut self,
+        now: u64,
+        backends: [Condition; BACKENDS.len()],
+        rng: &mut fastrand::Rng,
+    ) {
         if self.does(Defect::NeverChecks) {
             self.found.clear();
         } else {
@@ -260,21 +300,35 @@ impl SimBalancer {
             }
         }
         let has_ended = |(_, (ends, _)): &(&usize, &(u64, _))| *ends <= now;
-        let ended: Vec<_> =
-            self.checks.iter().filter(has_ended).map(|(at, (_, status))| (*at, *status)).collect();
+        let ended: Vec<_> = self
+            .checks
+            .iter()
+            .filter(has_ended)
+            .map(|(at, (_, status))| (*at, *status))
+            .collect();
         for (backend, status) in ended {
             self.checks.remove(&backend);
             let name = BACKENDS[backend];
-            if self.found.get(&backend).is_none_or(|(found, _)| *found != status) {
+            if self
+                .found
+                .get(&backend)
+                .is_none_or(|(found, _)| *found != status)
+            {
                 self.found.insert(backend, (status, now));
             }
-            let is_news = self.tables.fleet.health.reported(name).is_none_or(|said| said.status != status);
+            let is_news = self
+                .tables
+                .fleet
+                .health
+                .reported(name)
+                .is_none_or(|said| said.status != status);
             if is_news || !self.is_terse || self.has_own_checks {
                 let mut health = Health::new(status, "checked");
                 health.is_unreachable =
                     status == HealthStatus::Unhealthy && backends[backend] == Condition::Refuses;
-                self.tables
-                    .step(moment, |fleet, effects| fleet.health.report(name, health, 1, &mut effects.health));
+                self.tables.step(moment, |fleet, effects| {
+                    fleet.health.report(name, health, 1, &mut effects.health)
+                });
             }
         }
         for (backend, next) in &mut self.has {
@@ -284,7 +338,9 @@ impl SimBalancer {
             *next = now + micros(INTERVAL);
             if !self.has_own_checks
                 && !self.tables.step(moment, |fleet, effects| {
-                    fleet.health.take_turn(BACKENDS[*backend], moment, &mut effects.health)
+                    fleet
+                        .health
+                        .take_turn(BACKENDS[*backend], moment, &mut effects.health)
                 })
             {
                 self.found.remove(backend);
@@ -307,9 +363,15 @@ impl SimBalancer {
         let (backend, _) = self.has[rng.usize(..self.has.len())];
         if self.tables.is(backend, |it| it.is_drained) {
             let asked = self.tables.fleet.drains.asked();
-            asked.look(BACKENDS[backend], |asked| _ = asked.map(|asked| asked.store(true, SeqCst)));
+            asked.look(BACKENDS[backend], |asked| {
+                _ = asked.map(|asked| asked.store(true, SeqCst))
+            });
         } else if self.uses(backend) {
-            let lasts = if rng.u32(..10) == 0 { rng.u64(1..100) } else { rng.u64(1..5) };
+            let lasts = if rng.u32(..10) == 0 {
+                rng.u64(1..100)
+            } else {
+                rng.u64(1..5)
+            };
             self.open[backend].push(now + lasts * 1_000_000);
         }
     }
@@ -320,7 +382,9 @@ impl SimBalancer {
             self.tell_progress(self.has[place].0, now);
         }
         if !self.counts(&self.tables.live.me) {
-            self.tables.counters.set(BALANCERS, 1, &mut Changes::new(false));
+            self.tables
+                .counters
+                .set(BALANCERS, 1, &mut Changes::new(false));
             self.views = CachedViews::of(&self.tables);
         }
     }
@@ -328,7 +392,11 @@ impl SimBalancer {
     fn tell_progress(&mut self, backend: usize, now: u64) {
         let load = match self.drain(backend) {
             Some(_) => Carried {
-                open: if self.does(Defect::HidesConnections) { 0 } else { self.open_at(backend) as u64 },
+                open: if self.does(Defect::HidesConnections) {
+                    0
+                } else {
+                    self.open_at(backend) as u64
+                },
                 obeys: !self.does(Defect::IsNeverDone),
             },
             None => Carried::default(),
@@ -336,19 +404,34 @@ impl SimBalancer {
         let now = Duration::from_micros(now);
         if let Some(balancer) = &self.counted_as {
             if self.told[backend].replace(load) != Some(load) {
-                let told =
-                    |(at, _): &(usize, u64)| (BACKENDS[*at].into(), self.told[*at].unwrap_or_default());
+                let told = |(at, _): &(usize, u64)| {
+                    (BACKENDS[*at].into(), self.told[*at].unwrap_or_default())
+                };
                 let carried = self.has.iter().map(told).collect();
-                let report = BalancerView { carried, ..BalancerView::default() };
-                self.tables.fleet.drains.locals.balancers.insert(balancer.clone(), Arc::new(report));
-                self.tables.step(now, |fleet, _| fleet.drains.note_locals(None));
+                let report = BalancerView {
+                    carried,
+                    ..BalancerView::default()
+                };
+                self.tables
+                    .fleet
+                    .drains
+                    .locals
+                    .balancers
+                    .insert(balancer.clone(), Arc::new(report));
+                self.tables
+                    .step(now, |fleet, _| fleet.drains.note_locals(None));
             }
         } else if let Some(view) = &self.views.drains[backend] {
             let done = load.open == 0 && load.obeys;
-            let said = view.nodes.get(&self.tables.live.me).map(|said| (said.open, said.done));
+            let said = view
+                .nodes
+                .get(&self.tables.live.me)
+                .map(|said| (said.open, said.done));
             if said != Some((Some(load.open), done)) {
                 self.tables.step(now, |fleet, effects| {
-                    fleet.drains.advance(BACKENDS[backend], load.open, done, &mut effects.drains)
+                    fleet
+                        .drains
+                        .advance(BACKENDS[backend], load.open, done, &mut effects.drains)
                 });
             }
         }
@@ -359,17 +442,35 @@ impl SimBalancer {
         let key = flow_key(number);
         let moment = Duration::from_micros(now);
         let quiet = &mut Changes::new(false);
-        if !self.tables.flows.update(&key, moment, quiet, |flow| flow.packets += 1) {
-            self.tables.flows.insert(key, Flow { packets: 10, ..Flow::new(None) }, moment, quiet);
+        if !self
+            .tables
+            .flows
+            .update(&key, moment, quiet, |flow| flow.packets += 1)
+        {
+            self.tables.flows.insert(
+                key,
+                Flow {
+                    packets: 10,
+                    ..Flow::new(None)
+                },
+                moment,
+                quiet,
+            );
         }
     }
 
     pub(super) fn carries(&self, number: u16) -> bool {
-        self.tables.flows.view(&flow_key(number)).is_some_and(|view| view.is_own)
+        self.tables
+            .flows
+            .view(&flow_key(number))
+            .is_some_and(|view| view.is_own)
     }
 
     /// Whether its counter includes the part of `other`.
     pub(super) fn counts(&self, other: &NodeId) -> bool {
-        self.views.counter.as_ref().is_some_and(|view| view.parts.contains_key(other))
+        self.views
+            .counter
+            .as_ref()
+            .is_some_and(|view| view.parts.contains_key(other))
     }
 }

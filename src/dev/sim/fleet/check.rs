@@ -30,9 +30,9 @@ pub(crate) fn sends(
         (Some(dead), _) if does && dead > INTERVAL => {
             Err(format!("it is in use, and was found dead {dead:?} ago"))
         }
-        (_, Some(well)) if !does && well > INTERVAL => {
-            Err(format!("it is out of use, and all have found it well for {well:?}"))
-        }
+        (_, Some(well)) if !does && well > INTERVAL => Err(format!(
+            "it is out of use, and all have found it well for {well:?}"
+        )),
         _ => Ok(()),
     }
 }
@@ -63,7 +63,13 @@ pub(crate) fn room(pool: PoolUse) -> Result<(), String> {
 
 /// Health may take a pool below its floor only by the backends to which the balancer cannot connect, and never empty it.
 pub(crate) fn floor(pool: PoolUse) -> Result<(), String> {
-    let PoolUse { floor, allowed, used, unused_without_ground, .. } = pool;
+    let PoolUse {
+        floor,
+        allowed,
+        used,
+        unused_without_ground,
+        ..
+    } = pool;
     if (used == 0 && allowed > 0) || (used < floor && unused_without_ground > 0) {
         return Err(format!("it is below its floor: {pool:?}"));
     }
@@ -73,7 +79,9 @@ pub(crate) fn floor(pool: PoolUse) -> Result<(), String> {
 /// A balancer with checks of its own must use every backend that it would use alone, except for orders.
 pub(crate) fn judges(pool: PoolUse) -> Result<(), String> {
     if pool.allowed < pool.floor || pool.unused_without_ground > 0 {
-        return Err(format!("it is worse off than with the balancer alone: {pool:?}"));
+        return Err(format!(
+            "it is worse off than with the balancer alone: {pool:?}"
+        ));
     }
     Ok(())
 }
@@ -89,10 +97,20 @@ pub(crate) fn checked(nobody_for: Duration) -> Result<(), String> {
 /// A drain must not be complete while a balancer that is reachable, or may come back, has connections.
 pub(crate) fn drained(open: usize, is_reached: bool, since: Duration) -> Result<(), String> {
     // The wait starts when the balancer is declared dead, which is after it vanished.
-    let is_awaited = if is_reached { since > KNOWN_BY } else { since < ABSENCE };
+    let is_awaited = if is_reached {
+        since > KNOWN_BY
+    } else {
+        since < ABSENCE
+    };
     if open > 0 && is_awaited {
-        let how = if is_reached { "is there" } else { "may come back" };
-        return Err(format!("it is drained, and a balancer that {how} has {open} connections there"));
+        let how = if is_reached {
+            "is there"
+        } else {
+            "may come back"
+        };
+        return Err(format!(
+            "it is drained, and a balancer that {how} has {open} connections there"
+        ));
     }
     Ok(())
 }
@@ -100,7 +118,9 @@ pub(crate) fn drained(open: usize, is_reached: bool, since: Duration) -> Result<
 /// A drain without connections must end.
 pub(crate) fn drains(calm: Duration) -> Result<(), String> {
     if calm > DRAINED_BY {
-        return Err(format!("it still drains, after {calm:?} without a connection"));
+        return Err(format!(
+            "it still drains, after {calm:?} without a connection"
+        ));
     }
     Ok(())
 }
@@ -118,7 +138,9 @@ pub(crate) fn carried(owners: usize, is_there: bool, routed: Duration) -> Result
 /// A sum must not include a balancer whose death is certain.
 pub(crate) fn counted(gone: Duration) -> Result<(), String> {
     if gone > SURE_BY {
-        return Err(format!("it has the part of a balancer that is gone for {gone:?}"));
+        return Err(format!(
+            "it has the part of a balancer that is gone for {gone:?}"
+        ));
     }
     Ok(())
 }
@@ -134,7 +156,9 @@ pub(crate) fn open(overdue: Duration) -> Result<(), String> {
 /// A circuit that a balancer has seen, or had time to see, must stay open whatever becomes of the one that opened it.
 pub(crate) fn closed(is_known: bool, left: Duration) -> Result<(), String> {
     if is_known && left > Duration::from_secs(1) {
-        return Err(format!("a circuit is closed with {left:?} of its period left"));
+        return Err(format!(
+            "a circuit is closed with {left:?} of its period left"
+        ));
     }
     Ok(())
 }

@@ -31,12 +31,21 @@ impl SimFleet {
             Some(last) => (last.backend + 1) % BACKENDS.len(),
             None => 0,
         };
-        let Some(balancer) = &mut self.hosts[host].balancer else { return };
-        let breaker = Breaker { state: CircuitState::Open, error_rate: 1.0, period, recovered: false };
+        let Some(balancer) = &mut self.hosts[host].balancer else {
+            return;
+        };
+        let breaker = Breaker {
+            state: CircuitState::Open,
+            error_rate: 1.0,
+            period,
+            recovered: false,
+        };
         let tables = &mut balancer.tables;
         let until = Some(Duration::from_micros(ends));
         tables.step(Duration::from_micros(since), |fleet, effects| {
-            fleet.circuits.report(BACKENDS[backend], breaker, until, &mut effects.circuits);
+            fleet
+                .circuits
+                .report(BACKENDS[backend], breaker, until, &mut effects.circuits);
         });
         self.circuit = Some(OpenedCircuit {
             backend,
@@ -51,8 +60,11 @@ impl SimFleet {
 
     /// Notes that `span` microseconds are about to pass.
     pub(super) fn note_delay(&mut self, world: &World, span: u64) {
-        let is_paused =
-            |host: &Host| host.balancer.as_ref().is_some_and(|it| world.procs[it.tables.pid].paused);
+        let is_paused = |host: &Host| {
+            host.balancer
+                .as_ref()
+                .is_some_and(|it| world.procs[it.tables.pid].paused)
+        };
         if let Some(circuit) = &mut self.circuit
             && (!world.cuts.is_empty() || self.hosts.iter().any(is_paused))
         {
@@ -61,14 +73,19 @@ impl SimFleet {
     }
 
     pub(super) fn check_circuit(&mut self, world: &World, host: usize) -> Result<(), String> {
-        let (Some(circuit), Some(balancer)) = (&mut self.circuit, &self.hosts[host].balancer) else {
+        let (Some(circuit), Some(balancer)) = (&mut self.circuit, &self.hosts[host].balancer)
+        else {
             return Ok(());
         };
         let opener = &self.hosts[circuit.host];
         let path = self.paths[host][circuit.host];
         let is_open = balancer.sees_breaker(circuit.backend);
         if opener.zone != self.hosts[host].zone {
-            return if is_open { Err("a circuit of another zone is open".into()) } else { Ok(()) };
+            return if is_open {
+                Err("a circuit of another zone is open".into())
+            } else {
+                Ok(())
+            };
         }
         if is_open {
             self.seen.circuits += 1;
@@ -81,6 +98,9 @@ impl SimFleet {
             && world.pid_of(&opener.id) == circuit.pid
             && world.now - path.since.max(circuit.since) > micros(check::FOUND_BY);
         let is_known = is_reached || circuit.known_to.contains(&balancer.tables.pid);
-        check::closed(is_known, Duration::from_micros(circuit.ends.saturating_sub(world.now)))
+        check::closed(
+            is_known,
+            Duration::from_micros(circuit.ends.saturating_sub(world.now)),
+        )
     }
 }

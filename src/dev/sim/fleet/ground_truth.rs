@@ -33,11 +33,18 @@ impl SimFleet {
                 let said = self.check_use(world, host, backend);
                 let said = said.and_then(|()| self.check_drain(world, host, backend));
                 said.map_err(|fault| {
-                    format!("{}: {fault}; {}", BACKENDS[backend], self.known_of(host, backend))
+                    format!(
+                        "{}: {fault}; {}",
+                        BACKENDS[backend],
+                        self.known_of(host, backend)
+                    )
                 })
             });
-            let said =
-                said.and_then(|()| ["web", "api"].iter().try_for_each(|pool| self.check_pool(host, pool)));
+            let said = said.and_then(|()| {
+                ["web", "api"]
+                    .iter()
+                    .try_for_each(|pool| self.check_pool(host, pool))
+            });
             let said = said.and_then(|()| self.check_sum(world, host));
             let said = said.and_then(|()| self.check_circuit(world, host));
             if said.is_err() {
@@ -45,14 +52,19 @@ impl SimFleet {
             }
         }
         for client in 0..CLIENTS {
-            let said = self.check_client(world, client).map_err(|fault| format!("client {client}: {fault}"));
+            let said = self
+                .check_client(world, client)
+                .map_err(|fault| format!("client {client}: {fault}"));
             world.require("fleet", said);
         }
     }
 
     fn is_synced(&self, world: &World, host: usize) -> bool {
         let Host { id, balancer, .. } = &self.hosts[host];
-        acts(world, id) && balancer.as_ref().is_some_and(|balancer| balancer.tables.is_synced())
+        acts(world, id)
+            && balancer
+                .as_ref()
+                .is_some_and(|balancer| balancer.tables.is_synced())
     }
 
     /// Records which hosts run. Follows every event, since a process may start and die between two checks.
@@ -69,8 +81,16 @@ impl SimFleet {
     /// Records which paths are open, and which backends are used and checked.
     fn note(&mut self, world: &World) {
         let now = world.now;
-        let addresses: Vec<_> = self.hosts.iter().map(|host| world.address_of(&host.id)).collect();
-        let active: Vec<_> = self.hosts.iter().map(|host| acts(world, &host.id)).collect();
+        let addresses: Vec<_> = self
+            .hosts
+            .iter()
+            .map(|host| world.address_of(&host.id))
+            .collect();
+        let active: Vec<_> = self
+            .hosts
+            .iter()
+            .map(|host| acts(world, &host.id))
+            .collect();
         for (from, paths) in self.paths.iter_mut().enumerate() {
             for (to, path) in paths.iter_mut().enumerate() {
                 let ends = (addresses[from], addresses[to]);
@@ -78,13 +98,17 @@ impl SimFleet {
                     && (world.cuts.contains(&ends) || world.cuts.contains(&(ends.1, ends.0)));
                 let is_open = !is_cut && active[from] && active[to];
                 if path.is_open != is_open {
-                    *path = Path { is_open, since: now };
+                    *path = Path {
+                        is_open,
+                        since: now,
+                    };
                 }
             }
         }
         for backend in 0..BACKENDS.len() {
             if self.running().any(|(_, balancer)| {
-                balancer.open_at(backend) > 0 || balancer.tables.is(backend, |it| it.drain_hold.is_some())
+                balancer.open_at(backend) > 0
+                    || balancer.tables.is(backend, |it| it.drain_hold.is_some())
             }) {
                 self.used[backend] = now;
             }
@@ -101,7 +125,10 @@ impl SimFleet {
 
     /// Balancers whose process runs, though it may hang or leave.
     fn running(&self) -> impl Iterator<Item = (&Host, &SimBalancer)> {
-        self.hosts.iter().filter(|host| host.is_up).filter_map(|host| Some((host, host.balancer.as_ref()?)))
+        self.hosts
+            .iter()
+            .filter(|host| host.is_up)
+            .filter_map(|host| Some((host, host.balancer.as_ref()?)))
     }
 
     /// Sends each client's packet to the balancer that the network has chosen.
@@ -124,7 +151,11 @@ impl SimFleet {
                 balancer.forward(number, now);
             }
             #[cfg(test)]
-            for thief in self.hosts.iter_mut().filter_map(|host| host.balancer.as_mut()) {
+            for thief in self
+                .hosts
+                .iter_mut()
+                .filter_map(|host| host.balancer.as_mut())
+            {
                 if thief.does(Defect::TakesClients) {
                     thief.forward(number, now);
                 }
@@ -141,26 +172,52 @@ impl SimFleet {
                 .map(|said| (said.node, said.health.status, said.is_past))
                 .collect::<Vec<_>>()
         });
-        let found = self.running().map(|(host, it)| (host.id.as_str(), it.found.get(&backend)));
-        format!("{:?}; found by {:?}", said.unwrap_or_default(), found.collect::<Vec<_>>())
+        let found = self
+            .running()
+            .map(|(host, it)| (host.id.as_str(), it.found.get(&backend)));
+        format!(
+            "{:?}; found by {:?}",
+            said.unwrap_or_default(),
+            found.collect::<Vec<_>>()
+        )
     }
 
     fn check_use(&mut self, world: &World, host: usize, backend: usize) -> Result<(), String> {
-        let Host { zone, list, balancer, .. } = &self.hosts[host];
-        let Some(balancer) = balancer.as_ref().filter(|_| list.contains(&backend)) else { return Ok(()) };
+        let Host {
+            zone,
+            list,
+            balancer,
+            ..
+        } = &self.hosts[host];
+        let Some(balancer) = balancer.as_ref().filter(|_| list.contains(&backend)) else {
+            return Ok(());
+        };
         let calm = self.troubled.max(self.checked[*zone][backend]);
         check::checked(Duration::from_micros(world.now - calm))?;
         let mut since = None;
-        for (other, path) in self.hosts.iter().zip(&self.paths[host]).filter(|(other, _)| other.zone == *zone)
+        for (other, path) in self
+            .hosts
+            .iter()
+            .zip(&self.paths[host])
+            .filter(|(other, _)| other.zone == *zone)
         {
-            if !balancer.tables.live.nodes.get(&other.id).is_some_and(LiveNode::is_here) {
+            if !balancer
+                .tables
+                .live
+                .nodes
+                .get(&other.id)
+                .is_some_and(LiveNode::is_here)
+            {
                 continue;
             }
             // A peer that is or recently was unreachable may have a different report here.
             if !path.is_open || world.now - path.since <= micros(check::FOUND_BY) {
                 return Ok(());
             }
-            let found = other.balancer.as_ref().and_then(|balancer| balancer.found.get(&backend));
+            let found = other
+                .balancer
+                .as_ref()
+                .and_then(|balancer| balancer.found.get(&backend));
             let Some((status, at)) = found else { continue };
             match since {
                 Some((before, _)) if before != *status => return Ok(()),
@@ -168,7 +225,9 @@ impl SimFleet {
                 _ => since = Some((*status, *at)),
             }
         }
-        let Some((status, at)) = since else { return Ok(()) };
+        let Some((status, at)) = since else {
+            return Ok(());
+        };
         // A checker that just left may have been the only one to see the latest change.
         let changed = self.changed[*zone][backend];
         if at < changed && world.now - changed <= micros(check::FOUND_BY) {
@@ -176,9 +235,14 @@ impl SimFleet {
         }
         // Only another check can show that a later result is wrong, if its checker has just vanished.
         let found_later = |(other, path): (&Host, &Path)| {
-            let found = other.balancer.as_ref().and_then(|balancer| balancer.found.get(&backend));
-            let has_vanished = !path.is_open && world.now - path.since <= 2 * micros(check::FOUND_BY);
-            let differs = |(theirs, since): &(_, u64)| *theirs != status && (at..=path.since).contains(since);
+            let found = other
+                .balancer
+                .as_ref()
+                .and_then(|balancer| balancer.found.get(&backend));
+            let has_vanished =
+                !path.is_open && world.now - path.since <= 2 * micros(check::FOUND_BY);
+            let differs =
+                |(theirs, since): &(_, u64)| *theirs != status && (at..=path.since).contains(since);
             other.zone == *zone && has_vanished && found.is_some_and(differs)
         };
         if self.hosts.iter().zip(&self.paths[host]).any(found_later) {
@@ -197,41 +261,76 @@ impl SimFleet {
         let lasted = Some(Duration::from_micros(world.now - at));
         let is_dead = status == HealthStatus::Unhealthy;
         self.seen.dead += u64::from(is_dead);
-        check::sends(balancer.sends_to(backend), lasted.filter(|_| is_dead), lasted.filter(|_| !is_dead))
+        check::sends(
+            balancer.sends_to(backend),
+            lasted.filter(|_| is_dead),
+            lasted.filter(|_| !is_dead),
+        )
     }
 
     fn check_pool(&mut self, host: usize, pool: &str) -> Result<(), String> {
-        let Host { list, balancer: Some(balancer), .. } = &mut self.hosts[host] else { return Ok(()) };
-        let members = || list.iter().copied().filter(|backend| POOLS[*backend] == pool);
-        let mut found = PoolUse { floor: FLOOR.of(members().count()), ..PoolUse::default() };
+        let Host {
+            list,
+            balancer: Some(balancer),
+            ..
+        } = &mut self.hosts[host]
+        else {
+            return Ok(());
+        };
+        let members = || {
+            list.iter()
+                .copied()
+                .filter(|backend| POOLS[*backend] == pool)
+        };
+        let mut found = PoolUse {
+            floor: FLOOR.of(members().count()),
+            ..PoolUse::default()
+        };
         for backend in members() {
             let now = balancer.look_at(backend);
             let before = balancer.looks[backend].replace(now).unwrap_or(now);
-            found.has_lost_working |= now.is_out && !before.is_out && now.is_sound && before.is_sound;
+            found.has_lost_working |=
+                now.is_out && !before.is_out && now.is_sound && before.is_sound;
             found.may_work += usize::from(!(now.is_out || (now.fails && before.fails)));
             if balancer.tables.is(backend, |it| it.is_drained) {
                 continue;
             }
-            let has_ground =
-                if balancer.has_own_checks { balancer.fails_here(backend) } else { now.is_unreachable };
+            let has_ground = if balancer.has_own_checks {
+                balancer.fails_here(backend)
+            } else {
+                now.is_unreachable
+            };
             found.allowed += 1;
             found.used += usize::from(balancer.uses(backend));
             found.unused_without_ground += usize::from(!balancer.uses(backend) && !has_ground);
         }
         let is_kept = |backend: usize| {
-            balancer.uses(backend) && (!balancer.sends_to(backend) || balancer.drain(backend).is_some())
+            balancer.uses(backend)
+                && (!balancer.sends_to(backend) || balancer.drain(backend).is_some())
         };
         self.seen.floors += u64::from(!balancer.has_own_checks && members().any(is_kept));
-        let said = if balancer.has_own_checks { check::judges(found) } else { check::floor(found) };
-        check::room(found).and(said).map_err(|fault| format!("pool {pool}: {fault}"))
+        let said = if balancer.has_own_checks {
+            check::judges(found)
+        } else {
+            check::floor(found)
+        };
+        check::room(found)
+            .and(said)
+            .map_err(|fault| format!("pool {pool}: {fault}"))
     }
 
     fn check_drain(&mut self, world: &World, host: usize, backend: usize) -> Result<(), String> {
-        let Host { balancer, since, .. } = &self.hosts[host];
+        let Host {
+            balancer, since, ..
+        } = &self.hosts[host];
         let view = balancer.as_ref().and_then(|it| it.drain(backend));
         let Some(view) = view else { return Ok(()) };
         if view.state != DrainState::Drained {
-            let calm = self.troubled.max(self.used[backend]).max(self.ordered[backend]).max(*since);
+            let calm = self
+                .troubled
+                .max(self.used[backend])
+                .max(self.ordered[backend])
+                .max(*since);
             return check::drains(Duration::from_micros(world.now - calm))
                 .map_err(|fault| format!("{fault}; it waits for {:?}", view.waiting_for));
         }
@@ -242,7 +341,11 @@ impl SimFleet {
         }
         for (other, path) in self.hosts.iter().zip(&self.paths[host]) {
             let runs = |it: &&SimBalancer| it.restarts_in_place || world.is_up(&other.id);
-            let open = other.balancer.as_ref().filter(runs).map_or(0, |it| it.open_at(backend));
+            let open = other
+                .balancer
+                .as_ref()
+                .filter(runs)
+                .map_or(0, |it| it.open_at(backend));
             // The other host may use the backend again after a cancel that has not arrived here. Partitions are
             // recorded up to one check late.
             let heard = if path.is_open { world.now } else { path.since };
@@ -254,23 +357,47 @@ impl SimFleet {
                 continue;
             }
             // Nor can a new process wait for one that neither it nor its peers have met.
-            let known = balancer.as_ref().and_then(|it| it.tables.live.nodes.get(&other.id));
+            let known = balancer
+                .as_ref()
+                .and_then(|it| it.tables.live.nodes.get(&other.id));
             let is_unmet = || known.is_none_or(|peer| peer.epoch < world.process(&other.id).epoch);
             if !path.is_open && *since > path.since && is_unmet() {
                 continue;
             }
-            check::drained(open, path.is_open, Duration::from_micros(world.now - path.since))
-                .map_err(|fault| format!("{fault}: {}", other.id))?;
+            check::drained(
+                open,
+                path.is_open,
+                Duration::from_micros(world.now - path.since),
+            )
+            .map_err(|fault| format!("{fault}: {}", other.id))?;
         }
         Ok(())
     }
 
     fn check_sum(&self, world: &World, host: usize) -> Result<(), String> {
-        let Host { balancer: Some(balancer), since, .. } = &self.hosts[host] else { return Ok(()) };
-        for other in self.hosts.iter().filter(|other| !other.is_up && balancer.counts(&other.id)) {
+        let Host {
+            balancer: Some(balancer),
+            since,
+            ..
+        } = &self.hosts[host]
+        else {
+            return Ok(());
+        };
+        for other in self
+            .hosts
+            .iter()
+            .filter(|other| !other.is_up && balancer.counts(&other.id))
+        {
             // Members of an unreachable zone are not declared dead.
-            let standing = balancer.tables.live.nodes.get(&other.id).map(|peer| peer.liveness);
-            let reached = self.reached(host, other.zone).filter(|_| standing != Some(Liveness::Unreachable));
+            let standing = balancer
+                .tables
+                .live
+                .nodes
+                .get(&other.id)
+                .map(|peer| peer.liveness);
+            let reached = self
+                .reached(host, other.zone)
+                .filter(|_| standing != Some(Liveness::Unreachable));
             if let Some(reached) = reached {
                 let gone = world.now - other.since.max(*since).max(reached);
                 check::counted(Duration::from_micros(gone))
@@ -282,8 +409,14 @@ impl SimFleet {
 
     /// Since when a host has been able to reach somebody of a zone.
     fn reached(&self, host: usize, zone: usize) -> Option<u64> {
-        let near = self.hosts.iter().zip(&self.paths[host]).filter(|(other, _)| other.zone == zone);
-        near.filter(|(_, path)| path.is_open).map(|(_, path)| path.since).min()
+        let near = self
+            .hosts
+            .iter()
+            .zip(&self.paths[host])
+            .filter(|(other, _)| other.zone == zone);
+        near.filter(|(_, path)| path.is_open)
+            .map(|(_, path)| path.since)
+            .min()
     }
 
     fn check_client(&self, world: &World, client: u16) -> Result<(), String> {
@@ -291,7 +424,11 @@ impl SimFleet {
         if !acts(world, &self.hosts[to].id) {
             return Ok(());
         }
-        let carries = |host: &Host| host.balancer.as_ref().is_some_and(|balancer| balancer.carries(client));
+        let carries = |host: &Host| {
+            host.balancer
+                .as_ref()
+                .is_some_and(|balancer| balancer.carries(client))
+        };
         // After a cut, both sides first have to hear which connections the other one has taken over.
         let both = micros(check::KNOWN_BY + check::OWNED_BY);
         let is_near = |path: &Path| path.is_open && world.now - path.since > both;
@@ -299,6 +436,10 @@ impl SimFleet {
         let near = near.filter(|(host, (_, path))| *host == to || is_near(path));
         let owners = near.filter(|(_, (host, _))| carries(host)).count();
         let routed = world.now - since.max(self.paths[to][to].since).max(self.troubled);
-        check::carried(owners, carries(&self.hosts[to]), Duration::from_micros(routed))
+        check::carried(
+            owners,
+            carries(&self.hosts[to]),
+            Duration::from_micros(routed),
+        )
     }
 }

@@ -29,7 +29,12 @@ pub(super) enum FleetEvent {
 impl SimFleet {
     /// Starts the recurring faults, backend changes and drains.
     pub(crate) fn trouble(&mut self, world: &mut World) {
-        for plan in [FleetEvent::Trouble, FleetEvent::Backend, FleetEvent::Route(None), FleetEvent::Order] {
+        for plan in [
+            FleetEvent::Trouble,
+            FleetEvent::Backend,
+            FleetEvent::Route(None),
+            FleetEvent::Order,
+        ] {
             self.soon(world, 1..30_000, plan);
         }
     }
@@ -79,7 +84,11 @@ impl SimFleet {
                     _ => Condition::Well,
                 };
                 // The failure may be in one zone's network path.
-                let zones = if is_everywhere { 0..self.backends.len() } else { zone..zone + 1 };
+                let zones = if is_everywhere {
+                    0..self.backends.len()
+                } else {
+                    zone..zone + 1
+                };
                 for zone in zones {
                     self.backends[zone][backend] = state;
                     self.changed[zone][backend] = world.now;
@@ -111,7 +120,9 @@ impl SimFleet {
     }
 
     fn active(&self, world: &World) -> Vec<usize> {
-        (0..self.hosts.len()).filter(|host| acts(world, &self.hosts[*host].id)).collect()
+        (0..self.hosts.len())
+            .filter(|host| acts(world, &self.hosts[*host].id))
+            .collect()
     }
 
     pub(super) fn any(&self, world: &mut World) -> Option<usize> {
@@ -121,22 +132,29 @@ impl SimFleet {
 
     /// An operator drains a backend through some balancer; `false` if it is drained already.
     pub(super) fn order(&mut self, world: &mut World, backend: usize) -> bool {
-        let Some(host) = self.any(world) else { return false };
+        let Some(host) = self.any(world) else {
+            return false;
+        };
         let now = Duration::from_micros(world.now);
         let host = &mut self.hosts[host];
         let target = BACKENDS[backend];
-        let Some(balancer) =
-            host.balancer.as_mut().filter(|it| it.tables.fleet.drains.keys(target).is_empty())
+        let Some(balancer) = host
+            .balancer
+            .as_mut()
+            .filter(|it| it.tables.fleet.drains.keys(target).is_empty())
         else {
             return false;
         };
         let key = key_of(target, &name_of((world.rng.u64(..), world.rng.u64(..))));
         let drain = Value::encode(&Drain::new("web", "test", "")).expect("an order can be encoded");
-        let urgent = Options { ttl: None, urgent: true };
+        let urgent = Options {
+            ttl: None,
+            urgent: true,
+        };
         let written = world.broadcast_with(&host.id, &StateType::DRAIN, &key, drain, urgent);
-        balancer
-            .tables
-            .step(now, |fleet, effects| fleet.drains.put_order(&written, now, &mut effects.drains));
+        balancer.tables.step(now, |fleet, effects| {
+            fleet.drains.put_order(&written, now, &mut effects.drains)
+        });
         self.ordered[backend] = world.now;
         true
     }
@@ -146,12 +164,16 @@ impl SimFleet {
             return self.soon(world, 1_000..9_000, FleetEvent::Cancel(backend));
         };
         let host = &mut self.hosts[host];
-        let Some(balancer) = &mut host.balancer else { return };
+        let Some(balancer) = &mut host.balancer else {
+            return;
+        };
         self.cancelled[backend] = world.now;
         let now = Duration::from_micros(world.now);
         for key in balancer.tables.fleet.drains.keys(BACKENDS[backend]) {
             if world.remove(&host.id, &StateType::DRAIN, &key).is_some() {
-                balancer.tables.step(now, |fleet, effects| fleet.drains.take_back(&key, &mut effects.drains));
+                balancer.tables.step(now, |fleet, effects| {
+                    fleet.drains.take_back(&key, &mut effects.drains)
+                });
             }
         }
     }
@@ -179,7 +201,11 @@ impl SimFleet {
             }
             3 => {
                 // Sometimes for longer than the grace period.
-                let most = if world.rng.u32(..4) == 0 { 150_000 } else { 30_000 };
+                let most = if world.rng.u32(..4) == 0 {
+                    150_000
+                } else {
+                    30_000
+                };
                 let span = Duration::from_millis(world.rng.u64(500..most));
                 self.pause(world, one, span);
             }
@@ -212,8 +238,12 @@ impl SimFleet {
         world.rng.shuffle(&mut names);
         let mut at = world.rng.usize(1..names.len());
         if self.backends.len() > 1 && world.rng.u32(..3) > 0 {
-            let zone =
-                |id: &crate::NodeId| self.hosts.iter().find(|host| host.id == *id).map(|host| host.zone);
+            let zone = |id: &crate::NodeId| {
+                self.hosts
+                    .iter()
+                    .find(|host| host.id == *id)
+                    .map(|host| host.zone)
+            };
             names.sort_by_key(zone);
             at = names.iter().filter(|id| zone(id) == Some(0)).count();
         }

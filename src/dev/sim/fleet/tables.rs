@@ -64,12 +64,26 @@ impl Tables {
         let promoted = Mailbox::default();
         let turns = Arc::clone(&due);
         let taken = Arc::clone(&promoted);
-        let turns = move |targets: Vec<_>| turns.lock().expect("no thread panics with it").extend(targets);
-        let taken = move |flows: Vec<(FlowKey, Handover)>| {
-            let flows = flows.into_iter().filter(|(_, handover)| matches!(handover, Handover::Taken { .. }));
-            taken.lock().expect("no thread panics with it").extend(flows.map(|(key, _)| key));
+        let turns = move |targets: Vec<_>| {
+            turns
+                .lock()
+                .expect("no thread panics with it")
+                .extend(targets)
         };
-        let rules = ConntrackRules { ttl, min_age: Duration::from_millis(100), ..ConntrackRules::default() };
+        let taken = move |flows: Vec<(FlowKey, Handover)>| {
+            let flows = flows
+                .into_iter()
+                .filter(|(_, handover)| matches!(handover, Handover::Taken { .. }));
+            taken
+                .lock()
+                .expect("no thread panics with it")
+                .extend(flows.map(|(key, _)| key));
+        };
+        let rules = ConntrackRules {
+            ttl,
+            min_age: Duration::from_millis(100),
+            ..ConntrackRules::default()
+        };
         let mut tables = Self {
             pid,
             revision: u64::MAX,
@@ -95,9 +109,21 @@ impl Tables {
         tables
     }
 
-    pub(super) fn with_floor(mut self, floor: MinReady, memory: Option<Memory>, now: Moment) -> Self {
-        let floors = FloorRules { health: floor, orders: floor, pools: BTreeMap::new() };
-        self.fleet.steering = Steering::new(SteeringRules { floors, ..SteeringRules::default() });
+    pub(super) fn with_floor(
+        mut self,
+        floor: MinReady,
+        memory: Option<Memory>,
+        now: Moment,
+    ) -> Self {
+        let floors = FloorRules {
+            health: floor,
+            orders: floor,
+            pools: BTreeMap::new(),
+        };
+        self.fleet.steering = Steering::new(SteeringRules {
+            floors,
+            ..SteeringRules::default()
+        });
         if let Some(memory) = memory {
             self.step(now, |fleet, _| fleet.steering.restore(memory, now));
         }
@@ -107,9 +133,14 @@ impl Tables {
     pub(super) fn configure(&mut self, list: &BTreeSet<usize>, member: PoolMember, now: Moment) {
         let mut pools = Pools::new();
         for backend in list {
-            pools.entry(POOLS[*backend].into()).or_default().insert(BACKENDS[*backend].into(), member);
+            pools
+                .entry(POOLS[*backend].into())
+                .or_default()
+                .insert(BACKENDS[*backend].into(), member);
         }
-        self.step(now, |fleet, _| fleet.steering.configure("proxy", pools, now));
+        self.step(now, |fleet, _| {
+            fleet.steering.configure("proxy", pools, now)
+        });
     }
 
     pub(super) fn is(&self, backend: usize, test: impl FnOnce(&SteeringDecision) -> bool) -> bool {
@@ -139,7 +170,8 @@ impl Tables {
     ) -> R {
         let mut effects = FleetEffects::default();
         let result = input(&mut self.fleet, &mut effects);
-        self.fleet.decide(now, SystemTime::UNIX_EPOCH + now, &mut effects);
+        self.fleet
+            .decide(now, SystemTime::UNIX_EPOCH + now, &mut effects);
         self.fleet.confirm(&self.program, now, &mut effects);
         self.is_touched = true;
         result
@@ -184,10 +216,12 @@ impl Tables {
     /// Applies the core's new changes and returns the pending writes.
     pub(crate) fn hear(&mut self, process: &mut Process, now: Moment) -> Vec<TableWrite> {
         let revision = process.core.presence_revision();
-        let has_joined = process.record.synced.is_some() || self.joining.is_some_and(|until| until <= now);
+        let has_joined =
+            process.record.synced.is_some() || self.joining.is_some_and(|until| until <= now);
         let has_joined = has_joined && self.joining.take().is_some();
         let is_outdated = self.live_until.is_some_and(|until| until <= now);
-        let live = (revision != self.revision || has_joined || is_outdated).then(|| self.look(process, now));
+        let live = (revision != self.revision || has_joined || is_outdated)
+            .then(|| self.look(process, now));
         self.revision = revision;
         if let Some(live) = &live {
             self.feed_each(now, |of| FeedInput::Members(of, live));
@@ -201,7 +235,10 @@ impl Tables {
         }
         self.run_timers(now);
         let mut writes = Vec::new();
-        while self.fleet.tables_with_writes() > 0 || self.counters.has_writes() || self.flows.has_writes() {
+        while self.fleet.tables_with_writes() > 0
+            || self.counters.has_writes()
+            || self.flows.has_writes()
+        {
             writes.extend(self.fleet.take_writes(now));
             writes.extend(self.counters.take_writes(now));
             writes.extend(self.flows.take_writes(now));
@@ -212,12 +249,20 @@ impl Tables {
 
     /// The members as its core sees them.
     fn look(&mut self, process: &Process, now: Moment) -> Arc<Live> {
-        let members = process.core.presences(|_| true).into_iter().map(|(id, presence)| {
-            let ends = Duration::from_micros(process.world_time(presence.since + ABSENCE));
-            (id, presence, ends)
-        });
+        let members = process
+            .core
+            .presences(|_| true)
+            .into_iter()
+            .map(|(id, presence)| {
+                let ends = Duration::from_micros(process.world_time(presence.since + ABSENCE));
+                (id, presence, ends)
+            });
         let (live, until) = Live::of(process.id.clone(), members, now);
-        let live = if self.joining.is_some() { live.joining(&self.live) } else { live };
+        let live = if self.joining.is_some() {
+            live.joining(&self.live)
+        } else {
+            live
+        };
         self.live_since = now;
         self.live_until = until;
         self.live = Arc::new(live);

@@ -33,7 +33,8 @@ fn complaint(defect: Defect, befalls: Option<fn(&mut SimFleet, &mut World)>) -> 
     balancer.open[1].push(world.now + 100_000_000);
     // Those of the others end just after the fault.
     for other in [0, 2] {
-        fleet.hosts[other].balancer.as_mut().expect("it runs").open[1] = vec![world.now + 3_000_000];
+        fleet.hosts[other].balancer.as_mut().expect("it runs").open[1] =
+            vec![world.now + 3_000_000];
     }
     assert!(fleet.order(&mut world, 1));
     let outcome = catch_unwind(AssertUnwindSafe(|| {
@@ -56,9 +57,10 @@ fn complaint_of_survivor(floor: MinReady, defect: Option<Defect>) -> Option<Stri
         host.is_blind = index > 0;
         balancer.has_own_checks = index > 0 || defect.is_some();
         for name in BACKENDS {
-            balancer.tables.step(std::time::Duration::from_micros(world.now), |fleet, effects| {
-                fleet.health.withdraw(name, &mut effects.health)
-            }); // it may have taken turns so far
+            balancer.tables.step(
+                std::time::Duration::from_micros(world.now),
+                |fleet, effects| fleet.health.withdraw(name, &mut effects.health),
+            ); // it may have taken turns so far
         }
         balancer.defect = defect.filter(|_| index == 0);
     }
@@ -69,18 +71,40 @@ fn complaint_of_survivor(floor: MinReady, defect: Option<Defect>) -> Option<Stri
 #[test]
 fn the_checker_of_the_floor_fires_when_the_floor_is_switched_off() {
     assert_eq!(complaint_of_survivor(FLOOR, None), None);
-    assert!(complaint_of_survivor(MinReady::NONE, None).unwrap().contains("below its floor"));
+    assert!(
+        complaint_of_survivor(MinReady::NONE, None)
+            .unwrap()
+            .contains("below its floor")
+    );
     let doubts = complaint_of_survivor(MinReady::NONE, Some(Defect::DoubtsOwnChecks));
     assert!(doubts.unwrap().contains("than with the balancer alone"));
 }
 
 #[test]
 fn the_checkers_of_the_floor_count_only_working_backends_and_failures_to_connect() {
-    let pool = PoolUse { floor: 2, allowed: 3, used: 3, may_work: 1, ..PoolUse::default() };
-    assert!(check::room(pool).is_ok() && check::room(PoolUse { has_lost_working: true, ..pool }).is_err());
+    let pool = PoolUse {
+        floor: 2,
+        allowed: 3,
+        used: 3,
+        may_work: 1,
+        ..PoolUse::default()
+    };
+    assert!(
+        check::room(pool).is_ok()
+            && check::room(PoolUse {
+                has_lost_working: true,
+                ..pool
+            })
+            .is_err()
+    );
     let pool = PoolUse { used: 1, ..pool };
     assert!(
-        check::floor(pool).is_ok() && check::floor(PoolUse { unused_without_ground: 1, ..pool }).is_err()
+        check::floor(pool).is_ok()
+            && check::floor(PoolUse {
+                unused_without_ground: 1,
+                ..pool
+            })
+            .is_err()
     );
 }
 
@@ -103,15 +127,39 @@ mod slow {
         let dies: fn(&mut SimFleet, &mut World) = |fleet, world| world.crash(&fleet.hosts[2].id);
         let trips: fn(&mut SimFleet, &mut World) = |fleet, world| fleet.trip(world, 0, secs(30));
         for (defect, befalls, complains) in [
-            (Defect::IgnoresHealth, None, "it is in use, and was found dead"),
-            (Defect::SendsNothing, None, "it is out of use, and all have found it well"),
+            (
+                Defect::IgnoresHealth,
+                None,
+                "it is in use, and was found dead",
+            ),
+            (
+                Defect::SendsNothing,
+                None,
+                "it is out of use, and all have found it well",
+            ),
             (Defect::NeverChecks, None, "nobody has checked it"),
-            (Defect::HidesConnections, None, "it is drained, and a balancer that is there has"),
-            (Defect::HidesConnections, Some(hangs), "it is drained, and a balancer that may come back has"),
+            (
+                Defect::HidesConnections,
+                None,
+                "it is drained, and a balancer that is there has",
+            ),
+            (
+                Defect::HidesConnections,
+                Some(hangs),
+                "it is drained, and a balancer that may come back has",
+            ),
             (Defect::IsNeverDone, None, "it still drains"),
             (Defect::TakesClients, None, "owners after"),
-            (Defect::SeesNobodyGo, Some(dies), "it has the part of a balancer that is gone"),
-            (Defect::IgnoresCircuits, Some(trips), "a circuit is closed with"),
+            (
+                Defect::SeesNobodyGo,
+                Some(dies),
+                "it has the part of a balancer that is gone",
+            ),
+            (
+                Defect::IgnoresCircuits,
+                Some(trips),
+                "a circuit is closed with",
+            ),
             (Defect::NeverClosesCircuits, Some(trips), "after its period"),
         ] {
             let complaint = complaint(defect, befalls);

@@ -20,16 +20,27 @@ impl Args {
         given: &[String],
         options: &[(&'static str, &'static str, &'static str)],
     ) -> Result<Self, Failure> {
-        let mut values: BTreeMap<_, _> =
-            options.iter().map(|(name, default, _)| (*name, (*default).to_owned())).collect();
+        let mut values: BTreeMap<_, _> = options
+            .iter()
+            .map(|(name, default, _)| (*name, (*default).to_owned()))
+            .collect();
         let mut given = given.iter();
         while let Some(word) = given.next() {
-            let known = options.iter().find(|(name, ..)| word.strip_prefix("--") == Some(name));
+            let known = options
+                .iter()
+                .find(|(name, ..)| word.strip_prefix("--") == Some(name));
             let Some((name, ..)) = known else {
-                let names: Vec<_> = options.iter().map(|(name, ..)| format!("--{name}")).collect();
-                return Err(format!("unknown option {word}; use one of {}", names.join(", ")).into());
+                let names: Vec<_> = options
+                    .iter()
+                    .map(|(name, ..)| format!("--{name}"))
+                    .collect();
+                return Err(
+                    format!("unknown option {word}; use one of {}", names.join(", ")).into(),
+                );
             };
-            let value = given.next().ok_or_else(|| format!("--{name} needs a value"))?;
+            let value = given
+                .next()
+                .ok_or_else(|| format!("--{name} needs a value"))?;
             values.insert(name, value.clone());
         }
         Ok(Self { values })
@@ -41,14 +52,19 @@ impl Args {
 
     pub(super) fn get<T: FromStr>(&self, name: &str) -> Result<T, Failure> {
         let value = self.text(name);
-        value.parse().map_err(|_| format!("invalid value {value} for --{name}").into())
+        value
+            .parse()
+            .map_err(|_| format!("invalid value {value} for --{name}").into())
     }
 
     /// Values separated by commas.
     pub(super) fn list<T: FromStr>(&self, name: &str) -> Result<Vec<T>, Failure> {
         let values = self.text(name).split(',');
-        let read =
-            |value: &str| value.parse().map_err(|_| format!("invalid value {value} in --{name}").into());
+        let read = |value: &str| {
+            value
+                .parse()
+                .map_err(|_| format!("invalid value {value} in --{name}").into())
+        };
         values.map(read).collect()
     }
 
@@ -59,26 +75,41 @@ impl Args {
         all: BTreeSet<T>,
     ) -> Result<Option<BTreeSet<T>>, Failure> {
         let named = |value: &str| {
-            let found = all.iter().copied().find(|kind| format!("{kind:?}").eq_ignore_ascii_case(value));
-            found.ok_or_else(|| format!("invalid value {value} in --{name}; use any of {all:?}").into())
+            let found = all
+                .iter()
+                .copied()
+                .find(|kind| format!("{kind:?}").eq_ignore_ascii_case(value));
+            found.ok_or_else(|| {
+                format!("invalid value {value} in --{name}; use any of {all:?}").into()
+            })
         };
         match self.text(name) {
             "drawn" => Ok(None),
             "all" => Ok(Some(all)),
-            list => list.split(',').map(named).collect::<Result<_, _>>().map(Some),
+            list => list
+                .split(',')
+                .map(named)
+                .collect::<Result<_, _>>()
+                .map(Some),
         }
     }
 
     /// These options with their values, as on a command line.
     pub(super) fn quote(&self, names: &[&str]) -> String {
-        names.iter().map(|name| format!("--{name} {}", self.text(name))).collect::<Vec<_>>().join(" ")
+        names
+            .iter()
+            .map(|name| format!("--{name} {}", self.text(name)))
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     /// Seeds, such as `0..200`, or one alone.
     pub(super) fn seeds(&self) -> Result<Range<u64>, Failure> {
         let text = self.text("seeds");
-        let number =
-            |text: &str| text.parse::<u64>().map_err(|_| format!("invalid number {text} in --seeds"));
+        let number = |text: &str| {
+            text.parse::<u64>()
+                .map_err(|_| format!("invalid number {text} in --seeds"))
+        };
         match text.split_once("..") {
             Some((from, to)) => Ok(number(from)?..number(to)?),
             None => number(text).map(|seed| Ok(seed..seed + 1))?,
@@ -92,10 +123,15 @@ impl Args {
             Some('s') => 1,
             Some('m') => 60,
             Some('h') => 3_600,
-            _ => return Err(format!("--{name} is a span such as 90s, 10m or 1h, not {text}").into()),
+            _ => {
+                return Err(
+                    format!("--{name} is a span such as 90s, 10m or 1h, not {text}").into(),
+                );
+            }
         };
-        let number: u64 =
-            text[..text.len() - 1].parse().map_err(|_| format!("invalid value {text} for --{name}"))?;
+        let number: u64 = text[..text.len() - 1]
+            .parse()
+            .map_err(|_| format!("invalid value {text} for --{name}"))?;
         Ok(Duration::from_secs(number * unit))
     }
 }

@@ -20,10 +20,26 @@ pub(super) const COMMAND: Command = Command {
     about: "small clusters with one member that lies in ways drawn from each seed, with every check on",
     options: &[
         ("seeds", "0..8", "sim seeds, a range or one"),
-        ("nodes", "drawn", "cluster size, the liar among them; each seed draws 4 to 8"),
-        ("span", "10m", "virtual time for which it lies, such as 90s or 1h"),
-        ("lies", "drawn", "by each seed; or `all`, or a list such as Forgets,Spreads"),
-        ("signed", "drawn", "yes or no: whether all records are signed; each seed draws"),
+        (
+            "nodes",
+            "drawn",
+            "cluster size, the liar among them; each seed draws 4 to 8",
+        ),
+        (
+            "span",
+            "10m",
+            "virtual time for which it lies, such as 90s or 1h",
+        ),
+        (
+            "lies",
+            "drawn",
+            "by each seed; or `all`, or a list such as Forgets,Spreads",
+        ),
+        (
+            "signed",
+            "drawn",
+            "yes or no: whether all records are signed; each seed draws",
+        ),
         ("threads", "2", "simulations run in parallel"),
         ("trace", "no", "yes prints every step"),
     ],
@@ -51,8 +67,12 @@ const REFUSALS: [(&str, Counted); 18] = [
     ("records unproved", |counted| counted.records_unproved),
     ("batches not passed on", |counted| counted.batches_withheld),
     ("reports of old deletions", |counted| counted.bygone_refused),
-    ("exchanges refused or stalled", |counted| counted.exchanges_refused + counted.exchanges_stalled),
-    ("lists bad or unasked", |counted| counted.lists_bad + counted.lists_unasked),
+    ("exchanges refused or stalled", |counted| {
+        counted.exchanges_refused + counted.exchanges_stalled
+    }),
+    ("lists bad or unasked", |counted| {
+        counted.lists_bad + counted.lists_unasked
+    }),
     ("impersonations", |counted| counted.impersonations),
     ("conflicts over the own id", |counted| counted.conflicts),
 ];
@@ -77,10 +97,14 @@ fn run(args: &Args) -> Result<(), Failure> {
         std::panic::set_hook(Box::new(|_| {})); // failures are reported once, at the end
     }
     let begun = clock::monotonic();
-    let runs =
-        parallel::work("seeds", args.get("threads")?, &seeds, |seed| run_seed(*seed, span, &terms, trace));
+    let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
+        run_seed(*seed, span, &terms, trace)
+    });
     println!("{}", summary(&runs, begun.elapsed()));
-    let command = format!("byzantine {}", args.quote(&["nodes", "span", "lies", "signed"]));
+    let command = format!(
+        "byzantine {}",
+        args.quote(&["nodes", "span", "lies", "signed"])
+    );
     parallel::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
 }
 
@@ -92,7 +116,9 @@ fn terms(args: &Args) -> Result<LiarOptions, Failure> {
         other => return Err(format!("--signed is yes, no or drawn, not {other}").into()),
     };
     Ok(LiarOptions {
-        nodes: (args.text("nodes") != "drawn").then(|| args.get("nodes")).transpose()?,
+        nodes: (args.text("nodes") != "drawn")
+            .then(|| args.get("nodes"))
+            .transpose()?,
         lies: args.kinds("lies", Lie::all().collect())?,
         signed,
     })
@@ -100,7 +126,8 @@ fn terms(args: &Args) -> Result<LiarOptions, Failure> {
 
 fn run_seed(seed: u64, span: Duration, terms: &LiarOptions, trace: bool) -> Run {
     let begun = clock::monotonic();
-    let (world, outcome) = parallel::run_checked(seed, trace, |world| run_with_liar(world, span, terms));
+    let (world, outcome) =
+        parallel::run_checked(seed, trace, |world| run_with_liar(world, span, terms));
     let outcome = outcome.map_err(|why| format!("{why}\n{}\n", world.last_lines()));
     Run {
         outcome,
@@ -114,33 +141,85 @@ fn run_seed(seed: u64, span: Duration, terms: &LiarOptions, trace: bool) -> Run 
 fn summary(runs: &[Run], taken: Duration) -> String {
     let core_minutes = runs.iter().map(|run| run.taken.as_secs_f64()).sum::<f64>() / 60.0;
     let hours = runs.iter().map(|run| run.lived.as_secs_f64()).sum::<f64>() / 3_600.0;
-    let good: Vec<_> = runs.iter().filter_map(|run| run.outcome.as_ref().ok()).collect();
-    let agreed = sorted(good.iter().map(|outcome| outcome.agreed_after.as_secs_f64()).collect());
-    let arrived = sorted(good.iter().map(|outcome| outcome.slowest.as_secs_f64()).collect());
+    let good: Vec<_> = runs
+        .iter()
+        .filter_map(|run| run.outcome.as_ref().ok())
+        .collect();
+    let agreed = sorted(
+        good.iter()
+            .map(|outcome| outcome.agreed_after.as_secs_f64())
+            .collect(),
+    );
+    let arrived = sorted(
+        good.iter()
+            .map(|outcome| outcome.slowest.as_secs_f64())
+            .collect(),
+    );
     let spread = |of: &[f64]| {
         let at = |percent| percentile(of, percent);
-        format!("median {:.2} s, p99 {:.2} s, worst {:.2} s", at(50.0), at(99.0), at(100.0))
+        format!(
+            "median {:.2} s, p99 {:.2} s, worst {:.2} s",
+            at(50.0),
+            at(99.0),
+            at(100.0)
+        )
     };
     let mut table = Table::new(&["of all worlds", ""]);
     let mut row = |what: &str, value: String| table.row(vec![what.into(), value]);
-    row("seeds, failed", format!("{}, {}", runs.len(), runs.len() - good.len()));
+    row(
+        "seeds, failed",
+        format!("{}, {}", runs.len(), runs.len() - good.len()),
+    );
     row("cluster-hours", format!("{hours:.1}"));
-    row("taken", format!("{:.1} min, {core_minutes:.1} min of cores", taken.as_secs_f64() / 60.0));
-    row("cluster-hours in a minute of one core", format!("{:.1}", hours / core_minutes));
-    row("worlds with signed records", good.iter().filter(|outcome| outcome.signed).count().to_string());
-    row("writes", good.iter().map(|outcome| outcome.writes).sum::<u64>().to_string());
+    row(
+        "taken",
+        format!(
+            "{:.1} min, {core_minutes:.1} min of cores",
+            taken.as_secs_f64() / 60.0
+        ),
+    );
+    row(
+        "cluster-hours in a minute of one core",
+        format!("{:.1}", hours / core_minutes),
+    );
+    row(
+        "worlds with signed records",
+        good.iter()
+            .filter(|outcome| outcome.signed)
+            .count()
+            .to_string(),
+    );
+    row(
+        "writes",
+        good.iter()
+            .map(|outcome| outcome.writes)
+            .sum::<u64>()
+            .to_string(),
+    );
     row("the slowest arrival of each world", spread(&arrived));
     row("agreement after the revocation", spread(&agreed));
     let mut sent = Table::new(&["kind of lie", "worlds", "sent"]);
     for lie in Lie::all() {
-        let worlds = good.iter().filter(|outcome| outcome.lies.contains(&lie)).count();
+        let worlds = good
+            .iter()
+            .filter(|outcome| outcome.lies.contains(&lie))
+            .count();
         let times: u64 = runs.iter().filter_map(|run| run.sent.get(&lie)).sum();
-        sent.row(vec![format!("{lie:?}"), worlds.to_string(), times.to_string()]);
+        sent.row(vec![
+            format!("{lie:?}"),
+            worlds.to_string(),
+            times.to_string(),
+        ]);
     }
     let mut refused = Table::new(&["refused by the honest", ""]);
     for (at, (what, _)) in REFUSALS.iter().enumerate() {
         let times: u64 = runs.iter().map(|run| run.refused[at]).sum();
         refused.row(vec![(*what).into(), times.to_string()]);
     }
-    format!("{}\n{}\n{}", table.markdown(), sent.markdown(), refused.markdown())
+    format!(
+        "{}\n{}\n{}",
+        table.markdown(),
+        sent.markdown(),
+        refused.markdown()
+    )
 }

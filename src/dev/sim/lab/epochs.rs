@@ -8,7 +8,10 @@ use crate::{StateType, proto::testing::lockstep::Lockstep};
 pub(super) const COMMAND: Command = Command {
     name: "epochs",
     about: "restarts each writer of one cluster daily, without probes; nothing may grow, be lost or come back",
-    options: &[("nodes", "100", "size of the cluster"), ("restarts", "10000", "restarts in all")],
+    options: &[
+        ("nodes", "100", "size of the cluster"),
+        ("restarts", "10000", "restarts in all"),
+    ],
     run,
 };
 
@@ -23,15 +26,27 @@ fn run(args: &Args) -> Result<(), Failure> {
         return Err("there must be three nodes and ten restarts at least".into());
     }
     let (nodes, of) = (count as usize, StateType::shared("routes"));
-    let (mut cluster, mut rng) = (Lockstep::new(nodes, |_| ()), fastrand::Rng::with_seed(restarts));
-    let mut table = Table::new(&["restarts", "vector entries", "records", "state file, B", "join, B"]);
+    let (mut cluster, mut rng) = (
+        Lockstep::new(nodes, |_| ()),
+        fastrand::Rng::with_seed(restarts),
+    );
+    let mut table = Table::new(&[
+        "restarts",
+        "vector entries",
+        "records",
+        "state file, B",
+        "join, B",
+    ]);
     let (mut model, mut peer) = (BTreeMap::new(), nodes - 1);
     for (restart, node) in (1..=restarts).zip((0..nodes).cycle()) {
         cluster.pass(DAY / count);
         cluster.restart(node);
         let join = cluster.exchange(node, peer);
         check(&cluster, node, &of, &model)?;
-        let (key, value) = (format!("k{}", rng.u32(..KEYS)), (rng.u8(..4) > 0).then_some(restart));
+        let (key, value) = (
+            format!("k{}", rng.u32(..KEYS)),
+            (rng.u8(..4) > 0).then_some(restart),
+        );
         cluster.write(node, &of, &key, Some(restart));
         cluster.write(node, &of, &key, value);
         model.insert(key, value);
@@ -48,7 +63,8 @@ fn run(args: &Args) -> Result<(), Failure> {
             if size.entries > 3 * nodes + 2 * KEYS as usize {
                 return Err(format!("{size:?} after {restart} restarts").into());
             }
-            let sizes = [size.entries, size.stored, size.file_bytes, join].map(|size| size.to_string());
+            let sizes =
+                [size.entries, size.stored, size.file_bytes, join].map(|size| size.to_string());
             table.row([restart.to_string()].into_iter().chain(sizes).collect());
         }
     }
@@ -63,7 +79,10 @@ fn check(
     model: &BTreeMap<String, Option<u64>>,
 ) -> Result<(), Failure> {
     for (key, expected) in model {
-        let found = cluster.cores[node].get(of, key).map(|record| record.value.decode()).transpose()?;
+        let found = cluster.cores[node]
+            .get(of, key)
+            .map(|record| record.value.decode())
+            .transpose()?;
         if found != *expected {
             return Err(format!("node {node} has {found:?} under {key}, not {expected:?}").into());
         }

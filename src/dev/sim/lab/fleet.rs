@@ -21,8 +21,16 @@ pub(super) const COMMAND: Command = Command {
     options: &[
         ("seeds", "0..8", "sim seeds, a range or one"),
         ("span", "1h", "virtual time of each, such as 90s or 1h"),
-        ("gap", "400s", "longest time between faults; 40s makes them overlap"),
-        ("floor", "yes", "no switches the balancers' floor off, so that its checker fires"),
+        (
+            "gap",
+            "400s",
+            "longest time between faults; 40s makes them overlap",
+        ),
+        (
+            "floor",
+            "yes",
+            "no switches the balancers' floor off, so that its checker fires",
+        ),
         ("threads", "2", "worlds at a time"),
         ("trace", "no", "yes prints every step"),
     ],
@@ -31,7 +39,11 @@ pub(super) const COMMAND: Command = Command {
 
 fn run(args: &Args) -> Result<(), Failure> {
     let seeds: Vec<u64> = args.seeds()?.collect();
-    let (span, gap, trace) = (args.span("span")?, args.span("gap")?, args.text("trace") == "yes");
+    let (span, gap, trace) = (
+        args.span("span")?,
+        args.span("gap")?,
+        args.text("trace") == "yes",
+    );
     let has_floor = args.text("floor") != "no";
     if !trace {
         std::panic::set_hook(Box::new(|_| {})); // a failure is printed once, at the end
@@ -41,19 +53,46 @@ fn run(args: &Args) -> Result<(), Failure> {
         (*seed, live_through(*seed, span, gap, (has_floor, trace)))
     });
     let total = |of: fn(&FleetStats) -> u64| {
-        runs.iter().filter_map(|(_, run)| run.as_ref().ok()).map(of).sum::<u64>()
+        runs.iter()
+            .filter_map(|(_, run)| run.as_ref().ok())
+            .map(of)
+            .sum::<u64>()
     };
-    let failed: Vec<_> = runs.iter().filter_map(|(seed, run)| Some((seed, run.as_ref().err()?))).collect();
+    let failed: Vec<_> = runs
+        .iter()
+        .filter_map(|(seed, run)| Some((seed, run.as_ref().err()?)))
+        .collect();
     let mut table = Table::new(&["of all fleets", ""]);
     let mut row = |what: &str, value: String| table.row(vec![what.into(), value]);
-    row("seeds, violations", format!("{}, {}", runs.len(), failed.len()));
-    row("virtual time without one", format!("{} h", total(|seen| seen.micros) / 3_600_000_000));
+    row(
+        "seeds, violations",
+        format!("{}, {}", runs.len(), failed.len()),
+    );
+    row(
+        "virtual time without one",
+        format!("{} h", total(|seen| seen.micros) / 3_600_000_000),
+    );
     row("taken", format!("{:.1?}", begun.elapsed()));
-    row("restarts, pauses, cuts and deaths", total(|seen| seen.troubles).to_string());
-    row("checks of backends found dead", total(|seen| seen.dead).to_string());
-    row("checks of completed drains", total(|seen| seen.drained).to_string());
-    row("checks of open circuits", total(|seen| seen.circuits).to_string());
-    row("checks of pools that the floor kept up", total(|seen| seen.floors).to_string());
+    row(
+        "restarts, pauses, cuts and deaths",
+        total(|seen| seen.troubles).to_string(),
+    );
+    row(
+        "checks of backends found dead",
+        total(|seen| seen.dead).to_string(),
+    );
+    row(
+        "checks of completed drains",
+        total(|seen| seen.drained).to_string(),
+    );
+    row(
+        "checks of open circuits",
+        total(|seen| seen.circuits).to_string(),
+    );
+    row(
+        "checks of pools that the floor kept up",
+        total(|seen| seen.floors).to_string(),
+    );
     println!("{}", table.markdown());
     for (seed, why) in &failed {
         println!("seed {seed}: {why}");
@@ -94,7 +133,9 @@ fn live_through(
     }));
     outcome.map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
-        let why = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
+        let why = text
+            .or_else(|| panic.downcast_ref::<&str>().copied())
+            .unwrap_or("a panic");
         format!("at {:?}: {why}", Duration::from_micros(world.now))
     })
 }

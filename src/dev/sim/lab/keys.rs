@@ -29,13 +29,29 @@ fn run(args: &Args) -> Result<(), Failure> {
     let runs = parallel::work("seeds", args.get("threads")?, &seeds, |seed| {
         (*seed, live_through(*seed, span, trace))
     });
-    let total = |at: usize| runs.iter().filter_map(|(_, run)| Some(run.as_ref().ok()?[at])).sum::<u64>();
-    let failed: Vec<_> = runs.iter().filter_map(|(seed, run)| Some((seed, run.as_ref().err()?))).collect();
+    let total = |at: usize| {
+        runs.iter()
+            .filter_map(|(_, run)| Some(run.as_ref().ok()?[at]))
+            .sum::<u64>()
+    };
+    let failed: Vec<_> = runs
+        .iter()
+        .filter_map(|(seed, run)| Some((seed, run.as_ref().err()?)))
+        .collect();
     let mut table = Table::new(&["of all clusters", ""]);
     let mut row = |what: &str, value: String| table.row(vec![what.into(), value]);
-    row("seeds, violations", format!("{}, {}", runs.len(), failed.len()));
-    row("virtual time without one", format!("{} h", total(0) / 3_600_000_000));
-    row("keys written, deleted", format!("{}, {}", total(1), total(2)));
+    row(
+        "seeds, violations",
+        format!("{}, {}", runs.len(), failed.len()),
+    );
+    row(
+        "virtual time without one",
+        format!("{} h", total(0) / 3_600_000_000),
+    );
+    row(
+        "keys written, deleted",
+        format!("{}, {}", total(1), total(2)),
+    );
     println!("{}", table.markdown());
     for (seed, why) in &failed {
         println!("seed {seed}: {why}");
@@ -59,10 +75,16 @@ fn live_through(seed: u64, span: Duration, trace: bool) -> Result<[u64; 3], Stri
     }
     let nodes = world.rng.usize(3..6);
     match catch_unwind(AssertUnwindSafe(|| keep_keys(&mut world, nodes, span))) {
-        Ok(ledger) => Ok([world.now, ledger.written as u64, ledger.deleted.len() as u64]),
+        Ok(ledger) => Ok([
+            world.now,
+            ledger.written as u64,
+            ledger.deleted.len() as u64,
+        ]),
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);
-            let why = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
+            let why = text
+                .or_else(|| panic.downcast_ref::<&str>().copied())
+                .unwrap_or("a panic");
             Err(format!("at {:?}: {why}", Duration::from_micros(world.now)))
         }
     }

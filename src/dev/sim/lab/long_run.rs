@@ -21,8 +21,16 @@ pub(super) const COMMAND: Command = Command {
         ("seeds", "0..8", "sim seeds, a range or one"),
         ("nodes", "32", "cluster size"),
         ("kept", "16", "`kept-connections`"),
-        ("span", "10m", "virtual duration of the faults, such as 90s or 1h"),
-        ("troubles", "drawn", "by each seed; or `all`, or a list such as Crashes,Twins"),
+        (
+            "span",
+            "10m",
+            "virtual duration of the faults, such as 90s or 1h",
+        ),
+        (
+            "troubles",
+            "drawn",
+            "by each seed; or `all`, or a list such as Crashes,Twins",
+        ),
         ("threads", "2", "simulations run in parallel"),
         ("trace", "no", "yes prints every step"),
     ],
@@ -49,11 +57,17 @@ struct Run {
 fn run(args: &Args) -> Result<(), Failure> {
     let kept = args.get("kept")?;
     let seeds: Vec<u64> = args.seeds()?.collect();
-    let (nodes, span, trace) = (args.get("nodes")?, args.span("span")?, args.text("trace") == "yes");
+    let (nodes, span, trace) = (
+        args.get("nodes")?,
+        args.span("span")?,
+        args.text("trace") == "yes",
+    );
     if seeds.is_empty() || nodes < NODES_MIN || span < SPAN_MIN {
-        return Err(
-            format!("a run needs a seed, {NODES_MIN} nodes and {} s at least", SPAN_MIN.as_secs()).into()
-        );
+        return Err(format!(
+            "a run needs a seed, {NODES_MIN} nodes and {} s at least",
+            SPAN_MIN.as_secs()
+        )
+        .into());
     }
     let kinds = args.kinds("troubles", Trouble::all().collect())?;
     if !trace {
@@ -81,7 +95,11 @@ fn run_seed(
         world.settings.kept_connections = kept;
         fault_scenario::storm(world, nodes, span, kinds)
     });
-    let counters: Vec<_> = world.procs.iter().map(|process| process.core.counters()).collect();
+    let counters: Vec<_> = world
+        .procs
+        .iter()
+        .map(|process| process.core.counters())
+        .collect();
     let lived = Duration::from_micros(world.now);
     #[expect(clippy::cast_precision_loss, reason = "a cluster has few nodes")]
     let node_seconds = lived.as_secs_f64() * nodes as f64;
@@ -104,24 +122,55 @@ fn summary(runs: &[Run], taken: Duration) -> String {
     let core_seconds: f64 = runs.iter().map(|run| run.taken.as_secs_f64()).sum();
     let lived: f64 = runs.iter().map(|run| run.lived.as_secs_f64()).sum();
     let node_seconds: f64 = runs.iter().map(|run| run.node_seconds).sum();
-    let good: Vec<_> = runs.iter().filter_map(|run| run.outcome.as_ref().ok()).collect();
-    let agreed = sorted(good.iter().map(|outcome| outcome.agreed_after.as_secs_f64()).collect());
+    let good: Vec<_> = runs
+        .iter()
+        .filter_map(|run| run.outcome.as_ref().ok())
+        .collect();
+    let agreed = sorted(
+        good.iter()
+            .map(|outcome| outcome.agreed_after.as_secs_f64())
+            .collect(),
+    );
     let mut drawn: BTreeMap<Trouble, u64> = BTreeMap::new();
     for trouble in good.iter().flat_map(|outcome| &outcome.troubles) {
         *drawn.entry(*trouble).or_default() += 1;
     }
     let mut table = Table::new(&["of all worlds", ""]);
     let mut row = |what: &str, value: String| table.row(vec![what.into(), value]);
-    row("seeds, failed", format!("{}, {}", runs.len(), runs.len() - good.len()));
+    row(
+        "seeds, failed",
+        format!("{}, {}", runs.len(), runs.len() - good.len()),
+    );
     row("virtual time", format!("{:.1} h", lived / 3_600.0));
-    row("taken", format!("{:.1} s, {core_seconds:.1} s of cores", taken.as_secs_f64()));
-    row("virtual to real, on one core", format!("{:.0}", lived / core_seconds));
-    row("steps per second of one core", format!("{:.0}", sum(|run| run.steps) / core_seconds));
+    row(
+        "taken",
+        format!("{:.1} s, {core_seconds:.1} s of cores", taken.as_secs_f64()),
+    );
+    row(
+        "virtual to real, on one core",
+        format!("{:.0}", lived / core_seconds),
+    );
+    row(
+        "steps per second of one core",
+        format!("{:.0}", sum(|run| run.steps) / core_seconds),
+    );
     row("inputs to cores", format!("{:.0}", sum(|run| run.inputs)));
-    row("messages per node and second", format!("{:.2}", sum(|run| run.messages) / node_seconds));
-    row("bytes per node and second", format!("{:.0}", sum(|run| run.bytes) / node_seconds));
+    row(
+        "messages per node and second",
+        format!("{:.2}", sum(|run| run.messages) / node_seconds),
+    );
+    row(
+        "bytes per node and second",
+        format!("{:.0}", sum(|run| run.bytes) / node_seconds),
+    );
     row("faults injected", format!("{:.0}", sum(|run| run.faults)));
-    row("writes", good.iter().map(|outcome| outcome.writes).sum::<u64>().to_string());
+    row(
+        "writes",
+        good.iter()
+            .map(|outcome| outcome.writes)
+            .sum::<u64>()
+            .to_string(),
+    );
     row(
         "agreement after the troubles",
         format!(
@@ -131,6 +180,13 @@ fn summary(runs: &[Run], taken: Duration) -> String {
             percentile(&agreed, 100.0)
         ),
     );
-    let drawn: Vec<_> = drawn.iter().map(|(trouble, count)| format!("{trouble:?} {count}")).collect();
-    format!("{}\nworlds with each trouble: {}", table.markdown(), drawn.join(", "))
+    let drawn: Vec<_> = drawn
+        .iter()
+        .map(|(trouble, count)| format!("{trouble:?} {count}"))
+        .collect();
+    format!(
+        "{}\nworlds with each trouble: {}",
+        table.markdown(),
+        drawn.join(", ")
+    )
 }

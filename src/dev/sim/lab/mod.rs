@@ -45,7 +45,11 @@ pub fn simulate(args: impl Iterator<Item = String>) -> ExitCode {
     let name = args.first().map_or("help", String::as_str);
     let Some(command) = COMMANDS.iter().find(|command| command.name == name) else {
         print!("{}", help());
-        return ExitCode::from(if name == "help" || name == "--help" { 0 } else { 2 });
+        return ExitCode::from(if name == "help" || name == "--help" {
+            0
+        } else {
+            2
+        });
     };
     if args[1..].iter().any(|word| word == "--help") {
         print!("{}", command.help());
@@ -63,7 +67,9 @@ pub fn simulate(args: impl Iterator<Item = String>) -> ExitCode {
 
 fn help() -> String {
     let intro = "simulate <command> [--option value …]\n";
-    COMMANDS.iter().fold(intro.to_owned(), |text, command| text + "\n" + &command.help())
+    COMMANDS.iter().fold(intro.to_owned(), |text, command| {
+        text + "\n" + &command.help()
+    })
 }
 
 impl Command {

@@ -34,7 +34,8 @@ pub(super) fn work<J: Sync, R: Send>(
                     jobs.get(place).map(|job| (place, job))
                 } {
                     let result = work(job);
-                    results.lock().expect("no job panics while it holds this")[place] = Some(result);
+                    results.lock().expect("no job panics while it holds this")[place] =
+                        Some(result);
                     let mut done = done.lock().expect("nobody panics while it holds this");
                     done.0 += 1;
                     if done.1.elapsed() >= PROGRESS_EVERY || done.0 == jobs.len() {
@@ -45,14 +46,26 @@ pub(super) fn work<J: Sync, R: Send>(
             });
         }
     });
-    let results = results.into_inner().expect("no job panics while it holds this");
-    results.into_iter().map(|result| result.expect("every job was done")).collect()
+    let results = results
+        .into_inner()
+        .expect("no job panics while it holds this");
+    results
+        .into_iter()
+        .map(|result| result.expect("every job was done"))
+        .collect()
 }
 
 fn print_progress(what: &str, done: usize, all: usize, taken: Duration) {
-    let end = if std::io::stderr().is_terminal() && done < all { "\r" } else { "\n" };
+    let end = if std::io::stderr().is_terminal() && done < all {
+        "\r"
+    } else {
+        "\n"
+    };
     let seconds = taken.as_secs();
-    let _ = write!(std::io::stderr(), "{what}: {done} of {all} after {seconds} s{end}");
+    let _ = write!(
+        std::io::stderr(),
+        "{what}: {done} of {all} after {seconds} s{end}"
+    );
 }
 
 /// Runs a checked scenario in a new world. A panic becomes an error with its virtual time and message.
@@ -67,7 +80,9 @@ pub(super) fn run_checked<T>(
     }
     let outcome = catch_unwind(AssertUnwindSafe(|| scenario(&mut world))).map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
-        let why = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
+        let why = text
+            .or_else(|| panic.downcast_ref::<&str>().copied())
+            .unwrap_or("a panic");
         format!("at {:?}: {why}", Duration::from_micros(world.now))
     });
     (world, outcome)
@@ -79,14 +94,24 @@ pub(super) fn report_failures<'a, T: 'a>(
     seeds: &[u64],
     outcomes: impl Iterator<Item = &'a Result<T, String>>,
 ) -> Result<(), Failure> {
-    let failed: Vec<_> =
-        seeds.iter().zip(outcomes).filter_map(|(seed, run)| Some((seed, run.as_ref().err()?))).collect();
+    let failed: Vec<_> = seeds
+        .iter()
+        .zip(outcomes)
+        .filter_map(|(seed, run)| Some((seed, run.as_ref().err()?)))
+        .collect();
     for (seed, why) in &failed {
         println!("seed {seed}: {why}");
     }
-    let Some((seed, _)) = failed.first() else { return Ok(()) };
+    let Some((seed, _)) = failed.first() else {
+        return Ok(());
+    };
     let replay = format!(
         "cargo run --release --features sim --example simulate -- {command} --seeds {seed} --trace yes"
     );
-    Err(format!("{} of {} seeds failed; replay the first: {replay}", failed.len(), seeds.len()).into())
+    Err(format!(
+        "{} of {} seeds failed; replay the first: {replay}",
+        failed.len(),
+        seeds.len()
+    )
+    .into())
 }

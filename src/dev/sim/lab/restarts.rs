@@ -38,7 +38,11 @@ fn run(args: &Args) -> Result<(), Failure> {
         outcome.map(|outcome| (Duration::from_micros(world.now), outcome))
     });
     println!("{}", summary(&runs).markdown());
-    parallel::report_failures(&format!("restarts {}", args.quote(&["nodes", "span"])), &seeds, runs.iter())
+    parallel::report_failures(
+        &format!("restarts {}", args.quote(&["nodes", "span"])),
+        &seeds,
+        runs.iter(),
+    )
 }
 
 fn summary(runs: &[Result<(Duration, RolloutOutcome), String>]) -> Table {
@@ -58,17 +62,33 @@ fn summary(runs: &[Result<(Duration, RolloutOutcome), String>]) -> Table {
     ]);
     for (choice, runs) in by_choice {
         let seconds = |of: fn(&RolloutOutcome) -> &Vec<Duration>| {
-            let all = runs.iter().flat_map(|(_, outcome)| of(outcome)).map(Duration::as_secs_f64);
+            let all = runs
+                .iter()
+                .flat_map(|(_, outcome)| of(outcome))
+                .map(Duration::as_secs_f64);
             let all = sorted(all.collect());
-            format!("{:.2}, {:.2}", percentile(&all, 50.0), percentile(&all, 100.0))
+            format!(
+                "{:.2}, {:.2}",
+                percentile(&all, 50.0),
+                percentile(&all, 100.0)
+            )
         };
-        let hours: f64 = runs.iter().map(|(lived, _)| lived.as_secs_f64() / 3_600.0).sum();
+        let hours: f64 = runs
+            .iter()
+            .map(|(lived, _)| lived.as_secs_f64() / 3_600.0)
+            .sum();
         table.row(vec![
             choice.map_or("all".into(), |choice| format!("{choice:?}")),
             runs.len().to_string(),
             format!("{hours:.1}"),
-            runs.iter().map(|(_, outcome)| outcome.met_after.len()).sum::<usize>().to_string(),
-            runs.iter().map(|(_, outcome)| outcome.acknowledged).sum::<usize>().to_string(),
+            runs.iter()
+                .map(|(_, outcome)| outcome.met_after.len())
+                .sum::<usize>()
+                .to_string(),
+            runs.iter()
+                .map(|(_, outcome)| outcome.acknowledged)
+                .sum::<usize>()
+                .to_string(),
             seconds(|outcome| &outcome.met_after),
             seconds(|outcome| &outcome.synced_after),
         ]);

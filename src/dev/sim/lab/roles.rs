@@ -35,8 +35,14 @@ fn run(args: &Args) -> Result<(), Failure> {
                 ("partitions", world.count(FaultKind::Partition)),
                 ("restarts", world.count(FaultKind::Restart)),
                 ("lies", world.lies_sent().values().sum()),
-                ("orders refused", world.counted(|counters| counters.orders_refused)),
-                ("orders adopted", world.counted(|counters| counters.orders_adopted)),
+                (
+                    "orders refused",
+                    world.counted(|counters| counters.orders_refused),
+                ),
+                (
+                    "orders adopted",
+                    world.counted(|counters| counters.orders_adopted),
+                ),
             ];
             (world.now, outcome.slowest, counts)
         })
@@ -44,18 +50,34 @@ fn run(args: &Args) -> Result<(), Failure> {
     let good: Vec<_> = runs.iter().flatten().collect();
     let mut table = Table::new(&["of all clusters", ""]);
     let mut row = |what: &str, value: String| table.row(vec![what.into(), value]);
-    row("seeds, violations", format!("{}, {}", runs.len(), runs.len() - good.len()));
+    row(
+        "seeds, violations",
+        format!("{}, {}", runs.len(), runs.len() - good.len()),
+    );
     row(
         "virtual time without one",
-        format!("{} h", good.iter().map(|run| run.0).sum::<u64>() / 3_600_000_000),
+        format!(
+            "{} h",
+            good.iter().map(|run| run.0).sum::<u64>() / 3_600_000_000
+        ),
     );
     row(
         "agreement after a round, at worst",
-        format!("{:?}", good.iter().map(|run| run.1).max().unwrap_or_default()),
+        format!(
+            "{:?}",
+            good.iter().map(|run| run.1).max().unwrap_or_default()
+        ),
     );
     for (at, (what, _)) in good.first().into_iter().flat_map(|run| run.2).enumerate() {
-        row(what, good.iter().map(|run| run.2[at].1).sum::<u64>().to_string());
+        row(
+            what,
+            good.iter().map(|run| run.2[at].1).sum::<u64>().to_string(),
+        );
     }
     println!("{}", table.markdown());
-    parallel::report_failures(&format!("roles {}", args.quote(&["span"])), &seeds, runs.iter())
+    parallel::report_failures(
+        &format!("roles {}", args.quote(&["span"])),
+        &seeds,
+        runs.iter(),
+    )
 }

@@ -9,18 +9,29 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn new(head: &[&str]) -> Self {
-        Self { head: head.iter().map(|&cell| cell.to_owned()).collect(), rows: Vec::new() }
+        Self {
+            head: head.iter().map(|&cell| cell.to_owned()).collect(),
+            rows: Vec::new(),
+        }
     }
 
     pub(super) fn row(&mut self, cells: Vec<String>) {
-        assert_eq!(cells.len(), self.head.len(), "a row has as many cells as the head");
+        assert_eq!(
+            cells.len(),
+            self.head.len(),
+            "a row has as many cells as the head"
+        );
         self.rows.push(cells);
     }
 
     /// Aligned columns, readable on a terminal and valid Markdown.
     pub(super) fn markdown(&self) -> String {
         let width = |column: usize| {
-            let cells = self.rows.iter().chain([&self.head]).map(|row| row[column].chars().count());
+            let cells = self
+                .rows
+                .iter()
+                .chain([&self.head])
+                .map(|row| row[column].chars().count());
             cells.max().unwrap_or(0)
         };
         let widths: Vec<_> = (0..self.head.len()).map(width).collect();
@@ -32,7 +43,12 @@ impl Table {
             text.push_str("|\n");
         };
         line(&self.head);
-        line(&widths.iter().map(|width| "-".repeat(*width)).collect::<Vec<_>>());
+        line(
+            &widths
+                .iter()
+                .map(|width| "-".repeat(*width))
+                .collect::<Vec<_>>(),
+        );
         self.rows.iter().for_each(|row| line(row));
         text
     }
@@ -40,8 +56,14 @@ impl Table {
 
 /// The given percentile of sorted values, or NaN if there are none.
 pub(super) fn percentile(sorted: &[f64], percent: f64) -> f64 {
-    let Some(last) = sorted.len().checked_sub(1) else { return f64::NAN };
-    #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+    let Some(last) = sorted.len().checked_sub(1) else {
+        return f64::NAN;
+    };
+    #[expect(
+        clippy::cast_precision_loss,
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss
+    )]
     let place = (last as f64 * percent / 100.0).ceil() as usize;
     sorted[place.min(last)]
 }

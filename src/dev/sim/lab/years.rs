@@ -30,7 +30,9 @@ fn run(args: &Args) -> Result<(), Failure> {
     let sizes = years::live(&mut world, nodes, days);
     let mut table = Table::new(&[&["most until day"], &DAY_SIZES[..]].concat());
     for (month, days) in sizes.chunks(MONTH).enumerate() {
-        let cells = [month * MONTH + days.len()].into_iter().chain(years::most(days));
+        let cells = [month * MONTH + days.len()]
+            .into_iter()
+            .chain(years::most(days));
         table.row(cells.map(|cell| cell.to_string()).collect());
     }
     println!("{}", table.markdown());

@@ -22,7 +22,9 @@ fn a_node_that_started_days_ahead_joins_with_its_writes_once_its_clock_is_right(
         world.run(secs(100));
         assert_eq!(world.status(&nodes[0], &nodes[2]), Some(NodeStatus::Dead));
         world.jump_clock(&nodes[2], -THREE_DAYS_MS);
-        world.run_until(secs(10), |world| world.is_in_sync(&nodes[2]) && world.all_agree());
+        world.run_until(secs(10), |world| {
+            world.is_in_sync(&nodes[2]) && world.all_agree()
+        });
         for of in &types {
             let is_stored = |world: &World, text: &str| {
                 let records = world.process(&nodes[0]).core.states(of);
@@ -52,7 +54,13 @@ mod slow {
     fn a_lost_zone_is_forgotten_although_no_observer_runs_that_long() {
         seeds(0..4, |world| {
             world.settings.dead_node_reclaim = secs(200);
-            world.zones = Some(Zones { count: 2, far: world.link, are_named: true, bytes: 0, copies: 0 });
+            world.zones = Some(Zones {
+                count: 2,
+                far: world.link,
+                are_named: true,
+                bytes: 0,
+                copies: 0,
+            });
             let nodes = settled(world, 6);
             for lost in nodes.iter().skip(1).step_by(2) {
                 world.crash(lost);

@@ -10,7 +10,8 @@ use crate::{
     dev::sim::{
         arrivals::Arrivals,
         check::{
-            Checker, FRAMES_WAITING_MAX, NodeSnapshot, OUTPUTS_AT_ONCE_MAX, STEPS_AT_ONCE_MAX, disagreement,
+            Checker, FRAMES_WAITING_MAX, NodeSnapshot, OUTPUTS_AT_ONCE_MAX, STEPS_AT_ONCE_MAX,
+            disagreement,
         },
         fault_kinds::Lie,
     },
@@ -27,12 +28,21 @@ fn a_decreasing_epoch_is_found() {
     let mut checks = Checker::default();
     assert!(checks.see_incarnation(0, &id("a"), (5, 3)).is_ok());
     assert!(checks.see_incarnation(0, &id("a"), (6, 0)).is_ok());
-    assert!(checks.see_incarnation(1, &id("a"), (5, 3)).is_ok(), "observers are independent");
+    assert!(
+        checks.see_incarnation(1, &id("a"), (5, 3)).is_ok(),
+        "observers are independent"
+    );
     assert!(checks.see_incarnation(0, &id("a"), (5, 9)).is_err());
 }
 
 fn record(state_type: StateType, source: &str, version: u64) -> SyncableState {
-    SyncableState::new(state_type, "k", Value::encode(&version).unwrap(), version, id(source))
+    SyncableState::new(
+        state_type,
+        "k",
+        Value::encode(&version).unwrap(),
+        version,
+        id(source),
+    )
 }
 
 #[test]
@@ -54,7 +64,10 @@ fn a_version_applied_twice_is_found() {
 fn a_write_applied_out_of_order_is_found() {
     let mut checks = Checker::default();
     assert!(checks.apply(0, &record(StateType::DRAIN, "b", 7)).is_ok());
-    assert!(checks.apply(0, &record(StateType::DRAIN, "c", 7)).is_ok(), "the greater source wins");
+    assert!(
+        checks.apply(0, &record(StateType::DRAIN, "c", 7)).is_ok(),
+        "the greater source wins"
+    );
     assert!(checks.apply(0, &record(StateType::DRAIN, "a", 7)).is_err());
     let mut checks = Checker::default();
     let [early, late] = [9, 3].map(|version| record(StateType::CONNTRACK, "b", version));
@@ -63,8 +76,14 @@ fn a_write_applied_out_of_order_is_found() {
         checks.writes(7, 5, write, false);
     }
     assert!(checks.apply(0, &early).is_ok());
-    assert!(checks.apply(0, &late).is_ok(), "its writer has restarted with lower versions");
-    assert!(checks.apply(0, &of_another).is_ok(), "a register of its own");
+    assert!(
+        checks.apply(0, &late).is_ok(),
+        "its writer has restarted with lower versions"
+    );
+    assert!(
+        checks.apply(0, &of_another).is_ok(),
+        "a register of its own"
+    );
     assert!(checks.apply(1, &late).is_ok());
     assert!(checks.apply(1, &early).is_err());
     // A writer whose clock went back uses an epoch below the one that others know.
@@ -73,9 +92,15 @@ fn a_write_applied_out_of_order_is_found() {
     assert!(checks.apply(2, &lost).is_ok());
     assert!(checks.apply(2, &late).is_ok(), "of a later epoch");
     assert!(checks.apply(2, &late).is_err(), "again");
-    assert!(checks.apply(2, &lost).is_err(), "its writer has not gone beyond that epoch");
+    assert!(
+        checks.apply(2, &lost).is_err(),
+        "its writer has not gone beyond that epoch"
+    );
     checks.claims(8, &id("b"), (6, 0));
-    assert!(checks.apply(2, &lost).is_ok(), "republished in a later epoch");
+    assert!(
+        checks.apply(2, &lost).is_ok(),
+        "republished in a later epoch"
+    );
     assert!(checks.apply(3, &late).is_ok());
     assert!(checks.apply(3, &early).is_err(), "of the same epoch");
 }
@@ -92,11 +117,18 @@ fn a_record_that_nobody_wrote_is_found() {
         |record| record.key = "x".into(),
         |record| record.deleted = true,
     ] {
-        let mut record = SyncableState { version: 2, ..written.clone() };
+        let mut record = SyncableState {
+            version: 2,
+            ..written.clone()
+        };
         change(&mut record);
         assert!(checks.apply(0, &record).is_err(), "{record:?}");
     }
-    let removed = SyncableState { version: 3, deleted: true, ..written };
+    let removed = SyncableState {
+        version: 3,
+        deleted: true,
+        ..written
+    };
     checks.removes(3, 5, (&StateType::DRAIN, "k", &id("a")));
     assert!(checks.apply(0, &removed).is_ok());
 }
@@ -107,7 +139,10 @@ fn a_record_that_comes_back_to_its_writer_is_found() {
     let written = record(StateType::DRAIN, "me", 1);
     checks.writes(3, 5, &written, false);
     assert!(checks.apply(3, &written).is_err());
-    assert!(checks.apply(4, &written).is_ok(), "to a later process of its node it is news");
+    assert!(
+        checks.apply(4, &written).is_ok(),
+        "to a later process of its node it is news"
+    );
 }
 
 #[test]
@@ -145,14 +180,25 @@ fn a_left_member_declared_dead_is_found() {
 fn events_out_of_order_are_found() {
     use EventKind::{NodeAlive, NodeDead, NodeJoin, NodeLeave, NodeSuspect, NodeUpdate};
     let legal: [&[EventKind]; 4] = [
-        &[NodeJoin, NodeUpdate, NodeSuspect, NodeAlive, NodeSuspect, NodeDead, NodeJoin],
+        &[
+            NodeJoin,
+            NodeUpdate,
+            NodeSuspect,
+            NodeAlive,
+            NodeSuspect,
+            NodeDead,
+            NodeJoin,
+        ],
         &[NodeJoin, NodeLeave, NodeJoin],
         &[NodeJoin, NodeSuspect, NodeDead, NodeLeave],
         &[NodeLeave, NodeJoin],
     ];
     for path in legal {
         let mut checks = Checker::default();
-        assert!(path.iter().all(|kind| emit(&mut checks, *kind).is_ok()), "{path:?}");
+        assert!(
+            path.iter().all(|kind| emit(&mut checks, *kind).is_ok()),
+            "{path:?}"
+        );
     }
     let illegal: [&[EventKind]; 7] = [
         &[NodeDead],
@@ -166,13 +212,19 @@ fn events_out_of_order_are_found() {
     for path in illegal {
         let mut checks = Checker::default();
         let (last, before) = path.split_last().unwrap();
-        assert!(before.iter().all(|kind| emit(&mut checks, *kind).is_ok()), "{path:?}");
+        assert!(
+            before.iter().all(|kind| emit(&mut checks, *kind).is_ok()),
+            "{path:?}"
+        );
         assert!(emit(&mut checks, *last).is_err(), "{path:?}");
     }
     let mut checks = Checker::default();
     assert!(emit(&mut checks, NodeJoin).is_ok());
     checks.forgotten(&id("a"));
-    assert!(emit(&mut checks, NodeJoin).is_ok(), "a forgotten node is new again");
+    assert!(
+        emit(&mut checks, NodeJoin).is_ok(),
+        "a forgotten node is new again"
+    );
 }
 
 #[test]
@@ -207,7 +259,11 @@ fn agreed() -> (Vec<NodeSnapshot>, Checker, BTreeSet<NodeId>) {
         members: members.clone(),
         states: states.clone(),
     };
-    (vec![view("a"), view("b")], checks, BTreeSet::from([id("a"), id("b")]))
+    (
+        vec![view("a"), view("b")],
+        checks,
+        BTreeSet::from([id("a"), id("b")]),
+    )
 }
 
 #[test]
@@ -221,8 +277,13 @@ fn a_node_whose_last_epoch_went_unnoticed_may_still_show_as_left() {
     let (mut views, mut checks, live) = agreed();
     checks.crashed(&id("gone"), 2);
     assert_eq!(disagreement(&views, &checks, &live), None);
-    views[0].members.insert(id("gone"), (NodeStatus::Dead, 2, 0));
-    assert!(disagreement(&views, &checks, &live).is_some(), "one has heard of it, and the other has not");
+    views[0]
+        .members
+        .insert(id("gone"), (NodeStatus::Dead, 2, 0));
+    assert!(
+        disagreement(&views, &checks, &live).is_some(),
+        "one has heard of it, and the other has not"
+    );
 }
 
 #[test]
@@ -241,14 +302,22 @@ fn every_difference_is_found() {
     for (number, lie) in lies.iter().enumerate() {
         let (mut views, checks, live) = agreed();
         lie(&mut views[1]);
-        assert!(disagreement(&views, &checks, &live).is_some(), "lie {number} went unseen");
+        assert!(
+            disagreement(&views, &checks, &live).is_some(),
+            "lie {number} went unseen"
+        );
     }
 }
 
 /// A world in which `liar` lies in these ways.
 fn with_liar(signed: &Signed, lies: &[Lie]) -> Checker {
     let mut checks = Checker::default();
-    checks.set_liar(&id("liar"), signed, &lies.iter().copied().collect(), super::secs(30));
+    checks.set_liar(
+        &id("liar"),
+        signed,
+        &lies.iter().copied().collect(),
+        super::secs(30),
+    );
     checks
 }
 
@@ -257,25 +326,49 @@ fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
     for kind in [EventKind::NodeDead, EventKind::NodeLeave] {
         let mut checks = with_liar(&Signed::None, &[]);
         assert!(
-            [EventKind::NodeJoin, EventKind::NodeSuspect].iter().all(|kind| emit(&mut checks, *kind).is_ok())
+            [EventKind::NodeJoin, EventKind::NodeSuspect]
+                .iter()
+                .all(|kind| emit(&mut checks, *kind).is_ok())
         );
         assert!(emit(&mut checks, kind).is_err(), "{kind:?}");
         checks.leaves(&id("a"));
-        assert!(emit(&mut checks, EventKind::NodeLeave).is_ok(), "it has left");
+        assert!(
+            emit(&mut checks, EventKind::NodeLeave).is_ok(),
+            "it has left"
+        );
     }
     let mut checks = with_liar(&Signed::None, &[]);
-    for kind in [EventKind::NodeJoin, EventKind::NodeSuspect, EventKind::NodeDead] {
+    for kind in [
+        EventKind::NodeJoin,
+        EventKind::NodeSuspect,
+        EventKind::NodeDead,
+    ] {
         let event = ClusterEvent::new(kind, Some(id("liar")), UNIX_EPOCH, EventData::None);
-        assert!(checks.event(0, &id("me"), &event).is_ok(), "whatever becomes of the liar");
+        assert!(
+            checks.event(0, &id("me"), &event).is_ok(),
+            "whatever becomes of the liar"
+        );
     }
 }
 
 #[test]
 fn a_connection_that_one_honest_node_closes_to_another_is_found() {
     let checks = with_liar(&Signed::None, &[]);
-    assert!(checks.closes(&id("liar"), CloseCode::PROTOCOL_VIOLATION, "nonsense").is_ok());
-    assert!(checks.closes(&id("a"), CloseCode::PROTOCOL_VIOLATION, "nonsense").is_err());
-    assert!(Checker::default().closes(&id("a"), CloseCode::UNSPECIFIED, "forgotten").is_ok());
+    assert!(
+        checks
+            .closes(&id("liar"), CloseCode::PROTOCOL_VIOLATION, "nonsense")
+            .is_ok()
+    );
+    assert!(
+        checks
+            .closes(&id("a"), CloseCode::PROTOCOL_VIOLATION, "nonsense")
+            .is_err()
+    );
+    assert!(
+        Checker::default()
+            .closes(&id("a"), CloseCode::UNSPECIFIED, "forgotten")
+            .is_ok()
+    );
 }
 
 #[test]
@@ -283,7 +376,10 @@ fn a_member_that_a_liar_has_invented_is_found() {
     let mut checks = with_liar(&Signed::None, &[]);
     assert!(checks.see_incarnation(0, &id("ghost"), (5, 0)).is_err());
     checks.signs(&id("liar"), (5, 1));
-    assert!(checks.see_incarnation(0, &id("liar"), (5, 1)).is_ok(), "it has signed that");
+    assert!(
+        checks.see_incarnation(0, &id("liar"), (5, 1)).is_ok(),
+        "it has signed that"
+    );
     assert!(checks.see_incarnation(0, &id("liar"), (5, 2)).is_err());
 }
 
@@ -298,25 +394,44 @@ fn a_deleted_record_comes_back_only_with_a_liar_and_after_its_tombstone_is_colle
         checks.apply(0, &written)
     };
     assert!(back_after(with_liar(&Signed::All, &[]), 29).is_err());
-    assert!(back_after(with_liar(&Signed::All, &[]), 30).is_ok(), "the liar has kept it");
+    assert!(
+        back_after(with_liar(&Signed::All, &[]), 30).is_ok(),
+        "the liar has kept it"
+    );
     assert!(back_after(Checker::default(), 3_600).is_err());
 }
 
 #[test]
 fn a_record_that_a_liar_has_altered_is_found_where_records_are_signed() {
     let written = record(StateType::DRAIN, "a", 1);
-    let altered = SyncableState { value: Value::encode("lies").unwrap(), ..written.clone() };
-    let gone = SyncableState { value: Value::NIL, deleted: true, ..written.clone() };
+    let altered = SyncableState {
+        value: Value::encode("lies").unwrap(),
+        ..written.clone()
+    };
+    let gone = SyncableState {
+        value: Value::NIL,
+        deleted: true,
+        ..written.clone()
+    };
     let apply = |signed: &Signed, lies: &[Lie], record: &SyncableState| {
         let mut checks = with_liar(signed, lies);
         checks.writes(3, 5, &written, false);
         checks.apply(0, record)
     };
     assert!(apply(&Signed::All, &[Lie::Bygone], &altered).is_err());
-    assert!(apply(&Signed::None, &[], &altered).is_ok(), "nobody can tell");
+    assert!(
+        apply(&Signed::None, &[], &altered).is_ok(),
+        "nobody can tell"
+    );
     assert!(apply(&Signed::All, &[], &gone).is_err());
-    assert!(apply(&Signed::All, &[Lie::Bygone], &gone).is_ok(), "any member may say that it is gone");
-    let own = SyncableState { source_node: id("liar"), ..altered };
+    assert!(
+        apply(&Signed::All, &[Lie::Bygone], &gone).is_ok(),
+        "any member may say that it is gone"
+    );
+    let own = SyncableState {
+        source_node: id("liar"),
+        ..altered
+    };
     assert!(apply(&Signed::All, &[], &own).is_ok(), "its own record");
 }
 
@@ -330,13 +445,27 @@ fn an_undelivered_write_is_found() {
     assert_eq!(arrivals.delivered_at(0, &write), None);
     arrivals.delivers(150, 0, &record(StateType::CONNTRACK, "b", 9), true);
     arrivals.delivers(150, 0, &second, false);
-    assert_eq!(arrivals.delivered_at(0, &write), None, "of another, and forged");
+    assert_eq!(
+        arrivals.delivered_at(0, &write),
+        None,
+        "of another, and forged"
+    );
     arrivals.delivers(160, 0, &second, true);
-    assert_eq!((arrivals.delivered_at(0, &write), arrivals.delivered_at(1, &write)), (Some(160), None));
+    assert_eq!(
+        (
+            arrivals.delivered_at(0, &write),
+            arrivals.delivered_at(1, &write)
+        ),
+        (Some(160), None)
+    );
     arrivals.writes(200, &record(StateType::DRAIN, "a", 5));
     let write = arrivals.next_by(200).unwrap();
     arrivals.delivers(210, 0, &record(StateType::DRAIN, "b", 4), true);
     assert_eq!(arrivals.delivered_at(0, &write), None);
     arrivals.delivers(220, 0, &record(StateType::DRAIN, "b", 5), false);
-    assert_eq!(arrivals.delivered_at(0, &write), Some(220), "something greater has taken its place");
+    assert_eq!(
+        arrivals.delivered_at(0, &write),
+        Some(220),
+        "something greater has taken its place"
+    );
 }

@@ -44,13 +44,27 @@ fn a_clock_that_was_years_ahead_is_named_and_later_writes_still_win() {
         let written = world.broadcast(&nodes[2], &routes(), "third", "old");
         world.partition(&[&nodes[..2], &nodes[2..]]);
         world.run(secs(1));
-        assert!(world.broadcast(&nodes[0], &routes(), "fourth", "new").version > written.version);
+        assert!(
+            world
+                .broadcast(&nodes[0], &routes(), "fourth", "new")
+                .version
+                > written.version
+        );
     });
 }
 
 fn lease(world: &mut World, node: &NodeId, key: &str, seconds: u64) {
-    let options = Options { ttl: Some(secs(seconds)), ..Options::default() };
-    world.broadcast_with(node, &routes(), key, Value::encode("held").unwrap(), options);
+    let options = Options {
+        ttl: Some(secs(seconds)),
+        ..Options::default()
+    };
+    world.broadcast_with(
+        node,
+        &routes(),
+        key,
+        Value::encode("held").unwrap(),
+        options,
+    );
 }
 
 /// Restarts a node with its state file and a clock that is off by this much.
@@ -74,12 +88,20 @@ fn a_rolling_restart_with_clocks_ahead_neither_ends_nor_shortens_a_time_to_live(
                 boot(world, node, 120_000);
                 world.run(secs(10));
             }
-            for (wait, first, second) in
-                [(60, Some("held"), Some("held")), (50, None, Some("held")), (20, None, None)]
-            {
+            for (wait, first, second) in [
+                (60, Some("held"), Some("held")),
+                (50, None, Some("held")),
+                (20, None, None),
+            ] {
                 world.run(secs(wait));
-                assert!(world.all_read(&routes(), "seems expired", first), "{signed:?} {wait}");
-                assert!(world.all_read(&routes(), "seems to end soon", second), "{signed:?} {wait}");
+                assert!(
+                    world.all_read(&routes(), "seems expired", first),
+                    "{signed:?} {wait}"
+                );
+                assert!(
+                    world.all_read(&routes(), "seems to end soon", second),
+                    "{signed:?} {wait}"
+                );
             }
         });
     }
@@ -122,7 +144,9 @@ fn a_cluster_that_boots_with_all_clocks_ahead_has_its_leases_once_they_are_set()
         world.run(secs(5));
         assert!(world.all_read(&routes(), "lease", None));
         world.jump_clock(&nodes[1], -2 * HOUR_MS);
-        world.run_until(secs(15), |world| world.all_read(&routes(), "lease", Some("held")));
+        world.run_until(secs(15), |world| {
+            world.all_read(&routes(), "lease", Some("held"))
+        });
     });
 }
 
@@ -159,14 +183,19 @@ fn start_among_two_wrong_clocks(world: &mut World) -> Vec<NodeId> {
     world.broadcast(&nodes[2], &routes(), "replaced", "new");
     world.broadcast(&nodes[2], &StateType::per_node("load"), "cpu", "high");
     world.remove(&nodes[2], &routes(), "removed");
-    world.run_until(secs(5), |world| world.text(&nodes[1], &routes(), "removed").is_none());
+    world.run_until(secs(5), |world| {
+        world.text(&nodes[1], &routes(), "removed").is_none()
+    });
     world.run(secs(1));
     nodes
 }
 
 fn agree_on_the_writes_of_the_wrong_epoch(world: &mut World) {
     world.run_to_agreement(secs(90));
-    assert!(world.all_read(&routes(), "replaced", Some("new")) && world.all_read(&routes(), "removed", None));
+    assert!(
+        world.all_read(&routes(), "replaced", Some("new"))
+            && world.all_read(&routes(), "removed", None)
+    );
 }
 
 #[test]
@@ -201,7 +230,14 @@ fn a_connected_node_corrects_its_epoch_once_a_peers_clock_refuses_it_too() {
         world.jump_clock(&nodes[1], -TEN_YEARS_MS);
         world.jump_clock(&nodes[2], -TEN_YEARS_MS);
         agree_on_the_writes_of_the_wrong_epoch(world);
-        assert_eq!(world.process(&nodes[0]).core.states(&StateType::per_node("load")).len(), 1);
+        assert_eq!(
+            world
+                .process(&nodes[0])
+                .core
+                .states(&StateType::per_node("load"))
+                .len(),
+            1
+        );
     });
 }
 

@@ -15,7 +15,10 @@ fn write(world: &mut World, node: &NodeId) {
 #[track_caller]
 fn assert_no_death(world: &World) {
     for node in &world.names {
-        assert!(!world.any_emitted(EventKind::NodeDead, node), "{node} was declared dead");
+        assert!(
+            !world.any_emitted(EventKind::NodeDead, node),
+            "{node} was declared dead"
+        );
     }
 }
 
@@ -25,7 +28,9 @@ fn a_killed_process_is_known_to_all_soon_after_the_first_missed_ping() {
         seeds(0..4, |world| {
             let nodes = settled(world, count);
             world.kill(&nodes[1]);
-            world.run_until(ms(2_500), |world| world.all_see(&nodes[1], NodeStatus::Dead));
+            world.run_until(ms(2_500), |world| {
+                world.all_see(&nodes[1], NodeStatus::Dead)
+            });
             let first = |kind| world.event_times(&nodes[0], kind, &nodes[1])[0];
             assert!(first(EventKind::NodeSuspect) + 25_000 <= first(EventKind::NodeDead));
         });
@@ -62,8 +67,12 @@ fn the_slow_acks_of_a_restart_do_not_delay_the_next_detection() {
     seeds(0..4, |world| {
         let nodes = settled(world, 8);
         let (others, restarted) = nodes.split_at(7);
-        let slowest =
-            |world: &World| others.iter().filter_map(|node| world.info(node, &restarted[0])?.rtt).max();
+        let slowest = |world: &World| {
+            others
+                .iter()
+                .filter_map(|node| world.info(node, &restarted[0])?.rtt)
+                .max()
+        };
         world.kill(&restarted[0]);
         world.run(secs(2));
         world.restart(&restarted[0]);
@@ -75,7 +84,9 @@ fn the_slow_acks_of_a_restart_do_not_delay_the_next_detection() {
         world.run(ms(1_200));
         assert!(slowest(world) < Some(ms(2)), "{:?}", slowest(world));
         world.kill(&restarted[0]);
-        world.run_until(ms(1_300), |world| world.all_see(&restarted[0], NodeStatus::Dead));
+        world.run_until(ms(1_300), |world| {
+            world.all_see(&restarted[0], NodeStatus::Dead)
+        });
     });
 }
 
@@ -125,7 +136,11 @@ fn a_refusal_forged_during_a_pause_deceives_only_its_receiver() {
         world.pause(&nodes[5], secs(3));
         write(world, &nodes[0]);
         world.run(secs(6));
-        assert!(nodes[1..].iter().all(|id| world.event_times(id, EventKind::NodeDead, &nodes[5]).is_empty()));
+        assert!(nodes[1..].iter().all(|id| {
+            world
+                .event_times(id, EventKind::NodeDead, &nodes[5])
+                .is_empty()
+        }));
         assert!(world.all_see(&nodes[5], NodeStatus::Alive));
     });
 }
@@ -164,9 +179,21 @@ fn a_node_that_is_refused_everywhere_blames_nobody() {
 #[test]
 fn a_zone_behind_a_refusing_firewall_is_not_declared_dead() {
     seeds(0..4, |world| {
-        world.zones = Some(Zones { count: 2, far: world.link, are_named: true, bytes: 0, copies: 0 });
+        world.zones = Some(Zones {
+            count: 2,
+            far: world.link,
+            are_named: true,
+            bytes: 0,
+            copies: 0,
+        });
         let nodes = settled(world, 6);
-        let [one, other] = [0, 1].map(|first| nodes[first..].iter().step_by(2).cloned().collect::<Vec<_>>());
+        let [one, other] = [0, 1].map(|first| {
+            nodes[first..]
+                .iter()
+                .step_by(2)
+                .cloned()
+                .collect::<Vec<_>>()
+        });
         reject(world, &one, &other);
         world.run(secs(30));
         assert_no_death(world);
@@ -202,7 +229,9 @@ fn neither_a_restart_within_100_ms_nor_a_slow_hand_over_is_a_death() {
             world.run(secs(10));
             assert_no_death(world);
             world.kill(&nodes[5]);
-            world.run_until(ms(2_200), |world| world.all_see(&nodes[5], NodeStatus::Dead));
+            world.run_until(ms(2_200), |world| {
+                world.all_see(&nodes[5], NodeStatus::Dead)
+            });
         });
     }
 }
@@ -226,8 +255,11 @@ mod slow {
 
     #[test]
     fn nodes_without_evidence_take_the_usual_time() {
-        for (fault, blind) in [(PortFault::Filtered, 8), (PortFault::Answering, 8), (PortFault::Filtered, 1)]
-        {
+        for (fault, blind) in [
+            (PortFault::Filtered, 8),
+            (PortFault::Answering, 8),
+            (PortFault::Filtered, 1),
+        ] {
             seeds(0..4, |world| {
                 let nodes = settled(world, 8);
                 world.falsify_port(&nodes[..blind], &nodes[5], fault);

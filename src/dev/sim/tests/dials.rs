@@ -43,32 +43,61 @@ mod slow {
                     for pid in [a, b] {
                         world.procs[pid].seeds.clear();
                     }
-                    let quiet = LinkSettings { jitter_percent: 0, ..world.link };
+                    let quiet = LinkSettings {
+                        jitter_percent: 0,
+                        ..world.link
+                    };
                     for (from, to, delay) in [(0, 1, there), (1, 0, back)] {
-                        let link = LinkSettings { delay: micros(delay), ..quiet };
+                        let link = LinkSettings {
+                            delay: micros(delay),
+                            ..quiet
+                        };
                         world.bad_link(&nodes[from], &nodes[to], link);
                     }
                     world.dial(a, nodes[1].clone(), world.address_of(&nodes[1]));
                     world.run(micros(later));
                     world.dial(b, nodes[0].clone(), world.address_of(&nodes[0]));
                     world.run(secs(3));
-                    let kept = [&world.procs[a].conns[&nodes[1]], &world.procs[b].conns[&nodes[0]]];
+                    let kept = [
+                        &world.procs[a].conns[&nodes[1]],
+                        &world.procs[b].conns[&nodes[0]],
+                    ];
                     assert_eq!(kept[0], kept[1], "they kept different connections");
-                    assert_eq!([world.procs[a].conns.len(), world.procs[b].conns.len()], [1, 1]);
+                    assert_eq!(
+                        [world.procs[a].conns.len(), world.procs[b].conns.len()],
+                        [1, 1]
+                    );
                     let record = world.broadcast(&nodes[0], &StateType::DRAIN, "x", "on");
                     world.run(secs(1));
                     assert!(world.all_read(&StateType::DRAIN, &record.key, Some("on")));
                     assert!(world.all_agree(), "{:?}", world.disagreement());
                     for (observer, member) in [(0, 1), (1, 0)] {
                         let record = &world.process(&nodes[observer]).record;
-                        assert_eq!(record.events.len(), 2, "joined and synced: {:?}", record.events);
-                        assert_eq!(record.changes.len(), 1, "and one write: {:?}", record.changes);
-                        assert_eq!(world.status(&nodes[observer], &nodes[member]), Some(NodeStatus::Alive));
+                        assert_eq!(
+                            record.events.len(),
+                            2,
+                            "joined and synced: {:?}",
+                            record.events
+                        );
+                        assert_eq!(
+                            record.changes.len(),
+                            1,
+                            "and one write: {:?}",
+                            record.changes
+                        );
+                        assert_eq!(
+                            world.status(&nodes[observer], &nodes[member]),
+                            Some(NodeStatus::Alive)
+                        );
                     }
                 });
             }
         }
-        assert_eq!(orders.len(), 6, "four steps, two of which follow upon the others: {orders:?}");
+        assert_eq!(
+            orders.len(),
+            6,
+            "four steps, two of which follow upon the others: {orders:?}"
+        );
     }
 
     #[test]
@@ -78,7 +107,11 @@ mod slow {
             let nodes = world.start(if cases::all() { 64 } else { 32 });
             world.run_until(Duration::from_millis(700), World::all_agree);
             let all = nodes.len() * (nodes.len() - 1) / 2;
-            assert!(world.conns.len() < all / 4, "{} connections", world.conns.len());
+            assert!(
+                world.conns.len() < all / 4,
+                "{} connections",
+                world.conns.len()
+            );
             // A write reaches all nodes over the few connections that exist.
             let record = world.broadcast(&nodes[9], &StateType::DRAIN, "x", "on");
             world.run_until(Duration::from_millis(20), |world| {

@@ -26,7 +26,9 @@ fn forget(world: &mut World, by: &NodeId, node: &NodeId) -> Result<(), crate::Er
 }
 
 fn all_count(world: &World, nodes: &[NodeId], count: usize) -> bool {
-    nodes.iter().all(|node| world.process(node).core.states(&notes()).len() == count)
+    nodes
+        .iter()
+        .all(|node| world.process(node).core.states(&notes()).len() == count)
 }
 
 #[test]
@@ -70,8 +72,14 @@ fn registers_outlast_their_member_until_an_operator_forgets_it() {
     assert!(all_count(&world, &nodes[..3], 4));
     forget(&mut world, &nodes[0], &nodes[3]).unwrap();
     world.run_until(secs(1), |world| all_count(world, &nodes[..3], 3));
-    assert!(forget(&mut world, &nodes[0], &nodes[3]).is_err(), "nothing is left to forget");
-    assert!(forget(&mut world, &nodes[0], &nodes[1]).is_err(), "it is alive");
+    assert!(
+        forget(&mut world, &nodes[0], &nodes[3]).is_err(),
+        "nothing is left to forget"
+    );
+    assert!(
+        forget(&mut world, &nodes[0], &nodes[1]).is_err(),
+        "it is alive"
+    );
 }
 
 #[test]

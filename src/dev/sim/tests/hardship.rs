@@ -20,15 +20,23 @@ fn a_clock_that_jumps_an_hour_affects_neither_membership_nor_write_order() {
         world.run(secs(30));
         for (writer, key) in [(1, "ahead"), (2, "behind"), (3, "right")] {
             world.broadcast(&nodes[writer], &StateType::DRAIN, key, "on");
-            world.run_until(ms(100), |world| world.all_read(&StateType::DRAIN, key, Some("on")));
+            world.run_until(ms(100), |world| {
+                world.all_read(&StateType::DRAIN, key, Some("on"))
+            });
         }
         // The latest writer wins, whatever its clock says.
         world.broadcast(&nodes[1], &StateType::DRAIN, "b", "first");
         world.run(secs(1));
         world.broadcast(&nodes[2], &StateType::DRAIN, "b", "second");
-        world.run_until(ms(100), |world| world.all_read(&StateType::DRAIN, "b", Some("second")));
+        world.run_until(ms(100), |world| {
+            world.all_read(&StateType::DRAIN, "b", Some("second"))
+        });
         assert!(world.all_agree(), "{:?}", world.disagreement());
-        assert!(nodes.iter().all(|id| !world.any_emitted(EventKind::NodeDead, id)));
+        assert!(
+            nodes
+                .iter()
+                .all(|id| !world.any_emitted(EventKind::NodeDead, id))
+        );
         assert_eq!(world.count(FaultKind::ClockJump), 2);
     });
 }
@@ -45,12 +53,21 @@ fn a_node_that_restarts_with_a_clock_an_hour_behind_is_alive_again() {
         world.restart(&nodes[3]);
         world.run_until(secs(2), |world| {
             let mut seen = nodes.iter().map(|id| world.info(id, &nodes[3]));
-            seen.all(|info| info.is_some_and(|info| info.epoch > before && info.status == NodeStatus::Alive))
+            seen.all(|info| {
+                info.is_some_and(|info| info.epoch > before && info.status == NodeStatus::Alive)
+            })
         });
         world.run_until(secs(20), World::all_agree);
         world.broadcast(&nodes[3], &StateType::CONNTRACK, "c", "up");
         world.run_until(secs(1), World::all_agree);
-        assert_eq!(world.process(&nodes[0]).core.states(&StateType::CONNTRACK).len(), 1);
+        assert_eq!(
+            world
+                .process(&nodes[0])
+                .core
+                .states(&StateType::CONNTRACK)
+                .len(),
+            1
+        );
     });
 }
 
@@ -63,12 +80,24 @@ fn an_isolated_node_reports_it_and_keeps_the_records_of_others() {
         world.partition(&[&nodes[..1], &nodes[1..]]);
         let is_isolated = |world: &World, id| {
             let events = &world.process(id).record.events;
-            events.iter().any(|(_, event)| event.kind == EventKind::IsolationSuspected)
+            events
+                .iter()
+                .any(|(_, event)| event.kind == EventKind::IsolationSuspected)
         };
         world.run_until(secs(90), |world| is_isolated(world, &nodes[0]));
         world.run(secs(30));
-        assert_eq!(world.process(&nodes[0]).core.states(&StateType::HEALTH).len(), 1);
-        assert!(nodes[1..].iter().all(|id| !is_isolated(world, id)), "the others miss one node of eight");
+        assert_eq!(
+            world
+                .process(&nodes[0])
+                .core
+                .states(&StateType::HEALTH)
+                .len(),
+            1
+        );
+        assert!(
+            nodes[1..].iter().all(|id| !is_isolated(world, id)),
+            "the others miss one node of eight"
+        );
         world.heal();
         world.run_until(secs(60), World::all_agree);
     });
@@ -96,9 +125,14 @@ mod slow {
             world.run(secs(3));
             for (member, since) in back {
                 for observer in &nodes {
-                    let mut times = world.event_times(observer, EventKind::NodeSuspect, &member).into_iter();
+                    let mut times = world
+                        .event_times(observer, EventKind::NodeSuspect, &member)
+                        .into_iter();
                     // Accusations in flight at the restart concern the previous epoch.
-                    assert!(times.all(|at| at < since + 5_000), "{observer} suspects {member}, which runs");
+                    assert!(
+                        times.all(|at| at < since + 5_000),
+                        "{observer} suspects {member}, which runs"
+                    );
                 }
             }
             assert!(world.all_agree(), "{:?}", world.disagreement());
@@ -128,7 +162,10 @@ mod slow {
                 world.crash(node);
             }
             world.run_until(secs(150), World::all_agree);
-            assert!(world.all_read(&StateType::DRAIN, "b", Some("on")), "a lost peer must not empty a table");
+            assert!(
+                world.all_read(&StateType::DRAIN, "b", Some("on")),
+                "a lost peer must not empty a table"
+            );
         });
     }
 
@@ -141,7 +178,11 @@ mod slow {
                 world.pause(&nodes[2], secs(25));
                 world.run(secs(35));
             }
-            assert!(nodes.iter().all(|id| world.event_times(&nodes[2], EventKind::NodeDead, id).is_empty()));
+            assert!(nodes.iter().all(|id| {
+                world
+                    .event_times(&nodes[2], EventKind::NodeDead, id)
+                    .is_empty()
+            }));
             world.run_until(secs(30), World::all_agree);
         });
     }
@@ -156,7 +197,10 @@ mod slow {
             for observer in nodes.iter().filter(|id| **id != nodes[5]) {
                 for member in nodes.iter().filter(|id| **id != nodes[5]) {
                     let deaths = world.event_times(observer, EventKind::NodeDead, member);
-                    assert!(deaths.is_empty(), "{observer} declared {member} dead at {deaths:?}");
+                    assert!(
+                        deaths.is_empty(),
+                        "{observer} declared {member} dead at {deaths:?}"
+                    );
                 }
             }
             world.half_connect(&nodes[5], 0.0);
@@ -172,11 +216,11 @@ mod slow {
             let nodes = settled(world, 8);
             world.half_connect(&nodes[5], 0.8);
             world.run(secs(if cases::all() { 600 } else { 150 }));
-            assert!(
-                nodes
-                    .iter()
-                    .all(|member| world.event_times(&nodes[5], EventKind::NodeDead, member).is_empty())
-            );
+            assert!(nodes.iter().all(|member| {
+                world
+                    .event_times(&nodes[5], EventKind::NodeDead, member)
+                    .is_empty()
+            }));
         });
     }
 
@@ -186,7 +230,12 @@ mod slow {
         let nodes = settled(&mut world, 3);
         world.pause(&nodes[2], secs(10));
         for round in 0..6_000 {
-            world.broadcast(&nodes[0], &StateType::CONNTRACK, &format!("c{}", round % 7), "up");
+            world.broadcast(
+                &nodes[0],
+                &StateType::CONNTRACK,
+                &format!("c{}", round % 7),
+                "up",
+            );
             world.run(ms(1));
         }
         assert!(world.count(FaultKind::Overflow) > 0);

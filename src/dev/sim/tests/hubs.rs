@@ -30,11 +30,28 @@ struct Star {
 impl Star {
     /// Starts a hub and `spokes` further sites of `each` nodes, all connected.
     fn start(world: &mut World, spokes: usize, each: usize, are_named: bool) -> Self {
-        let (count, far) = (spokes + 1, LinkSettings { delay: ms(40), jitter_percent: 5, ..world.link });
-        world.zones = Some(Zones { count, far, are_named, bytes: 0, copies: 0 });
+        let (count, far) = (
+            spokes + 1,
+            LinkSettings {
+                delay: ms(40),
+                jitter_percent: 5,
+                ..world.link
+            },
+        );
+        world.zones = Some(Zones {
+            count,
+            far,
+            are_named,
+            bytes: 0,
+            copies: 0,
+        });
         let nodes = world.start(count * each);
-        let mut sites = (0..count).map(|site| nodes[site..].iter().step_by(count).cloned().collect());
-        Self { hub: sites.next().unwrap(), spokes: sites.collect() }
+        let mut sites =
+            (0..count).map(|site| nodes[site..].iter().step_by(count).cloned().collect());
+        Self {
+            hub: sites.next().unwrap(),
+            spokes: sites.collect(),
+        }
     }
 
     /// Starts spokes that have never reached one another, and lets them find their paths.
@@ -83,8 +100,12 @@ fn measure_paths(world: &mut World, writer: &NodeId) {
 fn confirmed_write(world: &mut World, writer: &NodeId) -> Holders {
     let (of, ticket) = (StateType::shared("routes"), world.now);
     world.broadcast(writer, &of, "confirmed", &ticket.to_string());
-    world.command(world.pid_of(writer), |core, now| core.confirm(&of, "confirmed", secs(5), ticket, now));
-    world.run_until(secs(6), |world| world.process(writer).record.holders.contains_key(&ticket));
+    world.command(world.pid_of(writer), |core, now| {
+        core.confirm(&of, "confirmed", secs(5), ticket, now)
+    });
+    world.run_until(secs(6), |world| {
+        world.process(writer).record.holders.contains_key(&ticket)
+    });
     world.process(writer).record.holders[&ticket].clone()
 }
 
@@ -97,13 +118,19 @@ fn assert_nobody_was(world: &World, kind: EventKind) {
 #[test]
 fn an_update_reaches_the_other_spokes_in_two_crossings() {
     // Without zones, a relay's range mixes the sites from ten nodes on.
-    for (spokes, each, are_named, signed) in [(2, 2, true, Signed::All), (3, 3, false, Signed::None)] {
+    for (spokes, each, are_named, signed) in
+        [(2, 2, true, Signed::All), (3, 3, false, Signed::None)]
+    {
         seeds(0..4, |world| {
             world.settings.signed = signed.clone();
             let star = Star::formed(world, spokes, each, are_named);
             for writer in world.live() {
                 let took = time_to_all(world, &writer, Options::default());
-                let most = if star.hub.contains(&writer) { ms(130) } else { TWO_CROSSINGS };
+                let most = if star.hub.contains(&writer) {
+                    ms(130)
+                } else {
+                    TWO_CROSSINGS
+                };
                 assert!(took <= most, "{took:?} from {writer}");
             }
             assert_nobody_was(world, EventKind::NodeDead);
@@ -129,7 +156,14 @@ fn losing_a_hub_node_costs_one_retry_and_an_urgent_update_none() {
             let (here, there) = star.ends();
             measure_paths(world, here);
             world.crash(&helper(world, here, there).unwrap());
-            let took = time_to_all(world, here, Options { urgent, ..Options::default() });
+            let took = time_to_all(
+                world,
+                here,
+                Options {
+                    urgent,
+                    ..Options::default()
+                },
+            );
             assert!(took <= first, "{took:?}");
             assert_eq!(confirmed_write(world, here).second_hand.len(), 2);
             assert!(time_to_all(world, here, Options::default()) <= TWO_CROSSINGS);
@@ -145,8 +179,16 @@ fn a_confirmed_write_completes_with_second_hand_answers() {
             let (began, holders) = (world.now, confirmed_write(world, star.ends().0));
             assert!(world.now - began < 200_000, "four crossings");
             assert_eq!(holders.confirmed.len(), 6, "{holders:?}");
-            assert!(holders.second_hand.keys().eq(&star.spokes[1]), "{holders:?}");
-            assert!(holders.second_hand.values().all(|helper| star.hub.contains(helper)));
+            assert!(
+                holders.second_hand.keys().eq(&star.spokes[1]),
+                "{holders:?}"
+            );
+            assert!(
+                holders
+                    .second_hand
+                    .values()
+                    .all(|helper| star.hub.contains(helper))
+            );
         });
     }
 }
@@ -158,7 +200,10 @@ fn a_hub_confirms_nothing_for_a_member_that_it_does_not_reach() {
         let (here, there) = star.ends();
         world.pause(there, secs(3));
         let (began, holders) = (world.now, confirmed_write(world, here));
-        assert!(world.now - began >= 3_000_000 || !holders.confirmed.contains(there), "{holders:?}");
+        assert!(
+            world.now - began >= 3_000_000 || !holders.confirmed.contains(there),
+            "{holders:?}"
+        );
     });
 }
 
@@ -185,13 +230,19 @@ fn paths_are_found_after_a_cut_and_direct_ones_return_within_a_minute() {
             world.run(secs(10));
             star.cut(world);
             let pairs = || {
-                star.spokes[0].iter().flat_map(|a| star.spokes[1].iter().flat_map(move |b| [(a, b), (b, a)]))
+                star.spokes[0]
+                    .iter()
+                    .flat_map(|a| star.spokes[1].iter().flat_map(move |b| [(a, b), (b, a)]))
             };
-            world.run_until(secs(25), |world| pairs().all(|(a, b)| helper(world, a, b).is_some()));
+            world.run_until(secs(25), |world| {
+                pairs().all(|(a, b)| helper(world, a, b).is_some())
+            });
             assert!(time_to_all(world, star.ends().0, Options::default()) <= TWO_CROSSINGS);
             world.run(secs(60)); // the connections time out, and the dials back off
             world.heal();
-            world.run_until(secs(60), |world| pairs().all(|(a, b)| helper(world, a, b).is_none()));
+            world.run_until(secs(60), |world| {
+                pairs().all(|(a, b)| helper(world, a, b).is_none())
+            });
             assert!(time_to_all(world, star.ends().0, Options::default()) <= ms(45));
             assert_nobody_was(world, EventKind::NodeDead);
         });
@@ -216,7 +267,13 @@ fn a_liar_cannot_evict_a_member_that_is_reached_through_a_hub() {
         let ((here, there), liar) = (star.ends(), &star.spokes[0][1]);
         let info = world.info(here, there).unwrap();
         let (node_id, epoch, incarnation) = (there.clone(), info.epoch, info.incarnation);
-        let lie = Accusation { node_id, epoch, incarnation, dead: true, accuser: liar.clone() };
+        let lie = Accusation {
+            node_id,
+            epoch,
+            incarnation,
+            dead: true,
+            accuser: liar.clone(),
+        };
         world.inject(liar, here, message(kind::ACCUSATION, &lie));
         world.run(secs(3));
         assert_nobody_was(world, EventKind::NodeDead);
@@ -260,7 +317,10 @@ mod slow {
                         .live()
                         .iter()
                         .any(|id| helper(world, id, star.ends().0).as_ref() == Some(writer));
-                    assert!(took <= if is_helper { most } else { ms(130) }, "{took:?} from {writer}");
+                    assert!(
+                        took <= if is_helper { most } else { ms(130) },
+                        "{took:?} from {writer}"
+                    );
                 }
                 world.run(secs(45));
             }
@@ -273,12 +333,28 @@ mod slow {
         seeds(0..2, |world| {
             let star = Star::formed(world, 3, 5, true);
             let probes = |world: &World| {
-                let last = |id| world.info(star.ends().0, id).unwrap().last_probe.unwrap().at;
-                star.spokes[1..].iter().flatten().map(last).collect::<Vec<_>>()
+                let last = |id| {
+                    world
+                        .info(star.ends().0, id)
+                        .unwrap()
+                        .last_probe
+                        .unwrap()
+                        .at
+                };
+                star.spokes[1..]
+                    .iter()
+                    .flatten()
+                    .map(last)
+                    .collect::<Vec<_>>()
             };
             let before = probes(world);
             world.run(secs(45));
-            assert!(probes(world).iter().zip(&before).all(|(now, before)| now > before));
+            assert!(
+                probes(world)
+                    .iter()
+                    .zip(&before)
+                    .all(|(now, before)| now > before)
+            );
         });
     }
 
@@ -288,11 +364,15 @@ mod slow {
             let star = Star::formed(world, 2, 2, true);
             let (here, there) = star.ends();
             world.partition(&[&star.hub, &star.spokes[1]]);
-            world.run_until(secs(60), |world| world.process(here).core.lost_zones().count() == 1);
+            world.run_until(secs(60), |world| {
+                world.process(here).core.lost_zones().count() == 1
+            });
             assert_eq!(helper(world, here, there), None);
             world.heal();
             star.cut(world);
-            world.run_until(secs(60), |world| world.process(here).core.lost_zones().count() == 0);
+            world.run_until(secs(60), |world| {
+                world.process(here).core.lost_zones().count() == 0
+            });
             world.run(secs(10));
             assert!(time_to_all(world, here, Options::default()) <= TWO_CROSSINGS);
         });
@@ -322,7 +402,11 @@ mod slow {
                     assert!(took <= TWO_CROSSINGS, "{took:?} from {writer}");
                 }
                 let holders = confirmed_write(world, star.ends().0);
-                assert_eq!((holders.silent.len(), holders.second_hand.len()), (0, 2 * each), "{holders:?}");
+                assert_eq!(
+                    (holders.silent.len(), holders.second_hand.len()),
+                    (0, 2 * each),
+                    "{holders:?}"
+                );
                 assert_nobody_was(world, EventKind::NodeDead);
             });
         }

@@ -33,7 +33,10 @@ impl Ledger {
             }
             4..6 => {
                 let ttl = world.rng.u64(500..30_000);
-                let options = Options { ttl: Some(ms(ttl)), urgent: false };
+                let options = Options {
+                    ttl: Some(ms(ttl)),
+                    urgent: false,
+                };
                 world.broadcast_with(node, &self.of, &key, Value::encode(&text).unwrap(), options);
                 self.ends.insert(text, world.now + (ttl + 2_000) * 1_000);
                 self.agreed.remove(&key);
@@ -74,9 +77,16 @@ impl Ledger {
     fn check(&self, world: &World, node: &NodeId) {
         for key in (0..KEYS).map(|key| format!("k{key}")) {
             let text = world.text(node, &self.of, &key);
-            assert_eq!(&text, self.agreed.get(&key).unwrap_or(&text), "{key} at {node}");
+            assert_eq!(
+                &text,
+                self.agreed.get(&key).unwrap_or(&text),
+                "{key} at {node}"
+            );
             let Some(text) = text else { continue };
-            assert!(!self.replaced.contains(&text), "{key} = {text} is back at {node}");
+            assert!(
+                !self.replaced.contains(&text),
+                "{key} = {text} is back at {node}"
+            );
             assert!(
                 self.ends.get(&text).is_none_or(|end| world.now <= *end),
                 "{key} has not expired at {node}"
@@ -94,9 +104,17 @@ mod slow {
             world.checked = false; // those checkers assume that nothing is learnt twice
             world.settings.tombstone_ttl = secs(20);
             world.settings.dead_node_reclaim = secs(40);
-            let of = if world.rng.bool() { StateType::DRAIN } else { StateType::shared("routes") };
-            let mut ledger =
-                Ledger { of, agreed: BTreeMap::new(), replaced: BTreeSet::new(), ends: BTreeMap::new() };
+            let of = if world.rng.bool() {
+                StateType::DRAIN
+            } else {
+                StateType::shared("routes")
+            };
+            let mut ledger = Ledger {
+                of,
+                agreed: BTreeMap::new(),
+                replaced: BTreeSet::new(),
+                ends: BTreeMap::new(),
+            };
             let count = world.rng.usize(2..6);
             let mut nodes = settled(world, count);
             for _ in 0..14 {
@@ -106,7 +124,9 @@ mod slow {
                         world.restart(&nodes[0]);
                         world.run(secs(20));
                     }
-                    1 if ledger.of == StateType::DRAIN => ledger.write_while_switched_off(world, &nodes),
+                    1 if ledger.of == StateType::DRAIN => {
+                        ledger.write_while_switched_off(world, &nodes)
+                    }
                     _ => ledger.write_in_partition(world, &nodes),
                 }
                 world.run_to_agreement(secs(300));

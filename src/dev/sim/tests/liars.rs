@@ -19,7 +19,9 @@ fn a_liar_cannot_evict_a_healthy_node() {
         let (liar, victim) = (&nodes[1], &nodes[4]);
         for _ in 0..100 {
             for listener in nodes.iter().filter(|id| *id != liar) {
-                let Some(info) = world.info(listener, victim) else { continue };
+                let Some(info) = world.info(listener, victim) else {
+                    continue;
+                };
                 let accusers = nodes.iter().filter(|id| *id != victim);
                 let mut packet = Packet::new();
                 for accuser in accusers {
@@ -66,8 +68,14 @@ fn a_forged_claim_changes_nothing() {
         world.inject(&nodes[1], &nodes[0], packet.into_bytes());
         world.run(secs(5));
         let after = world.info(&nodes[0], &nodes[2]).unwrap();
-        assert_eq!((after.epoch, after.incarnation), (before.epoch, before.incarnation));
+        assert_eq!(
+            (after.epoch, after.incarnation),
+            (before.epoch, before.incarnation)
+        );
         assert_eq!(after.status, NodeStatus::Alive);
-        assert!(world.process(&nodes[0]).core.counters().claims_forged > 0, "it was never looked at");
+        assert!(
+            world.process(&nodes[0]).core.counters().claims_forged > 0,
+            "it was never looked at"
+        );
     });
 }

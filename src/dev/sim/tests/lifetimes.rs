@@ -42,14 +42,21 @@ fn delete_meanwhile(world: &mut World, here: &NodeId, away: &NodeId) {
 }
 
 fn is_as_deleted(world: &World, owner: &NodeId) {
-    for (key, text) in
-        [("of-a", None), ("of-z", None), ("kept", Some("old")), ("here", Some("new")), ("away", Some("new"))]
-    {
+    for (key, text) in [
+        ("of-a", None),
+        ("of-z", None),
+        ("kept", Some("old")),
+        ("here", Some("new")),
+        ("away", Some("new")),
+    ] {
         assert!(world.all_read(&routes(), key, text), "{key}");
     }
     for node in world.live() {
         let registers = world.process(&node).core.states(&own());
-        assert!(registers.iter().all(|record| record.source_node != *owner), "at {node}");
+        assert!(
+            registers.iter().all(|record| record.source_node != *owner),
+            "at {node}"
+        );
     }
 }
 
@@ -60,7 +67,11 @@ fn a_deletion_reaches_a_node_that_was_away_for_longer_than_tombstones_are_kept()
         world.partition(&[&nodes[..4], &nodes[4..]]);
         world.run(secs(1));
         delete_meanwhile(world, &nodes[0], &nodes[4]);
-        assert_eq!(world.text(&nodes[4], &routes(), "of-a").as_deref(), Some("old"), "still cut off");
+        assert_eq!(
+            world.text(&nodes[4], &routes(), "of-a").as_deref(),
+            Some("old"),
+            "still cut off"
+        );
         world.heal();
         world.run_to_agreement(secs(120));
         is_as_deleted(world, &nodes[0]);
@@ -68,7 +79,11 @@ fn a_deletion_reaches_a_node_that_was_away_for_longer_than_tombstones_are_kept()
         assert!(counters.records_bygone >= 3, "{}", counters.records_bygone);
         // Its provider received the deletion.
         let applied = &world.process(&nodes[4]).record.applied;
-        assert!(applied.iter().any(|record| record.deleted && record.key == "of-a"));
+        assert!(
+            applied
+                .iter()
+                .any(|record| record.deleted && record.key == "of-a")
+        );
     });
 }
 

@@ -4,7 +4,10 @@ use super::{ms, secs, settled};
 use crate::dev::sim::{FaultKind, World, seeds};
 
 fn all_have(world: &World, number: u64) -> bool {
-    world.live().iter().all(|node| world.list_at(node, 1) == Some(number))
+    world
+        .live()
+        .iter()
+        .all(|node| world.list_at(node, 1) == Some(number))
 }
 
 #[test]
@@ -27,7 +30,10 @@ fn a_node_that_was_cut_off_or_joins_later_gets_the_newest_list() {
         world.give_list(&nodes[0], 1, 7);
         world.give_list(&nodes[5], 1, 6);
         world.run(secs(5));
-        assert_eq!((world.list_at(&nodes[3], 1), world.list_at(&nodes[4], 1)), (Some(7), Some(6)));
+        assert_eq!(
+            (world.list_at(&nodes[3], 1), world.list_at(&nodes[4], 1)),
+            (Some(7), Some(6))
+        );
         world.heal();
         world.run_until(secs(30), |world| all_have(world, 7));
         world.restart(&nodes[2]);
@@ -44,7 +50,10 @@ fn an_older_list_stays_where_it_was_given() {
         world.give_list(&nodes[0], 1, 7);
         world.run_until(secs(1), |world| all_have(world, 7));
         let taken = |world: &World| -> u64 {
-            nodes.iter().map(|id| world.process(id).core.counters().lists_taken).sum()
+            nodes
+                .iter()
+                .map(|id| world.process(id).core.counters().lists_taken)
+                .sum()
         };
         let before = taken(world);
         world.give_list(&nodes[1], 1, 3);
@@ -64,7 +73,10 @@ mod slow {
             let nodes = settled(world, 24);
             world.give_list(&nodes[5], 1, 7);
             world.run_until(ms(200), |world| all_have(world, 7));
-            let served: u64 = nodes.iter().map(|id| world.process(id).core.counters().lists_served).sum();
+            let served: u64 = nodes
+                .iter()
+                .map(|id| world.process(id).core.counters().lists_served)
+                .sum();
             assert_eq!(served, 23, "it crosses to each node once");
             world.give_list(&nodes[9], 1, 8);
             world.run_until(ms(200), |world| all_have(world, 8));

@@ -9,7 +9,11 @@ use crate::{
 const NODES: usize = 48;
 
 fn handoffs(world: &World) -> usize {
-    let all: u64 = world.procs.iter().map(|process| process.core.counters().handoffs).sum();
+    let all: u64 = world
+        .procs
+        .iter()
+        .map(|process| process.core.counters().handoffs)
+        .sum();
     usize::try_from(all).unwrap()
 }
 
@@ -17,7 +21,12 @@ fn handoffs(world: &World) -> usize {
 fn started(world: &mut World) -> Vec<NodeId> {
     world.zones = None;
     let nodes = world.start(NODES);
-    world.run_until(secs(1), |world| world.procs.iter().all(|it| it.core.lives().count() == NODES));
+    world.run_until(secs(1), |world| {
+        world
+            .procs
+            .iter()
+            .all(|it| it.core.lives().count() == NODES)
+    });
     nodes
 }
 
@@ -31,7 +40,9 @@ mod slow {
             world.run(ms(100));
             world.crash(&nodes[0]);
             world.broadcast(&nodes[9], &StateType::DRAIN, "b1", "on");
-            world.run_until(secs(3), |world| world.all_read(&StateType::DRAIN, "b1", Some("on")));
+            world.run_until(secs(3), |world| {
+                world.all_read(&StateType::DRAIN, "b1", Some("on"))
+            });
         });
     }
 
@@ -42,7 +53,9 @@ mod slow {
             for (round, origin) in nodes.iter().take(10).enumerate() {
                 let value = round.to_string();
                 world.broadcast(origin, &StateType::DRAIN, "b1", &value);
-                world.run_until(ms(50), |world| world.all_read(&StateType::DRAIN, "b1", Some(&value)));
+                world.run_until(ms(50), |world| {
+                    world.all_read(&StateType::DRAIN, "b1", Some(&value))
+                });
                 world.run(ms(97));
             }
         });

@@ -16,10 +16,16 @@ fn a_crash_is_seen_by_all_within_the_longest_suspicion_and_not_before_the_shorte
         world.crash(&nodes[3]);
         let crashed = world.now;
         // A round of probes over 8 members, the longest suspicion, and the last check.
-        world.run_until(secs(8 + 18 + 2), |world| world.all_see(&nodes[3], NodeStatus::Dead));
+        world.run_until(secs(8 + 18 + 2), |world| {
+            world.all_see(&nodes[3], NodeStatus::Dead)
+        });
         for observer in world.live() {
             let dead = world.event_times(&observer, EventKind::NodeDead, &nodes[3])[0];
-            assert!(dead >= crashed + 3_000_000, "{observer} after {} µs", dead - crashed);
+            assert!(
+                dead >= crashed + 3_000_000,
+                "{observer} after {} µs",
+                dead - crashed
+            );
         }
     });
 }
@@ -48,7 +54,9 @@ fn a_restarted_node_is_alive_everywhere_within_a_second_in_its_new_epoch() {
         world.run_until(secs(1), |world| {
             let others = world.names.iter().filter(|id| **id != nodes[3]);
             let mut seen = others.map(|id| world.info(id, &nodes[3]));
-            seen.all(|info| info.is_some_and(|info| info.epoch == epoch && info.status == NodeStatus::Alive))
+            seen.all(|info| {
+                info.is_some_and(|info| info.epoch == epoch && info.status == NodeStatus::Alive)
+            })
         });
         world.run_until(secs(20), World::all_agree);
     });
@@ -73,7 +81,10 @@ fn a_long_partition_heals_without_an_operator() {
         world.partition(&[&nodes[..3], &nodes[3..]]);
         world.run(secs(120));
         for (here, there) in [(0, 5), (5, 0)] {
-            assert_eq!(world.status(&nodes[here], &nodes[there]), Some(NodeStatus::Dead));
+            assert_eq!(
+                world.status(&nodes[here], &nodes[there]),
+                Some(NodeStatus::Dead)
+            );
         }
         world.heal();
         world.run_until(secs(60), World::all_agree);
@@ -101,7 +112,11 @@ fn ten_percent_of_loss_kill_nobody() {
         let nodes = world.start(8);
         world.run_until(secs(60), World::all_agree); // a lost handshake costs a second, and then another
         world.run(secs(120));
-        assert!(nodes.iter().all(|id| !world.any_emitted(EventKind::NodeDead, id)));
+        assert!(
+            nodes
+                .iter()
+                .all(|id| !world.any_emitted(EventKind::NodeDead, id))
+        );
         assert!(world.count(FaultKind::Loss) > 0);
     });
 }
@@ -113,7 +128,11 @@ fn a_node_that_paused_for_three_seconds_is_not_declared_dead() {
         world.pause(&nodes[2], secs(3));
         world.run(secs(30));
         assert!(world.all_agree(), "{:?}", world.disagreement());
-        assert!(nodes.iter().all(|id| !world.any_emitted(EventKind::NodeDead, id)));
+        assert!(
+            nodes
+                .iter()
+                .all(|id| !world.any_emitted(EventKind::NodeDead, id))
+        );
     });
 }
 
@@ -124,12 +143,21 @@ fn a_second_process_with_an_id_that_lives_is_refused() {
         let epoch = world.process(&nodes[2]).epoch;
         let twin = world.start_twin(&nodes[2]);
         world.run(secs(10));
-        assert!(world.procs[twin].core.nodes().len() == 1, "the twin has got in");
         assert!(
-            world.refused.iter().any(|(_, pid, _, code)| *pid == twin && *code == CloseCode::DUPLICATE_ID)
+            world.procs[twin].core.nodes().len() == 1,
+            "the twin has got in"
+        );
+        assert!(
+            world
+                .refused
+                .iter()
+                .any(|(_, pid, _, code)| *pid == twin && *code == CloseCode::DUPLICATE_ID)
         );
         for observer in world.live() {
-            assert_eq!(world.info(&observer, &nodes[2]).map(|info| info.epoch), Some(epoch));
+            assert_eq!(
+                world.info(&observer, &nodes[2]).map(|info| info.epoch),
+                Some(epoch)
+            );
         }
     });
 }
@@ -141,7 +169,11 @@ fn a_forgotten_node_is_gone_everywhere_until_it_comes_back() {
         world.crash(&nodes[4]);
         world.run_until(secs(40), |world| world.all_see(&nodes[4], NodeStatus::Dead));
         world.forget(&nodes[1], &nodes[4]);
-        let gone = |world: &World| nodes[..4].iter().all(|id| world.info(id, &nodes[4]).is_none());
+        let gone = |world: &World| {
+            nodes[..4]
+                .iter()
+                .all(|id| world.info(id, &nodes[4]).is_none())
+        };
         world.run_until(secs(2), gone);
         world.run(secs(60));
         assert!(gone(world), "the forgotten member reappeared");
@@ -158,7 +190,11 @@ fn new_tags_reach_everybody() {
         let pid = world.pid_of(&nodes[5]);
         world.command(pid, |core, now| core.set_tags(tags.clone(), now));
         world.run_until(secs(1), |world| {
-            nodes.iter().all(|id| world.info(id, &nodes[5]).is_some_and(|info| info.tags == tags))
+            nodes.iter().all(|id| {
+                world
+                    .info(id, &nodes[5])
+                    .is_some_and(|info| info.tags == tags)
+            })
         });
     });
 }
@@ -177,7 +213,10 @@ fn a_partition_shorter_than_its_connections_heals() {
                 })
             })
         };
-        assert!(world.run_until(secs(28), parted) < secs(28), "the connections have not timed out yet");
+        assert!(
+            world.run_until(secs(28), parted) < secs(28),
+            "the connections have not timed out yet"
+        );
         // Wait until no message is in flight that could merge them by chance.
         world.run(secs(5));
         world.heal();
@@ -197,9 +236,14 @@ mod slow {
             world.half_connect(&nodes[5], 0.8);
             world.pause(&nodes[6], ms(2_000));
             world.run(secs(20));
-            let healthy = nodes.iter().filter(|node| ![&nodes[5], &nodes[6]].contains(node));
+            let healthy = nodes
+                .iter()
+                .filter(|node| ![&nodes[5], &nodes[6]].contains(node));
             for node in healthy {
-                assert!(!world.any_emitted(EventKind::NodeDead, node), "{node} was healthy");
+                assert!(
+                    !world.any_emitted(EventKind::NodeDead, node),
+                    "{node} was healthy"
+                );
             }
             world.link.loss = 0.0;
             world.half_connect(&nodes[5], 0.0);

@@ -40,14 +40,20 @@ fn delete_and_forget(world: &mut World, writer: &NodeId) {
         world.run(secs(5));
     }
     world.run_until(secs(200), |world| {
-        world.live().iter().all(|node| !world.process(node).core.has_entry(&routes(), writer, epoch))
+        world
+            .live()
+            .iter()
+            .all(|node| !world.process(node).core.has_entry(&routes(), writer, epoch))
     });
 }
 
 fn assert_keys(world: &mut World) {
     world.run(secs(10));
     world.run_to_agreement(secs(60));
-    assert!(world.all_read(&routes(), "deleted", None) && world.all_read(&routes(), "kept", Some("old")));
+    assert!(
+        world.all_read(&routes(), "deleted", None)
+            && world.all_read(&routes(), "kept", Some("old"))
+    );
 }
 
 #[test]
@@ -80,7 +86,10 @@ fn an_old_file_revives_nothing_through_a_joiner_or_a_second_restart() {
             let file = file.unwrap_or_else(|| world.state_file(&nodes[2]));
             world.restart_from(&nodes[2], &file);
             world.crash(&joiner);
-            world.restart_with(&joiner, nodes.iter().map(|node| world.address_of(node)).collect());
+            world.restart_with(
+                &joiner,
+                nodes.iter().map(|node| world.address_of(node)).collect(),
+            );
             world.run(secs(2));
             assert!(world.status(&joiner, &nodes[2]).is_some());
         }
@@ -94,7 +103,11 @@ fn an_old_file_revives_nothing_when_the_whole_cluster_restarts() {
     seeds(0..10, |world| {
         let (nodes, backup) = with_backup(world);
         delete_and_forget(world, &nodes[0]);
-        let files = [world.state_file(&nodes[0]), world.state_file(&nodes[1]), backup];
+        let files = [
+            world.state_file(&nodes[0]),
+            world.state_file(&nodes[1]),
+            backup,
+        ];
         for (node, file) in nodes.iter().zip(&files) {
             world.restart_from(node, file);
         }
@@ -112,7 +125,9 @@ fn an_old_file_that_is_the_only_copy_is_taken_whole_before_a_new_node_is_synced(
         world.run(secs(200));
         world.restart_from(&nodes[2], &backup);
         nodes[..2].iter().for_each(|node| world.restart(node));
-        world.run_until(secs(30), |world| world.process(&nodes[0]).record.synced.is_some());
+        world.run_until(secs(30), |world| {
+            world.process(&nodes[0]).record.synced.is_some()
+        });
         assert!(world.text(&nodes[0], &routes(), "deleted").is_some());
     });
 }
@@ -125,14 +140,19 @@ fn nodes_that_sync_only_with_old_files_say_so_and_rejoin_safely_without_them() {
         delete_and_forget(world, &nodes[0]);
         world.restart_from(&nodes[2], &backups[1]);
         assert_keys(world);
-        assert!(!world.process(&nodes[2]).record.has_old_state, "a current peer has checked the file");
+        assert!(
+            !world.process(&nodes[2]).record.has_old_state,
+            "a current peer has checked the file"
+        );
 
         world.partition(&[&nodes[..1], &nodes[1..]]);
         for (node, backup) in nodes[1..].iter().zip(&backups) {
             world.restart_from(node, backup);
         }
         world.run_until(secs(30), |world| {
-            nodes[1..].iter().all(|node| world.process(node).record.has_old_state)
+            nodes[1..]
+                .iter()
+                .all(|node| world.process(node).record.has_old_state)
         });
 
         // The manual's steps: stop the restored nodes, repair the link, and start them without their files.
@@ -171,9 +191,15 @@ fn a_write_that_only_an_absent_nodes_file_has_is_kept() {
 fn a_lost_and_a_returned_key_are_detected() {
     let (mut ledger, held) = (keys::KeyLedger::default(), BTreeSet::from(["a".to_owned()]));
     assert_eq!(ledger.see(held.clone(), |_| false), Ok(()));
-    assert_eq!(ledger.see(BTreeSet::new(), |_| false), Err("the key a is lost".into()));
+    assert_eq!(
+        ledger.see(BTreeSet::new(), |_| false),
+        Err("the key a is lost".into())
+    );
     ledger.deleted.insert("a".into());
-    assert_eq!(ledger.see(held, |_| false), Err("the deleted key a has returned".into()));
+    assert_eq!(
+        ledger.see(held, |_| false),
+        Err("the deleted key a has returned".into())
+    );
 }
 
 #[test]
@@ -191,18 +217,31 @@ fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfwa
         world.partition(&[&nodes[..1], &nodes[1..]]);
         world.remove(&nodes[0], &routes(), "deleted");
         for number in 0..300 {
-            world.broadcast(&nodes[0], &routes(), &number.to_string(), &"x".repeat(3_000));
+            world.broadcast(
+                &nodes[0],
+                &routes(),
+                &number.to_string(),
+                &"x".repeat(3_000),
+            );
         }
         world.run(secs(12));
         world.set_bandwidth(&nodes[0], Some(100_000));
         let joiner = world.start(1).swap_remove(0);
         world.partition(&[&nodes[1..], std::slice::from_ref(&joiner)]);
-        world.run_until(secs(5), |world| world.process(&joiner).core.states(&routes()).len() > 10);
+        world.run_until(secs(5), |world| {
+            world.process(&joiner).core.states(&routes()).len() > 10
+        });
         let (stale, of) = (world.process(&nodes[1]), routes());
-        let bytes = stale.core.packet_of(&of, world.now_of(world.pid_of(&nodes[1])));
-        world.command(world.pid_of(&joiner), |core, now| core.handle_message(&nodes[1], &bytes, now));
+        let bytes = stale
+            .core
+            .packet_of(&of, world.now_of(world.pid_of(&nodes[1])));
+        world.command(world.pid_of(&joiner), |core, now| {
+            core.handle_message(&nodes[1], &bytes, now)
+        });
         assert!(world.text(&joiner, &of, "deleted").is_some());
-        world.run_until(secs(30), |world| world.process(&joiner).record.synced.is_some());
+        world.run_until(secs(30), |world| {
+            world.process(&joiner).record.synced.is_some()
+        });
         assert_eq!(world.text(&joiner, &of, "deleted"), None);
         world.heal();
         assert_keys(world);
@@ -214,6 +253,8 @@ mod slow {
 
     #[test]
     fn no_key_is_lost_and_none_returns_through_old_files_wrong_clocks_and_bad_links() {
-        seeds(1..7, |world| assert!(!keys::keep_keys(world, 4, secs(300)).deleted.is_empty()));
+        seeds(1..7, |world| {
+            assert!(!keys::keep_keys(world, 4, secs(300)).deleted.is_empty())
+        });
     }
 }

@@ -14,7 +14,11 @@ fn with_overlay(world: &mut World) -> Vec<NodeId> {
     world.settings.kept_connections = KEPT;
     let nodes = settled(world, NODES);
     world.run(secs(30));
-    assert!(nodes.iter().all(|node| world.process(node).core.is_synced()));
+    assert!(
+        nodes
+            .iter()
+            .all(|node| world.process(node).core.is_synced())
+    );
     nodes
 }
 
@@ -25,7 +29,9 @@ fn open(world: &World, node: &NodeId) -> usize {
 fn spreads_within(world: &mut World, origin: &NodeId, limit_ms: u64) {
     let text = world.now.to_string();
     world.broadcast(origin, &StateType::DRAIN, "b1", &text);
-    world.run_until(ms(limit_ms), |world| world.all_read(&StateType::DRAIN, "b1", Some(&text)));
+    world.run_until(ms(limit_ms), |world| {
+        world.all_read(&StateType::DRAIN, "b1", Some(&text))
+    });
 }
 
 mod slow {
@@ -36,7 +42,10 @@ mod slow {
         seeds(0..4, |world| {
             world.zones = Zones::drawn(world.seed, world.link);
             let nodes = with_overlay(world);
-            assert!(nodes.iter().all(|node| open(world, node) < NODES - 1), "not even the seed keeps all");
+            assert!(
+                nodes.iter().all(|node| open(world, node) < NODES - 1),
+                "not even the seed keeps all"
+            );
             let made = world.conns.len();
             for origin in &nodes {
                 spreads_within(world, origin, 40);
@@ -69,7 +78,11 @@ mod slow {
             world.kill(&nodes[1]);
             spreads_within(world, &nodes[0], 20);
             world.run_until(ms(300), |world| world.all_see(&nodes[1], NodeStatus::Dead));
-            assert!(nodes[2..].iter().all(|node| !world.any_emitted(EventKind::NodeDead, node)));
+            assert!(
+                nodes[2..]
+                    .iter()
+                    .all(|node| !world.any_emitted(EventKind::NodeDead, node))
+            );
         });
     }
 
@@ -83,7 +96,8 @@ mod slow {
             world.run_to_agreement(secs(120));
             world.run(secs(5));
             let live = world.live();
-            let is_linked = |a: &NodeId, b: &NodeId| a == b || world.process(a).conns.contains_key(b);
+            let is_linked =
+                |a: &NodeId, b: &NodeId| a == b || world.process(a).conns.contains_key(b);
             assert!(live.iter().all(|a| live.iter().all(|b| is_linked(a, b))));
         });
     }
@@ -96,7 +110,9 @@ mod slow {
                 world.start(1);
                 world.run(secs(5));
                 world.start(39);
-                world.run_until(secs(8), |world| world.procs.iter().all(|process| process.core.is_synced()));
+                world.run_until(secs(8), |world| {
+                    world.procs.iter().all(|process| process.core.is_synced())
+                });
                 assert!(world.conns.len() < 40 * (kept + 4), "{}", world.conns.len());
             });
         }
@@ -107,9 +123,15 @@ mod slow {
         seeds(0..3, |world| {
             let nodes = with_overlay(world);
             let (gone, others) = nodes.split_last().unwrap();
-            let stranger =
-                others[1..].iter().find(|node| !world.process(node).conns.contains_key(gone)).unwrap();
-            let rest: Vec<_> = others.iter().filter(|node| *node != stranger).cloned().collect();
+            let stranger = others[1..]
+                .iter()
+                .find(|node| !world.process(node).conns.contains_key(gone))
+                .unwrap();
+            let rest: Vec<_> = others
+                .iter()
+                .filter(|node| *node != stranger)
+                .cloned()
+                .collect();
             world.partition(&[&rest, std::slice::from_ref(stranger)]);
             world.crash(gone);
             world.run(secs(20));
@@ -126,8 +148,12 @@ mod slow {
             let nodes = with_overlay(world);
             world.broadcast(&nodes[5], &StateType::DRAIN, "b1", "on");
             let pid = world.pid_of(&nodes[5]);
-            world.command(pid, |core, now| core.confirm(&StateType::DRAIN, "b1", secs(5), 1, now));
-            world.run_until(ms(50), |world| world.procs[pid].record.confirmed.contains_key(&1));
+            world.command(pid, |core, now| {
+                core.confirm(&StateType::DRAIN, "b1", secs(5), 1, now)
+            });
+            world.run_until(ms(50), |world| {
+                world.procs[pid].record.confirmed.contains_key(&1)
+            });
         });
     }
 

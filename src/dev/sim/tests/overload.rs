@@ -19,7 +19,11 @@ fn a_sudden_delay_on_all_paths_causes_no_suspicion() {
         let nodes = at_rest(world, 8);
         world.link.delay = ms(150);
         world.run(secs(10));
-        assert!(nodes.iter().all(|node| !world.any_emitted(EventKind::NodeSuspect, node)));
+        assert!(
+            nodes
+                .iter()
+                .all(|node| !world.any_emitted(EventKind::NodeSuspect, node))
+        );
     });
 }
 
@@ -32,7 +36,11 @@ fn false_alarms_about_several_members_delay_accusations_for_a_while() {
             world.run(pause + then);
             world.any_emitted(EventKind::NodeSuspect, node)
         };
-        assert!(nodes[..5].iter().all(|node| is_suspected(node, ms(2_800), secs(1))));
+        assert!(
+            nodes[..5]
+                .iter()
+                .all(|node| is_suspected(node, ms(2_800), secs(1)))
+        );
         assert!(!is_suspected(&nodes[5], ms(1_300), secs(35)));
         assert!(is_suspected(&nodes[6], ms(1_300), secs(1)));
     });
@@ -50,7 +58,9 @@ fn a_kill_is_known_at_once_right_after_a_busy_spell() {
         }
         world.run(secs(2));
         world.kill(&nodes[3]);
-        world.run_until(ms(1_500), |world| world.all_see(&nodes[3], NodeStatus::Dead));
+        world.run_until(ms(1_500), |world| {
+            world.all_see(&nodes[3], NodeStatus::Dead)
+        });
     });
 }
 
@@ -59,7 +69,9 @@ fn members_that_heard_a_crashed_node_last_declare_it_dead_with_the_others() {
     seeds(0..8, |world| {
         let nodes = at_rest(world, 8);
         world.crash(&nodes[3]);
-        world.run_until(secs(5), |world| world.any_emitted(EventKind::NodeDead, &nodes[3]));
+        world.run_until(secs(5), |world| {
+            world.any_emitted(EventKind::NodeDead, &nodes[3])
+        });
         world.run_until(ms(250), |world| world.all_see(&nodes[3], NodeStatus::Dead));
     });
 }

@@ -23,7 +23,10 @@ fn a_member_behind_silent_connections_is_redialled_and_never_declared_dead() {
             world.run(secs(30));
         }
         for id in &nodes {
-            assert!(!world.any_emitted(EventKind::NodeDead, id), "{id} was never dead");
+            assert!(
+                !world.any_emitted(EventKind::NodeDead, id),
+                "{id} was never dead"
+            );
         }
     });
 }
@@ -37,8 +40,15 @@ mod slow {
             world.link.loss = 0.01;
             let nodes = settled(world, 12);
             world.run(secs(600));
-            let saved: u64 = nodes.iter().map(|id| world.process(id).core.counters().probes_saved).sum();
-            assert!(saved > 50 && world.redials * 10 < saved, "{} of {saved}", world.redials);
+            let saved: u64 = nodes
+                .iter()
+                .map(|id| world.process(id).core.counters().probes_saved)
+                .sum();
+            assert!(
+                saved > 50 && world.redials * 10 < saved,
+                "{} of {saved}",
+                world.redials
+            );
             world.run_until(secs(10), World::all_agree);
         });
     }

@@ -41,11 +41,19 @@ fn renew(world: &mut World, node: &NodeId) {
 }
 
 fn holders(world: &World, writer: &NodeId, chain: u64) -> usize {
-    world.live().iter().filter(|node| world.process(node).core.has_records_by(writer, chain)).count()
+    world
+        .live()
+        .iter()
+        .filter(|node| world.process(node).core.has_records_by(writer, chain))
+        .count()
 }
 
 fn pulls(world: &World) -> u64 {
-    world.live().iter().map(|node| world.process(node).core.counters().pulls_served).sum()
+    world
+        .live()
+        .iter()
+        .map(|node| world.process(node).core.counters().pulls_served)
+        .sum()
 }
 
 #[test]
@@ -73,7 +81,10 @@ fn nodes_that_were_cut_off_during_a_renewal_pull_the_new_signatures() {
         world.heal();
         world.run_to_agreement(secs(60));
         world.run_until(secs(15), |world| holders(world, &nodes[0], old) == 0);
-        assert_eq!(world.process(&nodes[3]).core.counters().records_renewed, 2 * KEYS as u64);
+        assert_eq!(
+            world.process(&nodes[3]).core.counters().records_renewed,
+            2 * KEYS as u64
+        );
     });
 }
 
@@ -117,7 +128,11 @@ fn signatures_that_nobody_has_are_requested_less_and_less_often() {
         let before = pulls(world);
         world.run(secs(600));
         assert_eq!(holders(world, &nodes[0], old), 2);
-        assert!((2..=2 * 9).contains(&(pulls(world) - before)), "{}", pulls(world) - before);
+        assert!(
+            (2..=2 * 9).contains(&(pulls(world) - before)),
+            "{}",
+            pulls(world) - before
+        );
     });
 }
 

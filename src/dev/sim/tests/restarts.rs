@@ -25,7 +25,9 @@ fn a_restarted_nodes_first_write_reaches_a_small_cluster_at_once() {
         world.restart(&nodes[4]);
         world.run_until(secs(5), |world| world.is_in_sync(&nodes[4]));
         world.broadcast(&nodes[4], &StateType::DRAIN, "b1", "on");
-        world.run_until(ms(20), |world| world.all_read(&StateType::DRAIN, "b1", Some("on")));
+        world.run_until(ms(20), |world| {
+            world.all_read(&StateType::DRAIN, "b1", Some("on"))
+        });
     });
 }
 
@@ -39,7 +41,10 @@ fn a_synced_node_has_the_records_that_only_a_third_peer_has() {
         world.run(ms(100));
         world.restart(&nodes[5]);
         world.run_until(secs(1), |world| world.is_in_sync(&nodes[5]));
-        assert_eq!(world.text(&nodes[5], &StateType::DRAIN, "b1").as_deref(), Some("on"));
+        assert_eq!(
+            world.text(&nodes[5], &StateType::DRAIN, "b1").as_deref(),
+            Some("on")
+        );
     });
 }
 
@@ -60,7 +65,9 @@ fn nodes_that_were_down_for_long_and_know_only_each_other_are_back_within_a_seco
         world.restart_with(&nodes[0], vec![world.address_of(&nodes[1])]);
         world.restart_with(&nodes[1], vec![world.address_of(&nodes[0])]);
         world.run_until(ms(1_200), |world| {
-            nodes.iter().all(|id| world.is_met_by_all(id) && world.is_in_sync(id))
+            nodes
+                .iter()
+                .all(|id| world.is_met_by_all(id) && world.is_in_sync(id))
         });
         assert!(world.all_read(&StateType::DRAIN, "b1", Some("on")));
     });
@@ -71,14 +78,23 @@ fn unsynced_nodes_do_not_repeat_their_exchange_without_a_pause() {
     let mut world = World::new(0);
     let nodes = world.start(5);
     world.run(secs(1));
-    let begun: u64 = nodes.iter().map(|id| world.process(id).core.counters().exchanges_begun).sum();
+    let begun: u64 = nodes
+        .iter()
+        .map(|id| world.process(id).core.counters().exchanges_begun)
+        .sum();
     assert!(begun < 100, "{begun}");
 }
 
 #[test]
 fn a_lost_zone_does_not_keep_a_node_from_syncing_with_its_only_peer() {
     seeds(0..4, |world| {
-        world.zones = Some(Zones { count: 2, far: world.link, are_named: true, bytes: 0, copies: 0 });
+        world.zones = Some(Zones {
+            count: 2,
+            far: world.link,
+            are_named: true,
+            bytes: 0,
+            copies: 0,
+        });
         let nodes = settled(world, 4);
         world.crash(&nodes[1]);
         world.crash(&nodes[3]);
@@ -91,11 +107,17 @@ fn a_lost_zone_does_not_keep_a_node_from_syncing_with_its_only_peer() {
 fn a_premature_synced_is_found() {
     let peer = crate::NodeId::new("n00").unwrap();
     let records = |keys: &[(&str, u64)]| -> BTreeMap<String, u64> {
-        keys.iter().map(|(key, at)| ((*key).to_owned(), *at)).collect()
+        keys.iter()
+            .map(|(key, at)| ((*key).to_owned(), *at))
+            .collect()
     };
     let theirs = records(&[("old", 1), ("new", 4_900_000)]);
-    assert_eq!(check::synced(&records(&[("old", 1)]), &peer, &theirs, 5_000_000), Ok(()));
-    let early = check::synced(&records(&[("new", 4_900_000)]), &peer, &theirs, 5_000_000).unwrap_err();
+    assert_eq!(
+        check::synced(&records(&[("old", 1)]), &peer, &theirs, 5_000_000),
+        Ok(())
+    );
+    let early =
+        check::synced(&records(&[("new", 4_900_000)]), &peer, &theirs, 5_000_000).unwrap_err();
     assert!(early.contains("lacks 1 of 2 records of n00"), "{early}");
 }
 
@@ -103,7 +125,10 @@ fn a_premature_synced_is_found() {
 fn an_acknowledged_write_that_is_lost_is_found() {
     let written = BTreeMap::from([("w1".to_owned(), 1), ("w2".to_owned(), 4_900_000)]);
     let held = |key: &str| BTreeMap::from([(key.to_owned(), 1)]);
-    assert_eq!(check::acknowledged(&written, &held("w1"), 5_000_000), Ok(()));
+    assert_eq!(
+        check::acknowledged(&written, &held("w1"), 5_000_000),
+        Ok(())
+    );
     let lost = check::acknowledged(&written, &held("w2"), 5_000_000).unwrap_err();
     assert!(lost.contains("has lost w1"), "{lost}");
 }
@@ -113,7 +138,10 @@ fn the_first_node_of_a_cluster_is_in_sync_after_a_few_seconds() {
     seeds(0..4, |world| {
         let first = world.start(1).remove(0);
         let after = world.run_until(secs(10), |world| world.is_in_sync(&first));
-        assert!((Duration::from_secs(3)..Duration::from_secs(4)).contains(&after), "{after:?}");
+        assert!(
+            (Duration::from_secs(3)..Duration::from_secs(4)).contains(&after),
+            "{after:?}"
+        );
     });
 }
 
@@ -125,7 +153,9 @@ mod slow {
         for count in [2, 5, 32] {
             seeds(0..4, |world| {
                 let nodes = world.start(count);
-                world.run_until(secs(6), |world: &World| nodes.iter().all(|id| world.is_in_sync(id)));
+                world.run_until(secs(6), |world: &World| {
+                    nodes.iter().all(|id| world.is_in_sync(id))
+                });
             });
         }
     }

@@ -7,8 +7,12 @@ use crate::dev::sim::roles::{OrderLedger, OrderView, backend, give_orders};
 use crate::dev::sim::{WALL_BASE_MS, World, seeds};
 use crate::proto::Protocol;
 use crate::util::sync::lock;
-use crate::wire::{Bygone, Covers, Dots, ExchangeOpen, Forget, Packet, RecordBatch, StreamId, kind};
-use crate::{Error, EventKind, Grants, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value};
+use crate::wire::{
+    Bygone, Covers, Dots, ExchangeOpen, Forget, Packet, RecordBatch, StreamId, kind,
+};
+use crate::{
+    Error, EventKind, Grants, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value,
+};
 
 /// Four plain members and an operator, which has listed web-1. Tombstones of other types last for 30 s.
 fn cluster(world: &mut World, mode: Roles) -> (Vec<NodeId>, NodeId) {
@@ -27,7 +31,10 @@ fn order(world: &mut World, node: &NodeId, key: &str, value: &str) {
 }
 
 fn view(orders: &[(&str, &str)]) -> OrderView {
-    orders.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect()
+    orders
+        .iter()
+        .map(|(key, value)| ((*key).into(), (*value).into()))
+        .collect()
 }
 
 #[track_caller]
@@ -49,14 +56,23 @@ fn status(world: &mut World, node: &NodeId) -> RolesStatus {
 }
 
 fn try_to_write(world: &mut World, node: &NodeId, of: &str) -> Result<(), Error> {
-    let (of, value) = (StateType::shared(of.to_owned()), Value::encode("x").unwrap());
+    let (of, value) = (
+        StateType::shared(of.to_owned()),
+        Value::encode("x").unwrap(),
+    );
     world.command(world.pid_of(node), |core, now| {
-        core.broadcast(&of, "k", value, Options::default(), now).map(drop)
+        core.broadcast(&of, "k", value, Options::default(), now)
+            .map(drop)
     })
 }
 
 fn all_dots_of(world: &World, node: &NodeId) -> Dots {
-    Dots::new(&backend(), node, world.process(node).epoch, vec![(1, 1_000)])
+    Dots::new(
+        &backend(),
+        node,
+        world.process(node).epoch,
+        vec![(1, 1_000)],
+    )
 }
 
 #[test]
@@ -66,17 +82,38 @@ fn a_forbidden_write_fails_locally_and_names_the_live_operators() {
         let (plain, operator) = cluster(world, Roles::Enforce);
         let job = world.start_granted(Grants::writes("drain").unwrap());
         world.run(secs(3));
-        for of in ["backend", "lb-limit-rule", "lb-below-floor", "lb-forget", "routes"] {
+        for of in [
+            "backend",
+            "lb-limit-rule",
+            "lb-below-floor",
+            "lb-forget",
+            "routes",
+        ] {
             let text = try_to_write(world, &job, of).unwrap_err().to_string();
-            assert!(text.ends_with("lacks the grant; give the order at an operator: n04"), "{text}");
+            assert!(
+                text.ends_with("lacks the grant; give the order at an operator: n04"),
+                "{text}"
+            );
         }
-        assert!(["drain", "lb-order", "other"].iter().all(|of| try_to_write(world, &job, of).is_ok()));
-        assert!(try_to_write(world, &plain[0], "drain").unwrap_err().to_string().ends_with("n04, n05"));
+        assert!(
+            ["drain", "lb-order", "other"]
+                .iter()
+                .all(|of| try_to_write(world, &job, of).is_ok())
+        );
+        assert!(
+            try_to_write(world, &plain[0], "drain")
+                .unwrap_err()
+                .to_string()
+                .ends_with("n04, n05")
+        );
         assert_eq!(world.remove(&plain[0], &backend(), "web-1"), None);
         world.leave(&operator);
         world.run(secs(3));
         assert!(
-            try_to_write(world, &job, "backend").unwrap_err().to_string().contains("no operator is alive")
+            try_to_write(world, &job, "backend")
+                .unwrap_err()
+                .to_string()
+                .contains("no operator is alive")
         );
     });
 }
@@ -85,9 +122,15 @@ fn a_forbidden_write_fails_locally_and_names_the_live_operators() {
 fn an_order_or_deletion_of_a_plain_member_is_refused_and_reported_like_a_forgery() {
     seeds(0..2, |world| {
         let (plain, _) = cluster(world, Roles::Enforce);
-        for (value, is_signed) in [(Some("forged"), true), (None, true), (Some("forged"), false)] {
+        for (value, is_signed) in [
+            (Some("forged"), true),
+            (None, true),
+            (Some("forged"), false),
+        ] {
             let mut batch = world.forged_order(&plain[0], "web-1", value);
-            batch.records[0].proof.truncate(if is_signed { usize::MAX } else { 0 });
+            batch.records[0]
+                .proof
+                .truncate(if is_signed { usize::MAX } else { 0 });
             world.push_orders(&plain[0], &batch);
             world.run(secs(1));
         }
@@ -106,11 +149,22 @@ fn no_majority_of_plain_members_gives_an_order_but_an_operator_can_adopt_it() {
             world.push_orders(node, &batch);
         }
         world.run(secs(60));
-        all_have(world, std::slice::from_ref(&operator), &[("web-1", "first")]);
+        all_have(
+            world,
+            std::slice::from_ref(&operator),
+            &[("web-1", "first")],
+        );
         assert_eq!(status(world, &operator).disputed[0].holders.len(), 3);
-        let mut adopt = |at, from| world.command(world.pid_of(at), |core, now| core.adopt_from(from, now));
-        assert!(matches!(adopt(&plain[0], &plain[1]), Err(Error::Forbidden { .. })));
-        assert!(matches!(adopt(&operator, &operator), Err(Error::NotCompared { .. })));
+        let mut adopt =
+            |at, from| world.command(world.pid_of(at), |core, now| core.adopt_from(from, now));
+        assert!(matches!(
+            adopt(&plain[0], &plain[1]),
+            Err(Error::Forbidden { .. })
+        ));
+        assert!(matches!(
+            adopt(&operator, &operator),
+            Err(Error::NotCompared { .. })
+        ));
         assert_eq!(adopt(&operator, &plain[1]).unwrap(), 1);
         all_agree_on(world, &[("web-1", "first"), ("web-2", "theirs")]);
     });
@@ -120,14 +174,41 @@ fn no_majority_of_plain_members_gives_an_order_but_an_operator_can_adopt_it() {
 fn false_coverage_and_bygone_dots_neither_erase_nor_hide_an_order() {
     seeds(0..2, |world| {
         let (plain, operator) = cluster(world, Roles::Enforce);
-        let (pid, stream, dots) =
-            (world.pid_of(&plain[0]), StreamId(1 << 40 | 1), all_dots_of(world, &operator));
-        let mut frame =
-            Packet::of(kind::OPEN, &ExchangeOpen { clock: 0, members: 0, types: vec![], disabled: vec![] });
+        let (pid, stream, dots) = (
+            world.pid_of(&plain[0]),
+            StreamId(1 << 40 | 1),
+            all_dots_of(world, &operator),
+        );
+        let mut frame = Packet::of(
+            kind::OPEN,
+            &ExchangeOpen {
+                clock: 0,
+                members: 0,
+                types: vec![],
+                disabled: vec![],
+            },
+        );
         let empty: RecordBatch = RecordBatch::new(&backend(), &operator, dots.epoch, Vec::new());
-        frame.push(kind::RECORDS, &RecordBatch { carried: dots.ranges.clone(), ..empty });
-        frame.push(kind::BYGONE, &Bygone { dots: vec![dots.clone()] });
-        frame.push(kind::COVERS, &Covers { vectors: vec![dots.clone()], floors: vec![1_000] });
+        frame.push(
+            kind::RECORDS,
+            &RecordBatch {
+                carried: dots.ranges.clone(),
+                ..empty
+            },
+        );
+        frame.push(
+            kind::BYGONE,
+            &Bygone {
+                dots: vec![dots.clone()],
+            },
+        );
+        frame.push(
+            kind::COVERS,
+            &Covers {
+                vectors: vec![dots.clone()],
+                floors: vec![1_000],
+            },
+        );
         frame.push_raw(kind::DONE, &[]);
         world.open_stream(pid, &plain[1], stream);
         world.transmit_frame(pid, stream, frame.into_bytes());
@@ -135,20 +216,34 @@ fn false_coverage_and_bygone_dots_neither_erase_nor_hide_an_order() {
         assert_eq!(world.counted(|counters| counters.records_bygone), 0);
         order(world, &operator, "web-2", "second");
         all_have(world, &plain, &[("web-1", "first"), ("web-2", "second")]);
-        assert_eq!(world.counted(|counters| counters.impersonations + counters.records_healed), 0);
+        assert_eq!(
+            world.counted(|counters| counters.impersonations + counters.records_healed),
+            0
+        );
     });
 }
 
 #[test]
 fn an_order_that_is_dated_after_its_certificate_is_refused_and_earlier_ones_stay() {
     seeds(0..1, |world| {
-        lock(&world.authority).ends_ms.insert(NodeId::new("n04").unwrap(), WALL_BASE_MS + 12_000);
+        lock(&world.authority)
+            .ends_ms
+            .insert(NodeId::new("n04").unwrap(), WALL_BASE_MS + 12_000);
         let (plain, operator) = cluster(world, Roles::Enforce);
         world.run(secs(2));
-        assert!(try_to_write(world, &operator, "backend").unwrap_err().to_string().contains("has expired"));
+        assert!(
+            try_to_write(world, &operator, "backend")
+                .unwrap_err()
+                .to_string()
+                .contains("has expired")
+        );
         world.crash(&operator);
         let late = world.forged_order(&operator, "web-1", Some("late"));
-        world.inject(&plain[0], &plain[1], Packet::of(kind::RECORDS, &late).into_bytes());
+        world.inject(
+            &plain[0],
+            &plain[1],
+            Packet::of(kind::RECORDS, &late).into_bytes(),
+        );
         world.start(1);
         all_agree_on(world, &[("web-1", "first")]);
     });
@@ -181,7 +276,10 @@ fn orders_that_a_revoked_operator_gave_a_minority_are_overruled() {
         let (plain, operator) = cluster(world, Roles::Enforce);
         let revoked = world.start_granted(Grants::operator());
         world.run(secs(3));
-        world.partition(&[&[plain[0].clone(), revoked.clone()], &[&plain[1..], &[operator]].concat()]);
+        world.partition(&[
+            &[plain[0].clone(), revoked.clone()],
+            &[&plain[1..], &[operator]].concat(),
+        ]);
         world.revoke_at(&revoked, &plain[1]);
         order(world, &revoked, "web-1", "late");
         order(world, &revoked, "web-2", "late");
@@ -211,9 +309,13 @@ fn not_even_an_operator_overrules_an_order_that_counts() {
 fn all_nodes_drop_the_per_node_orders_of_a_revoked_signer() {
     seeds(0..1, |world| {
         world.settings.roles.further.insert("quota".into());
-        let ((plain, operator), of) = (cluster(world, Roles::Enforce), StateType::per_node("quota"));
+        let ((plain, operator), of) =
+            (cluster(world, Roles::Enforce), StateType::per_node("quota"));
         let held = |world: &World| {
-            plain.iter().map(|node| world.process(node).core.states(&of).len()).sum::<usize>()
+            plain
+                .iter()
+                .map(|node| world.process(node).core.states(&of).len())
+                .sum::<usize>()
         };
         world.broadcast(&operator, &of, "k", "v");
         world.run_until(secs(5), |world| held(world) == 4);
@@ -226,13 +328,21 @@ fn all_nodes_drop_the_per_node_orders_of_a_revoked_signer() {
 fn a_member_reports_only_in_its_own_name() {
     seeds(0..1, |world| {
         let (plain, _) = cluster(world, Roles::Enforce);
-        for of in [StateType::HEALTH, StateType::CIRCUIT_BREAKER, StateType::DRAIN_PROGRESS] {
+        for of in [
+            StateType::HEALTH,
+            StateType::CIRCUIT_BREAKER,
+            StateType::DRAIN_PROGRESS,
+        ] {
             let mut batch = RecordBatch {
                 state_type: (&of).into(),
                 ..world.forged_order(&plain[2], "web-1", Some("down"))
             };
             batch.records[0].proof = Bytes::new();
-            world.inject(&plain[0], &plain[1], Packet::of(kind::RECORDS, &batch).into_bytes());
+            world.inject(
+                &plain[0],
+                &plain[1],
+                Packet::of(kind::RECORDS, &batch).into_bytes(),
+            );
             let own = world.broadcast(&plain[0], &of, "web-1", "down");
             world.run(secs(1));
             assert_eq!(world.process(&plain[1]).core.states(&of), [own]);
@@ -247,25 +357,49 @@ fn only_an_operator_has_a_member_forgotten() {
         world.crash(&plain[3]);
         world.run_until(secs(60), |world| world.all_see(&plain[3], NodeStatus::Dead));
         let forget = |world: &mut World, at| {
-            world.command(world.pid_of(at), |core, now| core.order_forget(&plain[3], now))
+            world.command(world.pid_of(at), |core, now| {
+                core.order_forget(&plain[3], now)
+            })
         };
-        assert!(matches!(forget(world, &plain[0]), Err(Error::Forbidden { .. })));
+        assert!(matches!(
+            forget(world, &plain[0]),
+            Err(Error::Forbidden { .. })
+        ));
         world.forget(&plain[0], &plain[3]);
-        let unsigned = Forget { node_id: plain[3].clone(), epoch: u64::MAX, incarnation: 0 };
-        world.inject(&plain[0], &plain[1], Packet::of(kind::FORGET, &unsigned).into_bytes());
+        let unsigned = Forget {
+            node_id: plain[3].clone(),
+            epoch: u64::MAX,
+            incarnation: 0,
+        };
+        world.inject(
+            &plain[0],
+            &plain[1],
+            Packet::of(kind::FORGET, &unsigned).into_bytes(),
+        );
         world.run(secs(30));
         assert_eq!(world.status(&plain[1], &plain[3]), Some(NodeStatus::Dead));
         forget(world, &operator).unwrap();
         world.run_until(secs(5), |world| {
-            world.live().iter().all(|node| world.info(node, &plain[3]).is_none())
+            world
+                .live()
+                .iter()
+                .all(|node| world.info(node, &plain[3]).is_none())
         });
     });
 }
 
 #[test]
 fn the_ledger_of_orders_finds_a_forged_an_overdue_and_a_lost_one() {
-    let given = [(("a".into(), "order".into()), u64::MAX), (("b".into(), "lease".into()), 5)].into();
-    let ledger = OrderLedger { given, settled: view(&[("a", "order")]), ..OrderLedger::default() };
+    let given = [
+        (("a".into(), "order".into()), u64::MAX),
+        (("b".into(), "lease".into()), 5),
+    ]
+    .into();
+    let ledger = OrderLedger {
+        given,
+        settled: view(&[("a", "order")]),
+        ..OrderLedger::default()
+    };
     let both = view(&[("a", "order"), ("b", "lease")]);
     assert_eq!(ledger.check(&both, true, 5), Ok(()));
     assert!(ledger.check(&both, true, 6).is_err());
@@ -278,12 +412,16 @@ mod slow {
 
     #[test]
     fn replicas_converge_with_a_liar_partitions_and_revoked_operators() {
-        seeds(0..4, |world| assert!(give_orders(world, secs(400)).orders > 0));
+        seeds(0..4, |world| {
+            assert!(give_orders(world, secs(400)).orders > 0)
+        });
     }
 
     #[test]
     fn holders_of_one_order_under_different_dots_vote_together() {
-        seeds(1_150..1_151, |world| assert!(give_orders(world, secs(200)).revocations > 0));
+        seeds(1_150..1_151, |world| {
+            assert!(give_orders(world, secs(200)).revocations > 0)
+        });
     }
 
     #[test]
@@ -294,8 +432,14 @@ mod slow {
             for hundred in 0..200 {
                 world.command(world.pid_of(&operator), |core, now| {
                     for key in (0..100).map(|number| format!("{hundred}-{number}")) {
-                        core.broadcast(&backend(), &key, Value::encode(&0).unwrap(), Options::default(), now)
-                            .unwrap();
+                        core.broadcast(
+                            &backend(),
+                            &key,
+                            Value::encode(&0).unwrap(),
+                            Options::default(),
+                            now,
+                        )
+                        .unwrap();
                         core.remove(&backend(), &key, now);
                     }
                 });
@@ -303,7 +447,11 @@ mod slow {
             }
             world.run(secs(60));
             all_agree_on(world, &[("web-1", "first")]);
-            let stored: usize = world.copy_orders(&plain[0]).iter().map(|batch| batch.records.len()).sum();
+            let stored: usize = world
+                .copy_orders(&plain[0])
+                .iter()
+                .map(|batch| batch.records.len())
+                .sum();
             assert_eq!(stored, 16_384 + 1);
         });
     }
@@ -328,8 +476,17 @@ mod slow {
     fn a_replay_revives_neither_a_deleted_order_nor_a_lease_at_a_node_that_joins_much_later() {
         seeds(0..2, |world| {
             let (plain, operator) = cluster(world, Roles::Enforce);
-            let lease = Options { ttl: Some(secs(100)), urgent: true };
-            world.broadcast_with(&operator, &backend(), "web-2", Value::encode("lease").unwrap(), lease);
+            let lease = Options {
+                ttl: Some(secs(100)),
+                urgent: true,
+            };
+            world.broadcast_with(
+                &operator,
+                &backend(),
+                "web-2",
+                Value::encode("lease").unwrap(),
+                lease,
+            );
             world.run(secs(1));
             let old = world.copy_orders(&plain[0]).remove(0);
             world.remove(&operator, &backend(), "web-1");
@@ -338,7 +495,11 @@ mod slow {
             world.run_until(secs(5), |world| world.info(&joiner, &operator).is_some());
             world.command(world.pid_of(&joiner), |core, now| {
                 core.drop_page(&backend(), 0, now); // the liar is first
-                core.handle_message(&operator, &Packet::of(kind::RECORDS, &old).into_bytes(), now);
+                core.handle_message(
+                    &operator,
+                    &Packet::of(kind::RECORDS, &old).into_bytes(),
+                    now,
+                );
             });
             all_have(world, &[joiner], &[("web-1", "first")]);
             all_agree_on(world, &[]);
@@ -355,10 +516,17 @@ mod slow {
             order(world, &plain[0], "web-2", "unsigned");
             world.remove(&plain[1], &backend(), "web-1");
             world.run(secs(1));
-            world.has_disk = world.live().into_iter().filter(|_| world.rng.bool()).collect();
+            world.has_disk = world
+                .live()
+                .into_iter()
+                .filter(|_| world.rng.bool())
+                .collect();
             let mut expected = view(&[("web-2", "unsigned")]);
             for mode in [Roles::Report, Roles::Enforce] {
-                assert_eq!(status(world, &operator).obstacles.is_empty(), mode == Roles::Enforce);
+                assert_eq!(
+                    status(world, &operator).obstacles.is_empty(),
+                    mode == Roles::Enforce
+                );
                 world.settings.roles.mode = mode;
                 let mut nodes = world.live();
                 world.rng.shuffle(&mut nodes);
@@ -366,8 +534,14 @@ mod slow {
                     world.restart(&node);
                     world.run_until(secs(30), |world| world.process(&node).core.is_synced());
                     assert_eq!(world.orders_at(&node), expected, "{node} in {mode}");
-                    let (writer, key) =
-                        (if mode == Roles::Report { &node } else { &operator }, format!("{node} {mode}"));
+                    let (writer, key) = (
+                        if mode == Roles::Report {
+                            &node
+                        } else {
+                            &operator
+                        },
+                        format!("{node} {mode}"),
+                    );
                     order(world, writer, &key, "meanwhile");
                     expected.insert(key, "meanwhile".into());
                     world.run(secs(2));
@@ -376,7 +550,10 @@ mod slow {
             }
             assert!(world.agree_on_orders(&world.live()) && world.orders_at(&plain[0]) == expected);
             assert!(world.counted(|counters| counters.orders_tolerated) > 0);
-            assert_eq!(world.counted(|counters| counters.orders_refused + counters.records_forged), 0);
+            assert_eq!(
+                world.counted(|counters| counters.orders_refused + counters.records_forged),
+                0
+            );
         });
     }
 

@@ -54,8 +54,20 @@ impl Deploys {
             },
             phase: Phase::Idle { until: 0 },
         };
-        let clients = [(0, &["web"][..]), (0, &["web"]), (2, &["web", "api"]), (4, &["web"])].map(client);
-        Self { clients: clients.into(), waits: true, attempts: 0, started: 0, overlap: None }
+        let clients = [
+            (0, &["web"][..]),
+            (0, &["web"]),
+            (2, &["web", "api"]),
+            (4, &["web"]),
+        ]
+        .map(client);
+        Self {
+            clients: clients.into(),
+            waits: true,
+            attempts: 0,
+            started: 0,
+            overlap: None,
+        }
     }
 
     fn run(&mut self, world: &mut World, span: Duration) {
@@ -72,7 +84,10 @@ impl Deploys {
     }
 
     fn running(&self) -> usize {
-        self.clients.iter().filter(|client| matches!(client.phase, Phase::Running { .. })).count()
+        self.clients
+            .iter()
+            .filter(|client| matches!(client.phase, Phase::Running { .. }))
+            .count()
     }
 
     fn advance(&mut self, world: &mut World, at: usize) -> Phase {
@@ -82,13 +97,16 @@ impl Deploys {
             return Phase::Idle { until: world.now };
         }
         match client.phase {
-            Phase::Idle { until } if world.now >= until && world.procs[client.pid].core.is_synced() => {
+            Phase::Idle { until }
+                if world.now >= until && world.procs[client.pid].core.is_synced() =>
+            {
                 self.attempts += 1;
                 client.begin(world, self.attempts)
             }
             Phase::Confirming { ticket } => {
                 let confirmed = world.procs[client.pid].record.holders.get(&ticket).cloned();
-                let Some(holders) = confirmed.or_else(|| (!self.waits).then(Holders::default)) else {
+                let Some(holders) = confirmed.or_else(|| (!self.waits).then(Holders::default))
+                else {
                     return client.phase;
                 };
                 if client.claim.contest(&holders, &client.claims(world)) != Contest::Won {
@@ -97,7 +115,10 @@ impl Deploys {
                 self.started += 1;
                 client.claim.is_running = true;
                 client.write(world);
-                Phase::Running { until: world.now + world.rng.u64(..micros(secs(40))), renewed: world.now }
+                Phase::Running {
+                    until: world.now + world.rng.u64(..micros(secs(40))),
+                    renewed: world.now,
+                }
             }
             Phase::Running { until, renewed } => client.go_on(world, until, renewed),
             Phase::Idle { .. } => client.phase,
@@ -111,7 +132,9 @@ impl Client {
         self.claim.is_running = false;
         self.write(world);
         let of = RollClaim::state_type();
-        world.command(self.pid, |core, now| core.confirm(&of, &self.claim.id, secs(3), ticket, now));
+        world.command(self.pid, |core, now| {
+            core.confirm(&of, &self.claim.id, secs(3), ticket, now)
+        });
         Phase::Confirming { ticket }
     }
 
@@ -123,18 +146,29 @@ impl Client {
             return self.phase;
         }
         self.write(world);
-        Phase::Running { until, renewed: world.now }
+        Phase::Running {
+            until,
+            renewed: world.now,
+        }
     }
 
     fn write(&mut self, world: &mut World) {
         self.claim.epoch = world.procs[self.pid].core.local_node().epoch;
         let value = Value::encode(&self.claim).unwrap();
-        world.broadcast_with(&self.node, &RollClaim::state_type(), &self.claim.id, value, OPTIONS);
+        world.broadcast_with(
+            &self.node,
+            &RollClaim::state_type(),
+            &self.claim.id,
+            value,
+            OPTIONS,
+        );
     }
 
     fn withdraw(&self, world: &mut World) -> Phase {
         world.remove(&self.node, &RollClaim::state_type(), &self.claim.id);
-        Phase::Idle { until: world.now + world.rng.u64(..micros(secs(4))) }
+        Phase::Idle {
+            until: world.now + world.rng.u64(..micros(secs(4))),
+        }
     }
 
     fn claims(&self, world: &World) -> Vec<RollClaim> {

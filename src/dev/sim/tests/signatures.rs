@@ -24,7 +24,10 @@ fn altered(liar: &NodeId, packet: &Bytes) -> Bytes {
                 for (part, body) in codec::bare_parts(&rest).expect("and parts") {
                     push_altered(&mut inner, liar, part, &body);
                 }
-                out.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, &inner.into_parts()]);
+                out.push_raw(
+                    kind::SPREAD,
+                    &[&codec::prefix(head.len()), &head, &inner.into_parts()],
+                );
             }
             part => push_altered(&mut out, liar, part, &body),
         }
@@ -71,10 +74,17 @@ fn signed_clusters_converge_through_crashes_partitions_and_restarts() {
         // A late joiner must also be able to verify the records of past epochs.
         let late = world.start(1).remove(0);
         world.run_to_agreement(secs(60));
-        assert_eq!(world.text(&late, &StateType::DRAIN, "b1").as_deref(), Some("on"));
+        assert_eq!(
+            world.text(&late, &StateType::DRAIN, "b1").as_deref(),
+            Some("on")
+        );
         for node in nodes.iter().chain([&late]) {
             let counters = world.process(node).core.counters();
-            assert_eq!((counters.records_forged, counters.records_unsigned), (0, 0), "{node}");
+            assert_eq!(
+                (counters.records_forged, counters.records_unsigned),
+                (0, 0),
+                "{node}"
+            );
         }
     });
 }
@@ -99,14 +109,21 @@ mod slow {
                 world.run(ms(50));
             }
             world.run_until(secs(60), |world| {
-                (0..40).all(|number| world.all_read(&StateType::DRAIN, &format!("b{number}"), Some("on")))
+                (0..40).all(|number| {
+                    world.all_read(&StateType::DRAIN, &format!("b{number}"), Some("on"))
+                })
             });
             world.run_to_agreement(secs(60));
             assert!(world.count(FaultKind::Loss) > 0);
             let detectors: Vec<_> = nodes.iter().filter(|id| forged(world, id) > 0).collect();
-            assert!(!detectors.is_empty(), "nothing was altered on the way to an honest node");
+            assert!(
+                !detectors.is_empty(),
+                "nothing was altered on the way to an honest node"
+            );
             for node in &nodes {
-                let by_liar = !world.event_times(node, EventKind::RecordForged, liar).is_empty();
+                let by_liar = !world
+                    .event_times(node, EventKind::RecordForged, liar)
+                    .is_empty();
                 assert_eq!(by_liar, forged(world, node) > 0, "{node}");
                 assert_eq!(
                     world.event_times_of_others(node, EventKind::RecordForged, liar),
@@ -125,7 +142,12 @@ mod slow {
             // The simulator's checks panic when an altered record is delivered.
             let believed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 for number in 0..40 {
-                    world.broadcast(&nodes[number % 5], &StateType::DRAIN, &format!("b{number}"), "on");
+                    world.broadcast(
+                        &nodes[number % 5],
+                        &StateType::DRAIN,
+                        &format!("b{number}"),
+                        "on",
+                    );
                     world.run(ms(50));
                 }
             }));

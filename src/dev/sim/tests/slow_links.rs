@@ -72,7 +72,12 @@ fn a_value_that_takes_longer_than_a_turn_still_arrives() {
 
 #[test]
 fn a_slow_peer_does_not_hold_up_a_joiner_whose_other_peer_is_fast() {
-    for (slow, own) in [(0, None), (1, None), (0, Some(10 * RATE)), (1, Some(10 * RATE))] {
+    for (slow, own) in [
+        (0, None),
+        (1, None),
+        (0, Some(10 * RATE)),
+        (1, Some(10 * RATE)),
+    ] {
         seeds(0..3, |world| {
             let nodes = storing(world, 2, LARGE, 1_000_000);
             world.set_bandwidth(&nodes[slow], Some(RATE));
@@ -106,12 +111,22 @@ fn small_records_arrive_before_large_ones_of_any_type() {
         }
         world.run(secs(2));
         let joiner = join(world, Some(RATE));
-        let has_all = |world: &World, key| types.iter().all(|of| world.text(&joiner, of, key).is_some());
+        let has_all = |world: &World, key| {
+            types
+                .iter()
+                .all(|of| world.text(&joiner, of, key).is_some())
+        };
         world.run_until(secs(1), |world| has_all(world, "small"));
         world.run_until(secs(4), |world| has_all(world, "medium"));
         world.broadcast(&nodes[1], &StateType::DRAIN, "web-1", "draining");
-        world.run_until(ms(500), |world| world.text(&joiner, &StateType::DRAIN, "web-1").is_some());
-        assert_eq!(stored(world, &joiner), 2, "the large values are still on their way");
+        world.run_until(ms(500), |world| {
+            world.text(&joiner, &StateType::DRAIN, "web-1").is_some()
+        });
+        assert_eq!(
+            stored(world, &joiner),
+            2,
+            "the large values are still on their way"
+        );
         world.run_to_agreement(secs(60));
     });
 }
@@ -122,7 +137,9 @@ fn a_synced_node_behind_a_slow_link_receives_a_large_value_once() {
         let nodes = settled(world, 5);
         world.set_bandwidth(&nodes[4], Some(RATE));
         write(world, &nodes[0], LARGE, LARGE);
-        world.run_until(time_of(LARGE, RATE, 75), |world| stored(world, &nodes[4]) == 1);
+        world.run_until(time_of(LARGE, RATE, 75), |world| {
+            stored(world, &nodes[4]) == 1
+        });
         world.run(secs(60));
         let [received, _] = world.carried(&nodes[4]);
         assert!(received < 3 * LARGE as u64 / 2, "{received} bytes");
@@ -150,7 +167,9 @@ fn a_joiner_detects_a_crash_during_a_slow_sync_and_completes_it() {
         let joiner = join(world, Some(RATE));
         world.run(secs(10));
         world.crash(&nodes[2]);
-        world.run_until(secs(20), |world| world.status(&joiner, &nodes[2]) == Some(NodeStatus::Dead));
+        world.run_until(secs(20), |world| {
+            world.status(&joiner, &nodes[2]) == Some(NodeStatus::Dead)
+        });
         until_synced(world, &joiner, secs(100));
     });
 }

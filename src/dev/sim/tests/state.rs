@@ -20,7 +20,9 @@ fn a_restarted_node_gets_what_it_missed() {
         world.broadcast(&nodes[1], &StateType::DRAIN, "b1", "on");
         world.run(secs(5));
         world.restart(&nodes[4]);
-        world.run_until(secs(2), |world| world.all_read(&StateType::DRAIN, "b1", Some("on")));
+        world.run_until(secs(2), |world| {
+            world.all_read(&StateType::DRAIN, "b1", Some("on"))
+        });
     });
 }
 
@@ -35,7 +37,9 @@ fn both_halves_of_a_partition_get_what_the_other_wrote() {
         world.run(secs(5));
         world.heal();
         world.run_until(secs(60), |world| {
-            ["left", "right"].iter().all(|key| world.all_read(&StateType::DRAIN, key, Some("on")))
+            ["left", "right"]
+                .iter()
+                .all(|key| world.all_read(&StateType::DRAIN, key, Some("on")))
         });
     });
 }
@@ -51,9 +55,14 @@ fn a_removal_reaches_everybody_and_an_old_record_does_not_undo_it() {
         world.run(secs(1));
         assert!(world.remove(&nodes[2], &StateType::DRAIN, "b1").is_some());
         world.run(secs(30));
-        assert_eq!(world.text(&nodes[5], &StateType::DRAIN, "b1").as_deref(), Some("on"));
+        assert_eq!(
+            world.text(&nodes[5], &StateType::DRAIN, "b1").as_deref(),
+            Some("on")
+        );
         world.heal();
-        world.run_until(secs(60), |world| world.all_read(&StateType::DRAIN, "b1", None));
+        world.run_until(secs(60), |world| {
+            world.all_read(&StateType::DRAIN, "b1", None)
+        });
         world.run(secs(30));
         assert!(world.all_read(&StateType::DRAIN, "b1", None));
     });
@@ -67,7 +76,9 @@ fn each_node_has_a_register_of_its_own() {
             world.broadcast(node, &StateType::CONNTRACK, "c", node.as_str());
         }
         world.run_until(secs(1), |world| {
-            nodes.iter().all(|id| world.process(id).core.states(&StateType::CONNTRACK).len() == nodes.len())
+            nodes
+                .iter()
+                .all(|id| world.process(id).core.states(&StateType::CONNTRACK).len() == nodes.len())
         });
         world.run_until(secs(1), World::all_agree);
     });
@@ -79,11 +90,14 @@ fn spread_of(world: &mut World, node: &NodeId, of: &StateType, key: &str) -> Dur
     // `run_until` looks only at an event that follows a pause of 500 µs, which is as long as the spread itself.
     let step = Duration::from_micros(50);
     let mut took = Duration::ZERO;
-    while !world
-        .live()
-        .iter()
-        .all(|id| world.process(id).core.states(of).iter().any(|record| record.key == key))
-    {
+    while !world.live().iter().all(|id| {
+        world
+            .process(id)
+            .core
+            .states(of)
+            .iter()
+            .any(|record| record.key == key)
+    }) {
         assert!(took < secs(10), "{key} has not spread");
         world.run(step);
         took += step;
@@ -146,7 +160,9 @@ fn a_type_that_is_switched_off_and_on_comes_back_whole() {
         }
         world.run_until(secs(60), World::all_agree);
         assert!(
-            nodes.iter().all(|id| !world.any_emitted(EventKind::NodeConflict, id)),
+            nodes
+                .iter()
+                .all(|id| !world.any_emitted(EventKind::NodeConflict, id)),
             "taken for a forgery"
         );
     });
@@ -160,17 +176,28 @@ fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
         world.broadcast(&nodes[0], &StateType::DRAIN, "b1", "on");
         let pid = world.pid_of(&nodes[0]);
         // Before anyone is suspected: a suspect is neither among the reached nor among the missing.
-        world.command(pid, |core, now| core.confirm(&StateType::DRAIN, "b1", ms(400), 7, now));
-        world.run_until(secs(1), |world| world.process(&nodes[0]).record.confirmed.contains_key(&7));
+        world.command(pid, |core, now| {
+            core.confirm(&StateType::DRAIN, "b1", ms(400), 7, now)
+        });
+        world.run_until(secs(1), |world| {
+            world.process(&nodes[0]).record.confirmed.contains_key(&7)
+        });
         let (_, spread) = &world.process(&nodes[0]).record.confirmed[&7];
         assert_eq!(spread.reached, nodes[..4].iter().cloned().collect());
         assert_eq!(spread.missing, nodes[4..].iter().cloned().collect());
         world.heal();
         world.run(secs(20));
-        world.command(pid, |core, now| core.confirm(&StateType::DRAIN, "b1", secs(1), 8, now));
-        world.run_until(secs(1), |world| world.process(&nodes[0]).record.confirmed.contains_key(&8));
+        world.command(pid, |core, now| {
+            core.confirm(&StateType::DRAIN, "b1", secs(1), 8, now)
+        });
+        world.run_until(secs(1), |world| {
+            world.process(&nodes[0]).record.confirmed.contains_key(&8)
+        });
         let (_, spread) = &world.process(&nodes[0]).record.confirmed[&8];
-        assert!(spread.missing.is_empty() && spread.reached.len() == 5, "{spread:?}");
+        assert!(
+            spread.missing.is_empty() && spread.reached.len() == 5,
+            "{spread:?}"
+        );
     });
 }
 
@@ -182,7 +209,9 @@ mod slow {
         seeds(0..4, |world| {
             let nodes = settled(world, 32);
             world.broadcast(&nodes[7], &StateType::DRAIN, "b1", "on");
-            world.run_until(ms(20), |world| world.all_read(&StateType::DRAIN, "b1", Some("on")));
+            world.run_until(ms(20), |world| {
+                world.all_read(&StateType::DRAIN, "b1", Some("on"))
+            });
         });
     }
 
@@ -194,7 +223,9 @@ mod slow {
             for node in &nodes[..10] {
                 let key = format!("of {node}");
                 world.broadcast(node, &StateType::DRAIN, &key, "on");
-                world.run_until(ms(1_500), |world| world.all_read(&StateType::DRAIN, &key, Some("on")));
+                world.run_until(ms(1_500), |world| {
+                    world.all_read(&StateType::DRAIN, &key, Some("on"))
+                });
             }
             assert!(world.count(FaultKind::Loss) > 0);
         });
@@ -205,12 +236,26 @@ mod slow {
         seeds(0..4, |world| {
             let nodes = settled(world, 4);
             for key in 0..2_000 {
-                world.broadcast(&nodes[key % 4], &StateType::CONNTRACK, &format!("c{key}"), "up");
+                world.broadcast(
+                    &nodes[key % 4],
+                    &StateType::CONNTRACK,
+                    &format!("c{key}"),
+                    "up",
+                );
             }
             world.run_until(secs(20), World::all_agree);
             let late = world.start(1).remove(0);
-            world.run_until(secs(5), |world| world.process(&late).record.synced.is_some());
-            assert_eq!(world.process(&late).core.states(&StateType::CONNTRACK).len(), 2_000);
+            world.run_until(secs(5), |world| {
+                world.process(&late).record.synced.is_some()
+            });
+            assert_eq!(
+                world
+                    .process(&late)
+                    .core
+                    .states(&StateType::CONNTRACK)
+                    .len(),
+                2_000
+            );
             assert_eq!(world.all_applied(), Ok(()));
         });
     }
@@ -222,24 +267,40 @@ mod slow {
             let circuits = StateType::CIRCUIT_BREAKER;
             let mut idle = Duration::ZERO;
             for round in 0..8 {
-                idle = idle.max(spread_of(world, &nodes[0], &circuits, &format!("idle-{round}")));
+                idle = idle.max(spread_of(
+                    world,
+                    &nodes[0],
+                    &circuits,
+                    &format!("idle-{round}"),
+                ));
                 world.run(secs(1));
             }
             let mut worst = Duration::ZERO;
             let rounds = if cases::all() { 2 } else { 1 };
             for round in 0..rounds {
                 for flow in 0..12_000 {
-                    world.broadcast(&nodes[0], &StateType::CONNTRACK, &format!("{round}-{flow:012}"), FLOW);
+                    world.broadcast(
+                        &nodes[0],
+                        &StateType::CONNTRACK,
+                        &format!("{round}-{flow:012}"),
+                        FLOW,
+                    );
                 }
                 let waiting = world.process(&nodes[0]).core.unspread_bytes();
-                assert!(waiting > 500_000, "the flood is over before the circuits: {waiting} bytes");
+                assert!(
+                    waiting > 500_000,
+                    "the flood is over before the circuits: {waiting} bytes"
+                );
                 // From the node that floods, and from one that only passes the flood on.
                 for writer in [0, 9] {
                     let key = format!("{round}-{writer}");
                     worst = worst.max(spread_of(world, &nodes[writer], &circuits, &key));
                 }
             }
-            assert!(worst <= idle * 2, "{worst:?} in the flood, {idle:?} without");
+            assert!(
+                worst <= idle * 2,
+                "{worst:?} in the flood, {idle:?} without"
+            );
             world.run(secs(10));
             for id in &nodes {
                 assert_eq!(
@@ -248,7 +309,11 @@ mod slow {
                     "{id}"
                 );
             }
-            assert!(nodes.iter().all(|id| !world.any_emitted(EventKind::NodeSuspect, id)));
+            assert!(
+                nodes
+                    .iter()
+                    .all(|id| !world.any_emitted(EventKind::NodeSuspect, id))
+            );
         });
     }
 
@@ -276,10 +341,18 @@ mod slow {
             assert_eq!(taken.unwrap(), 10_000);
             world.run(secs(2));
             for id in &nodes {
-                assert_eq!(world.process(id).core.states(&StateType::CONNTRACK).len(), 10_000, "{id}");
+                assert_eq!(
+                    world.process(id).core.states(&StateType::CONNTRACK).len(),
+                    10_000,
+                    "{id}"
+                );
             }
-            let batches = world.process(&nodes[0]).core.counters().batches_spread - before.batches_spread;
-            assert!(batches <= 40, "{batches} batches for 10,000 records of 80 bytes");
+            let batches =
+                world.process(&nodes[0]).core.counters().batches_spread - before.batches_spread;
+            assert!(
+                batches <= 40,
+                "{batches} batches for 10,000 records of 80 bytes"
+            );
         });
     }
 }

@@ -22,7 +22,9 @@ fn write(world: &mut World, node: &NodeId, numbers: std::ops::Range<u32>, round:
                 let (key, value) = (format!("{number:016}"), value(number ^ round << 24));
                 SyncableState::new(OF, key, value, core.next_version(now), core.id().clone())
             };
-            let records = (first..numbers.end.min(first + 1_000)).map(record).collect();
+            let records = (first..numbers.end.min(first + 1_000))
+                .map(record)
+                .collect();
             core.broadcast_many(records, now)
         });
         taken.unwrap();
@@ -38,7 +40,10 @@ fn stored(world: &World, node: &NodeId) -> usize {
 fn sync(world: &World, nodes: &[NodeId]) -> (u64, u64) {
     nodes.iter().fold((0, 0), |(bytes, begun), id| {
         let counters = world.process(id).core.counters();
-        (bytes + counters.sync_bytes_sent, begun + counters.exchanges_begun)
+        (
+            bytes + counters.sync_bytes_sent,
+            begun + counters.exchanges_begun,
+        )
     })
 }
 
@@ -52,14 +57,24 @@ fn a_joiner_receives_the_maximum_number_of_types_and_the_built_in_ones_beyond_it
     seeds(0..1, |world| {
         let nodes = settled(world, 2);
         for number in 0..limits::TYPES_MAX {
-            world.broadcast(&nodes[0], &StateType::shared(format!("t{number}")), "k", "v");
+            world.broadcast(
+                &nodes[0],
+                &StateType::shared(format!("t{number}")),
+                "k",
+                "v",
+            );
         }
         world.run(secs(3));
         world.broadcast(&nodes[1], &StateType::DRAIN, "web-1", "on");
-        world.run_until(secs(1), |world| world.all_read(&StateType::DRAIN, "web-1", Some("on")));
+        world.run_until(secs(1), |world| {
+            world.all_read(&StateType::DRAIN, "web-1", Some("on"))
+        });
         let joiner = world.start(1).remove(0);
         world.run_until(secs(10), |world| world.process(&joiner).core.is_synced());
-        assert_eq!(world.process(&joiner).core.state_types().len(), limits::TYPES_MAX + 1);
+        assert_eq!(
+            world.process(&joiner).core.state_types().len(),
+            limits::TYPES_MAX + 1
+        );
         world.run_to_agreement(secs(30));
         let last = StateType::shared(format!("t{}", limits::TYPES_MAX - 1));
         assert_eq!(world.text(&joiner, &last, "k").as_deref(), Some("v"));
@@ -82,7 +97,10 @@ mod slow {
                 let (later, more) = sync(world, &nodes);
                 assert!(more >= begun + 10, "push-pulls go on");
                 let each_way = (later - bytes) / (more - begun) / 2;
-                assert!(each_way < 200, "{each_way} bytes each way for {records} records");
+                assert!(
+                    each_way < 200,
+                    "{each_way} bytes each way for {records} records"
+                );
             });
         }
     }
@@ -102,12 +120,18 @@ mod slow {
                 write(world, &nodes[0], 0..changes, 1);
                 let newest = |world: &World| {
                     let records = world.process(&nodes[1]).core.states(&OF);
-                    records.iter().filter(|record| record.value == value(1 << 24)).count()
+                    records
+                        .iter()
+                        .filter(|record| record.value == value(1 << 24))
+                        .count()
                 };
                 assert_eq!(newest(world), 0);
                 let total = |world: &World| {
                     let sent = |id| world.process(id).core.counters();
-                    nodes.iter().map(|id| sent(id).sync_bytes_sent + sent(id).bytes_sent).sum::<u64>()
+                    nodes
+                        .iter()
+                        .map(|id| sent(id).sync_bytes_sent + sent(id).bytes_sent)
+                        .sum::<u64>()
                 };
                 world.heal();
                 let before = total(world);
@@ -149,15 +173,23 @@ mod slow {
             let nodes = settled(world, 1);
             write(world, &nodes[0], 0..RECORDS, 0);
             let joiner = world.start(1).remove(0);
-            world.run_until(secs(10), |world| received(world, &joiner) > u64::from(RECORDS) / 2);
-            assert!(received(world, &joiner) < u64::from(RECORDS) * 9 / 10, "cut half way");
+            world.run_until(secs(10), |world| {
+                received(world, &joiner) > u64::from(RECORDS) / 2
+            });
+            assert!(
+                received(world, &joiner) < u64::from(RECORDS) * 9 / 10,
+                "cut half way"
+            );
             world.partition(&[&nodes[..1], std::slice::from_ref(&joiner)]);
             world.run(secs(60));
             world.heal();
             world.run_until(secs(60), World::all_agree);
             assert_eq!(stored(world, &joiner), RECORDS as usize);
             let received = received(world, &joiner);
-            assert!(received <= u64::from(RECORDS) * 105 / 100, "{received} records");
+            assert!(
+                received <= u64::from(RECORDS) * 105 / 100,
+                "{received} records"
+            );
         });
     }
 }

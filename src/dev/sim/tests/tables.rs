@@ -27,7 +27,10 @@ struct Fleet {
 
 impl Fleet {
     fn new(ttl: Duration) -> Self {
-        Self { of: BTreeMap::new(), ttl }
+        Self {
+            of: BTreeMap::new(),
+            ttl,
+        }
     }
 
     /// Lets time pass in the world, and the tables have their turn.
@@ -37,14 +40,23 @@ impl Fleet {
         for id in world.live() {
             let pid = world.pid_of(&id);
             let ttl = self.ttl;
-            let tables = self.of.entry(id.clone()).or_insert_with(|| Tables::new(&id, pid, ttl, now));
+            let tables = self
+                .of
+                .entry(id.clone())
+                .or_insert_with(|| Tables::new(&id, pid, ttl, now));
             if tables.pid != pid {
                 *tables = Tables::new(&id, pid, ttl, now); // a new process knows nothing
             }
             for write in tables.hear(&mut world.procs[pid], now) {
                 match write.value {
                     Some(value) => {
-                        world.broadcast_with(&id, &write.state_type, &write.key, value, write.options);
+                        world.broadcast_with(
+                            &id,
+                            &write.state_type,
+                            &write.key,
+                            value,
+                            write.options,
+                        );
                     }
                     None => _ = world.remove(&id, &write.state_type, &write.key),
                 }
@@ -52,7 +64,12 @@ impl Fleet {
         }
     }
 
-    fn run_until(&mut self, world: &mut World, limit: Duration, done: impl Fn(&Self, &World) -> bool) {
+    fn run_until(
+        &mut self,
+        world: &mut World,
+        limit: Duration,
+        done: impl Fn(&Self, &World) -> bool,
+    ) {
         let end = world.now + u64::try_from(limit.as_micros()).unwrap();
         while !done(self, world) {
             assert!(world.now < end, "not within {limit:?}");
@@ -61,13 +78,22 @@ impl Fleet {
     }
 
     fn live<'a>(&'a self, world: &World) -> Vec<&'a Tables> {
-        world.live().iter().filter_map(|id| self.of.get(id)).collect()
+        world
+            .live()
+            .iter()
+            .filter_map(|id| self.of.get(id))
+            .collect()
     }
 
     /// Some program does something.
     fn act(&mut self, world: &mut World) {
-        let live: Vec<_> = world.live().into_iter().filter(|id| self.of.contains_key(id)).collect();
-        let Some(id) = (!live.is_empty()).then(|| live[world.rng.usize(..live.len())].clone()) else {
+        let live: Vec<_> = world
+            .live()
+            .into_iter()
+            .filter(|id| self.of.contains_key(id))
+            .collect();
+        let Some(id) = (!live.is_empty()).then(|| live[world.rng.usize(..live.len())].clone())
+        else {
             return;
         };
         let (what, key) = (world.rng.u32(..12), world.rng.u8(..4));
@@ -83,64 +109,113 @@ impl Fleet {
                 if what == 1 {
                     health.status = HealthStatus::Healthy;
                 }
-                tables
-                    .step(now, |fleet, effects| fleet.health.report(&target, health, 1, &mut effects.health));
+                tables.step(now, |fleet, effects| {
+                    fleet.health.report(&target, health, 1, &mut effects.health)
+                });
             }
-            2 => _ = tables.step(now, |fleet, effects| fleet.health.withdraw(&target, &mut effects.health)),
+            2 => {
+                _ = tables.step(now, |fleet, effects| {
+                    fleet.health.withdraw(&target, &mut effects.health)
+                })
+            }
             3 | 4 => {
                 let period = if what == 3 { secs(2) } else { secs(10_000) };
-                let breaker =
-                    Breaker { state: CircuitState::Open, error_rate: 0.5, period, recovered: false };
+                let breaker = Breaker {
+                    state: CircuitState::Open,
+                    error_rate: 0.5,
+                    period,
+                    recovered: false,
+                };
                 tables.step(now, |fleet, effects| {
-                    fleet.circuits.report(&target, breaker, Some(now + period), &mut effects.circuits);
+                    fleet.circuits.report(
+                        &target,
+                        breaker,
+                        Some(now + period),
+                        &mut effects.circuits,
+                    );
                 });
             }
             5 => {
-                _ = tables
-                    .step(now, |fleet, effects| fleet.circuits.withdraw(&target, &mut effects.circuits));
+                _ = tables.step(now, |fleet, effects| {
+                    fleet.circuits.withdraw(&target, &mut effects.circuits)
+                });
             }
             6 => {
                 let key = key_of(&target, &name_of((world.rng.u64(..), 0)));
                 let drain = Value::encode(&Drain::new("web", "test", "")).unwrap();
-                let urgent = Options { ttl: None, urgent: true };
+                let urgent = Options {
+                    ttl: None,
+                    urgent: true,
+                };
                 let written = world.broadcast_with(&id, &StateType::DRAIN, &key, drain, urgent);
-                tables.step(now, |fleet, effects| fleet.drains.put_order(&written, now, &mut effects.drains));
+                tables.step(now, |fleet, effects| {
+                    fleet.drains.put_order(&written, now, &mut effects.drains)
+                });
             }
             7 => {
                 for key in tables.fleet.drains.keys(&target) {
                     if world.remove(&id, &StateType::DRAIN, &key).is_some() {
-                        tables.step(now, |fleet, effects| fleet.drains.take_back(&key, &mut effects.drains));
+                        tables.step(now, |fleet, effects| {
+                            fleet.drains.take_back(&key, &mut effects.drains)
+                        });
                     }
                 }
             }
             8 => {
-                _ = tables
-                    .step(now, |fleet, effects| fleet.drains.advance(&target, 0, true, &mut effects.drains));
+                _ = tables.step(now, |fleet, effects| {
+                    fleet.drains.advance(&target, 0, true, &mut effects.drains)
+                });
             }
-            9 => tables.counters.set(&target, world.rng.u64(..9), &mut Changes::new(true)),
-            10 => _ = tables.flows.insert(flow_key(key.into()), flow(), now, &mut Changes::new(true)),
-            _ => _ = tables.flows.remove(&flow_key(key.into()), now, &mut Changes::new(true)),
+            9 => tables
+                .counters
+                .set(&target, world.rng.u64(..9), &mut Changes::new(true)),
+            10 => {
+                _ = tables
+                    .flows
+                    .insert(flow_key(key.into()), flow(), now, &mut Changes::new(true))
+            }
+            _ => {
+                _ = tables
+                    .flows
+                    .remove(&flow_key(key.into()), now, &mut Changes::new(true))
+            }
         }
     }
 }
 
 fn flow_key(number: u16) -> FlowKey {
-    FlowKey::tcp(([192, 0, 2, 1], number).into(), ([203, 0, 113, 1], 443).into())
+    FlowKey::tcp(
+        ([192, 0, 2, 1], number).into(),
+        ([203, 0, 113, 1], 443).into(),
+    )
 }
 
 fn flow() -> Flow {
     let at = SystemTime::UNIX_EPOCH;
-    Flow { packets: 10, created: at, last_seen: at, ..Flow::new(None) }
+    Flow {
+        packets: 10,
+        created: at,
+        last_seen: at,
+        ..Flow::new(None)
+    }
 }
 
 #[test]
 fn a_flow_costs_less_than_80_bytes_on_the_wire() {
-    let rules = ConntrackRules { min_packets: 0, ..ConntrackRules::default() };
+    let rules = ConntrackRules {
+        min_packets: 0,
+        ..ConntrackRules::default()
+    };
     let mut table = Flows::new(rules, NodeId::new("lb-1").unwrap(), Box::new(drop));
     let mut flow = Flow::new(Some("10.0.0.7:8080".parse().unwrap()));
     flow.packets = 100_000;
     flow.bytes = 150_000_000;
-    table.insert(flow_key(40_000), flow, Duration::ZERO, &mut Changes::new(true));
+    table.insert(
+        flow_key(40_000),
+        flow,
+        Duration::ZERO,
+        &mut Changes::new(true),
+    );
     table.handle(&FeedInput::Timeout, secs(1), &mut Changes::new(true));
     let write = table.take_writes(secs(1)).remove(0);
     let record = WireRecord {
@@ -205,7 +280,11 @@ mod slow {
                         "{a} and {b} differ in the circuit of {target}"
                     );
                     let drain = |tables: &Tables| tables.fleet.drains.view(&target);
-                    assert_eq!(drain(tables), drain(live[0]), "{a} and {b} differ in the drain of {target}");
+                    assert_eq!(
+                        drain(tables),
+                        drain(live[0]),
+                        "{a} and {b} differ in the drain of {target}"
+                    );
                     let counter = |tables: &Tables| tables.counters.view(&target);
                     assert_eq!(
                         counter(tables),
@@ -216,7 +295,11 @@ mod slow {
                         let view = tables.flows.view(&flow_key(key.into()));
                         view.map(|view| (view.owner, view.generation))
                     };
-                    assert_eq!(owner(tables), owner(live[0]), "{a} and {b} differ in flow {key}");
+                    assert_eq!(
+                        owner(tables),
+                        owner(live[0]),
+                        "{a} and {b} differ in flow {key}"
+                    );
                     assert!(
                         owner(tables).is_none_or(|(owner, _)| world.is_up(&owner)),
                         "flow {key} has no owner"
@@ -239,10 +322,15 @@ mod slow {
                 let owner = &nodes[usize::from(number % 8)];
                 let now = Duration::from_micros(world.now);
                 let tables = fleet.of.get_mut(owner).unwrap();
-                tables.flows.insert(flow_key(number), flow(), now, &mut Changes::new(true));
+                tables
+                    .flows
+                    .insert(flow_key(number), flow(), now, &mut Changes::new(true));
             }
             let all_know = |fleet: &Fleet, world: &World| {
-                fleet.live(world).iter().all(|tables| tables.flows.len() == 300)
+                fleet
+                    .live(world)
+                    .iter()
+                    .all(|tables| tables.flows.len() == 300)
             };
             fleet.run_until(world, secs(30), all_know);
             for dead in &nodes[5..7] {
@@ -251,7 +339,9 @@ mod slow {
             let is_settled = |fleet: &Fleet, world: &World| {
                 let live = fleet.live(world);
                 (0..FLOWS).all(|number| {
-                    let view = |tables: &Tables| tables.flows.view(&flow_key(number)).map(|view| view.owner);
+                    let view = |tables: &Tables| {
+                        tables.flows.view(&flow_key(number)).map(|view| view.owner)
+                    };
                     let owners: BTreeSet<_> = live.iter().map(|tables| view(tables)).collect();
                     owners.len() == 1 && owners.iter().flatten().all(|owner| world.is_up(owner))
                 })
@@ -260,7 +350,9 @@ mod slow {
             fleet.run(world, secs(5));
             let owners = |fleet: &Fleet| -> Vec<_> {
                 let tables = &fleet.of[&nodes[0]];
-                (0..FLOWS).map(|number| tables.flows.view(&flow_key(number)).unwrap().owner).collect()
+                (0..FLOWS)
+                    .map(|number| tables.flows.view(&flow_key(number)).unwrap().owner)
+                    .collect()
             };
             let after = owners(&fleet);
             let mut promoted: Vec<FlowKey> = Vec::new();

@@ -10,7 +10,9 @@ use crate::{
 fn probes_within(world: &mut World, seconds: u64) -> (u64, u64) {
     let sums = |world: &World| {
         let counters = world.procs.iter().map(|process| process.core.counters());
-        counters.fold((0, 0), |all, one| (all.0 + one.probes, all.1 + one.pings_missed))
+        counters.fold((0, 0), |all, one| {
+            (all.0 + one.probes, all.1 + one.pings_missed)
+        })
     };
     let before = sums(world);
     world.run(secs(seconds));
@@ -23,7 +25,10 @@ fn with_equal_clocks_a_node_probes_once_a_period() {
     seeds(0..4, |world| {
         settled(world, 7);
         let (probes, missed) = probes_within(world, 20);
-        assert!(probes.abs_diff(7 * 20) <= 7 && missed == 0, "{probes} probes, {missed} pings missed");
+        assert!(
+            probes.abs_diff(7 * 20) <= 7 && missed == 0,
+            "{probes} probes, {missed} pings missed"
+        );
     });
 }
 
@@ -35,8 +40,15 @@ fn clocks_that_differ_cost_at_most_one_more_probe_a_period_and_no_suspicion() {
             world.jump_clock(node, by_ms);
         }
         let (probes, missed) = probes_within(world, 20);
-        assert!(missed > 0 && (7 * 19..=7 * 41).contains(&probes), "{probes} probes, {missed} pings missed");
-        assert!(nodes.iter().all(|node| !world.any_emitted(EventKind::NodeSuspect, node)));
+        assert!(
+            missed > 0 && (7 * 19..=7 * 41).contains(&probes),
+            "{probes} probes, {missed} pings missed"
+        );
+        assert!(
+            nodes
+                .iter()
+                .all(|node| !world.any_emitted(EventKind::NodeSuspect, node))
+        );
     });
 }
 
@@ -54,7 +66,10 @@ mod slow {
                     let into_period = world.now / 1_000 % 1_000;
                     world.run(ms(6_000 + phase - into_period));
                     world.kill(&nodes[1]);
-                    times.push(world.run_until(secs(1), |world| world.all_see(&nodes[1], NodeStatus::Dead)));
+                    times
+                        .push(world.run_until(secs(1), |world| {
+                            world.all_see(&nodes[1], NodeStatus::Dead)
+                        }));
                     world.restart(&nodes[1]);
                 }
                 times.sort_unstable();

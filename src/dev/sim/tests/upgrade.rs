@@ -37,7 +37,10 @@ fn a_cluster_is_upgraded_node_by_node_and_back() {
             for id in &nodes {
                 let counters = world.process(id).core.counters();
                 assert_eq!(counters.malformed, 0, "{id} received a malformed packet");
-                assert!(!world.any_emitted(EventKind::NodeDead, id), "{id} was never dead");
+                assert!(
+                    !world.any_emitted(EventKind::NodeDead, id),
+                    "{id} was never dead"
+                );
             }
         }
     });
@@ -51,8 +54,15 @@ fn two_nodes_that_know_the_next_version_speak_it() {
         world.settings.versions = (VERSION_MIN, VERSION_MAX);
         let old = world.start(1);
         world.run_until(secs(10), World::all_agree);
-        let with = |one: &NodeId, other: &NodeId| u16::from(world.process(one).core.version_with(other));
-        assert_eq!([with(&new[0], &new[1]), with(&new[1], &new[0])], [VERSION_NEXT; 2]);
-        assert_eq!([with(&new[0], &old[0]), with(&old[0], &new[0])], [VERSION_MAX; 2]);
+        let with =
+            |one: &NodeId, other: &NodeId| u16::from(world.process(one).core.version_with(other));
+        assert_eq!(
+            [with(&new[0], &new[1]), with(&new[1], &new[0])],
+            [VERSION_NEXT; 2]
+        );
+        assert_eq!(
+            [with(&new[0], &old[0]), with(&old[0], &new[0])],
+            [VERSION_MAX; 2]
+        );
     });
 }

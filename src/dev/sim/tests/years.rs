@@ -9,7 +9,10 @@ use crate::dev::{
 #[test]
 fn a_growing_size_is_detected() {
     let days: Vec<_> = (0..90).map(|day| [9, 100 + day, 9, 9, 9]).collect();
-    assert_eq!(years::stays_flat(&days), Err("vector entries grew from 144 to 189".into()));
+    assert_eq!(
+        years::stays_flat(&days),
+        Err("vector entries grew from 144 to 189".into())
+    );
 }
 
 mod slow {
@@ -19,7 +22,9 @@ mod slow {
     fn a_fleet_under_changing_names_does_not_grow_and_keeps_exactly_its_keys() {
         // Growth shows only after a season. The first days have a cut and a loss of power, which must cost no key.
         let days = if cases::all() { 60 } else { 14 };
-        seeds(0..1, |world| assert_eq!(years::stays_flat(&years::live(world, 6, days)), Ok(())));
+        seeds(0..1, |world| {
+            assert_eq!(years::stays_flat(&years::live(world, 6, days)), Ok(()))
+        });
     }
 
     #[test]

@@ -10,22 +10,39 @@ use crate::{
 
 /// Starts three zones of `each` nodes, with a round trip of 80 ms between them.
 fn three_zones(world: &mut World, each: usize, loss: f64) -> [Vec<NodeId>; 3] {
-    let far = LinkSettings { delay: ms(40), jitter_percent: 5, loss, ..world.link };
-    world.zones = Some(Zones { count: 3, far, are_named: true, bytes: 0, copies: 0 });
+    let far = LinkSettings {
+        delay: ms(40),
+        jitter_percent: 5,
+        loss,
+        ..world.link
+    };
+    world.zones = Some(Zones {
+        count: 3,
+        far,
+        are_named: true,
+        bytes: 0,
+        copies: 0,
+    });
     let nodes = world.start(3 * each);
     world.run_until(secs(30), World::all_agree);
     world.run(secs(5));
     std::array::from_fn(|zone| {
         let name = format!("zone-{zone}");
-        let of_it =
-            |id: &&NodeId| world.info(id, id).and_then(|info| info.zone).as_deref() == Some(name.as_str());
+        let of_it = |id: &&NodeId| {
+            world.info(id, id).and_then(|info| info.zone).as_deref() == Some(name.as_str())
+        };
         nodes.iter().filter(of_it).cloned().collect()
     })
 }
 
 /// The zones named in an observer's events of this kind.
 fn zones_reported(world: &World, observer: &NodeId, kind: EventKind) -> BTreeSet<String> {
-    let events = world.process(observer).record.events.iter().filter(|(_, event)| event.kind == kind);
+    let events = world
+        .process(observer)
+        .record
+        .events
+        .iter()
+        .filter(|(_, event)| event.kind == kind);
     let zone = |data: &EventData| match data {
         EventData::Zone { zone, .. } => zone.clone(),
         _ => None,
@@ -36,30 +53,64 @@ fn zones_reported(world: &World, observer: &NodeId, kind: EventKind) -> BTreeSet
 #[test]
 fn a_node_that_alone_cannot_reach_the_other_zone_causes_no_suspicion() {
     seeds(0..4, |world| {
-        let far = LinkSettings { delay: ms(40), jitter_percent: 5, ..world.link };
-        world.zones = Some(Zones { count: 2, far, are_named: true, bytes: 0, copies: 0 });
+        let far = LinkSettings {
+            delay: ms(40),
+            jitter_percent: 5,
+            ..world.link
+        };
+        world.zones = Some(Zones {
+            count: 2,
+            far,
+            are_named: true,
+            bytes: 0,
+            copies: 0,
+        });
         let nodes = world.start(8);
         world.run(secs(20));
         let other_zone: Vec<_> = nodes[1..].iter().step_by(2).cloned().collect();
         world.partition(&[&nodes[..1], &other_zone]);
         world.run(secs(30));
-        assert!(nodes.iter().all(|node| !world.any_emitted(EventKind::NodeSuspect, node)));
+        assert!(
+            nodes
+                .iter()
+                .all(|node| !world.any_emitted(EventKind::NodeSuspect, node))
+        );
     });
 }
 
 #[test]
 fn no_hand_off_is_repeated_before_its_ack_can_be_back() {
     seeds(0..4, |world| {
-        let far = LinkSettings { delay: ms(150), jitter_percent: 5, loss: 0.0, ..world.link };
-        world.zones = Some(Zones { count: 2, far, are_named: true, bytes: 0, copies: 0 });
+        let far = LinkSettings {
+            delay: ms(150),
+            jitter_percent: 5,
+            loss: 0.0,
+            ..world.link
+        };
+        world.zones = Some(Zones {
+            count: 2,
+            far,
+            are_named: true,
+            bytes: 0,
+            copies: 0,
+        });
         let nodes = world.start(4);
         world.run(secs(30));
         let before = world.zones.unwrap().copies;
         for len in [10, 2_000] {
-            world.broadcast(&nodes[0], &StateType::shared("routes"), "web", &"x".repeat(len));
+            world.broadcast(
+                &nodes[0],
+                &StateType::shared("routes"),
+                "web",
+                &"x".repeat(len),
+            );
             world.run(secs(2));
         }
-        assert_eq!(world.zones.unwrap().copies - before, 3, "only the small one has a second copy");
+        assert_eq!(
+            world.zones.unwrap().copies - before,
+            3,
+            "only the small one has a second copy"
+        );
     });
 }
 
@@ -71,7 +122,10 @@ fn a_crash_in_another_zone_is_a_death_there_and_everywhere() {
         world.run_until(secs(40), |world| world.all_see(&zone[2], NodeStatus::Dead));
         world.run_until(secs(30), World::all_agree);
         assert!(
-            world.names.iter().all(|id| zones_reported(world, id, EventKind::ZoneUnreachable).is_empty())
+            world
+                .names
+                .iter()
+                .all(|id| zones_reported(world, id, EventKind::ZoneUnreachable).is_empty())
         );
     });
 }
@@ -104,9 +158,14 @@ fn updates_pass_through_a_third_zone_while_packets_are_lost_in_one_direction() {
         // The first update after the cut may have to find the path.
         assert!(times[1..].iter().all(|took| *took <= ms(200)), "{times:?}");
         world.heal();
-        let is_direct =
-            |world: &World, id| world.info(&here[0], id).is_some_and(|it| it.reached_through.is_none());
-        world.run_until(secs(45), |world| there.iter().all(|id| is_direct(world, id)));
+        let is_direct = |world: &World, id| {
+            world
+                .info(&here[0], id)
+                .is_some_and(|it| it.reached_through.is_none())
+        };
+        world.run_until(secs(45), |world| {
+            there.iter().all(|id| is_direct(world, id))
+        });
     });
 }
 
@@ -116,15 +175,28 @@ fn a_node_that_restarts_while_a_zone_is_lost_suspects_it_and_syncs_with_its_one_
         let [here, lost, far] = three_zones(world, 2, 0.0);
         let lost = [lost, far].concat();
         world.partition(&[&here, &lost]);
-        world.run_until(secs(60), |world| world.process(&here[1]).core.lost_zones().count() == 2);
+        world.run_until(secs(60), |world| {
+            world.process(&here[1]).core.lost_zones().count() == 2
+        });
         world.crash(&here[0]);
-        world.restart_with(&here[0], world.names.iter().map(|id| world.address_of(id)).collect());
-        world.run_until(secs(3), |world| world.process(&here[0]).record.synced.is_some());
-        assert!(lost.iter().all(|id| world.status(&here[0], id) == Some(NodeStatus::Suspect)));
+        world.restart_with(
+            &here[0],
+            world.names.iter().map(|id| world.address_of(id)).collect(),
+        );
+        world.run_until(secs(3), |world| {
+            world.process(&here[0]).record.synced.is_some()
+        });
+        assert!(
+            lost.iter()
+                .all(|id| world.status(&here[0], id) == Some(NodeStatus::Suspect))
+        );
         world.run(secs(60));
         world.heal();
         world.run_until(secs(30), World::all_agree);
-        assert!(lost.iter().all(|id| !world.any_emitted(EventKind::NodeDead, id)));
+        assert!(
+            lost.iter()
+                .all(|id| !world.any_emitted(EventKind::NodeDead, id))
+        );
     });
 }
 
@@ -151,10 +223,21 @@ mod slow {
             world.run(secs(60));
             for (observers, gone, isolated) in [(&rest, &lost, false), (&lost, &rest, true)] {
                 for observer in observers {
-                    assert!(gone.iter().all(|id| world.status(observer, id) == Some(NodeStatus::Suspect)));
+                    assert!(
+                        gone.iter()
+                            .all(|id| world.status(observer, id) == Some(NodeStatus::Suspect))
+                    );
                     let core = &world.process(observer).core;
-                    assert_eq!(matches!(core.view(), ClusterView::Isolated(_)), isolated, "{observer}");
-                    assert_eq!(core.states(&StateType::HEALTH).len(), 1, "its observation still counts");
+                    assert_eq!(
+                        matches!(core.view(), ClusterView::Isolated(_)),
+                        isolated,
+                        "{observer}"
+                    );
+                    assert_eq!(
+                        core.states(&StateType::HEALTH).len(),
+                        1,
+                        "its observation still counts"
+                    );
                 }
             }
             // Both sides go on.
@@ -170,7 +253,10 @@ mod slow {
                 world.all_agree() && world.names.iter().all(sees_all)
             });
             for id in &world.names {
-                assert!(!world.any_emitted(EventKind::NodeDead, id), "{id} was never dead");
+                assert!(
+                    !world.any_emitted(EventKind::NodeDead, id),
+                    "{id} was never dead"
+                );
                 assert_eq!(
                     zones_reported(world, id, EventKind::ZoneReachable),
                     zones_reported(world, id, EventKind::ZoneUnreachable)
@@ -202,11 +288,16 @@ mod slow {
             world.partition(&[&one, &two]);
             world.run(secs(90));
             world.broadcast(&one[0], &StateType::DRAIN, "x", "on");
-            world.run_until(secs(20), |world| world.all_read(&StateType::DRAIN, "x", Some("on")));
+            world.run_until(secs(20), |world| {
+                world.all_read(&StateType::DRAIN, "x", Some("on"))
+            });
             world.heal();
             world.run_until(secs(30), World::all_agree);
             for id in &world.names {
-                assert!(!world.any_emitted(EventKind::NodeDead, id), "{id} was never dead");
+                assert!(
+                    !world.any_emitted(EventKind::NodeDead, id),
+                    "{id} was never dead"
+                );
             }
         });
     }
@@ -223,12 +314,26 @@ mod slow {
         assert_eq!(world.status(&here[0], &gone[0]), Some(NodeStatus::Suspect));
         world.forget(&here[0], &gone[0]);
         world.run(secs(2));
-        assert!(world.live().iter().all(|id| world.info(id, &gone[0]).is_none()));
+        assert!(
+            world
+                .live()
+                .iter()
+                .all(|id| world.info(id, &gone[0]).is_none())
+        );
         // The others are declared dead in the end, and then removed like any dead member.
         world.run(secs(120));
-        assert!(world.all_see(&gone[1], NodeStatus::Dead), "{:?}", world.status(&here[0], &gone[1]));
+        assert!(
+            world.all_see(&gone[1], NodeStatus::Dead),
+            "{:?}",
+            world.status(&here[0], &gone[1])
+        );
         world.run(secs(150));
-        assert!(world.live().iter().all(|id| world.info(id, &gone[1]).is_none()));
+        assert!(
+            world
+                .live()
+                .iter()
+                .all(|id| world.info(id, &gone[1]).is_none())
+        );
     }
 
     #[test]
@@ -238,12 +343,20 @@ mod slow {
             for (pause, expected) in [(ms(50), 1_200..=1_320), (ms(2), 600..=760)] {
                 let before = world.zones.map_or(0, |zones| zones.copies);
                 for number in 0..300 {
-                    world.broadcast(&one[0], &StateType::shared("routes"), &format!("k{number}"), "on");
+                    world.broadcast(
+                        &one[0],
+                        &StateType::shared("routes"),
+                        &format!("k{number}"),
+                        "on",
+                    );
                     world.run(pause);
                 }
                 world.run_until(secs(10), World::all_agree);
                 let copies = world.zones.map_or(0, |zones| zones.copies) - before;
-                assert!(expected.contains(&copies), "{copies} copies of 300 updates to two other zones");
+                assert!(
+                    expected.contains(&copies),
+                    "{copies} copies of 300 updates to two other zones"
+                );
             }
         });
     }

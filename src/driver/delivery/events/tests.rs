@@ -37,7 +37,9 @@ fn events_before_the_first_start_are_delivered_at_it() {
     let threads = Arc::<Threads>::default();
     let subscribers = Arc::new(Subscribers::new(Arc::clone(&threads)));
     let (sender, heard) = mpsc::channel();
-    let _kept = subscribers.subscribe(Box::new(move |event: &ClusterEvent| sender.send(event.kind).unwrap()));
+    let _kept = subscribers.subscribe(Box::new(move |event: &ClusterEvent| {
+        sender.send(event.kind).unwrap()
+    }));
     subscribers.publish(event(EventKind::SyncSwitched));
     assert!(heard.try_recv().is_err());
     threads.begin().unwrap();
@@ -50,7 +52,9 @@ fn a_callback_gets_events_in_order_on_a_thread_of_its_own() {
     let subscribers = subscribers();
     let (sender, heard) = mpsc::channel();
     let _kept = subscribers.subscribe(Box::new(move |event| {
-        sender.send((std::thread::current().id(), event.clone())).unwrap();
+        sender
+            .send((std::thread::current().id(), event.clone()))
+            .unwrap();
     }));
     for number in 0..100 {
         subscribers.publish(reason(number));
@@ -108,7 +112,11 @@ fn a_callback_that_panics_is_called_for_the_next_event() {
         EventKind::NodeDead => std::panic::panic_any(Bomb),
         kind => sender.send(kind).unwrap(),
     }));
-    for kind in [EventKind::NodeDead, EventKind::NodeDead, EventKind::NodeJoin] {
+    for kind in [
+        EventKind::NodeDead,
+        EventKind::NodeDead,
+        EventKind::NodeJoin,
+    ] {
         subscribers.publish(event(kind));
     }
     assert_eq!(heard.recv_timeout(LIMIT).unwrap(), EventKind::NodeJoin);
@@ -138,7 +146,9 @@ fn a_callback_that_blocks_misses_an_exact_number_and_harms_no_other() {
         while quick.next().now_or_never().is_some() {}
     }
     gate.wait();
-    let all: Vec<_> = (0..=FEED_LEN_MAX + 1).map(|_| heard.recv_timeout(LIMIT).unwrap()).collect();
+    let all: Vec<_> = (0..=FEED_LEN_MAX + 1)
+        .map(|_| heard.recv_timeout(LIMIT).unwrap())
+        .collect();
     assert_eq!(all[FEED_LEN_MAX], reason(FEED_LEN_MAX).data);
     assert_eq!(all[FEED_LEN_MAX + 1], EventData::Lagged { missed: 7 });
 }
@@ -161,7 +171,10 @@ fn unsubscribing_from_within_the_callback_ends_the_calls() {
     }
     heard.recv_timeout(LIMIT).unwrap();
     // The callback and its sender go with the thread.
-    assert_eq!(heard.recv_timeout(LIMIT), Err(mpsc::RecvTimeoutError::Disconnected));
+    assert_eq!(
+        heard.recv_timeout(LIMIT),
+        Err(mpsc::RecvTimeoutError::Disconnected)
+    );
 }
 
 #[test]
@@ -171,7 +184,10 @@ fn a_stream_is_drained_before_it_ends_with_the_cluster() {
     assert!(stream.next().now_or_never().is_none());
     subscribers.publish(event(EventKind::NodeJoin));
     subscribers.close();
-    assert_eq!(stream.next().now_or_never().unwrap().unwrap().kind, EventKind::NodeJoin);
+    assert_eq!(
+        stream.next().now_or_never().unwrap().unwrap().kind,
+        EventKind::NodeJoin
+    );
     assert_eq!(stream.next().now_or_never().unwrap(), None);
     let mut late = subscribers.stream(|_| true);
     assert_eq!(late.next().now_or_never().unwrap(), None);
@@ -191,7 +207,9 @@ fn a_subscriber_without_records_is_not_called_for_them() {
     let (sender, kinds) = mpsc::channel();
     subscribers
         .stream_without_records()
-        .follow(Box::new(move |event: &ClusterEvent| sender.send(event.kind).unwrap()));
+        .follow(Box::new(move |event: &ClusterEvent| {
+            sender.send(event.kind).unwrap()
+        }));
     assert!(!subscribers.has_readers());
     subscribers.publish(event(EventKind::StateChanged));
     subscribers.publish(event(EventKind::RecordQuarantined));

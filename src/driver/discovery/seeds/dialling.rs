@@ -172,8 +172,13 @@ impl SeedDialler {
     /// The addresses at which no member is known.
     fn strangers(&self, run: &Running, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
         let members = run.read_core(Protocol::peer_addresses).unwrap_or_default();
-        let unmet = addresses.iter().filter(|at| !self.met.contains_key(at) && !self.own.contains(at));
-        unmet.filter(|address| !members.contains(address)).copied().collect()
+        let unmet = addresses
+            .iter()
+            .filter(|at| !self.met.contains_key(at) && !self.own.contains(at));
+        unmet
+            .filter(|address| !members.contains(address))
+            .copied()
+            .collect()
     }
 
     /// Logs the addresses that have needed no dial.
@@ -183,15 +188,21 @@ impl SeedDialler {
             return;
         }
         let members = run.read_core(Protocol::peer_addresses).unwrap_or_default();
-        for address in addresses.iter().filter(|at| members.contains(at) && !self.met.contains_key(at)) {
-            self.log.skipped(*address, "a member has this address already");
+        for address in addresses
+            .iter()
+            .filter(|at| members.contains(at) && !self.met.contains_key(at))
+        {
+            self.log
+                .skipped(*address, "a member has this address already");
         }
     }
 
     fn forget_outdated(&mut self, run: &Running, addresses: &[SocketAddr]) {
         let listed: BTreeSet<_> = addresses.iter().copied().collect();
         self.own.clear();
-        self.met.retain(|at, (node, epoch)| listed.contains(at) && present_epoch(run, node) == Some(*epoch));
+        self.met.retain(|at, (node, epoch)| {
+            listed.contains(at) && present_epoch(run, node) == Some(*epoch)
+        });
         if self.tried.len() > listed.len() + ABSENT_MAX {
             self.tried.retain(|address, _| listed.contains(address));
         }
@@ -225,9 +236,12 @@ fn has_way(run: &Running, address: SocketAddr) -> bool {
 
 /// The epoch of a live member that is connected or, with an overlay, alive: its own neighbours watch that one.
 fn present_epoch(run: &Running, node: &NodeId) -> Option<u64> {
-    let (member, has_overlay) = run.read_core(|protocol| (protocol.node(node), protocol.has_overlay()))?;
-    let member = member.filter(|member| matches!(member.status, NodeStatus::Alive | NodeStatus::Suspect))?;
-    let is_present = run.remote_of(node).is_some() || has_overlay && member.status == NodeStatus::Alive;
+    let (member, has_overlay) =
+        run.read_core(|protocol| (protocol.node(node), protocol.has_overlay()))?;
+    let member =
+        member.filter(|member| matches!(member.status, NodeStatus::Alive | NodeStatus::Suspect))?;
+    let is_present =
+        run.remote_of(node).is_some() || has_overlay && member.status == NodeStatus::Alive;
     is_present.then_some(member.epoch)
 }
 

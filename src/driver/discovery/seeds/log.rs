@@ -29,7 +29,12 @@ pub(super) struct SeedLog {
 
 impl SeedLog {
     pub(super) const fn new(node: NodeId, seed: String) -> Self {
-        Self { node, seed, results: BTreeMap::new(), failures: BTreeSet::new() }
+        Self {
+            node,
+            seed,
+            results: BTreeMap::new(),
+            failures: BTreeSet::new(),
+        }
     }
 
     pub(super) fn resolved(&mut self, addresses: usize) {

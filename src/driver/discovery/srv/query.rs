@@ -6,7 +6,9 @@ use std::{
     time::Duration,
 };
 
-use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE, header_buffer};
+use simple_dns::{
+    CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE, header_buffer,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, UdpSocket},
@@ -23,7 +25,10 @@ const CONNECTS_WITHIN: Duration = Duration::from_secs(2);
 const DATAGRAM_MAX: usize = 65_535;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(not(feature = "agent"), expect(dead_code, reason = "only the agent's sources prefer TCP"))]
+#[cfg_attr(
+    not(feature = "agent"),
+    expect(dead_code, reason = "only the agent's sources prefer TCP")
+)]
 pub(super) enum DnsTransport {
     /// A datagram, and TCP if the answer is truncated.
     Datagram,
@@ -40,13 +45,25 @@ pub(super) struct Query {
 
 impl Query {
     pub(super) fn new(name: &str, kind: TYPE) -> Self {
-        Self { id: fastrand::Rng::with_seed(clock::entropy()).u16(..), name: name.into(), kind }
+        Self {
+            id: fastrand::Rng::with_seed(clock::entropy()).u16(..),
+            name: name.into(),
+            kind,
+        }
     }
 
-    pub(super) async fn put_to(&self, server: SocketAddr, transport: DnsTransport) -> Result<Vec<u8>> {
+    pub(super) async fn put_to(
+        &self,
+        server: SocketAddr,
+        transport: DnsTransport,
+    ) -> Result<Vec<u8>> {
         let question = self.write()?;
         match transport {
-            DnsTransport::Tcp => return self.put_over(TcpStream::connect(server).await?, &question).await,
+            DnsTransport::Tcp => {
+                return self
+                    .put_over(TcpStream::connect(server).await?, &question)
+                    .await;
+            }
             DnsTransport::TcpFirst(limit) => {
                 let asking = async {
                     let stream = timeout(CONNECTS_WITHIN, TcpStream::connect(server)).await??;
@@ -58,7 +75,11 @@ impl Query {
             }
             DnsTransport::Datagram => {}
         }
-        let any = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let any = if server.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
         let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
         socket.connect(server).await?;
         let mut wait = RESEND;
@@ -71,7 +92,10 @@ impl Query {
         };
         match answer {
             Some(answer) => Ok(answer),
-            None => self.put_over(TcpStream::connect(server).await?, &question).await,
+            None => {
+                self.put_over(TcpStream::connect(server).await?, &question)
+                    .await
+            }
         }
     }
 
@@ -83,7 +107,8 @@ impl Query {
             let bytes = &buffer[..length];
             // Checked first, since a record cut in the middle cannot be parsed.
             if header_buffer::id(bytes) == Ok(self.id)
-                && header_buffer::has_flags(bytes, PacketFlag::RESPONSE | PacketFlag::TRUNCATION) == Ok(true)
+                && header_buffer::has_flags(bytes, PacketFlag::RESPONSE | PacketFlag::TRUNCATION)
+                    == Ok(true)
             {
                 return Ok(None);
             }
@@ -95,7 +120,9 @@ impl Query {
 
     async fn put_over(&self, mut stream: TcpStream, question: &[u8]) -> Result<Vec<u8>> {
         let length = u16::try_from(question.len()).map_err(Error::other)?;
-        stream.write_all(&[&length.to_be_bytes(), question].concat()).await?;
+        stream
+            .write_all(&[&length.to_be_bytes(), question].concat())
+            .await?;
         let mut answer = vec![0; stream.read_u16().await?.into()];
         stream.read_exact(&mut answer).await?;
         self.read(&answer).map(drop)?;
@@ -106,7 +133,12 @@ impl Query {
         let name = Name::new(&self.name).map_err(unreadable)?;
         let mut packet = Packet::new_query(self.id);
         packet.set_flags(PacketFlag::RECURSION_DESIRED);
-        packet.questions.push(Question::new(name, QTYPE::TYPE(self.kind), QCLASS::CLASS(CLASS::IN), false));
+        packet.questions.push(Question::new(
+            name,
+            QTYPE::TYPE(self.kind),
+            QCLASS::CLASS(CLASS::IN),
+            false,
+        ));
         packet.build_bytes_vec().map_err(unreadable)
     }
 
@@ -119,19 +151,28 @@ impl Query {
             // Names compare without regard to case (RFC 1035 §2.3.3).
             [one] => {
                 one.qtype == QTYPE::TYPE(self.kind)
-                    && one.qname.to_string().eq_ignore_ascii_case(self.name.trim_end_matches('.'))
+                    && one
+                        .qname
+                        .to_string()
+                        .eq_ignore_ascii_case(self.name.trim_end_matches('.'))
             }
             _ => false,
         };
         if packet.id() == self.id && packet.has_flags(PacketFlag::RESPONSE) && repeats_question {
             Ok(packet)
         } else {
-            Err(Error::new(ErrorKind::InvalidData, "it answers another question"))
+            Err(Error::new(
+                ErrorKind::InvalidData,
+                "it answers another question",
+            ))
         }
     }
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "so `map_err` hands it over")]
 fn unreadable(error: simple_dns::SimpleDnsError) -> Error {
-    Error::new(ErrorKind::InvalidData, format!("its answer cannot be read ({error})"))
+    Error::new(
+        ErrorKind::InvalidData,
+        format!("its answer cannot be read ({error})"),
+    )
 }

@@ -61,22 +61,42 @@ pub async fn look_up(
     limit: Duration,
 ) -> Result<DnsAnswer> {
     let deadline = Some(clock::monotonic() + limit);
-    let resolver = if servers.is_empty() { Resolver::of_the_system().await } else { Resolver::new(servers) };
-    let resolver = Resolver { deadline, ..resolver };
-    let transport = if only_tcp { DnsTransport::Tcp } else { DnsTransport::TcpFirst(limit / 3) };
-    let first = Resolver { transport, ..resolver.clone() };
+    let resolver = if servers.is_empty() {
+        Resolver::of_the_system().await
+    } else {
+        Resolver::new(servers)
+    };
+    let resolver = Resolver {
+        deadline,
+        ..resolver
+    };
+    let transport = if only_tcp {
+        DnsTransport::Tcp
+    } else {
+        DnsTransport::TcpFirst(limit / 3)
+    };
+    let first = Resolver {
+        transport,
+        ..resolver.clone()
+    };
     let first = &first;
     let kind = match records {
         DnsRecords::A => TYPE::A,
         DnsRecords::Aaaa => TYPE::AAAA,
         DnsRecords::Addresses => {
             let ask = |name: String| async move { host(&name, first).await };
-            return first.search.find(name, AfterFault::NoFurtherDomain, ask).await;
+            return first
+                .search
+                .find(name, AfterFault::NoFurtherDomain, ask)
+                .await;
         }
         DnsRecords::Srv => return service(name, first, &resolver).await,
     };
     let ask = |name: String| async move { answer_of(&name, first.ask(&name, kind, ip).await?) };
-    first.search.find(name, AfterFault::NoFurtherDomain, ask).await
+    first
+        .search
+        .find(name, AfterFault::NoFurtherDomain, ask)
+        .await
 }
 
 fn answer_of(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
@@ -84,7 +104,10 @@ fn answer_of(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
         return Err(absent(format!("{name:?} has no address")));
     }
     Ok(DnsAnswer {
-        found: ips.into_iter().map(|ip| (SocketAddr::new(ip, 0), 0)).collect_map(),
+        found: ips
+            .into_iter()
+            .map(|ip| (SocketAddr::new(ip, 0), 0))
+            .collect_map(),
         v4_fault: None,
     })
 }
@@ -96,8 +119,15 @@ async fn host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
         found => found.err(),
     };
     // Some servers refuse the question for a family that they lack, so the caller decides whether that fault matters.
-    match resolver.ask(name, TYPE::AAAA, ip).await.and_then(|ips| answer_of(name, ips)) {
-        Ok(answer) => Ok(DnsAnswer { v4_fault: v4_fault.map(|fault| fault.to_string()), ..answer }),
+    match resolver
+        .ask(name, TYPE::AAAA, ip)
+        .await
+        .and_then(|ips| answer_of(name, ips))
+    {
+        Ok(answer) => Ok(DnsAnswer {
+            v4_fault: v4_fault.map(|fault| fault.to_string()),
+            ..answer
+        }),
         Err(error) => Err(v4_fault.unwrap_or(error)),
     }
 }
@@ -107,10 +137,20 @@ fn targets(packet: &Packet<'_>) -> (Vec<Target>, BTreeMap<String, Vec<IpAddr>>) 
     let mut added = BTreeMap::<_, Vec<_>>::new();
     for record in &packet.additional_records {
         if let Some(address) = ip(&record.rdata).filter(IpAddr::is_ipv4) {
-            added.entry(record.name.to_string().to_ascii_lowercase()).or_default().push(address);
+            added
+                .entry(record.name.to_string().to_ascii_lowercase())
+                .or_default()
+                .push(address);
         }
     }
-    (packet.answers.iter().filter_map(|record| target(&record.rdata)).collect(), added)
+    (
+        packet
+            .answers
+            .iter()
+            .filter_map(|record| target(&record.rdata))
+            .collect(),
+        added,
+    )
 }
 
 async fn ask_targets(
@@ -125,14 +165,25 @@ async fn ask_targets(
 }
 
 async fn service(name: &str, first: &Resolver, resolver: &Resolver) -> Result<DnsAnswer> {
-    let (mut targets, mut added) =
-        first.search.find(name, AfterFault::NoFurtherDomain, |name| ask_targets(name, first)).await?;
+    let (mut targets, mut added) = first
+        .search
+        .find(name, AfterFault::NoFurtherDomain, |name| {
+            ask_targets(name, first)
+        })
+        .await?;
     targets.retain(|target| !target.host.is_empty() && target.port > 0);
     let priority = targets.iter().map(|target| target.priority).min();
-    let priority = priority.ok_or_else(|| Error::other(format!("{name:?} has no service records")))?;
+    let priority =
+        priority.ok_or_else(|| Error::other(format!("{name:?} has no service records")))?;
     let mut hosts = SmallMap::<String, BTreeSet<(u16, u16)>>::new();
-    for target in targets.into_iter().filter(|target| target.priority == priority) {
-        hosts.entry(target.host).or_default().insert((target.port, target.weight));
+    for target in targets
+        .into_iter()
+        .filter(|target| target.priority == priority)
+    {
+        hosts
+            .entry(target.host)
+            .or_default()
+            .insert((target.port, target.weight));
     }
     let mut answer = DnsAnswer::default();
     let mut asking = JoinSet::new();
@@ -152,12 +203,17 @@ async fn service(name: &str, first: &Resolver, resolver: &Resolver) -> Result<Dn
                     .map_err(|error| Error::other(format!("the host {name:?}: {error}")))
             });
         }
-        let Some(asked) = asking.join_next().await else { return Ok(answer) };
+        let Some(asked) = asking.join_next().await else {
+            return Ok(answer);
+        };
         let (of_host, ports) = asked??;
         answer.v4_fault = answer.v4_fault.or(of_host.v4_fault);
         for (port, weight) in ports {
             for address in of_host.found.keys() {
-                let known = answer.found.entry(SocketAddr::new(address.ip(), port)).or_default();
+                let known = answer
+                    .found
+                    .entry(SocketAddr::new(address.ip(), port))
+                    .or_default();
                 *known = weight.max(*known);
             }
         }

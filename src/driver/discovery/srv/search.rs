@@ -33,7 +33,9 @@ impl SearchList {
         let mut domains = Vec::new();
         let mut ndots = 1;
         for line in text.lines() {
-            let mut words = line.split_whitespace().take_while(|word| !word.starts_with(['#', ';']));
+            let mut words = line
+                .split_whitespace()
+                .take_while(|word| !word.starts_with(['#', ';']));
             match words.next() {
                 Some("search") => domains = words.take(DOMAINS_MAX).collect(),
                 Some("domain") => domains = words.take(1).collect(),
@@ -41,9 +43,14 @@ impl SearchList {
                 _ => {}
             }
         }
-        let domains =
-            domains.into_iter().map(|domain| domain.trim_matches('.')).filter(|domain| !domain.is_empty());
-        Self { domains: domains.map(Into::into).collect(), ndots }
+        let domains = domains
+            .into_iter()
+            .map(|domain| domain.trim_matches('.'))
+            .filter(|domain| !domain.is_empty());
+        Self {
+            domains: domains.map(Into::into).collect(),
+            ndots,
+        }
     }
 
     /// Returns the first answer of `ask` for the full names that `name` may stand for. `ask` reports a name without the
@@ -71,7 +78,11 @@ impl SearchList {
             }
             is_list_ended |= after_fault == AfterFault::NoFurtherDomain;
             is_list_ended |= is_completed && error.kind() == ErrorKind::TimedOut;
-            faults.push(if is_completed { format!("{candidate:?}: {error}") } else { error.to_string() });
+            faults.push(if is_completed {
+                format!("{candidate:?}: {error}")
+            } else {
+                error.to_string()
+            });
         }
         Err(Error::other(faults.join("; ")))
     }
@@ -82,7 +93,11 @@ impl SearchList {
         }
         let completed = self.domains.iter().map(|domain| format!("{name}.{domain}"));
         let mut all: Vec<_> = completed.filter(|full| Name::new(full).is_ok()).collect();
-        let place = if name.matches('.').count() >= self.ndots { 0 } else { all.len() };
+        let place = if name.matches('.').count() >= self.ndots {
+            0
+        } else {
+            all.len()
+        };
         all.insert(place, name.into());
         all
     }
@@ -110,7 +125,11 @@ mod tests {
             ("", "a", "a"),
             ("search x y. # z", "a", "a.x a.y a"),
             ("search x y", "a.b", "a.b a.b.x a.b.y"),
-            ("search x\noptions rotate ndots:2\noptions edns0", "a.b", "a.b.x a.b"),
+            (
+                "search x\noptions rotate ndots:2\noptions edns0",
+                "a.b",
+                "a.b.x a.b",
+            ),
             ("search x\noptions ndots:5", "a.b.", "a.b."),
             ("search x\noptions ndots:0", "a", "a a.x"),
             ("search x\noptions ndots:many", "a", "a.x a"),
@@ -118,25 +137,47 @@ mod tests {
             ("domain y\nsearch .\n;search x", "a", "a"),
             (&format!("search {} y", "x".repeat(64)), "a", "a.y a"),
         ] {
-            assert_eq!(SearchList::parse(text).candidates(name).join(" "), candidates, "{text}");
+            assert_eq!(
+                SearchList::parse(text).candidates(name).join(" "),
+                candidates,
+                "{text}"
+            );
         }
     }
 
     #[tokio::test]
     async fn a_failed_query_leads_a_seed_to_the_next_domain_but_not_a_source() {
         for (after_fault, kind, name, expected) in [
-            (AfterFault::NoFurtherDomain, ErrorKind::NotFound, "a", "a.x a.y a"),
+            (
+                AfterFault::NoFurtherDomain,
+                ErrorKind::NotFound,
+                "a",
+                "a.x a.y a",
+            ),
             (AfterFault::NoFurtherDomain, ErrorKind::Other, "a", "a.x a"),
-            (AfterFault::NoFurtherDomain, ErrorKind::TimedOut, "a.b", "a.b"),
+            (
+                AfterFault::NoFurtherDomain,
+                ErrorKind::TimedOut,
+                "a.b",
+                "a.b",
+            ),
             (AfterFault::NextDomain, ErrorKind::Other, "a", "a.x a.y a"),
-            (AfterFault::NextDomain, ErrorKind::TimedOut, "a.b", "a.b a.b.x"),
+            (
+                AfterFault::NextDomain,
+                ErrorKind::TimedOut,
+                "a.b",
+                "a.b a.b.x",
+            ),
         ] {
             let asked = RefCell::new(Vec::new());
             let fail = |name| {
                 asked.borrow_mut().push(name);
                 ready(Err::<(), _>(kind.into()))
             };
-            SearchList::parse("search x y").find(name, after_fault, fail).await.unwrap_err();
+            SearchList::parse("search x y")
+                .find(name, after_fault, fail)
+                .await
+                .unwrap_err();
             assert_eq!(asked.take().join(" "), expected, "{kind}");
         }
     }

@@ -56,13 +56,19 @@ impl Driver {
             source: None,
         };
         let Some(dir) = self.setup().config.state_dir.clone() else {
-            return Err(unfit("it cannot remember which tokens were used".into(), "set state-dir"));
+            return Err(unfit(
+                "it cannot remember which tokens were used".into(),
+                "set state-dir",
+            ));
         };
         // From now on the node passes the issuer's empty list to peers that require one.
         self.learn(vec![issuer.certificate().clone()]);
         let in_force = run.crypto.in_force.clone();
         if in_force.get().identity.lists().is_empty() {
-            return Err(unfit("its node has no revocation list".into(), "set tls.crl"));
+            return Err(unfit(
+                "its node has no revocation list".into(),
+                "set tls.crl",
+            ));
         }
         self.add_own_list(&run, &issuer)?;
         let credentials = run.crypto.in_force.get();
@@ -71,7 +77,9 @@ impl Driver {
         let remedy = format!(
             "use the authority's current ca.pem, or run there: phalanx issuer renew {name} --out DIR"
         );
-        issuer.check_usable(&credentials.trust, now).map_err(|fault| unfit(fault, &remedy))?;
+        issuer
+            .check_usable(&credentials.trust, now)
+            .map_err(|fault| unfit(fault, &remedy))?;
         let uses = TokenUses::open(&dir.join("tokens"), now)?;
         let port = {
             let _context = run.runtime.enter();
@@ -80,7 +88,11 @@ impl Driver {
         lock(&self.settings).renewals.issuer_end = Some(issuer.info().not_after);
         self.enrolment.doubt(); // it may have been revoked while it was off
         let awaited = Arc::<AwaitedHosts>::default();
-        run.spawn(notice::announce(Arc::downgrade(&run), issuer.info().clone(), Arc::clone(&awaited)));
+        run.spawn(notice::announce(
+            Arc::downgrade(&run),
+            issuer.info().clone(),
+            Arc::clone(&awaited),
+        ));
         let issuing = Issuing {
             issuer,
             uses,
@@ -99,7 +111,10 @@ impl Driver {
                 address = info.address,
                 "the issuer serves"
             );
-            port.serve(Arc::new(move |remote, chain, request| issuing.answer(remote, chain, request))).await;
+            port.serve(Arc::new(move |remote, chain, request| {
+                issuing.answer(remote, chain, request)
+            }))
+            .await;
         });
         Ok(())
     }
@@ -108,7 +123,9 @@ impl Driver {
     fn add_own_list(&self, run: &Running, issuer: &Issuer) -> Result<(), Error> {
         let list = issuer.empty_list()?;
         let mut settings = lock(&self.settings);
-        let Some(current) = &settings.identity else { return Ok(()) };
+        let Some(current) = &settings.identity else {
+            return Ok(());
+        };
         if let ListOutcome::News(identity) = current.with_list_of_peer(&list, &[]) {
             run.trust(&identity, settings.policy)?;
             settings.set_identity(*identity);
@@ -128,15 +145,25 @@ impl Issuing {
         let Granted { chain, node, token } = match self.decide(&credentials.trust, chain, request) {
             Ok(granted) => granted,
             Err(denied) => {
-                let lists =
-                    if denied.is_revocation() { credentials.identity.list_ders() } else { Vec::new() };
-                return EnrolAnswer { lists, ..self.refuse(remote, request, denied) };
+                let lists = if denied.is_revocation() {
+                    credentials.identity.list_ders()
+                } else {
+                    Vec::new()
+                };
+                return EnrolAnswer {
+                    lists,
+                    ..self.refuse(remote, request, denied)
+                };
             }
         };
-        let bytes =
-            |ders: &[CertificateDer<'_>]| ders.iter().map(|der| Bytes::copy_from_slice(der)).collect();
-        let mut answer =
-            EnrolAnswer { chain: bytes(&chain), seeds: self.seeds(remote), ..EnrolAnswer::default() };
+        let bytes = |ders: &[CertificateDer<'_>]| {
+            ders.iter().map(|der| Bytes::copy_from_slice(der)).collect()
+        };
+        let mut answer = EnrolAnswer {
+            chain: bytes(&chain),
+            seeds: self.seeds(remote),
+            ..EnrolAnswer::default()
+        };
         if let Some(token_serial) = token {
             tracing::info!(
                 target: "phalanx::driver::enrolment::issuing",
@@ -173,7 +200,8 @@ impl Issuing {
         if self.driver().is_some_and(|driver| driver.is_revoked()) {
             return Err(Denied::Failed("that issuer is revoked".into()));
         }
-        self.issuer.decide(trust, &self.uses, (chain, &request.csr), clock::wall_now())
+        self.issuer
+            .decide(trust, &self.uses, (chain, &request.csr), clock::wall_now())
     }
 
     fn refuse(&self, remote: SocketAddr, request: &EnrolRequest, denied: Denied) -> EnrolAnswer {
@@ -181,8 +209,11 @@ impl Issuing {
             Denied::Final(reason) => (true, reason.to_string()),
             Denied::Failed(reason) => (false, reason),
         };
-        let due =
-            if request.is_trial { None } else { lock(&self.refusals).note(is_final, clock::monotonic()) };
+        let due = if request.is_trial {
+            None
+        } else {
+            lock(&self.refusals).note(is_final, clock::monotonic())
+        };
         if let Some(times) = due {
             tracing::warn!(
                 target: "phalanx::driver::enrolment::issuing",
@@ -193,7 +224,11 @@ impl Issuing {
                 "the issuer has refused a token or certificate"
             );
         }
-        EnrolAnswer { reason, is_final, ..EnrolAnswer::default() }
+        EnrolAnswer {
+            reason,
+            is_final,
+            ..EnrolAnswer::default()
+        }
     }
 
     fn driver(&self) -> Option<Arc<Driver>> {
@@ -203,17 +238,29 @@ impl Issuing {
     fn roles(&self) -> Option<FleetRoles> {
         let setup = self.driver()?.setup();
         let guard_types = setup.config.guard_types.iter().cloned().collect();
-        (setup.config.roles != Roles::Off).then_some(FleetRoles { mode: setup.config.roles, guard_types })
+        (setup.config.roles != Roles::Off).then_some(FleetRoles {
+            mode: setup.config.roles,
+            guard_types,
+        })
     }
 
     fn seeds(&self, client: SocketAddr) -> Vec<SocketAddr> {
-        let Some(run) = self.run.upgrade() else { return Vec::new() };
+        let Some(run) = self.run.upgrade() else {
+            return Vec::new();
+        };
         run.prepare_address_for(client);
-        let members = run.read_core(Protocol::nodes).unwrap_or_default().into_values();
-        let mut others: Vec<_> =
-            members.filter(|it| it.status == NodeStatus::Alive && it.address != run.advertised()).collect();
+        let members = run
+            .read_core(Protocol::nodes)
+            .unwrap_or_default()
+            .into_values();
+        let mut others: Vec<_> = members
+            .filter(|it| it.status == NodeStatus::Alive && it.address != run.advertised())
+            .collect();
         // Those that have run longest are the likeliest to be there at the client's next start.
         others.cold_sort_by_key(|member| member.epoch);
-        [run.advertised()].into_iter().chain(others.iter().take(SEEDS).map(|member| member.address)).collect()
+        [run.advertised()]
+            .into_iter()
+            .chain(others.iter().take(SEEDS).map(|member| member.address))
+            .collect()
     }
 }

@@ -115,7 +115,12 @@ impl Token {
         let [ca, cert, key, crl] =
             ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.as_ref().join(name));
         let token = self.clone();
-        let files = FilePaths { ca, cert, key, crl: Some(crl) };
+        let files = FilePaths {
+            ca,
+            cert,
+            key,
+            crl: Some(crl),
+        };
         apart(move || async move {
             if let Some(identity) = enrolled_by(&token, &files, clock::wall_now()) {
                 return Ok(identity);
@@ -131,19 +136,40 @@ impl Token {
 #[cfg(feature = "cli")]
 #[must_use]
 pub fn settings_of_issuer(cert: &Path) -> String {
-    let Some(roles) = Contacts::beside(cert).roles else { return String::new() };
+    let Some(roles) = Contacts::beside(cert).roles else {
+        return String::new();
+    };
     let mut lines = vec![format!("roles = \"{}\"\n", roles.mode)];
     if !roles.guard_types.is_empty() {
-        lines.push(format!("guard-types = {}\n", toml::Value::from(Vec::from_iter(roles.guard_types))));
+        lines.push(format!(
+            "guard-types = {}\n",
+            toml::Value::from(Vec::from_iter(roles.guard_types))
+        ));
     }
     lines.concat()
 }
 
 async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Result<Identity, Error> {
     let applicant = Arc::new(newcomer.applicant());
-    let request = EnrolRequest { csr: newcomer.request()?, is_trial: false };
-    let complete = |EnrolAnswer { chain, roots, lists, seeds, roles, .. }: &EnrolAnswer| {
-        let answer = Enrolment { chain, roots, lists, seeds, roles: roles.as_ref() };
+    let request = EnrolRequest {
+        csr: newcomer.request()?,
+        is_trial: false,
+    };
+    let complete = |EnrolAnswer {
+                        chain,
+                        roots,
+                        lists,
+                        seeds,
+                        roles,
+                        ..
+                    }: &EnrolAnswer| {
+        let answer = Enrolment {
+            chain,
+            roots,
+            lists,
+            seeds,
+            roles: roles.as_ref(),
+        };
         newcomer.complete(&answer, policy, clock::wall_now())
     };
     let made = newcomer.store_key()?;
@@ -155,17 +181,27 @@ async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Resul
             Ok(identity) => return Ok(identity),
             Err(misses) => misses,
         };
-        may_be_recorded |= misses.iter().any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unusable(_)));
-        let is_temporary =
-            misses.iter().any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unavailable(_)));
-        let is_final = misses
+        may_be_recorded |= misses
             .iter()
-            .any(|(_, miss)| matches!(miss, Miss::Refused(_) | Miss::Revoked(_) | Miss::Unusable(_)));
+            .any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unusable(_)));
+        let is_temporary = misses
+            .iter()
+            .any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unavailable(_)));
+        let is_final = misses.iter().any(|(_, miss)| {
+            matches!(
+                miss,
+                Miss::Refused(_) | Miss::Revoked(_) | Miss::Unusable(_)
+            )
+        });
         if is_final || !is_temporary || begun.elapsed() + pause > PATIENCE {
             if !may_be_recorded {
                 made.undo();
             }
-            return Err(failure(format!("token for {}", newcomer.token().info().name), misses, NEW_TOKEN));
+            return Err(failure(
+                format!("token for {}", newcomer.token().info().name),
+                misses,
+                NEW_TOKEN,
+            ));
         }
         sleep(jittered(pause)).await;
         pause = backoff::doubled(pause, PATIENCE);
@@ -182,15 +218,20 @@ impl Driver {
         {
             let newcomer = Arc::clone(&pending.newcomer);
             let identity =
-                apart(move || async move { enrol(&newcomer, newcomer.issuers(), policy).await }).await?;
+                apart(move || async move { enrol(&newcomer, newcomer.issuers(), policy).await })
+                    .await?;
             tracing::info!(target: "phalanx::driver::enrolment", %identity, "the node has enrolled");
             let mut settings = lock(&self.settings);
             settings.given = Some(identity.clone());
             settings.set_identity(identity);
         }
-        let Some(identity) = self.identity() else { return Ok(()) };
+        let Some(identity) = self.identity() else {
+            return Ok(());
+        };
         if let Some(cert) = setup.config.tls.cert.clone() {
-            let saved = spawn_blocking(move || Contacts::beside(&cert)).await.unwrap_or_default();
+            let saved = spawn_blocking(move || Contacts::beside(&cert))
+                .await
+                .unwrap_or_default();
             saved.check_roles(setup.config.roles)?;
             *lock(&self.enrolment.contacts) = saved;
         }
@@ -207,12 +248,22 @@ impl Driver {
     }
 
     /// Starts the tasks of an enrolled node.
-    pub(in crate::driver) fn watch_enrolment(self: &Arc<Self>, run: &Arc<Running>, is_first_run: bool) {
+    pub(in crate::driver) fn watch_enrolment(
+        self: &Arc<Self>,
+        run: &Arc<Running>,
+        is_first_run: bool,
+    ) {
         let identity = self.identity();
-        if identity.as_ref().is_some_and(|identity| self.can_replace(identity)) {
+        if identity
+            .as_ref()
+            .is_some_and(|identity| self.can_replace(identity))
+        {
             self.enrolment.doubt(); // it may have been revoked while it was off, or come from a revoked issuer
         }
-        run.spawn(renewal::keep_certified(Arc::downgrade(self), Arc::clone(&self.enrolment.news)));
+        run.spawn(renewal::keep_certified(
+            Arc::downgrade(self),
+            Arc::clone(&self.enrolment.news),
+        ));
         if is_first_run && identity.is_some_and(|identity| identity.is_enrolled()) {
             run.spawn(warn_of_new_zone(Arc::downgrade(run)));
         }
@@ -252,20 +303,38 @@ impl Driver {
             return Vec::new();
         }
         let seeds = lock(&self.enrolment.contacts).seeds.clone();
-        seeds.into_iter().map(|seed| SeedOrigin::Seed(Seed::Address(seed))).collect()
+        seeds
+            .into_iter()
+            .map(|seed| SeedOrigin::Seed(Seed::Address(seed)))
+            .collect()
     }
 
     /// Adds the issuers among the members, and new `seeds`, to the contacts. Saves and returns them. Blocks on the disk.
     fn learn_contacts(&self, seeds: &[std::net::SocketAddr]) -> Contacts {
-        let mut members: Vec<_> = self.read_core(Protocol::nodes).unwrap_or_default().into_values().collect();
+        let mut members: Vec<_> = self
+            .read_core(Protocol::nodes)
+            .unwrap_or_default()
+            .into_values()
+            .collect();
         // To a node that is shut out, all members look dead.
-        members.retain(|member| member.status != NodeStatus::Left && member.node_id != self.node_id);
+        members
+            .retain(|member| member.status != NodeStatus::Left && member.node_id != self.node_id);
         members.cold_sort_by_key(|member| member.status != NodeStatus::Alive);
-        let tagged = members.into_iter().filter_map(|mut member| member.tags.remove(TAG)).take(TAGGED_MAX);
-        let own = self.identity().and_then(|identity| identity.issuer()).map(|issuer| issuer.address);
+        let tagged = members
+            .into_iter()
+            .filter_map(|mut member| member.tags.remove(TAG))
+            .take(TAGGED_MAX);
+        let own = self
+            .identity()
+            .and_then(|identity| identity.issuer())
+            .map(|issuer| issuer.address);
         let old = lock(&self.enrolment.contacts).clone();
         let issuers = own.into_iter().chain(tagged).chain(old.issuers.clone());
-        let seeds = if seeds.is_empty() { old.seeds.as_slice() } else { seeds };
+        let seeds = if seeds.is_empty() {
+            old.seeds.as_slice()
+        } else {
+            seeds
+        };
         let new = Contacts::new(issuers, seeds.iter().copied());
         if new != old {
             lock(&self.enrolment.contacts).clone_from(&new);
@@ -285,17 +354,27 @@ impl Driver {
 
 /// Warns if no other member has the zone that the node's token pins. It is then a new zone, or a mistyped one.
 async fn warn_of_new_zone(run: Weak<Running>) {
-    let Some(mut synced) = run.upgrade().map(|run| run.synced()) else { return };
+    let Some(mut synced) = run.upgrade().map(|run| run.synced()) else {
+        return;
+    };
     if synced.wait_for(Option::is_some).await.is_err() {
         return;
     }
-    let Some(driver) = run.upgrade().and_then(|run| run.driver()) else { return };
-    let Some(zone) = driver.identity().and_then(|identity| identity.zone().map(str::to_owned)) else {
+    let Some(driver) = run.upgrade().and_then(|run| run.driver()) else {
+        return;
+    };
+    let Some(zone) = driver
+        .identity()
+        .and_then(|identity| identity.zone().map(str::to_owned))
+    else {
         return;
     };
     let mut members = driver.read_core(Protocol::nodes).unwrap_or_default();
     members.remove(&driver.node_id);
-    let zones: BTreeSet<_> = members.into_values().filter_map(|member| member.zone).collect();
+    let zones: BTreeSet<_> = members
+        .into_values()
+        .filter_map(|member| member.zone)
+        .collect();
     if !zones.is_empty() && !zones.contains(&zone) {
         let others = listed(&zones);
         tracing::warn!(
@@ -327,10 +406,14 @@ fn failure(what: String, mut misses: Vec<(String, Miss)>, remedy_if_refused: &st
     for (address, miss) in misses {
         let (reason, then) = match miss {
             Miss::Unusable(error) => return error,
-            Miss::Refused(reason) => (format!("{reason} (says the issuer at {address})"), remedy_if_refused),
-            Miss::Revoked(_) => {
-                (format!("{} (says the issuer at {address})", IssuerRefusal::Revoked), remedy_if_refused)
-            }
+            Miss::Refused(reason) => (
+                format!("{reason} (says the issuer at {address})"),
+                remedy_if_refused,
+            ),
+            Miss::Revoked(_) => (
+                format!("{} (says the issuer at {address})", IssuerRefusal::Revoked),
+                remedy_if_refused,
+            ),
             Miss::Lost(reason) => (
                 format!("the issuer at {address} gave no certificate: {reason}"),
                 "try again; the key is kept for that",
@@ -364,7 +447,10 @@ async fn apart<T: Send + 'static, F: Future<Output = Result<T, Error>>>(
     let (_waiting, abandoned) = oneshot::channel::<()>();
     let worked = caller.spawn_blocking(move || {
         let own = runtime::Builder::new_current_thread().enable_all().build();
-        let own = own.map_err(|source| Error::System { action: "reach an issuer", source })?;
+        let own = own.map_err(|source| Error::System {
+            action: "reach an issuer",
+            source,
+        })?;
         let result = own.block_on(async {
             tokio::select! {
                 result = work() => result,

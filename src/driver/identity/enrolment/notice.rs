@@ -46,9 +46,17 @@ pub(crate) struct IssuerNotice {
 
 impl IssuerNotice {
     /// Says how to renew the issuer. A name that no issuer could have is left out.
-    #[cfg_attr(not(all(feature = "control", unix)), allow(dead_code, reason = "only the summary says it"))]
+    #[cfg_attr(
+        not(all(feature = "control", unix)),
+        allow(dead_code, reason = "only the summary says it")
+    )]
     pub(crate) fn cure(&self) -> String {
-        issuer_cure(self.name.as_deref().filter(|name| zone_fault(name).is_none()).unwrap_or("NAME"))
+        issuer_cure(
+            self.name
+                .as_deref()
+                .filter(|name| zone_fault(name).is_none())
+                .unwrap_or("NAME"),
+        )
     }
 }
 
@@ -69,7 +77,11 @@ impl AwaitedHosts {
         if hosts.len() < AWAITED_MAX {
             hosts.insert(
                 node,
-                AwaitedHost { chain, since: clock::monotonic(), since_wall: clock::wall_now() },
+                AwaitedHost {
+                    chain,
+                    since: clock::monotonic(),
+                    since_wall: clock::wall_now(),
+                },
             );
         }
     }
@@ -80,12 +92,16 @@ impl AwaitedHosts {
         let hosts = lock(&self.0).clone();
         for (node, host) in hosts {
             let member = run.read_core(|protocol| protocol.node(&node)).flatten();
-            let has_joined = member
-                .is_some_and(|it| it.status == NodeStatus::Alive || it.epoch >= wall_ms(host.since_wall));
+            let has_joined = member.is_some_and(|it| {
+                it.status == NodeStatus::Alive || it.epoch >= wall_ms(host.since_wall)
+            });
             let waited = host.since.elapsed();
             let is_named = waited >= JOINS_WITHIN && overdue.len() < NAMED_MAX;
             let is_forgotten = waited >= forgotten_after.max(2 * JOINS_WITHIN);
-            if has_joined || is_forgotten || is_named && trust.has_revoked(&host.chain, clock::wall_now()) {
+            if has_joined
+                || is_forgotten
+                || is_named && trust.has_revoked(&host.chain, clock::wall_now())
+            {
                 lock(&self.0).remove(&node);
             } else if is_named {
                 overdue.push(node);
@@ -108,7 +124,12 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
         let ending = issuer.warning(now);
         let ends_at_ms = ending.as_ref().map(|_| wall_ms(issuer.not_after));
         let name = ending.as_ref().map(|_| issuer.name.clone());
-        let notice = IssuerNotice { ending, ends_at_ms, name, absent };
+        let notice = IssuerNotice {
+            ending,
+            ends_at_ms,
+            name,
+            absent,
+        };
         if let Some(reason) = &notice.ending
             && now >= next_reminder
         {
@@ -120,7 +141,11 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
             );
             next_reminder = now + REMINDER;
         }
-        for node in notice.absent.iter().filter(|node| !last.absent.contains(node)) {
+        for node in notice
+            .absent
+            .iter()
+            .filter(|node| !last.absent.contains(node))
+        {
             tracing::warn!(
                 target: "phalanx::driver::enrolment::notice",
                 %node,
@@ -147,16 +172,22 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
 /// Writes or removes the record, unless it is up to date. A failure is repeated with the next call.
 fn publish(driver: &Driver, notice: &IssuerNotice) {
     let of = BuiltIn::IssuerNotice.state_type();
-    let record = driver.read_core(|protocol| protocol.get(&of, KEY)).flatten();
-    let stored: IssuerNotice =
-        record.and_then(|record| record.value.decode_compact().ok()).unwrap_or_default();
+    let record = driver
+        .read_core(|protocol| protocol.get(&of, KEY))
+        .flatten();
+    let stored: IssuerNotice = record
+        .and_then(|record| record.value.decode_compact().ok())
+        .unwrap_or_default();
     if stored == *notice {
         return;
     }
     if *notice == IssuerNotice::default() {
         driver.command(|protocol, now| protocol.remove(&of, KEY, now));
     } else if let Ok(value) = Value::encode(notice) {
-        let options = Options { ttl: Some(LASTS), urgent: false };
+        let options = Options {
+            ttl: Some(LASTS),
+            urgent: false,
+        };
         driver.command(|protocol, now| protocol.broadcast(&of, KEY, value, options, now));
     }
 }

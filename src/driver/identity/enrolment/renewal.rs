@@ -59,7 +59,9 @@ struct Schedule {
 pub(super) async fn keep_certified(driver: Weak<Driver>, news: Arc<Notify>) {
     let mut schedule = Schedule::new(None);
     loop {
-        let Some(driver) = driver.upgrade().filter(|driver| !driver.needs_restart()) else { return };
+        let Some(driver) = driver.upgrade().filter(|driver| !driver.needs_restart()) else {
+            return;
+        };
         let wait = schedule.step(&driver).await;
         drop(driver); // do not keep it alive while waiting
         // News cuts a wait short, but never makes a busy loop.
@@ -73,19 +75,30 @@ impl Schedule {
     fn new(received: Option<SystemTime>) -> Self {
         #[expect(clippy::cast_possible_truncation, reason = "any bits will do")]
         let chance = clock::entropy() as u16;
-        Self { chance, received, pause: PAUSE, next_trial: clock::monotonic(), failures: Repeats::default() }
+        Self {
+            chance,
+            received,
+            pause: PAUSE,
+            next_trial: clock::monotonic(),
+            failures: Repeats::default(),
+        }
     }
 
     /// Renews, asks or saves if that is due, and returns the time until the next step.
     async fn step(&mut self, driver: &Arc<Driver>) -> Duration {
-        let Some(identity) = driver.identity() else { return CHECK_INTERVAL };
+        let Some(identity) = driver.identity() else {
+            return CHECK_INTERVAL;
+        };
         let can_replace = driver.can_replace(&identity);
         if !can_replace && lock(&driver.settings).renewals.issuer_end.is_none() {
             return CHECK_INTERVAL;
         }
-        let renewal = identity.is_enrolled().then(|| identity.renewal_time(self.received, self.chance));
+        let renewal = identity
+            .is_enrolled()
+            .then(|| identity.renewal_time(self.received, self.chance));
         let left = renewal.map(|at| at.duration_since(clock::wall_now()).unwrap_or_default());
-        if can_replace && (left == Some(Duration::ZERO) || driver.why_useless(&identity).is_some()) {
+        if can_replace && (left == Some(Duration::ZERO) || driver.why_useless(&identity).is_some())
+        {
             return self.replace(driver, &identity).await;
         }
         // A claim without proof may be a thief's, so the node asks until it is proved or withdrawn.
@@ -101,7 +114,8 @@ impl Schedule {
             return Duration::ZERO;
         }
         let saving = Arc::clone(driver);
-        if let Ok(Err(error)) = spawn_blocking(move || saving.save_certificate_and_contacts()).await {
+        if let Ok(Err(error)) = spawn_blocking(move || saving.save_certificate_and_contacts()).await
+        {
             if let Some(times) = self.note_failure(driver, &error) {
                 tracing::warn!(
                     target: "phalanx::driver::enrolment::renewal",
@@ -112,18 +126,26 @@ impl Schedule {
                     "the renewed certificate cannot be saved"
                 );
             }
-            return self.back_off(CHECK_INTERVAL).min(left.unwrap_or(CHECK_INTERVAL));
+            return self
+                .back_off(CHECK_INTERVAL)
+                .min(left.unwrap_or(CHECK_INTERVAL));
         }
         *lock(&driver.enrolment.fault) = None;
         self.pause = PAUSE;
-        let wait = left.unwrap_or(CHECK_INTERVAL).min(CHECK_INTERVAL).min(identity.lifetime() / 4);
+        let wait = left
+            .unwrap_or(CHECK_INTERVAL)
+            .min(CHECK_INTERVAL)
+            .min(identity.lifetime() / 4);
         wait.max(Duration::from_millis(10))
     }
 
     async fn replace(&mut self, driver: &Arc<Driver>, identity: &Identity) -> Duration {
         let Err(error) = driver.replace_certificate().await else {
             let fresh = Self::new(Some(clock::wall_now()));
-            *self = Self { next_trial: self.next_trial, ..fresh };
+            *self = Self {
+                next_trial: self.next_trial,
+                ..fresh
+            };
             return PAUSE;
         };
         if let Some(times) = self.note_failure(driver, &error) {
@@ -135,7 +157,11 @@ impl Schedule {
                 "no issuer has renewed the certificate"
             );
         }
-        let longest = if driver.why_useless(identity).is_some() { SHUT_OUT_PAUSE_MAX } else { PAUSE_MAX };
+        let longest = if driver.why_useless(identity).is_some() {
+            SHUT_OUT_PAUSE_MAX
+        } else {
+            PAUSE_MAX
+        };
         self.back_off((identity.lifetime() / 20).clamp(PAUSE, longest))
     }
 
@@ -144,7 +170,10 @@ impl Schedule {
         lock(&driver.settings).renewals.failed += 1;
         *lock(&driver.enrolment.fault) = Some(error.to_string());
         let times = self.failures.note(clock::monotonic())?;
-        driver.publish_own(EventKind::IdentityReloadFailed, EventData::Reason(error.to_string()));
+        driver.publish_own(
+            EventKind::IdentityReloadFailed,
+            EventData::Reason(error.to_string()),
+        );
         Some(times)
     }
 
@@ -170,8 +199,9 @@ impl Driver {
     async fn try_certificate(self: &Arc<Self>, identity: Identity) {
         self.enrolment.is_doubted.store(false, SeqCst);
         let driver = Arc::clone(self);
-        let asking =
-            apart(move || async move { Ok(driver.ask_issuers(&identity, &EnrolRequest::trial()).await) });
+        let asking = apart(move || async move {
+            Ok(driver.ask_issuers(&identity, &EnrolRequest::trial()).await)
+        });
         let _ = asking.await; // the next refusal asks again
     }
 
@@ -185,17 +215,22 @@ impl Driver {
             settings.note_revoked(identity);
             settings.renewals.called_revoked = None;
         } else {
-            settings.renewals.called_revoked = round.says_revoked().then(|| identity.serial().into());
+            settings.renewals.called_revoked =
+                round.says_revoked().then(|| identity.serial().into());
         }
         round
     }
 
     /// Renews the certificate. If that fails and the old one is of no use, enrols again.
     pub(super) async fn replace_certificate(self: &Arc<Self>) -> Result<(), Error> {
-        let Some(identity) = self.identity() else { return Ok(()) };
+        let Some(identity) = self.identity() else {
+            return Ok(());
+        };
         let driver = Arc::clone(self);
         apart(move || async move {
-            let mut round = driver.ask_issuers(&identity, &EnrolRequest::default()).await;
+            let mut round = driver
+                .ask_issuers(&identity, &EnrolRequest::default())
+                .await;
             if !round.says_revoked() && driver.take_best_renewal(&mut round) {
                 return Ok(());
             }
@@ -206,12 +241,20 @@ impl Driver {
                 _ => return Err(failure(what, round.misses, &remedy)),
             };
             let enrolled = driver.enrol_again(old, &round).await.map_err(|error| {
-                let state = if old == OldCertificate::Revoked { "it was revoked" } else { "it has expired" };
+                let state = if old == OldCertificate::Revoked {
+                    "it was revoked"
+                } else {
+                    "it has expired"
+                };
                 let cause = match error {
                     Error::Identity { what, fault, .. } => format!("{what}: {fault}"),
                     other => other.to_string(),
                 };
-                fault(what, format!("{state}, and the node cannot enrol again ({cause})"), remedy)
+                fault(
+                    what,
+                    format!("{state}, and the node cannot enrol again ({cause})"),
+                    remedy,
+                )
             })?;
             driver.take_enrolment(enrolled)
         })
@@ -220,7 +263,9 @@ impl Driver {
 
     /// Takes the certificate of the issuer that lasts longest. Returns `false` if no answer can be used.
     fn take_best_renewal(&self, round: &mut Round) -> bool {
-        round.granted.cold_sort_by_key(|(_, answer)| Reverse(issuers_end(&answer.chain)));
+        round
+            .granted
+            .cold_sort_by_key(|(_, answer)| Reverse(issuers_end(&answer.chain)));
         for (address, answer) in &round.granted {
             match self.take_renewal(answer) {
                 Ok(()) => return true,
@@ -232,12 +277,18 @@ impl Driver {
 
     /// Puts a renewed certificate in use, and tries to save it. Blocks on the disk.
     fn take_renewal(&self, answer: &EnrolAnswer) -> Result<(), Error> {
-        let given = lock(&self.settings).given.clone().ok_or(Error::NotRunning)?;
+        let given = lock(&self.settings)
+            .given
+            .clone()
+            .ok_or(Error::NotRunning)?;
         let policy = lock(&self.settings).policy;
         let mut renewed = given.with_chain(&answer.chain)?;
         if policy.crl_required {
             // An issuer of 0.1.2 or earlier sends no list, but peers may have sent it.
-            let in_force = self.identity().map(|identity| identity.list_ders()).unwrap_or_default();
+            let in_force = self
+                .identity()
+                .map(|identity| identity.list_ders())
+                .unwrap_or_default();
             renewed = renewed.with_issuers_list(&[answer.lists.clone(), in_force].concat())?;
         }
         // With the lists in the files alone, as the next start will have them.
@@ -274,8 +325,13 @@ impl Driver {
     /// Writes new files with the node's token. `round` has the issuers' answers to its old certificate.
     async fn enrol_again(&self, old: OldCertificate, round: &Round) -> Result<Identity, Error> {
         let config = &self.setup().config;
-        let files = if config.identity.is_none() { config.tls.files() } else { None };
-        let files = files.ok_or_else(|| fault("token", "the node has no files to write", "set tls.cert"))?;
+        let files = if config.identity.is_none() {
+            config.tls.files()
+        } else {
+            None
+        };
+        let files = files
+            .ok_or_else(|| fault("token", "the node has no files to write", "set tls.cert"))?;
         let newcomer = Newcomer::replacing(old, config.read_token()?, files, clock::wall_now())?;
         if let Some(proof) = &round.proof {
             newcomer.check_readmitted(proof)?; // before a use of the token is spent
@@ -285,7 +341,8 @@ impl Driver {
             issuers.extend(lock(&self.enrolment.contacts).issuers.clone());
             issuers = Contacts::new(issuers, []).issuers;
             // An issuer that accepts a revoked certificate lacks the list, perhaps because it is revoked itself.
-            let is_stale = |issuer: &String| round.granted.iter().any(|(address, _)| address == issuer);
+            let is_stale =
+                |issuer: &String| round.granted.iter().any(|(address, _)| address == issuer);
             if !issuers.iter().all(is_stale) {
                 issuers.retain(|issuer| !is_stale(issuer));
             }
@@ -306,11 +363,26 @@ impl Driver {
         if enrolled.node_id().as_ref() != Some(&self.node_id) || !is_same_zone {
             self.enrolment.needs_restart.send_replace(true);
             let text = format!("it was of no use, and the node has enrolled again as {enrolled}");
-            return Err(fault(format!("certificate of {}", self.node_id), text, "restart the program"));
+            return Err(fault(
+                format!("certificate of {}", self.node_id),
+                text,
+                "restart the program",
+            ));
         }
         self.apply_identity(enrolled)?;
-        let named = config.tls.cert.as_deref().map(Contacts::beside).unwrap_or_default().seeds;
-        let seeds = self.learn_contacts(&named).seeds.into_iter().map(Seed::Address).collect();
+        let named = config
+            .tls
+            .cert
+            .as_deref()
+            .map(Contacts::beside)
+            .unwrap_or_default()
+            .seeds;
+        let seeds = self
+            .learn_contacts(&named)
+            .seeds
+            .into_iter()
+            .map(Seed::Address)
+            .collect();
         if let Some(run) = self.run() {
             let joining = Arc::clone(&run);
             run.spawn(async move {

@@ -23,14 +23,26 @@ const STRAGGLERS: Duration = Duration::from_secs(1);
 /// The reason why a new host could not enrol now. Only a real request shows whether its token is used up.
 pub(crate) fn refusal_of_token(newcomer: &Newcomer) -> Option<Error> {
     let round = ask(newcomer.applicant(), newcomer.issuers())?;
-    if round.misses.iter().any(|(_, miss)| matches!(miss, Miss::Refused(IssuerRefusal::FaultyRequest(_)))) {
+    if round
+        .misses
+        .iter()
+        .any(|(_, miss)| matches!(miss, Miss::Refused(IssuerRefusal::FaultyRequest(_))))
+    {
         return None;
     }
-    Some(failure(format!("token for {}", newcomer.token().info().name), round.misses, NEW_TOKEN))
+    Some(failure(
+        format!("token for {}", newcomer.token().info().name),
+        round.misses,
+        NEW_TOKEN,
+    ))
 }
 
 /// The reason why an enrolled node could not renew now. `cert` is its certificate's file.
-pub(crate) fn refusal_of_certificate(identity: &Identity, cert: &Path, remedy: &str) -> Option<Error> {
+pub(crate) fn refusal_of_certificate(
+    identity: &Identity,
+    cert: &Path,
+    remedy: &str,
+) -> Option<Error> {
     let own = identity.issuer().map(|issuer| issuer.address);
     let issuers = Contacts::new(own.into_iter().chain(Contacts::beside(cert).issuers), []).issuers;
     let round = ask(identity.applicant(), &issuers)?;
@@ -44,8 +56,16 @@ pub(crate) fn refusal_of_certificate(identity: &Identity, cert: &Path, remedy: &
 fn ask(applicant: Applicant, issuers: &[String]) -> Option<Round> {
     let issuers = issuers.to_vec();
     let asking = thread::Builder::new().spawn(move || {
-        let own = runtime::Builder::new_current_thread().enable_all().build().ok()?;
-        let round = own.block_on(ask_all(&Arc::new(applicant), &issuers, &EnrolRequest::trial(), STRAGGLERS));
+        let own = runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .ok()?;
+        let round = own.block_on(ask_all(
+            &Arc::new(applicant),
+            &issuers,
+            &EnrolRequest::trial(),
+            STRAGGLERS,
+        ));
         own.shutdown_background(); // a name server may never answer
         Some(round)
     });

@@ -102,7 +102,12 @@ pub(super) struct StateWriter<W> {
 
 impl<W: Write> StateWriter<W> {
     pub(super) fn new(out: W) -> io::Result<Self> {
-        let mut writer = Self { out, hasher: SipHasher13::new(), slices: 0, sections: Vec::new() };
+        let mut writer = Self {
+            out,
+            hasher: SipHasher13::new(),
+            slices: 0,
+            sections: Vec::new(),
+        };
         writer.write(MAGIC)?;
         Ok(writer)
     }
@@ -116,7 +121,12 @@ impl<W: Write> StateWriter<W> {
             } else {
                 // Copied, or every slice would stay in memory until the end.
                 let body = Bytes::copy_from_slice(&body);
-                self.sections.push(OptionalPart { slice: self.slices, position, kind, body });
+                self.sections.push(OptionalPart {
+                    slice: self.slices,
+                    position,
+                    kind,
+                    body,
+                });
             }
         }
         self.slices += 1;
@@ -124,8 +134,13 @@ impl<W: Write> StateWriter<W> {
     }
 
     pub(super) fn finish(mut self, summary: &StateSummary, basis: Basis) -> io::Result<W> {
-        let additions = Additions { format: FORMAT, sections: std::mem::take(&mut self.sections), basis };
-        let head = rmp_serde::to_vec_named(&FileHead { summary, additions }).map_err(io::Error::other)?;
+        let additions = Additions {
+            format: FORMAT,
+            sections: std::mem::take(&mut self.sections),
+            basis,
+        };
+        let head =
+            rmp_serde::to_vec_named(&FileHead { summary, additions }).map_err(io::Error::other)?;
         self.end(&head)
     }
 
@@ -153,7 +168,9 @@ pub(in crate::driver) fn parse(file: &Bytes) -> Result<SavedState, &'static str>
     if !file.starts_with(MAGIC) {
         return Err("it is not a state file of this version");
     }
-    frames(file).and_then(decode).ok_or("it is damaged, or was cut short")
+    frames(file)
+        .and_then(decode)
+        .ok_or("it is damaged, or was cut short")
 }
 
 /// Checks the hash and splits the file.
@@ -166,7 +183,8 @@ fn frames(file: &Bytes) -> Option<Vec<Bytes>> {
     let mut frames = Vec::new();
     while rest != END {
         let (len, after) = rest.split_first_chunk()?;
-        let (frame, after) = after.split_at_checked(usize::try_from(u32::from_be_bytes(*len)).ok()?)?;
+        let (frame, after) =
+            after.split_at_checked(usize::try_from(u32::from_be_bytes(*len)).ok()?)?;
         frames.push(file.slice_ref(frame));
         rest = after;
     }
@@ -176,18 +194,32 @@ fn frames(file: &Bytes) -> Option<Vec<Bytes>> {
 fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
     let head = frames.pop()?;
     let is_map = matches!(head.first()?, 0x80..=0x8f | 0xde | 0xdf);
-    let additions = if is_map { codec::decode(&head).ok()? } else { Additions::default() };
-    for sections in additions.sections.chunk_by(|one, next| one.slice == next.slice) {
+    let additions = if is_map {
+        codec::decode(&head).ok()?
+    } else {
+        Additions::default()
+    };
+    for sections in additions
+        .sections
+        .chunk_by(|one, next| one.slice == next.slice)
+    {
         let slice = frames.get_mut(sections[0].slice)?;
         *slice = with_optional_parts(slice, sections)?;
     }
-    Some(SavedState { summary: codec::decode(&head).ok()?, slices: frames, basis: additions.basis })
+    Some(SavedState {
+        summary: codec::decode(&head).ok()?,
+        slices: frames,
+        basis: additions.basis,
+    })
 }
 
 fn with_optional_parts(slice: &Bytes, optional: &[OptionalPart]) -> Option<Bytes> {
     let mut parts = codec::parts(slice).ok()?;
     for part in optional {
-        parts.insert(part.position.min(parts.len()), (part.kind, part.body.clone()));
+        parts.insert(
+            part.position.min(parts.len()),
+            (part.kind, part.body.clone()),
+        );
     }
     let mut packet = Packet::new();
     for (kind, body) in parts {
@@ -202,8 +234,17 @@ mod tests {
     use crate::wire::later_version::with_more_fields;
 
     fn summary() -> StateSummary {
-        let peers = vec![(([10, 0, 0, 1], 7_946).into(), 5), ("[fd00::1]:7946".parse().unwrap(), 6)];
-        StateSummary { cluster: "edge".into(), epoch: 7, clock: 8, written_ms: 9, peers }
+        let peers = vec![
+            (([10, 0, 0, 1], 7_946).into(), 5),
+            ("[fd00::1]:7946".parse().unwrap(), 6),
+        ];
+        StateSummary {
+            cluster: "edge".into(),
+            epoch: 7,
+            clock: 8,
+            written_ms: 9,
+            peers,
+        }
     }
 
     fn slice(kinds: &[u8]) -> Bytes {
@@ -236,22 +277,39 @@ mod tests {
 
     #[test]
     fn optional_parts_keep_their_places_and_are_hidden_from_readers_of_format_1() {
-        let slices = [slice(&[200, 14, 201, 202, 34, 203]), slice(&[14]), slice(&[204])];
+        let slices = [
+            slice(&[200, 14, 201, 202, 34, 203]),
+            slice(&[14]),
+            slice(&[204]),
+        ];
         let file = file(&slices);
         assert_eq!(parse(&file).unwrap().slices, slices);
         let mut frames = frames(&file).unwrap();
-        assert_eq!(rmp_serde::from_slice::<StateSummary>(&frames.pop().unwrap()).unwrap(), summary());
+        assert_eq!(
+            rmp_serde::from_slice::<StateSummary>(&frames.pop().unwrap()).unwrap(),
+            summary()
+        );
         assert_eq!(frames, [slice(&[14, 34]), slice(&[14]), slice(&[])]);
     }
 
     #[test]
     fn only_an_unsynced_writer_states_its_basis_and_earlier_readers_skip_it() {
         for basis in [Basis::Synced, Basis::Restored, Basis::Partial] {
-            let file = StateWriter::new(Vec::new()).unwrap().finish(&summary(), basis).unwrap().into();
+            let file = StateWriter::new(Vec::new())
+                .unwrap()
+                .finish(&summary(), basis)
+                .unwrap()
+                .into();
             assert_eq!(parse(&file).unwrap().basis, basis);
             let head = frames(&file).unwrap().pop().unwrap();
-            assert_eq!(head.windows(5).any(|word| word == b"basis"), basis != Basis::Synced);
-            assert_eq!(rmp_serde::from_slice::<StateSummary>(&head).unwrap(), summary());
+            assert_eq!(
+                head.windows(5).any(|word| word == b"basis"),
+                basis != Basis::Synced
+            );
+            assert_eq!(
+                rmp_serde::from_slice::<StateSummary>(&head).unwrap(),
+                summary()
+            );
         }
     }
 

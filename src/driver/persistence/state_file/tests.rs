@@ -27,14 +27,20 @@ impl Site {
     fn new() -> Self {
         let network = Network::new(7, Weather::default());
         memory::enter(&network);
-        Self { network, authority: Authority::generate("edge").unwrap(), dir: tempfile::tempdir().unwrap() }
+        Self {
+            network,
+            authority: Authority::generate("edge").unwrap(),
+            dir: tempfile::tempdir().unwrap(),
+        }
     }
 
     async fn formed() -> (Self, Vec<Cluster>) {
         let site = Self::new();
         let fleet = site.start(&[1]).await;
         meet(&fleet).await;
-        fleet[0].write("routes", "lease", &1, WriteOptions::new().with_ttl(HOUR)).unwrap();
+        fleet[0]
+            .write("routes", "lease", &1, WriteOptions::new().with_ttl(HOUR))
+            .unwrap();
         fleet[1].broadcast("routes", "kept", &1).unwrap();
         fleet[2].broadcast("routes", "deleted", &1).unwrap();
         fleet[2].remove("routes", "deleted").unwrap();
@@ -43,7 +49,11 @@ impl Site {
     }
 
     async fn start(&self, seeds: &[u8]) -> Vec<Cluster> {
-        vec![self.node(1, seeds).await, self.node(2, seeds).await, self.node(3, seeds).await]
+        vec![
+            self.node(1, seeds).await,
+            self.node(2, seeds).await,
+            self.node(3, seeds).await,
+        ]
     }
 
     async fn node(&self, number: u8, seeds: &[u8]) -> Cluster {
@@ -58,7 +68,10 @@ impl Site {
         let config = Config {
             enabled: true,
             bind_address: address(number).ip(),
-            seeds: seeds.iter().map(|seed| address(*seed).to_string()).collect(),
+            seeds: seeds
+                .iter()
+                .map(|seed| address(*seed).to_string())
+                .collect(),
             identity: Some(identity),
             state_dir: Some(self.dir.path().into()),
             persist_state: true,
@@ -72,12 +85,21 @@ impl Site {
         drop(fleet);
         sleep(EVERY).await;
         for number in 1..=3 {
-            let SavedState { mut summary, slices, basis } =
-                parse(&fs::read(self.path(number)).unwrap().into()).unwrap();
-            for time in summary.peers.iter_mut().map(|(_, seen)| seen).chain([&mut summary.written_ms]) {
+            let SavedState {
+                mut summary,
+                slices,
+                basis,
+            } = parse(&fs::read(self.path(number)).unwrap().into()).unwrap();
+            for time in summary
+                .peers
+                .iter_mut()
+                .map(|(_, seen)| seen)
+                .chain([&mut summary.written_ms])
+            {
                 *time = time.saturating_add_signed(-off_ms);
             }
-            let mut writer = StateWriter::new(fs::File::create(self.path(number)).unwrap()).unwrap();
+            let mut writer =
+                StateWriter::new(fs::File::create(self.path(number)).unwrap()).unwrap();
             for slice in &slices {
                 writer.slice(slice).unwrap();
             }
@@ -91,13 +113,17 @@ impl Site {
 
     fn set_switch(&self, is_on: bool) {
         for number in 1..=3 {
-            self.network.group(address(number), if is_on { 0 } else { number });
+            self.network
+                .group(address(number), if is_on { 0 } else { number });
         }
     }
 }
 
 async fn meet(fleet: &[Cluster]) {
-    until("all see all", || fleet.iter().all(|node| node.cluster_size() == 3)).await;
+    until("all see all", || {
+        fleet.iter().all(|node| node.cluster_size() == 3)
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -114,8 +140,16 @@ async fn the_file_of_a_quiet_node_is_refreshed_hourly() {
 
 #[test]
 fn the_file_is_dated_again_when_the_wall_clock_is_set() {
-    for (step_ms, expected) in [(0, false), (900, false), (WEEKEND_MS, true), (-WEEKEND_MS, true)] {
-        let now = Now { wall_ms: at(60_000).wall_ms.saturating_add_signed(step_ms), ..at(60_000) };
+    for (step_ms, expected) in [
+        (0, false),
+        (900, false),
+        (WEEKEND_MS, true),
+        (-WEEKEND_MS, true),
+    ] {
+        let now = Now {
+            wall_ms: at(60_000).wall_ms.saturating_add_signed(step_ms),
+            ..at(60_000)
+        };
         assert_eq!(is_outdated(at(0), now), expected, "{step_ms}");
     }
 }
@@ -124,27 +158,67 @@ fn the_file_is_dated_again_when_the_wall_clock_is_set() {
 #[test]
 fn a_file_of_0_1_0_is_restored_and_unknown_optional_parts_are_skipped() {
     let saved = parse(&Bytes::from_static(include_bytes!("0.1.0.state"))).unwrap();
-    assert_eq!((saved.summary.cluster.as_str(), saved.summary.peers.len()), ("edge", 1));
-    let (mut node, now) = (core("a"), Now { wall_ms: saved.summary.written_ms, ..at(0) });
+    assert_eq!(
+        (saved.summary.cluster.as_str(), saved.summary.peers.len()),
+        ("edge", 1)
+    );
+    let (mut node, now) = (
+        core("a"),
+        Now {
+            wall_ms: saved.summary.written_ms,
+            ..at(0)
+        },
+    );
     for slice in &saved.slices {
         let mut later = Packet::new();
         later.push(255, &"unknown");
         later.push_parts(&slice[1..]);
-        node.restore(&later.into_bytes(), now.wall_ms, &mut Refused::default(), now).unwrap();
+        node.restore(
+            &later.into_bytes(),
+            now.wall_ms,
+            &mut Refused::default(),
+            now,
+        )
+        .unwrap();
     }
-    let text = |(of, key): (&str, &str)| Some(node.get(&of.into(), key)?.value.decode::<String>().unwrap());
-    let texts = [("routes", "kept"), ("routes", "lease"), ("routes", "gone"), ("signed", "k")].map(text);
-    assert_eq!(texts.each_ref().map(Option::as_deref), [Some("up"), Some("x"), None, Some("v")]);
+    let text = |(of, key): (&str, &str)| {
+        Some(node.get(&of.into(), key)?.value.decode::<String>().unwrap())
+    };
+    let texts = [
+        ("routes", "kept"),
+        ("routes", "lease"),
+        ("routes", "gone"),
+        ("signed", "k"),
+    ]
+    .map(text);
+    assert_eq!(
+        texts.each_ref().map(Option::as_deref),
+        [Some("up"), Some("x"), None, Some("v")]
+    );
 }
 
 #[test]
 fn a_damaged_file_is_set_aside_and_one_of_another_cluster_too() {
     let dir = tempfile::tempdir().unwrap();
-    let file = StateFile::of(dir.path(), &NodeId::new("lb-1").unwrap(), true, &Arc::default());
+    let file = StateFile::of(
+        dir.path(),
+        &NodeId::new("lb-1").unwrap(),
+        true,
+        &Arc::default(),
+    );
     assert!(file.read("edge").1.is_none(), "none is no fault");
-    let summary = StateSummary { cluster: "core".into(), ..StateSummary::default() };
-    let other = StateWriter::new(Vec::new()).unwrap().finish(&summary, Basis::Synced).unwrap();
-    for (contents, words) in [(&b"phalanx state 1\ntorn"[..], "damaged"), (&other, "\"core\"")] {
+    let summary = StateSummary {
+        cluster: "core".into(),
+        ..StateSummary::default()
+    };
+    let other = StateWriter::new(Vec::new())
+        .unwrap()
+        .finish(&summary, Basis::Synced)
+        .unwrap();
+    for (contents, words) in [
+        (&b"phalanx state 1\ntorn"[..], "damaged"),
+        (&other, "\"core\""),
+    ] {
         fs::write(&file.path, contents).unwrap();
         let (saved, fault) = file.read("edge");
         assert!(
@@ -154,7 +228,10 @@ fn a_damaged_file_is_set_aside_and_one_of_another_cluster_too() {
         assert_eq!(fs::read(dir.path().join("lb-1.damaged")).unwrap(), contents);
         assert!(!file.path.exists());
     }
-    assert_eq!(fs::read(dir.path().join("lb-1.damaged-1")).unwrap(), b"phalanx state 1\ntorn");
+    assert_eq!(
+        fs::read(dir.path().join("lb-1.damaged-1")).unwrap(),
+        b"phalanx state 1\ntorn"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -169,7 +246,9 @@ async fn a_file_that_cannot_be_read_is_kept_until_it_is_removed() {
     node.broadcast("routes", "k", &1).unwrap();
     sleep(2 * EVERY).await;
     assert!(!fs::symlink_metadata(site.path(1)).unwrap().is_file());
-    fs::remove_file(site.path(1)).or_else(|_| fs::remove_dir(site.path(1))).unwrap();
+    fs::remove_file(site.path(1))
+        .or_else(|_| fs::remove_dir(site.path(1)))
+        .unwrap();
     until("it is written", || site.path(1).is_file()).await;
 }
 
@@ -180,16 +259,29 @@ async fn a_revocation_list_from_a_peer_is_in_force_after_a_restart_without_peers
     let without_list = site.identity(2);
     site.authority.revoke(&site.identity(3)).unwrap();
     let identity = site.identity(1);
-    fleet[0].reload_identity(identity.with_crl_pem(&site.authority.crl_pem()).unwrap()).unwrap();
+    fleet[0]
+        .reload_identity(identity.with_crl_pem(&site.authority.crl_pem()).unwrap())
+        .unwrap();
     let path = site.dir.path().join("n2.lists");
     let took = until("it is saved", || path.exists()).await;
-    assert!(took < EVERY / 2, "it does not wait for the next state file: {took:?}");
+    assert!(
+        took < EVERY / 2,
+        "it does not wait for the next state file: {took:?}"
+    );
     fleet.clear();
     sleep(EVERY).await;
     let entries = |node: &Cluster| {
-        node.stats().identity.revocation_lists.iter().map(|list| list.entries).sum::<usize>()
+        node.stats()
+            .identity
+            .revocation_lists
+            .iter()
+            .map(|list| list.entries)
+            .sum::<usize>()
     };
-    assert_eq!(entries(&site.node_as(without_list.clone(), 2, &[]).await), 1);
+    assert_eq!(
+        entries(&site.node_as(without_list.clone(), 2, &[]).await),
+        1
+    );
     sleep(EVERY).await;
     fs::write(&path, "phalanx lists 1\ntorn").unwrap();
     assert_eq!(
@@ -205,7 +297,10 @@ mod slow {
     #[tokio::test(start_paused = true)]
     async fn a_cluster_without_power_for_a_weekend_returns_whole_with_its_state() {
         // The second clock has lost its time instead.
-        for (off_ms, expected) in [(WEEKEND_MS, [true, false, false]), (-WEEKEND_MS, [true, true, false])] {
+        for (off_ms, expected) in [
+            (WEEKEND_MS, [true, false, false]),
+            (-WEEKEND_MS, [true, true, false]),
+        ] {
             let (site, fleet) = Site::formed().await;
             site.cut_power(fleet, off_ms).await;
             let fleet = site.start(&[]).await;
@@ -213,7 +308,8 @@ mod slow {
             for node in &fleet {
                 node.wait_synced(HOUR).await.unwrap();
                 assert_eq!(
-                    ["kept", "lease", "deleted"].map(|key| node.get(&"routes".into(), key).is_some()),
+                    ["kept", "lease", "deleted"]
+                        .map(|key| node.get(&"routes".into(), key).is_some()),
                     expected
                 );
             }
@@ -227,7 +323,10 @@ mod slow {
             site.cut_power(fleet, 0).await;
             site.set_switch(false);
             let mut fleet = site.start(&[]).await;
-            assert!(fleet[0].wait_synced(2 * EVERY).await.is_err(), "it expects its peers");
+            assert!(
+                fleet[0].wait_synced(2 * EVERY).await.is_err(),
+                "it expects its peers"
+            );
             advance(60 * HOUR).await;
             sleep(3 * EVERY).await;
             if restarts {

@@ -73,8 +73,12 @@ impl Bed {
     pub(super) fn new(case: LinkCase) -> Self {
         clock::let_wall_follow_tokio();
         let world = world(Weather::default());
-        let zones: Vec<_> =
-            case.zones.iter().enumerate().flat_map(|(zone, size)| vec![zone; *size]).collect();
+        let zones: Vec<_> = case
+            .zones
+            .iter()
+            .enumerate()
+            .flat_map(|(zone, size)| vec![zone; *size])
+            .collect();
         let seeds_file = NamedTempFile::new().unwrap();
         std::fs::write(&seeds_file, seed_name()).unwrap();
         let mut nodes = Vec::new();
@@ -82,7 +86,9 @@ impl Bed {
             let mut config = world.config(&format!("n{}", host - 1), host, &[]);
             config.zone = Some(format!("z{zone}"));
             match case.seeds {
-                SeedForm::Addresses => config.seeds = (0..zones.len()).map(|n| at(n).to_string()).collect(),
+                SeedForm::Addresses => {
+                    config.seeds = (0..zones.len()).map(|n| at(n).to_string()).collect()
+                }
                 SeedForm::Name | SeedForm::GrowingName => config.seeds = vec![seed_name()],
                 #[cfg(feature = "srv")]
                 SeedForm::Service => config.seeds = vec![format!("dns+srv://_phalanx._udp.{NAME}")],
@@ -119,9 +125,16 @@ impl Bed {
         let mut percents = BTreeMap::from([((0, 1), 100)]);
         let mut latencies = BTreeMap::new();
         for (from, here) in self.zones.iter().enumerate() {
-            for (to, there) in self.zones.iter().enumerate().filter(|(_, there)| *there != here) {
+            for (to, there) in self
+                .zones
+                .iter()
+                .enumerate()
+                .filter(|(_, there)| *there != here)
+            {
                 let pair = (*here.min(there), *here.max(there));
-                let percent = *percents.entry(pair).or_insert_with(|| self.rng.u32(50..=100));
+                let percent = *percents
+                    .entry(pair)
+                    .or_insert_with(|| self.rng.u32(50..=100));
                 latencies.insert((at(from), at(to)), self.case.round_trip * percent / 200);
             }
         }
@@ -129,19 +142,31 @@ impl Bed {
     }
 
     pub(super) fn zone_links(&self) -> Bottleneck {
-        let zones = self.zones.iter().enumerate().map(|(node, zone)| (at(node), *zone)).collect();
+        let zones = self
+            .zones
+            .iter()
+            .enumerate()
+            .map(|(node, zone)| (at(node), *zone))
+            .collect();
         Bottleneck::new(zones, self.case.kbit * 1_000, self.case.queue)
     }
 
     fn publish_names(&self) {
-        let by_zone =
-            (0..self.case.zones.len()).map(|zone| self.nodes_in(zone).into_iter().map(at).collect());
-        self.world.network.set_name(&format!("dns+srv://_phalanx._udp.{NAME}"), by_zone.collect());
-        self.world.network.set_name(&seed_name(), vec![(0..self.nodes.len()).map(at).collect()]);
+        let by_zone = (0..self.case.zones.len())
+            .map(|zone| self.nodes_in(zone).into_iter().map(at).collect());
+        self.world.network.set_name(
+            &format!("dns+srv://_phalanx._udp.{NAME}"),
+            by_zone.collect(),
+        );
+        self.world
+            .network
+            .set_name(&seed_name(), vec![(0..self.nodes.len()).map(at).collect()]);
     }
 
     pub(super) fn nodes_in(&self, zone: usize) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|node| self.zones[*node] == zone).collect()
+        (0..self.nodes.len())
+            .filter(|node| self.zones[*node] == zone)
+            .collect()
     }
 
     /// Starts a node without waiting for it.
@@ -151,7 +176,10 @@ impl Bed {
         self.started.insert(at(number));
         self.excused.remove(&number);
         match form {
-            SeedForm::GrowingName => self.world.network.set_name(&seed_name(), vec![self.started.clone()]),
+            SeedForm::GrowingName => self
+                .world
+                .network
+                .set_name(&seed_name(), vec![self.started.clone()]),
             SeedForm::Source => node.add_seed_source(Arc::new(Registry)),
             _ => {}
         }
@@ -188,7 +216,9 @@ impl Bed {
     /// Cuts one zone off from the others, or with `None` ends the cut.
     pub(super) fn cut_off(&self, zone: Option<usize>) {
         for (node, its_zone) in self.zones.iter().enumerate() {
-            self.world.network.group(at(node), u8::from(Some(*its_zone) == zone));
+            self.world
+                .network
+                .group(at(node), u8::from(Some(*its_zone) == zone));
         }
     }
 
@@ -199,12 +229,25 @@ impl Bed {
 
     /// Writes one small record of another type.
     pub(super) fn write_aside(&mut self, writer: usize) -> usize {
-        self.write_with(writer, StateType::shared("notes"), (1, 32), Options::default())
+        self.write_with(
+            writer,
+            StateType::shared("notes"),
+            (1, 32),
+            Options::default(),
+        )
     }
 
     /// Writes a record with the size and the urgency of a drain.
     pub(super) fn order(&mut self, writer: usize) -> usize {
-        self.write_with(writer, routes(), (1, 200), Options { urgent: true, ..Options::default() })
+        self.write_with(
+            writer,
+            routes(),
+            (1, 200),
+            Options {
+                urgent: true,
+                ..Options::default()
+            },
+        )
     }
 
     fn write_with(
@@ -218,13 +261,20 @@ impl Bed {
         let mut missing = Vec::new();
         for _ in 0..count {
             let key = self.written.0.to_string();
-            self.nodes[writer].broadcast_with(of.clone(), &key, &value, options).unwrap();
+            self.nodes[writer]
+                .broadcast_with(of.clone(), &key, &value, options)
+                .unwrap();
             missing.extend(self.healthy().map(|node| (key.clone(), node)));
             self.written.0 += 1;
             self.written.1 += len;
         }
         let at = clock::monotonic();
-        self.writes.push(TrackedWrite { at, of, missing, took: Duration::ZERO });
+        self.writes.push(TrackedWrite {
+            at,
+            of,
+            missing,
+            took: Duration::ZERO,
+        });
         self.writes.len() - 1
     }
 
@@ -252,7 +302,9 @@ impl Bed {
 
     /// The bytes that all other zones have sent towards each zone, with their headers.
     pub(super) fn bytes_into_zones(&self) -> Vec<usize> {
-        (0..self.case.zones.len()).map(|zone| self.world.network.bytes_into(zone)).collect()
+        (0..self.case.zones.len())
+            .map(|zone| self.world.network.bytes_into(zone))
+            .collect()
     }
 
     pub(super) async fn run(&mut self, span: Duration) {
@@ -260,7 +312,11 @@ impl Bed {
     }
 
     /// Lets time pass until a condition holds, and returns whether it did within the limit.
-    pub(super) async fn run_until(&mut self, limit: Duration, mut is_so: impl FnMut(&Self) -> bool) -> bool {
+    pub(super) async fn run_until(
+        &mut self,
+        limit: Duration,
+        mut is_so: impl FnMut(&Self) -> bool,
+    ) -> bool {
         let end = clock::monotonic() + limit;
         while !is_so(self) {
             if clock::monotonic() >= end {
@@ -284,12 +340,20 @@ impl Bed {
 
     fn observe_writes(&mut self) {
         let now = clock::monotonic();
-        for write in self.writes.iter_mut().filter(|write| !write.missing.is_empty()) {
+        for write in self
+            .writes
+            .iter_mut()
+            .filter(|write| !write.missing.is_empty())
+        {
             if now - write.at < write.took + write.took / 100 {
                 continue; // a long backlog has thousands of writes
             }
             write.took = now - write.at;
-            while write.missing.last().is_some_and(|(key, n)| self.nodes[*n].get(&write.of, key).is_some()) {
+            while write
+                .missing
+                .last()
+                .is_some_and(|(key, n)| self.nodes[*n].get(&write.of, key).is_some())
+            {
                 write.missing.pop();
             }
         }
@@ -300,7 +364,10 @@ impl Bed {
             while let Some(Some(event)) = events.next().now_or_never() {
                 match event.kind {
                     EventKind::NodeDead => {
-                        let dead = self.nodes.iter().position(|node| Some(node.node_id()) == event.node_id);
+                        let dead = self
+                            .nodes
+                            .iter()
+                            .position(|node| Some(node.node_id()) == event.node_id);
                         self.deaths.push((observer, dead.unwrap()));
                     }
                     EventKind::NodeSuspect => self.suspicions += 1,

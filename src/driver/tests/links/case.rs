@@ -83,9 +83,17 @@ impl LinkCase {
         let rng = &mut Rng::with_seed(sim_seed);
         let seeds = one_of(rng, SEED_FORMS);
         let apart = Duration::from_millis(one_of(rng, &[0, 100, 2_000]));
-        let orders = [StartOrder::Shuffled(apart), StartOrder::NewSites, StartOrder::BehindFirewall];
+        let orders = [
+            StartOrder::Shuffled(apart),
+            StartOrder::NewSites,
+            StartOrder::BehindFirewall,
+        ];
         // `join` tries each address once, so it cannot outlast a firewall.
-        let orders = if seeds == SeedForm::Join { &orders[..2] } else { &orders };
+        let orders = if seeds == SeedForm::Join {
+            &orders[..2]
+        } else {
+            &orders
+        };
         Self {
             sim_seed,
             zones: (0..rng.usize(2..=4)).map(|_| rng.usize(1..=3)).collect(),
@@ -95,7 +103,16 @@ impl LinkCase {
             seeds,
             order: one_of(rng, orders),
             value_len: one_of(rng, &[100, 800, 1_300, 2_000, 10_000]),
-            burst: one_of(rng, &[(300, 300), (50, 2_000), (1, 100_000), (20, 20_000), (4, 250_000)]),
+            burst: one_of(
+                rng,
+                &[
+                    (300, 300),
+                    (50, 2_000),
+                    (1, 100_000),
+                    (20, 20_000),
+                    (4, 250_000),
+                ],
+            ),
             cut: Duration::from_secs(one_of(rng, &[0, 0, 1, 4, 12, 40])),
         }
     }

@@ -33,7 +33,10 @@ fn routes() -> StateType {
 
 /// Runs one case on a runtime of its own, whose end stops the nodes.
 fn on_paused_time<T>(case: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .build();
     runtime.unwrap().block_on(case)
 }
 
@@ -68,7 +71,11 @@ mod slow {
         bed.cut_off(Some(1));
         bed.run(secs(30)).await;
         bed.cut_off(None);
-        assert!(bed.run_until(secs(300), |bed| bed.has_all_writes() && bed.is_one_cluster()).await);
+        assert!(
+            bed.run_until(secs(300), |bed| bed.has_all_writes()
+                && bed.is_one_cluster())
+                .await
+        );
     }
 
     #[test]
@@ -82,6 +89,9 @@ mod slow {
                 failed.push(sim_seed);
             }
         }
-        assert!(failed.is_empty(), "repeat a case with PHALANX_SIM_SEED, one of {failed:?}");
+        assert!(
+            failed.is_empty(),
+            "repeat a case with PHALANX_SIM_SEED, one of {failed:?}"
+        );
     }
 }

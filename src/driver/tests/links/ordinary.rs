@@ -21,13 +21,24 @@ fn excesses(scene: &Scene, score: &Score) -> Vec<String> {
         ("median", score.median, crossing(scene)),
         ("99th percentile", score.p99, slowest_update(scene)),
         ("load", score.load, load_time(scene)),
-        ("write beside the load", score.aside, crossing(scene) + round_trip * 3 + ms(150) + own_queue(scene)),
+        (
+            "write beside the load",
+            score.aside,
+            crossing(scene) + round_trip * 3 + ms(150) + own_queue(scene),
+        ),
         // A dial, its handshake, the hello and a push-pull. A lost packet of a handshake costs a second.
-        ("heal", score.heal, secs(2 + u64::from(scene.loss)) + round_trip * 6),
+        (
+            "heal",
+            score.heal,
+            secs(2 + u64::from(scene.loss)) + round_trip * 6,
+        ),
         ("death", score.death, detection_time(scene)),
     ];
-    let late = times.into_iter().filter(|(_, took, allowed)| took > allowed);
-    late.map(|(what, took, allowed)| format!("{what}: {took:?} of {allowed:?}")).collect()
+    let late = times
+        .into_iter()
+        .filter(|(_, took, allowed)| took > allowed);
+    late.map(|(what, took, allowed)| format!("{what}: {took:?} of {allowed:?}"))
+        .collect()
 }
 
 /// The way to another zone, and on to its other nodes.
@@ -40,7 +51,11 @@ fn slowest_update(scene: &Scene) -> Duration {
     let unacknowledged = usize::try_from(round_trip.as_millis() / PAUSE.as_millis()).unwrap() + 1;
     let in_flight = 2 * unacknowledged * (scene.links.value_len + 100);
     let is_datagram = scene.links.value_len < PACKET;
-    let copies = if is_datagram && in_flight < PACKET { 2 } else { 1 };
+    let copies = if is_datagram && in_flight < PACKET {
+        2
+    } else {
+        1
+    };
     let copies_at_risk = u8::from(scene.loss > 0) + u8::from(scene.odd_host.is_some());
     let repaired = crossing(scene) + round_trip * 4 + ms(200);
     if !is_datagram && scene.odd_host == Some(OddHost::Dies) {
@@ -56,7 +71,11 @@ fn slowest_update(scene: &Scene) -> Duration {
 
 /// The wait behind a load in the router's queue. The first load meets slow start, but a later one finds the windows open.
 fn own_queue(scene: &Scene) -> Duration {
-    let queued = if scene.loads() > 1 { load_bytes(scene).min(scene.links.queue * MTU) } else { 0 };
+    let queued = if scene.loads() > 1 {
+        load_bytes(scene).min(scene.links.queue * MTU)
+    } else {
+        0
+    };
     scene.links.time_of(queued)
 }
 
@@ -70,7 +89,10 @@ fn load_time(scene: &Scene) -> Duration {
     let packets = u32::try_from(bytes / PACKET).unwrap();
     let window = match scene {
         Scene { loss: 1.., .. } => 5, // TCP averages nine packets at 2 % loss
-        Scene { jitter: Duration::ZERO, .. } => 700,
+        Scene {
+            jitter: Duration::ZERO,
+            ..
+        } => 700,
         _ => 40, // quinn drops a packet that 128 others have overtaken
     };
     let round_trips = (scene.round_trip() + ms(5)) * (10 + packets / window);
@@ -108,7 +130,10 @@ fn usual_excesses(scene: &Scene) -> Vec<String> {
 /// Runs a scene of the scorecard, which must be as fast as its path allows.
 #[track_caller]
 fn judged(name: &str) -> Score {
-    let (_, scene) = scorecard::scenes().into_iter().find(|(other, _)| *other == name).unwrap();
+    let (_, scene) = scorecard::scenes()
+        .into_iter()
+        .find(|(other, _)| *other == name)
+        .unwrap();
     let score = Score::of(&scene);
     assert_eq!(excesses(&scene, &score), [""; 0]);
     score
@@ -128,7 +153,10 @@ mod slow {
                 failed.push(sim_seed);
             }
         }
-        assert!(failed.is_empty(), "repeat a scene with PHALANX_SIM_SEED, one of {failed:?}");
+        assert!(
+            failed.is_empty(),
+            "repeat a scene with PHALANX_SIM_SEED, one of {failed:?}"
+        );
     }
 
     #[test]
@@ -175,12 +203,19 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn an_old_connection_sends_a_first_window_as_a_new_one_does() {
-        let scene = Scene { age: secs(600), ..Scene::of(&[1, 1], ms(100)) };
+        let scene = Scene {
+            age: secs(600),
+            ..Scene::of(&[1, 1], ms(100))
+        };
         let mut bed = scene.bed();
         assert!(story::start(&mut bed).await.is_empty());
         scene.begin_troubles(&mut bed).await;
         let write = bed.write(0, (1, 8_000));
         bed.run(secs(2)).await;
-        assert!(bed.latency(write) <= crossing(&scene), "{:?}", bed.latency(write));
+        assert!(
+            bed.latency(write) <= crossing(&scene),
+            "{:?}",
+            bed.latency(write)
+        );
     }
 }

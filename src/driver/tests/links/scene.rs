@@ -71,8 +71,16 @@ impl Scene {
         scene.links.sim_seed = sim_seed;
         scene.links.kbit = one_of(rng, &[10_000, 100_000, 1_000_000, 10_000_000]);
         scene.links.value_len = one_of(rng, &[32, 32, 700, 2_000]);
-        scene.links.burst =
-            one_of(rng, &[(2_000, 200), (125, 8_000), (500, 8_000), (1, 250_000), (8, 250_000)]);
+        scene.links.burst = one_of(
+            rng,
+            &[
+                (2_000, 200),
+                (125, 8_000),
+                (500, 8_000),
+                (1, 250_000),
+                (8, 250_000),
+            ],
+        );
         scene.links.cut = secs(one_of(rng, &[4, 12, 45, 100]));
         for _ in 0..2 {
             match rng.u8(..8) {
@@ -111,7 +119,11 @@ impl Scene {
 
     /// How often the load is written. Chance decides whether a slow node relays it.
     pub(super) fn loads(&self) -> usize {
-        if matches!(self.odd_host, Some(OddHost::Slow(_))) { 4 } else { 1 }
+        if matches!(self.odd_host, Some(OddHost::Slow(_))) {
+            4
+        } else {
+            1
+        }
     }
 
     pub(super) fn odd_node(&self) -> usize {

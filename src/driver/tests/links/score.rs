@@ -94,7 +94,12 @@ impl Score {
 async fn catch_up(bed: &mut Bed) {
     let count = |node: &crate::Cluster| node.state_types().get(&routes()).copied();
     let written = count(&bed.nodes[0]);
-    time_until(bed, |bed| bed.nodes.iter().all(|node| !node.is_running() || count(node) == written)).await;
+    time_until(bed, |bed| {
+        bed.nodes
+            .iter()
+            .all(|node| !node.is_running() || count(node) == written)
+    })
+    .await;
     bed.run(secs(3)).await;
 }
 
@@ -115,12 +120,19 @@ async fn time_to_death(bed: &mut Bed) -> Duration {
     let dead = bed.nodes[0].node_id();
     bed.crash(0);
     let begun = clock::monotonic();
-    bed.run_until(DEATH_MAX, |bed| bed.healthy().all(|node| bed.nodes[node].is_dead(&dead))).await;
+    bed.run_until(DEATH_MAX, |bed| {
+        bed.healthy().all(|node| bed.nodes[node].is_dead(&dead))
+    })
+    .await;
     begun.elapsed()
 }
 
 async fn time_until(bed: &mut Bed, is_so: impl FnMut(&Bed) -> bool) -> Duration {
     let begun = clock::monotonic();
-    assert!(bed.run_until(EVENTUALLY, is_so).await, "no end in {:?}", bed.case);
+    assert!(
+        bed.run_until(EVENTUALLY, is_so).await,
+        "no end in {:?}",
+        bed.case
+    );
     begun.elapsed()
 }

@@ -34,18 +34,73 @@ pub(super) fn scenes() -> [(&'static str, Scene); 13] {
         ("one region", Scene::of(&[3, 3, 3], ms(2))),
         ("two continents", Scene::of(&[3, 3], ms(300))),
         ("loss", Scene { loss: 2, ..three() }),
-        ("loss, lone nodes", Scene { loss: 2, ..pair(100) }),
-        ("dying relay", Scene { odd_host: Some(OddHost::Dies), ..three() }),
-        ("slow node", Scene { odd_host: Some(OddHost::Slow(1_000)), ..Scene::of(&[3, 3], ms(40)) }),
-        ("dead zone", Scene { dead_zone: 8, ..Scene::of(&[2, 2], ms(80)) }),
-        ("large load", pair(100).with(|scene| scene.links.burst.0 = 1_500)),
-        ("narrow link", narrow().with(|scene| scene.links.burst.0 = 500)),
-        ("backup", Scene { foreign_queue: ms(250), ..narrow() }.with(|scene| scene.links.value_len = 2_000)),
-        ("new route", Scene { detour: ms(400), ..pair(20) }.with(|scene| scene.links.value_len = 2_000)),
-        ("jitter", Scene { jitter: ms(30), ..pair(100) }.with(|scene| scene.links.burst.0 = 250)),
+        (
+            "loss, lone nodes",
+            Scene {
+                loss: 2,
+                ..pair(100)
+            },
+        ),
+        (
+            "dying relay",
+            Scene {
+                odd_host: Some(OddHost::Dies),
+                ..three()
+            },
+        ),
+        (
+            "slow node",
+            Scene {
+                odd_host: Some(OddHost::Slow(1_000)),
+                ..Scene::of(&[3, 3], ms(40))
+            },
+        ),
+        (
+            "dead zone",
+            Scene {
+                dead_zone: 8,
+                ..Scene::of(&[2, 2], ms(80))
+            },
+        ),
+        (
+            "large load",
+            pair(100).with(|scene| scene.links.burst.0 = 1_500),
+        ),
+        (
+            "narrow link",
+            narrow().with(|scene| scene.links.burst.0 = 500),
+        ),
+        (
+            "backup",
+            Scene {
+                foreign_queue: ms(250),
+                ..narrow()
+            }
+            .with(|scene| scene.links.value_len = 2_000),
+        ),
+        (
+            "new route",
+            Scene {
+                detour: ms(400),
+                ..pair(20)
+            }
+            .with(|scene| scene.links.value_len = 2_000),
+        ),
+        (
+            "jitter",
+            Scene {
+                jitter: ms(30),
+                ..pair(100)
+            }
+            .with(|scene| scene.links.burst.0 = 250),
+        ),
         (
             "old connection",
-            Scene { age: secs(3 * 3_600), ..pair(100) }.with(|scene| scene.links.value_len = 2_000),
+            Scene {
+                age: secs(3 * 3_600),
+                ..pair(100)
+            }
+            .with(|scene| scene.links.value_len = 2_000),
         ),
     ]
 }
@@ -68,7 +123,10 @@ fn no_row_of_the_scorecard_is_clearly_worse_than_recorded() {
     if std::env::var_os("SCORECARD").is_some_and(|mode| mode == "write") {
         std::fs::write(PAGE, [text, &table].concat()).unwrap();
     } else {
-        assert!(worse.is_empty(), "{worse:#?}\nSCORECARD=write records the new figures");
+        assert!(
+            worse.is_empty(),
+            "{worse:#?}\nSCORECARD=write records the new figures"
+        );
     }
 }
 
@@ -80,7 +138,10 @@ fn a_figure_beyond_its_noise_and_a_missing_row_are_regressions() {
         regressions(&recorded, "loss", [128, 0, 0, 0, 0, 0, 0, 0]),
         ["loss: median is 128, and was 100"]
     );
-    assert_eq!(regressions(&recorded, "jitter", [0; COLUMNS.len()]).len(), 1);
+    assert_eq!(
+        regressions(&recorded, "jitter", [0; COLUMNS.len()]).len(),
+        1
+    );
 }
 
 fn medians(scene: &Scene) -> Figures {
@@ -110,11 +171,17 @@ fn millis(time: Duration) -> usize {
 }
 
 fn row(name: &str, cells: [impl ToString; COLUMNS.len()]) -> String {
-    format!("| {name} | {} |\n", cells.map(|cell| cell.to_string()).join(" | "))
+    format!(
+        "| {name} | {} |\n",
+        cells.map(|cell| cell.to_string()).join(" | ")
+    )
 }
 
 fn regressions(recorded: &str, name: &str, figures: Figures) -> Vec<String> {
-    let Some(cells) = recorded.lines().find_map(|line| line.strip_prefix(&format!("| {name} |"))) else {
+    let Some(cells) = recorded
+        .lines()
+        .find_map(|line| line.strip_prefix(&format!("| {name} |")))
+    else {
         return vec![format!("{name}: no figures are recorded")];
     };
     let mut cells = cells.split('|');

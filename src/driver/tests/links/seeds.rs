@@ -14,18 +14,27 @@ fn assert_starts(case: &LinkCase) {
 }
 
 fn silent_addresses(count: u16) -> BTreeSet<SocketAddr> {
-    (1..=count).map(|port| ([10, 1, 0, 1], port).into()).collect()
+    (1..=count)
+        .map(|port| ([10, 1, 0, 1], port).into())
+        .collect()
 }
 
 #[tokio::test(start_paused = true)]
 async fn join_returns_at_the_first_admission_among_silent_addresses() {
-    let mut bed = Bed::new(LinkCase { seeds: SeedForm::Name, ..LinkCase::plain() });
+    let mut bed = Bed::new(LinkCase {
+        seeds: SeedForm::Name,
+        ..LinkCase::plain()
+    });
     bed.world.network.set_name(&seed_name(), Vec::new());
-    bed.world.network.set_name("other.example:1", vec![&silent_addresses(5) | &[at(0)].into()]);
+    bed.world.network.set_name(
+        "other.example:1",
+        vec![&silent_addresses(5) | &[at(0)].into()],
+    );
     bed.start(0);
     bed.start(1);
     bed.run(secs(1)).await;
-    let joined = tokio::time::timeout(secs(1), bed.nodes[1].join(&["other.example:1".into()])).await;
+    let joined =
+        tokio::time::timeout(secs(1), bed.nodes[1].join(&["other.example:1".into()])).await;
     assert_eq!(joined.unwrap().unwrap(), 1);
 }
 
@@ -42,19 +51,34 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn a_name_of_a_thousand_addresses_is_tried_to_its_end_with_few_dials_at_a_time() {
-        let mut bed = Bed::new(LinkCase { zones: vec![1, 2], seeds: SeedForm::Join, ..LinkCase::plain() });
+        let mut bed = Bed::new(LinkCase {
+            zones: vec![1, 2],
+            seeds: SeedForm::Join,
+            ..LinkCase::plain()
+        });
         bed.start(0);
         bed.run(secs(12)).await;
         bed.nodes[0].broadcast(routes(), "old", "site").unwrap();
-        let answer = vec![[at(1), at(2)].into(), silent_addresses(1_000), [at(0)].into()];
+        let answer = vec![
+            [at(1), at(2)].into(),
+            silent_addresses(1_000),
+            [at(0)].into(),
+        ];
         bed.world.network.set_name(&seed_name(), answer);
         for node in &bed.nodes[1..] {
-            node.update_config(crate::Config { seeds: vec![seed_name()], ..node.config() }).unwrap();
+            node.update_config(crate::Config {
+                seeds: vec![seed_name()],
+                ..node.config()
+            })
+            .unwrap();
             node.start().await.unwrap();
         }
         assert!(bed.nodes[2].stats().net.dials <= 16);
         assert!(bed.run_until(secs(90), |bed| bed.is_synced(2)).await);
-        assert!(bed.nodes[2].get(&routes(), "old").is_some(), "it has founded a cluster");
+        assert!(
+            bed.nodes[2].get(&routes(), "old").is_some(),
+            "it has founded a cluster"
+        );
         let before = bed.nodes[2].stats().net.dials;
         bed.run(secs(30)).await;
         assert!(bed.nodes[2].stats().net.dials - before < 200);
@@ -68,7 +92,9 @@ mod slow {
             seeds: SeedForm::Name,
             ..LinkCase::plain()
         });
-        bed.world.network.set_name(&seed_name(), vec![[at(0)].into()]);
+        bed.world
+            .network
+            .set_name(&seed_name(), vec![[at(0)].into()]);
         bed.start(0);
         bed.run(secs(10)).await;
         bed.write(0, (6, 250_000));
@@ -87,7 +113,9 @@ mod slow {
             seeds: SeedForm::Name,
             ..LinkCase::plain()
         });
-        bed.world.network.set_name(&seed_name(), vec![[at(0), at(1)].into()]);
+        bed.world
+            .network
+            .set_name(&seed_name(), vec![[at(0), at(1)].into()]);
         assert!(story::start(&mut bed).await.is_empty());
         bed.nodes[6].broadcast(routes(), "old", "site").unwrap();
         for node in 2..6 {
@@ -103,7 +131,10 @@ mod slow {
                 bed.start(seed);
             }
             assert!(bed.run_until(secs(30), |bed| bed.is_synced(0)).await);
-            assert!(bed.nodes[0].get(&routes(), "old").is_some(), "after {away} s");
+            assert!(
+                bed.nodes[0].get(&routes(), "old").is_some(),
+                "after {away} s"
+            );
         }
     }
 
@@ -122,7 +153,11 @@ mod slow {
     #[test]
     fn sites_that_started_behind_a_firewall_merge_when_it_opens() {
         for &seeds in SEED_FORMS.iter().filter(|form| **form != SeedForm::Join) {
-            assert_starts(&LinkCase { seeds, order: StartOrder::BehindFirewall, ..LinkCase::plain() });
+            assert_starts(&LinkCase {
+                seeds,
+                order: StartOrder::BehindFirewall,
+                ..LinkCase::plain()
+            });
         }
     }
 }

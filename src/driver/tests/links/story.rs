@@ -22,12 +22,26 @@ const BYTES_PER_NODE: usize = 500;
 #[derive(Debug)]
 #[expect(dead_code, reason = "a failed test prints the fields")]
 pub(super) enum Breach {
-    SeveralClusters { sizes: Vec<usize> },
-    SyncedWithoutState { node: usize },
+    SeveralClusters {
+        sizes: Vec<usize>,
+    },
+    SyncedWithoutState {
+        node: usize,
+    },
     LostWrite,
-    FalseDeath { by: usize, of: usize },
-    Copies { into_zone: usize, bytes: usize, allowed: usize },
-    NoRecovery { latency: Duration, allowed: Duration },
+    FalseDeath {
+        by: usize,
+        of: usize,
+    },
+    Copies {
+        into_zone: usize,
+        bytes: usize,
+        allowed: usize,
+    },
+    NoRecovery {
+        latency: Duration,
+        allowed: Duration,
+    },
     LateOrder(Duration),
 }
 
@@ -84,8 +98,9 @@ async fn start_new_sites(bed: &mut Bed) -> Option<Breach> {
     }
     let mut empty = None;
     let is_decided = |bed: &Bed| {
-        empty =
-            newcomers.clone().find(|n| bed.is_synced(*n) && bed.nodes[*n].get(&routes(), "old").is_none());
+        empty = newcomers
+            .clone()
+            .find(|n| bed.is_synced(*n) && bed.nodes[*n].get(&routes(), "old").is_none());
         empty.is_some() || bed.is_one_cluster()
     };
     bed.run_until(EVENTUALLY, is_decided).await;
@@ -121,11 +136,20 @@ pub(super) async fn burst(bed: &mut Bed) -> Vec<Breach> {
 /// Checks that the backlog has ended although the writes go on. A thin link gets more time.
 async fn recover(bed: &mut Bed, writer: usize, burst: usize) -> Option<Breach> {
     let allowed = bed.case.round_trip + bed.case.time_of(bed.case.value_len) * 2 + ms(50);
-    let latest = clock::monotonic() + if bed.case.is_thin() { THIN_RECOVERY } else { Duration::ZERO };
+    let latest = clock::monotonic()
+        + if bed.case.is_thin() {
+            THIN_RECOVERY
+        } else {
+            Duration::ZERO
+        };
     loop {
         let has_passed = bed.has_arrived(burst);
         let last = write_steadily(bed, writer, secs(3).max(allowed * 4)).await;
-        let latency = if has_passed { percentile(bed, &last, 50) } else { bed.latency(burst) };
+        let latency = if has_passed {
+            percentile(bed, &last, 50)
+        } else {
+            bed.latency(burst)
+        };
         if latency <= allowed {
             return None;
         }
@@ -147,7 +171,8 @@ async fn cut(bed: &mut Bed) -> Vec<Breach> {
     bed.run(secs(5)).await;
     let mut breaches = Vec::from_iter(converge(bed).await);
     if bed.case.cut > secs(1) {
-        bed.deaths.retain(|(by, of)| (bed.zones[*by] == zone) == (bed.zones[*of] == zone));
+        bed.deaths
+            .retain(|(by, of)| (bed.zones[*by] == zone) == (bed.zones[*of] == zone));
     }
     breaches.extend(false_death(bed));
     breaches.extend(confirm(bed).await);
@@ -156,8 +181,14 @@ async fn cut(bed: &mut Bed) -> Vec<Breach> {
 
 /// Checks that a write is confirmed by every node, and that every node has it by then.
 async fn confirm(bed: &Bed) -> Option<Breach> {
-    let spread = bed.nodes[0].broadcast_confirmed(routes(), "last", "word", EVENTUALLY).await.unwrap();
-    let is_everywhere = bed.nodes.iter().all(|node| node.get(&routes(), "last").is_some());
+    let spread = bed.nodes[0]
+        .broadcast_confirmed(routes(), "last", "word", EVENTUALLY)
+        .await
+        .unwrap();
+    let is_everywhere = bed
+        .nodes
+        .iter()
+        .all(|node| node.get(&routes(), "last").is_some());
     (!is_everywhere || spread.reached.len() < bed.nodes.len()).then_some(Breach::LostWrite)
 }
 
@@ -180,7 +211,11 @@ pub(super) fn percentile(bed: &Bed, writes: &[usize], percent: usize) -> Duratio
 /// Waits until there is one cluster in which every node has every write.
 pub(super) async fn converge(bed: &mut Bed) -> Option<Breach> {
     if !bed.run_until(EVENTUALLY, Bed::is_one_cluster).await {
-        let sizes = bed.nodes.iter().map(|node| node.alive_nodes().len()).collect();
+        let sizes = bed
+            .nodes
+            .iter()
+            .map(|node| node.alive_nodes().len())
+            .collect();
         return Some(Breach::SeveralClusters { sizes });
     }
     let has_all = bed.run_until(EVENTUALLY, Bed::has_all_writes).await;
@@ -188,18 +223,35 @@ pub(super) async fn converge(bed: &mut Bed) -> Option<Breach> {
 }
 
 fn false_death(bed: &mut Bed) -> Option<Breach> {
-    bed.deaths.drain(..).next().map(|(by, of)| Breach::FalseDeath { by, of })
+    bed.deaths
+        .drain(..)
+        .next()
+        .map(|(by, of)| Breach::FalseDeath { by, of })
 }
 
 /// Compares the bytes that have entered each zone with one copy of every value, and two of each that fits a datagram.
 fn copies(bed: &Bed, before: &[usize], span: Duration) -> Option<Breach> {
     let (count, len) = bed.written;
     let seconds = usize::try_from(span.as_secs()).unwrap();
-    let small = if bed.case.value_len <= 1_300 { count - bed.case.burst.0 } else { 0 };
+    let small = if bed.case.value_len <= 1_300 {
+        count - bed.case.burst.0
+    } else {
+        0
+    };
     let second_copies = small * (bed.case.value_len + BYTES_PER_VALUE);
-    let allowed =
-        len * 13 / 10 + count * BYTES_PER_VALUE + second_copies + seconds * bed.nodes.len() * BYTES_PER_NODE;
-    let carried = bed.bytes_into_zones().into_iter().zip(before).map(|(after, before)| after - before);
+    let allowed = len * 13 / 10
+        + count * BYTES_PER_VALUE
+        + second_copies
+        + seconds * bed.nodes.len() * BYTES_PER_NODE;
+    let carried = bed
+        .bytes_into_zones()
+        .into_iter()
+        .zip(before)
+        .map(|(after, before)| after - before);
     let (into_zone, bytes) = carried.enumerate().max_by_key(|(_, bytes)| *bytes)?;
-    (bytes > allowed).then_some(Breach::Copies { into_zone, bytes, allowed })
+    (bytes > allowed).then_some(Breach::Copies {
+        into_zone,
+        bytes,
+        allowed,
+    })
 }

@@ -21,7 +21,12 @@ fn percent_carried(bed: &Bed, before: &[usize]) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_carries_a_transfer_is_not_replaced_for_a_late_ack() {
-    let mut bed = started(LinkCase { zones: vec![1, 1], kbit: 256, ..LinkCase::plain() }).await;
+    let mut bed = started(LinkCase {
+        zones: vec![1, 1],
+        kbit: 256,
+        ..LinkCase::plain()
+    })
+    .await;
     let sender = bed.nodes[0].node_id();
     let receiver = bed.nodes[1].driver().run().unwrap().transport().unwrap();
     bed.write(0, (1, 250_000));
@@ -34,27 +39,50 @@ async fn a_connection_that_carries_a_transfer_is_not_replaced_for_a_late_ack() {
 
 #[tokio::test(start_paused = true)]
 async fn orders_and_requests_pass_a_bulk_transfer() {
-    let mut bed = started(LinkCase { zones: vec![1, 1], kbit: 2_000, queue: 100, ..LinkCase::plain() }).await;
-    bed.nodes[1].on_message("floor", |_, _| async { Ok("50%") }).unwrap();
+    let mut bed = started(LinkCase {
+        zones: vec![1, 1],
+        kbit: 2_000,
+        queue: 100,
+        ..LinkCase::plain()
+    })
+    .await;
+    bed.nodes[1]
+        .on_message("floor", |_, _| async { Ok("50%") })
+        .unwrap();
     let bulk = bed.write(0, (24, 250_000));
     for _ in 0..5 {
         let order = bed.order(0);
         bed.run(secs(3)).await;
         assert!(bed.latency(order) < ms(2_500), "{:?}", bed.latency(order));
-        bed.nodes[0].request(&bed.nodes[1].node_id(), "floor", "", ms(2_500)).await.unwrap();
+        bed.nodes[0]
+            .request(&bed.nodes[1].node_id(), "floor", "", ms(2_500))
+            .await
+            .unwrap();
     }
     assert!(!bed.has_arrived(bulk));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_backlog_goes_to_another_relay_when_its_relay_falls_silent() {
-    let mut bed = started(LinkCase { kbit: 1_000, ..LinkCase::plain() }).await;
+    let mut bed = started(LinkCase {
+        kbit: 1_000,
+        ..LinkCase::plain()
+    })
+    .await;
     bed.write(0, (20, 30_000));
     bed.run(secs(1)).await;
-    let relay =
-        [2, 3].into_iter().max_by_key(|node| bed.nodes[*node].stats().net.stream_messages_sent).unwrap();
+    let relay = [2, 3]
+        .into_iter()
+        .max_by_key(|node| bed.nodes[*node].stats().net.stream_messages_sent)
+        .unwrap();
     bed.world.network.group(at(relay), 1);
-    assert!(bed.run_until(secs(15), |bed| bed.nodes[5 - relay].states(&super::routes()).len() == 20).await);
+    assert!(
+        bed.run_until(secs(15), |bed| bed.nodes[5 - relay]
+            .states(&super::routes())
+            .len()
+            == 20)
+            .await
+    );
 }
 
 mod slow {
@@ -64,12 +92,19 @@ mod slow {
     fn an_update_crosses_once_at_any_round_trip() {
         for round_trip in [20, 150, 300, 600].map(ms) {
             on_paused_time(async {
-                let mut bed = started(LinkCase { round_trip, ..LinkCase::plain() }).await;
+                let mut bed = started(LinkCase {
+                    round_trip,
+                    ..LinkCase::plain()
+                })
+                .await;
                 let before = bed.bytes_into_zones();
                 let writes = write_steadily(&mut bed, 0, secs(10)).await;
                 bed.run(secs(2)).await;
                 let percent = percent_carried(&bed, &before);
-                assert!((100..=130).contains(&percent), "{percent} % at {round_trip:?}");
+                assert!(
+                    (100..=130).contains(&percent),
+                    "{percent} % at {round_trip:?}"
+                );
                 assert!(percentile(&bed, &writes, 90) <= round_trip / 2 + ms(20));
             });
         }
@@ -77,14 +112,24 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn a_half_used_link_recovers_from_a_burst() {
-        let mut bed = started(LinkCase { kbit: 1_000, value_len: 6_000, ..LinkCase::plain() }).await;
+        let mut bed = started(LinkCase {
+            kbit: 1_000,
+            value_len: 6_000,
+            ..LinkCase::plain()
+        })
+        .await;
         let breaches = story::burst(&mut bed).await;
         assert!(breaches.is_empty(), "{breaches:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_megabyte_crosses_a_thin_link_once_and_kills_nobody() {
-        let mut bed = started(LinkCase { zones: vec![2, 1], kbit: 256, ..LinkCase::plain() }).await;
+        let mut bed = started(LinkCase {
+            zones: vec![2, 1],
+            kbit: 256,
+            ..LinkCase::plain()
+        })
+        .await;
         let before = bed.bytes_into_zones();
         bed.write(0, (4, 250_000));
         let has_arrived = bed.run_until(secs(45), Bed::has_all_writes).await;
@@ -97,7 +142,12 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn an_order_passes_a_flood_of_small_writes() {
-        let mut bed = started(LinkCase { zones: vec![1, 1], kbit: 256, ..LinkCase::plain() }).await;
+        let mut bed = started(LinkCase {
+            zones: vec![1, 1],
+            kbit: 256,
+            ..LinkCase::plain()
+        })
+        .await;
         for _ in 0..300 {
             bed.write(0, (1, 700));
             tokio::time::sleep(ms(2)).await;

@@ -6,18 +6,35 @@ use super::{EntryField::*, *};
 
 fn record(value: &impl Serialize, version: u64) -> SyncableState {
     let source = NodeId::new("lb-1").unwrap();
-    SyncableState::new("backend", "web-1", Value::encode(value).unwrap(), version, source)
+    SyncableState::new(
+        "backend",
+        "web-1",
+        Value::encode(value).unwrap(),
+        version,
+        source,
+    )
 }
 
 fn entry(address: &str, weight: Option<u32>, disabled: Option<&str>) -> Backend {
-    Backend { weight, disabled: disabled.map(Into::into), ..Backend::at(address) }
+    Backend {
+        weight,
+        disabled: disabled.map(Into::into),
+        ..Backend::at(address)
+    }
 }
 
 /// A node that has seen the address `a:1` at version 10, the weight 5 at 20, and `disable` at 30.
 fn disabled() -> EntryPast {
-    let (mut past, values) = (EntryPast::default(), entry("a:1", Some(5), Some("why")).into());
+    let (mut past, values) = (
+        EntryPast::default(),
+        entry("a:1", Some(5), Some("why")).into(),
+    );
     for (field, version) in [(Address, 10), (Weight, 20), (Disabled, 30)] {
-        past.merge(&record(&past.merged.edited(&[field], &values, version), version), false).unwrap();
+        past.merge(
+            &record(&past.merged.edited(&[field], &values, version), version),
+            false,
+        )
+        .unwrap();
     }
     past
 }
@@ -25,15 +42,44 @@ fn disabled() -> EntryPast {
 #[test]
 fn a_record_of_an_earlier_release_changes_only_what_its_command_named() {
     for (what, written, version, merged) in [
-        ("enable", entry("a:1", Some(5), None), 40, entry("a:1", Some(5), None)),
-        ("an earlier write", entry("a:1", Some(5), None), 25, entry("a:1", Some(5), Some("why"))),
-        ("weight behind a cut", entry("a:1", Some(7), None), 40, entry("a:1", Some(7), Some("why"))),
-        ("add behind a cut", entry("b:1", Some(5), None), 40, entry("b:1", Some(5), Some("why"))),
-        ("add before the sync", entry("a:1", None, None), 40, entry("a:1", Some(5), Some("why"))),
+        (
+            "enable",
+            entry("a:1", Some(5), None),
+            40,
+            entry("a:1", Some(5), None),
+        ),
+        (
+            "an earlier write",
+            entry("a:1", Some(5), None),
+            25,
+            entry("a:1", Some(5), Some("why")),
+        ),
+        (
+            "weight behind a cut",
+            entry("a:1", Some(7), None),
+            40,
+            entry("a:1", Some(7), Some("why")),
+        ),
+        (
+            "add behind a cut",
+            entry("b:1", Some(5), None),
+            40,
+            entry("b:1", Some(5), Some("why")),
+        ),
+        (
+            "add before the sync",
+            entry("a:1", None, None),
+            40,
+            entry("a:1", Some(5), Some("why")),
+        ),
     ] {
         let mut past = disabled();
         let is_repaired = past.merge(&record(&written, version), false).unwrap();
-        assert_eq!((&past.merged.listing.effective(), is_repaired), (&merged, merged != written), "{what}");
+        assert_eq!(
+            (&past.merged.listing.effective(), is_repaired),
+            (&merged, merged != written),
+            "{what}"
+        );
     }
 }
 
@@ -52,10 +98,20 @@ fn a_whole_entry_replaces_all_fields_at_every_node() {
 
 #[test]
 fn no_field_returns_from_before_a_removal() {
-    let tombstone = SyncableState { deleted: true, ..record(&(), 40) };
+    let tombstone = SyncableState {
+        deleted: true,
+        ..record(&(), 40)
+    };
     let added = disabled().current(Some(&tombstone), &tombstone.source_node);
     let mut away = disabled();
-    away.merge(&record(&added.edited(&[Address], &Backend::at("b:1").into(), 50), 50), false).unwrap();
+    away.merge(
+        &record(
+            &added.edited(&[Address], &Backend::at("b:1").into(), 50),
+            50,
+        ),
+        false,
+    )
+    .unwrap();
     assert_eq!(away.merged.listing.effective(), Backend::at("b:1"));
 }
 
@@ -64,9 +120,18 @@ fn declared() -> EntryPast {
     let mut entry = entry("a:1", Some(5), None);
     entry.set_pools(["web", "api"]);
     entry.labels.insert("rack".into(), "7".into());
-    let listing = Listing { entry, operator_weight: Some(3), owner: EntryOwner::File, ..Listing::default() };
+    let listing = Listing {
+        entry,
+        operator_weight: Some(3),
+        owner: EntryOwner::File,
+        ..Listing::default()
+    };
     let mut past = EntryPast::default();
-    past.merge(&record(&past.merged.edited(&EntryField::ALL, &listing, 10), 10), false).unwrap();
+    past.merge(
+        &record(&past.merged.edited(&EntryField::ALL, &listing, 10), 10),
+        false,
+    )
+    .unwrap();
     assert_eq!(past.merged.listing, listing);
     past
 }
@@ -74,7 +139,13 @@ fn declared() -> EntryPast {
 #[test]
 fn one_repair_restores_the_fields_that_an_earlier_release_drops() {
     for (weight, disabled) in [(Some(3), Some("why")), (Some(9), None), (None, None)] {
-        let written = record(&Backend { pool: Some("web".into()), ..entry("a:1", weight, disabled) }, 40);
+        let written = record(
+            &Backend {
+                pool: Some("web".into()),
+                ..entry("a:1", weight, disabled)
+            },
+            40,
+        );
         let (mut past, mut newcomer, mut wanted) =
             (declared(), EntryPast::default(), declared().merged.listing);
         wanted.operator_weight = weight;
@@ -93,7 +164,13 @@ fn an_operators_weight_outranks_a_later_declaration_that_has_not_seen_it() {
     let mut past = declared();
     let blind = Stamped::default().edited(&[Weight], &entry("a:1", Some(8), None).into(), 40);
     past.merge(&record(&blind, 40), false).unwrap();
-    assert_eq!((past.merged.listing.weight(), past.merged.listing.entry.weight), (Some(3), Some(8)));
+    assert_eq!(
+        (
+            past.merged.listing.weight(),
+            past.merged.listing.entry.weight
+        ),
+        (Some(3), Some(8))
+    );
 }
 
 #[test]
@@ -132,12 +209,24 @@ proptest! {
 
 #[test]
 fn the_author_of_an_order_merges_with_its_field_and_is_not_blamed_for_an_earlier_releases() {
-    let bob = Some(Box::new(Author { who: "bob".into(), at_ms: 7 }));
-    let by_bob = Listing { disabled_by: bob.clone(), ..entry("a:1", None, Some("disk")).into() };
+    let bob = Some(Box::new(Author {
+        who: "bob".into(),
+        at_ms: 7,
+    }));
+    let by_bob = Listing {
+        disabled_by: bob.clone(),
+        ..entry("a:1", None, Some("disk")).into()
+    };
     let mut past = EntryPast::default();
-    past.merge(&record(&past.merged.edited(&[Address, Disabled], &by_bob, 10), 10), false).unwrap();
-    past.merge(&record(&entry("a:1", Some(5), Some("disk")), 20), false).unwrap();
+    past.merge(
+        &record(&past.merged.edited(&[Address, Disabled], &by_bob, 10), 10),
+        false,
+    )
+    .unwrap();
+    past.merge(&record(&entry("a:1", Some(5), Some("disk")), 20), false)
+        .unwrap();
     assert_eq!(past.merged.listing.disabled_by, bob);
-    past.merge(&record(&entry("a:1", Some(5), Some("fan")), 30), false).unwrap();
+    past.merge(&record(&entry("a:1", Some(5), Some("fan")), 30), false)
+        .unwrap();
     assert_eq!(past.merged.listing.disabled_by, None);
 }

@@ -53,7 +53,10 @@ pub(super) enum Sharing {
 
 impl LocalClaim {
     pub(super) const fn is_stored(&self) -> bool {
-        !matches!(self.sharing, Sharing::Local { is_stored: false } | Sharing::Queued { is_stored: false })
+        !matches!(
+            self.sharing,
+            Sharing::Local { is_stored: false } | Sharing::Queued { is_stored: false }
+        )
     }
 
     pub(super) const fn is_resumed(&self) -> bool {
@@ -61,13 +64,19 @@ impl LocalClaim {
     }
 
     pub(super) const fn shared(&self) -> Option<Moment> {
-        if let Sharing::Written(at) | Sharing::Resumed(at) = self.sharing { Some(at) } else { None }
+        if let Sharing::Written(at) | Sharing::Resumed(at) = self.sharing {
+            Some(at)
+        } else {
+            None
+        }
     }
 
     /// Marks the claim as queued; `false` if it already was.
     pub(super) const fn queue(&mut self) -> bool {
         let was_queued = matches!(self.sharing, Sharing::Queued { .. });
-        self.sharing = Sharing::Queued { is_stored: self.is_stored() };
+        self.sharing = Sharing::Queued {
+            is_stored: self.is_stored(),
+        };
         !was_queued
     }
 
@@ -81,11 +90,17 @@ impl LocalClaim {
 
 impl FlowEntry {
     pub(super) fn claim_of(&self, node: &NodeId) -> Option<&Claim> {
-        self.claims.iter().find(|known| known.node == *node).map(|known| &known.claim)
+        self.claims
+            .iter()
+            .find(|known| known.node == *node)
+            .map(|known| &known.claim)
     }
 
     pub(super) fn claim_of_mut(&mut self, node: &NodeId) -> Option<&mut Claim> {
-        self.claims.iter_mut().find(|known| known.node == *node).map(|known| &mut known.claim)
+        self.claims
+            .iter_mut()
+            .find(|known| known.node == *node)
+            .map(|known| &mut known.claim)
     }
 
     pub(super) fn forget(&mut self, node: &NodeId) {
@@ -97,14 +112,19 @@ impl FlowEntry {
             only
         } else {
             let bytes = key.to_bytes();
-            self.claims.iter().max_by_key(|known| (known.claim.generation, rank(&known.node, &bytes)))?
+            self.claims
+                .iter()
+                .max_by_key(|known| (known.claim.generation, rank(&known.node, &bytes)))?
         };
         Some((&known.node, &known.claim))
     }
 
     /// Whether this node, whose id is `me`, has the highest claim, and the flow has not ended.
     pub(super) fn is_carried_by(&self, me: &NodeId, key: &FlowKey) -> bool {
-        self.own.is_some() && self.highest(key).is_some_and(|(owner, claim)| owner == me && !claim.closed)
+        self.own.is_some()
+            && self
+                .highest(key)
+                .is_some_and(|(owner, claim)| owner == me && !claim.closed)
     }
 
     pub(super) fn view(&self, key: &FlowKey, live: &Live) -> Option<FlowView> {

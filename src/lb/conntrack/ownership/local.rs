@@ -29,7 +29,16 @@ impl Flows {
         {
             flow.keep_extra(&claim.flow);
         }
-        self.claim(key, Claim { generation, closed: false, flow }, now, changes);
+        self.claim(
+            key,
+            Claim {
+                generation,
+                closed: false,
+                flow,
+            },
+            now,
+            changes,
+        );
         true
     }
 
@@ -54,7 +63,9 @@ impl Flows {
     }
 
     pub(super) fn is_alive(&self, node: &NodeId) -> bool {
-        self.live.get(node).is_some_and(|peer| peer.liveness == Liveness::Alive)
+        self.live
+            .get(node)
+            .is_some_and(|peer| peer.liveness == Liveness::Alive)
     }
 
     fn update_own(
@@ -66,15 +77,27 @@ impl Flows {
     ) -> bool {
         let refresh = self.rules.ttl / REFRESHES;
         let live = Arc::clone(&self.live);
-        let Some(entry) = self.entries.get_mut(key) else { return false };
+        let Some(entry) = self.entries.get_mut(key) else {
+            return false;
+        };
         if !entry.is_carried_by(&live.me, key) {
             return false;
         }
-        let old = if changes.wanted() { entry.view(key, &live) } else { None };
-        let Some(claim) = entry.claim_of_mut(&live.me) else { return false };
+        let old = if changes.wanted() {
+            entry.view(key, &live)
+        } else {
+            None
+        };
+        let Some(claim) = entry.claim_of_mut(&live.me) else {
+            return false;
+        };
         change(&mut claim.flow);
         let packets = claim.flow.packets;
-        let new = if changes.wanted() { entry.view(key, &live) } else { None };
+        let new = if changes.wanted() {
+            entry.view(key, &live)
+        } else {
+            None
+        };
         if old != new {
             changes.push(&key.to_string(), old.map(Arc::new), new.map(Arc::new));
         }
@@ -95,13 +118,24 @@ impl Flows {
     }
 
     /// Ends a flow; `false` if this node does not carry it.
-    pub(crate) fn remove(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) -> bool {
+    pub(crate) fn remove(
+        &mut self,
+        key: &FlowKey,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) -> bool {
         let me = self.live.me.clone();
-        let Some(entry) = self.entries.get(key) else { return false };
+        let Some(entry) = self.entries.get(key) else {
+            return false;
+        };
         if !entry.is_carried_by(&me, key) {
             return false;
         }
-        if entry.claims.len() == 1 && entry.claim_of(&me).is_some_and(|claim| claim.generation == 0) {
+        if entry.claims.len() == 1
+            && entry
+                .claim_of(&me)
+                .is_some_and(|claim| claim.generation == 0)
+        {
             self.withdraw(key, now, changes);
             return true;
         }
@@ -118,7 +152,13 @@ impl Flows {
         true
     }
 
-    pub(super) fn claim(&mut self, key: FlowKey, claim: Claim, now: Moment, changes: &mut Changes<FlowView>) {
+    pub(super) fn claim(
+        &mut self,
+        key: FlowKey,
+        claim: Claim,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) {
         let me = self.live.me.clone();
         // A takeover is shared at once; a new flow waits until it is old or busy enough.
         let is_urgent = claim.generation > 0 || claim.flow.packets >= self.rules.min_packets;
@@ -129,10 +169,19 @@ impl Flows {
         let reading = self.reading;
         self.change(&key, changes, |entry| {
             entry.forget(&me);
-            entry.claims.push(NodeClaim { node: me, claim, reading, expired: None });
+            entry.claims.push(NodeClaim {
+                node: me,
+                claim,
+                reading,
+                expired: None,
+            });
             is_new = entry.own.is_none();
             let is_stored = withdrawn || entry.own.is_some_and(|own| own.is_stored());
-            entry.own = Some(LocalClaim { since: now, seen: now, sharing: Sharing::Local { is_stored } });
+            entry.own = Some(LocalClaim {
+                since: now,
+                seen: now,
+                sharing: Sharing::Local { is_stored },
+            });
             entry.orphaned = None;
         });
         self.counts.own += usize::from(is_new);
@@ -152,7 +201,9 @@ impl Flows {
     /// Forgets this node's claim. Returns whether the store has a record of it, which expires unless it is removed.
     pub(super) fn lapse(&mut self, key: &FlowKey, changes: &mut Changes<FlowView>) -> bool {
         let me = self.live.me.clone();
-        let Some(own) = self.own_of(key) else { return false };
+        let Some(own) = self.own_of(key) else {
+            return false;
+        };
         self.change(key, changes, |entry| {
             entry.forget(&me);
             entry.own = None;
@@ -166,7 +217,9 @@ impl Flows {
     }
 
     pub(super) fn queue_write(&mut self, key: FlowKey, now: Moment) {
-        let Some(own) = self.own_of_mut(&key) else { return };
+        let Some(own) = self.own_of_mut(&key) else {
+            return;
+        };
         let is_new = own.queue();
         if is_new {
             self.work.push(FlowTask::Batch, now, key);

@@ -68,7 +68,10 @@ impl Flows {
 
     /// Makes the distribution over shards unpredictable.
     pub(super) fn salted(self, salt: u64) -> Self {
-        Self { entries: Shards::new(salt), ..self }
+        Self {
+            entries: Shards::new(salt),
+            ..self
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -77,7 +80,11 @@ impl Flows {
 
     pub(super) fn stats(&self) -> ConntrackStats {
         let shadows = self.len().saturating_sub(self.counts.own);
-        ConntrackStats { shadows, unreadable: self.unreadable.count, ..self.counts }
+        ConntrackStats {
+            shadows,
+            unreadable: self.unreadable.count,
+            ..self.counts
+        }
     }
 
     pub(crate) fn view(&self, key: &FlowKey) -> Option<FlowView> {
@@ -86,7 +93,8 @@ impl Flows {
 
     /// The flows of one of the `SHARDS`.
     pub(super) fn views(&self, place: usize) -> Vec<(FlowKey, FlowView)> {
-        let view = |(key, entry): (&FlowKey, &FlowEntry)| Some((*key, entry.view(key, &self.live)?));
+        let view =
+            |(key, entry): (&FlowKey, &FlowEntry)| Some((*key, entry.view(key, &self.live)?));
         self.entries.shard(place).filter_map(view).collect()
     }
 
@@ -99,12 +107,16 @@ impl Flows {
     }
 
     fn apply_record(&mut self, change: &StateChange, now: Moment, changes: &mut Changes<FlowView>) {
-        let Some(record) = change.record() else { return };
+        let Some(record) = change.record() else {
+            return;
+        };
         if matches!(change, StateChange::Put { .. }) {
             self.apply_put(record, now, changes);
             return;
         }
-        let Some(key) = FlowKey::from_key(&record.key) else { return };
+        let Some(key) = FlowKey::from_key(&record.key) else {
+            return;
+        };
         let node = &record.source_node;
         if *node == self.live.me {
             self.end_own_record(&key, now, changes);
@@ -118,10 +130,12 @@ impl Flows {
 
     fn apply_members(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<FlowView>) {
         let old = std::mem::replace(&mut self.live, live);
-        self.successors.retain(|node, _| self.live.get(node).is_some_and(LiveNode::is_here));
+        self.successors
+            .retain(|node, _| self.live.get(node).is_some_and(LiveNode::is_here));
         // Only nodes with claims matter.
-        let stands =
-            |live: &Live, node: &NodeId| live.get(node).map(|peer| (peer.is_here(), peer.may_live()));
+        let stands = |live: &Live, node: &NodeId| {
+            live.get(node).map(|peer| (peer.is_here(), peer.may_live()))
+        };
         let has_changed = |node: &&NodeId| stands(&old, node) != stands(&self.live, node);
         let nodes: Vec<_> = self.claimed.keys().filter(has_changed).cloned().collect();
         if !nodes.is_empty() {
@@ -179,7 +193,14 @@ impl TableLogic for Flows {
 
     fn next_timeout(&self) -> Option<Moment> {
         let scan = (self.scan.left > 0).then_some(self.scan.since);
-        [self.work.next(FlowTask::Review), self.work.next(FlowTask::Batch), scan].into_iter().flatten().min()
+        [
+            self.work.next(FlowTask::Review),
+            self.work.next(FlowTask::Batch),
+            scan,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     fn has_writes(&self) -> bool {
@@ -191,14 +212,22 @@ impl TableLogic for Flows {
         let ttl = self.rules.ttl;
         let mut writes = Vec::new();
         for _ in 0..PAGE {
-            let Some((_, key)) = self.work.pop(FlowTask::TableWrite, now) else { break };
+            let Some((_, key)) = self.work.pop(FlowTask::TableWrite, now) else {
+                break;
+            };
             let entry = self.entries.get_mut(&key);
             let known = entry.and_then(|entry| {
                 let claim = entry.claim_of(&me).cloned()?;
                 Some((claim, entry.own.as_mut()?))
             });
             let value = match known {
-                Some((claim, LocalClaim { sharing: sharing @ Sharing::Queued { .. }, .. })) => {
+                Some((
+                    claim,
+                    LocalClaim {
+                        sharing: sharing @ Sharing::Queued { .. },
+                        ..
+                    },
+                )) => {
                     *sharing = Sharing::Written(now);
                     claim.to_value().ok()
                 }
@@ -206,7 +235,10 @@ impl TableLogic for Flows {
                 None => None,
             };
             self.counts.written += 1;
-            let options = Options { ttl: Some(ttl), urgent: false };
+            let options = Options {
+                ttl: Some(ttl),
+                urgent: false,
+            };
             writes.push(TableWrite {
                 state_type: StateType::CONNTRACK,
                 key: key.to_key(),
@@ -219,7 +251,9 @@ impl TableLogic for Flows {
     }
 
     fn retry(&mut self, write: &TableWrite) {
-        let Some(key) = FlowKey::from_key(&write.key) else { return };
+        let Some(key) = FlowKey::from_key(&write.key) else {
+            return;
+        };
         if let Some(own) = self.own_of_mut(&key) {
             own.queue();
         }

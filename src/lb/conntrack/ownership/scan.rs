@@ -47,12 +47,20 @@ impl Flows {
             self.scan.left -= 1;
         }
         if self.scan.left == 0 {
-            self.scan = Scan { place: self.scan.place, ..Scan::default() };
+            self.scan = Scan {
+                place: self.scan.place,
+                ..Scan::default()
+            };
         }
     }
 
     fn is_concerned(&self, entry: &FlowEntry, now: Moment) -> bool {
-        let Scan { changed, sweeps, rewrites, .. } = &self.scan;
+        let Scan {
+            changed,
+            sweeps,
+            rewrites,
+            ..
+        } = &self.scan;
         let has_changed = |known: &NodeClaim| changed.contains(&known.node);
         (!changed.is_empty() && (entry.orphaned.is_some() || entry.claims.iter().any(has_changed)))
             || (*sweeps && entry.claims.iter().any(|known| self.is_stale(known)))
@@ -88,7 +96,9 @@ impl Flows {
 
     pub(super) fn review_due(&mut self, now: Moment, changes: &mut Changes<FlowView>) {
         for _ in 0..PAGE {
-            let Some((at, key)) = self.work.pop(FlowTask::Review, now) else { return };
+            let Some((at, key)) = self.work.pop(FlowTask::Review, now) else {
+                return;
+            };
             if let Some(entry) = self.entries.get_mut(&key)
                 && entry.due == Some(at)
             {

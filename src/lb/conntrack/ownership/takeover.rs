@@ -27,7 +27,13 @@ impl Flows {
         change: impl FnOnce(&mut FlowEntry),
     ) {
         let live = &self.live;
-        let look = |entry: &FlowEntry| if changes.wanted() { entry.view(key, live) } else { None };
+        let look = |entry: &FlowEntry| {
+            if changes.wanted() {
+                entry.view(key, live)
+            } else {
+                None
+            }
+        };
         let (old, mut slot) = match self.entries.entry(*key) {
             Slot::Occupied(slot) => (look(slot.get()), slot),
             Slot::Vacant(slot) => (None, slot.insert_entry(FlowEntry::default())),
@@ -42,10 +48,17 @@ impl Flows {
         }
     }
 
-    pub(super) fn apply_put(&mut self, record: &SyncableState, now: Moment, changes: &mut Changes<FlowView>) {
+    pub(super) fn apply_put(
+        &mut self,
+        record: &SyncableState,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) {
         let node = &record.source_node;
         let Some(key) = FlowKey::from_key(&record.key) else {
-            let error = Error::Decode { source: "its key is not a flow key".into() };
+            let error = Error::Decode {
+                source: "its key is not a flow key".into(),
+            };
             self.unreadable.note(record, error, &mut changes.lines);
             return;
         };
@@ -67,9 +80,16 @@ impl Flows {
     }
 
     /// Follows the removal or the expiry of this node's own record of a flow.
-    pub(super) fn end_own_record(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
+    pub(super) fn end_own_record(
+        &mut self,
+        key: &FlowKey,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) {
         self.withdrawn.remove(key);
-        let Some(own) = self.own_of_mut(key) else { return };
+        let Some(own) = self.own_of_mut(key) else {
+            return;
+        };
         let was_resumed = own.is_resumed();
         own.lose_record();
         // Any other claim stays: its record expired while the flow was idle, and the next packets write it again.
@@ -91,8 +111,17 @@ impl Flows {
         let reading = self.reading;
         self.change(&key, changes, |entry| {
             entry.forget(&me);
-            entry.claims.push(NodeClaim { node: me, claim, reading, expired: None });
-            entry.own = Some(LocalClaim { since: now, seen: now, sharing: Sharing::Resumed(now) });
+            entry.claims.push(NodeClaim {
+                node: me,
+                claim,
+                reading,
+                expired: None,
+            });
+            entry.own = Some(LocalClaim {
+                since: now,
+                seen: now,
+                sharing: Sharing::Resumed(now),
+            });
         });
         self.schedule(key, now + self.rules.ttl / REFRESHES);
         self.resolve(&key, now, changes);
@@ -115,7 +144,10 @@ impl Flows {
         claim: Claim,
         changes: &mut Changes<FlowView>,
     ) -> bool {
-        let is_known = self.entries.get(&key).is_some_and(|entry| entry.claim_of(node).is_some());
+        let is_known = self
+            .entries
+            .get(&key)
+            .is_some_and(|entry| entry.claim_of(node).is_some());
         if !is_known {
             let count = self.claimed.get(node).copied().unwrap_or(0);
             if count >= self.rules.max_per_source {
@@ -124,10 +156,17 @@ impl Flows {
             }
             self.claimed.insert(node.clone(), count + 1);
         }
-        let known = NodeClaim { node: node.clone(), claim, reading: self.reading, expired: None };
-        self.change(&key, changes, |entry| match entry.claims.iter_mut().find(|known| known.node == *node) {
-            Some(stored) => *stored = known,
-            None => entry.claims.push(known),
+        let known = NodeClaim {
+            node: node.clone(),
+            claim,
+            reading: self.reading,
+            expired: None,
+        };
+        self.change(&key, changes, |entry| {
+            match entry.claims.iter_mut().find(|known| known.node == *node) {
+                Some(stored) => *stored = known,
+                None => entry.claims.push(known),
+            }
         });
         true
     }
@@ -139,7 +178,11 @@ impl Flows {
         now: Moment,
         changes: &mut Changes<FlowView>,
     ) {
-        if self.entries.get(key).is_none_or(|entry| entry.claim_of(node).is_none()) {
+        if self
+            .entries
+            .get(key)
+            .is_none_or(|entry| entry.claim_of(node).is_none())
+        {
             return;
         }
         if let Some(count) = self.claimed.get_mut(node) {
@@ -154,11 +197,17 @@ impl Flows {
 
     /// Yields to a higher claim, or takes over an orphan if it is this node's turn.
     pub(super) fn resolve(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
-        let Some(entry) = self.entries.get_mut(key) else { return };
-        let Some((owner, claim)) = entry.highest(key) else { return };
+        let Some(entry) = self.entries.get_mut(key) else {
+            return;
+        };
+        let Some((owner, claim)) = entry.highest(key) else {
+            return;
+        };
         // An expired claim is only kept for a takeover. After that it would revive the flow when its successor ends.
-        if let Some(superseded) =
-            entry.claims.iter().find(|known| known.expired.is_some() && known.node != *owner)
+        if let Some(superseded) = entry
+            .claims
+            .iter()
+            .find(|known| known.expired.is_some() && known.node != *owner)
         {
             let node = superseded.node.clone();
             self.drop_claim(key, &node, now, changes);
@@ -201,8 +250,10 @@ impl Flows {
         let me = &self.live.me;
         let bytes = key.to_bytes();
         let turn = u32::try_from(self.live.turn_of(me, &bytes)).unwrap_or(u32::MAX);
-        let before =
-            self.successors.iter().filter(|(successor, _)| rank(successor, &bytes) > rank(me, &bytes));
+        let before = self
+            .successors
+            .iter()
+            .filter(|(successor, _)| rank(successor, &bytes) > rank(me, &bytes));
         let last = before.map(|(_, heard)| *heard).max().unwrap_or_default();
         last.max(since + FIRST) + GRACE.saturating_mul(turn)
     }
@@ -216,13 +267,20 @@ impl Flows {
         changes: &mut Changes<FlowView>,
     ) {
         self.counts.promoted += 1;
-        self.note_handover(key, Handover::Taken { flow: claim.flow.clone() });
+        self.note_handover(
+            key,
+            Handover::Taken {
+                flow: claim.flow.clone(),
+            },
+        );
         self.claim(key, claim, now, changes);
     }
 
     /// Keeps a claim that expired while its node could not be heard: another node may still take the flow over.
     pub(super) fn keep_expired(&mut self, key: &FlowKey, node: &NodeId, now: Moment) {
-        let Some(entry) = self.entries.get_mut(key) else { return };
+        let Some(entry) = self.entries.get_mut(key) else {
+            return;
+        };
         if let Some(known) = entry.claims.iter_mut().find(|known| known.node == *node) {
             known.expired = Some(now);
             self.schedule(*key, now + self.rules.ttl * EXPIRED_KEPT);
@@ -230,8 +288,15 @@ impl Flows {
     }
 
     /// Drops expired claims once their node is back without them, or after some time.
-    pub(super) fn drop_expired(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
-        let Some(entry) = self.entries.get(key) else { return };
+    pub(super) fn drop_expired(
+        &mut self,
+        key: &FlowKey,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) {
+        let Some(entry) = self.entries.get(key) else {
+            return;
+        };
         let over = entry.claims.iter().filter(|known| self.is_over(known, now));
         let over: Vec<_> = over.map(|known| known.node.clone()).collect();
         for node in &over {
@@ -240,7 +305,9 @@ impl Flows {
     }
 
     fn is_over(&self, known: &NodeClaim, now: Moment) -> bool {
-        let Some(expired) = known.expired else { return false };
+        let Some(expired) = known.expired else {
+            return false;
+        };
         self.is_alive(&known.node) || now >= expired + self.rules.ttl * EXPIRED_KEPT
     }
 
@@ -258,7 +325,12 @@ impl Flows {
     }
 
     /// Runs a flow's timers.
-    pub(super) fn run_timers(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
+    pub(super) fn run_timers(
+        &mut self,
+        key: &FlowKey,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) {
         self.drop_expired(key, now, changes);
         self.resolve(key, now, changes);
         let ConntrackRules { ttl, min_age, .. } = self.rules;
@@ -269,11 +341,17 @@ impl Flows {
             return;
         }
         let refresh = ttl / REFRESHES;
-        let share_at = own.shared().map_or(own.since + min_age, |shared| shared + refresh);
+        let share_at = own
+            .shared()
+            .map_or(own.since + min_age, |shared| shared + refresh);
         if now >= share_at && own.shared().is_none_or(|shared| own.seen > shared) {
             self.queue_write(*key, now);
         }
-        let next = if share_at > now { share_at } else { now + refresh };
+        let next = if share_at > now {
+            share_at
+        } else {
+            now + refresh
+        };
         self.schedule(*key, next.min(end));
     }
 }

@@ -82,7 +82,9 @@ impl Account {
     }
 
     pub(super) fn borrowed_from(&self, lender: NodeNumber) -> Portion {
-        self.borrowed.get(&lender).map_or(Portion::NONE, |loan| loan.portion)
+        self.borrowed
+            .get(&lender)
+            .map_or(Portion::NONE, |loan| loan.portion)
     }
 
     pub(super) fn is_borrowing(&self) -> bool {
@@ -95,7 +97,10 @@ impl Account {
 
     /// The borrowers whose term is over. A loan for leases outlasts its term, since the leases may still be open.
     pub(super) fn overdue(&self) -> impl Iterator<Item = NodeNumber> {
-        self.lent.iter().filter(|(_, loan)| loan.until <= self.now).map(|(borrower, _)| *borrower)
+        self.lent
+            .iter()
+            .filter(|(_, loan)| loan.until <= self.now)
+            .map(|(borrower, _)| *borrower)
     }
 
     /// Refills the bucket and ends loans up to `now`. No timer is involved, so a paused process wakes up without loans.
@@ -104,7 +109,8 @@ impl Account {
             let expiry = self.next_expiry;
             self.refill(expiry);
             self.borrowed.retain(|_, loan| loan.until > expiry);
-            self.lent.retain(|_, loan| loan.until > expiry || !self.terms.is_rate());
+            self.lent
+                .retain(|_, loan| loan.until > expiry || !self.terms.is_rate());
             self.rebalance();
         }
         self.refill(now);
@@ -123,7 +129,11 @@ impl Account {
 
     /// Takes up to `tokens` out for a peer.
     pub(super) fn withdraw(&mut self, tokens: f64) -> f64 {
-        let tokens = if self.terms.is_rate() { tokens.min(self.level()).max(0.0) } else { 0.0 };
+        let tokens = if self.terms.is_rate() {
+            tokens.min(self.level()).max(0.0)
+        } else {
+            0.0
+        };
         self.used += tokens;
         tokens
     }
@@ -141,9 +151,14 @@ impl Account {
     /// Cuts a borrowed loan down to `wanted`, as far as open leases allow. Returns the tokens that go back with it,
     /// of which `reserve` stay if they fit.
     pub(super) fn give_back(&mut self, lender: NodeNumber, wanted: Portion, reserve: f64) -> f64 {
-        let excess = self.borrowed_from(lender).above(wanted).min(self.unoccupied());
+        let excess = self
+            .borrowed_from(lender)
+            .above(wanted)
+            .min(self.unoccupied());
         let tokens = excess.size * self.terms.size * self.fill();
-        let Some(loan) = self.borrowed.get_mut(&lender) else { return 0.0 };
+        let Some(loan) = self.borrowed.get_mut(&lender) else {
+            return 0.0;
+        };
         loan.portion = loan.portion.above(excess);
         let tokens = self.withdraw(tokens.min(self.level() - reserve));
         self.inflow -= tokens; // their room was never free
@@ -152,43 +167,88 @@ impl Account {
     }
 
     /// Takes back all of a loan but `kept` and the cover for the borrower's `debt` in leases.
-    pub(super) fn take_back(&mut self, borrower: NodeNumber, kept: Portion, debt: f64, tokens: f64) {
+    pub(super) fn take_back(
+        &mut self,
+        borrower: NodeNumber,
+        kept: Portion,
+        debt: f64,
+        tokens: f64,
+    ) {
         let capacity = self.capacity();
-        let Some(loan) = self.lent.get_mut(&borrower) else { return };
-        let cover = if self.terms.is_rate() { 0.0 } else { debt / self.terms.size };
-        loan.portion = loan.portion.min(Portion { size: kept.size + cover, ..kept });
+        let Some(loan) = self.lent.get_mut(&borrower) else {
+            return;
+        };
+        let cover = if self.terms.is_rate() {
+            0.0
+        } else {
+            debt / self.terms.size
+        };
+        loan.portion = loan.portion.min(Portion {
+            size: kept.size + cover,
+            ..kept
+        });
         self.rebalance();
         self.fill_gain(capacity, tokens);
     }
 
     /// Renews a loan and raises it towards `wanted`, out of the home share that exceeds `keep`. Returns the loan, and the
     /// tokens for which no room is left here.
-    pub(super) fn lend(&mut self, borrower: NodeNumber, wanted: Portion, keep: Portion) -> (Portion, f64) {
+    pub(super) fn lend(
+        &mut self,
+        borrower: NodeNumber,
+        wanted: Portion,
+        keep: Portion,
+    ) -> (Portion, f64) {
         let home = Portion::even(self.home);
         let lent = total(&self.lent);
-        let old = self.lent.get(&borrower).map_or(Portion::NONE, |loan| loan.portion);
-        let spare = home.above(lent).min(self.held.above(keep)).min(self.unoccupied());
+        let old = self
+            .lent
+            .get(&borrower)
+            .map_or(Portion::NONE, |loan| loan.portion);
+        let spare = home
+            .above(lent)
+            .min(self.held.above(keep))
+            .min(self.unoccupied());
         let portion = old + wanted.above(old).min(spare);
-        self.lent.insert(borrower, Loan { portion, until: self.now + self.terms.term() });
+        self.lent.insert(
+            borrower,
+            Loan {
+                portion,
+                until: self.now + self.terms.term(),
+            },
+        );
         let displaced = self.rebalance();
         // After the home share has shrunk, less is renewed. The whole loan stays booked until the borrower confirms that.
         (portion.above(lent.above(home)), displaced)
     }
 
     pub(super) fn stub(&self) -> RequestStub {
-        RequestStub { sent: self.now, inflow_max: self.inflow + self.used }
+        RequestStub {
+            sent: self.now,
+            inflow_max: self.inflow + self.used,
+        }
     }
 
     /// Books a lender's answer.
     pub(super) fn borrow(&mut self, lender: NodeNumber, grant: &LoanGrant, stub: RequestStub) {
-        if self.lent.get(&lender).is_some_and(|loan| loan.until <= stub.sent) {
+        if self
+            .lent
+            .get(&lender)
+            .is_some_and(|loan| loan.until <= stub.sent)
+        {
             self.take_back(lender, Portion::NONE, grant.position.debt(), 0.0);
         }
         // The lender's term began later than this one, and its clock may run 1 % faster.
         let until = stub.sent + self.terms.term() * 99 / 100;
         let capacity = self.capacity();
         if until > self.now {
-            self.borrowed.insert(lender, Loan { portion: grant.loan, until });
+            self.borrowed.insert(
+                lender,
+                Loan {
+                    portion: grant.loan,
+                    until,
+                },
+            );
             self.rebalance();
         }
         let surplus = self.fill_gain(capacity, grant.tokens);
@@ -205,19 +265,31 @@ impl Account {
 
     /// Puts tokens into the room that was gained since the bucket had `capacity`. Returns those that do not fit.
     fn fill_gain(&mut self, capacity: f64, tokens: f64) -> f64 {
-        let gain = if self.terms.is_rate() { (self.capacity() - capacity).min(self.used) } else { 0.0 };
+        let gain = if self.terms.is_rate() {
+            (self.capacity() - capacity).min(self.used)
+        } else {
+            0.0
+        };
         let fitting = tokens.min(gain).max(0.0);
         self.used -= fitting;
         tokens - fitting
     }
 
     fn fill(&self) -> f64 {
-        if self.level() > 0.0 { self.level() / self.capacity() } else { 0.0 }
+        if self.level() > 0.0 {
+            self.level() / self.capacity()
+        } else {
+            0.0
+        }
     }
 
     /// The most that can be given away without leaving an open lease uncovered.
     fn unoccupied(&self) -> Portion {
-        Portion::even(if self.terms.is_rate() { 1.0 } else { self.level().max(0.0) / self.terms.size })
+        Portion::even(if self.terms.is_rate() {
+            1.0
+        } else {
+            self.level().max(0.0) / self.terms.size
+        })
     }
 
     /// Recomputes the held portion. Room that is gained is empty; tokens that lose their room are returned.
@@ -241,9 +313,15 @@ impl Account {
 }
 
 fn first_expiry(loans: &SmallMap<NodeNumber, Loan>) -> Moment {
-    loans.values().map(|loan| loan.until).min().unwrap_or(Moment::MAX)
+    loans
+        .values()
+        .map(|loan| loan.until)
+        .min()
+        .unwrap_or(Moment::MAX)
 }
 
 fn total(loans: &SmallMap<NodeNumber, Loan>) -> Portion {
-    loans.values().fold(Portion::NONE, |sum, loan| sum + loan.portion)
+    loans
+        .values()
+        .fold(Portion::NONE, |sum, loan| sum + loan.portion)
 }

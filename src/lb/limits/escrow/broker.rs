@@ -31,7 +31,12 @@ pub(crate) struct Broker {
 
 impl Broker {
     pub(crate) fn new(buckets: Arc<Buckets>) -> Self {
-        Self { buckets, division: Arc::default(), peers: SmallMap::new(), sequence: 0 }
+        Self {
+            buckets,
+            division: Arc::default(),
+            peers: SmallMap::new(),
+            sequence: 0,
+        }
     }
 
     pub(crate) fn set_division(&mut self, division: &Division, now: Moment) {
@@ -40,13 +45,18 @@ impl Broker {
         }
         self.division = Arc::new(division.clone());
         self.buckets.set_division(&self.division, now);
-        for (node, peer) in self.peers.iter_mut().filter(|(node, _)| !division.live.contains(node)) {
+        for (node, peer) in self
+            .peers
+            .iter_mut()
+            .filter(|(node, _)| !division.live.contains(node))
+        {
             let sent = peer.sent.take().into_iter().flat_map(|(_, keys)| keys);
             for key in sent.chain(peer.queued.drain(..)) {
                 self.buckets.settle(key, *node, None, now);
             }
         }
-        self.peers.retain(|node, _| division.live.contains(node) || division.silent.contains(node));
+        self.peers
+            .retain(|node, _| division.live.contains(node) || division.silent.contains(node));
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Moment> {
@@ -56,7 +66,9 @@ impl Broker {
     /// Runs a batch of due timers, and returns the messages to send. Each needs a call of [`settle`](Self::settle).
     pub(crate) fn poll(&mut self, now: Moment) -> Vec<LoanRequests> {
         for _ in 0..REQUESTS_MAX {
-            let Some((_, key)) = self.buckets.next_timer().filter(|(due, _)| *due <= now) else { break };
+            let Some((_, key)) = self.buckets.next_timer().filter(|(due, _)| *due <= now) else {
+                break;
+            };
             for lender in self.buckets.tick(key, now) {
                 self.peers.entry(lender).or_default().queued.push_back(key);
             }
@@ -76,7 +88,12 @@ impl Broker {
             }
             self.sequence += 1;
             peer.sent = Some((self.sequence, keys));
-            messages.push(LoanRequests { from: self.division.me, to, sequence: self.sequence, items });
+            messages.push(LoanRequests {
+                from: self.division.me,
+                to,
+                sequence: self.sequence,
+                items,
+            });
         }
         messages
     }
@@ -93,24 +110,38 @@ impl Broker {
         peer.received = message.sequence;
         let mut grants = Vec::new();
         for request in message.items.iter().take(REQUESTS_MAX) {
-            let grant =
-                if request.is_valid() { self.buckets.grant(message.from, request, now) } else { None };
+            let grant = if request.is_valid() {
+                self.buckets.grant(message.from, request, now)
+            } else {
+                None
+            };
             grants.push(grant);
         }
         LoanGrants(grants)
     }
 
     /// Books the answer to a message.
-    pub(crate) fn settle(&mut self, lender: NodeNumber, sequence: u64, grants: LoanGrants, now: Moment) {
-        let Some(peer) = self.peers.get_mut(&lender) else { return };
-        let Some((_, mut keys)) = peer.sent.take_if(|(sent, _)| *sent == sequence) else { return };
+    pub(crate) fn settle(
+        &mut self,
+        lender: NodeNumber,
+        sequence: u64,
+        grants: LoanGrants,
+        now: Moment,
+    ) {
+        let Some(peer) = self.peers.get_mut(&lender) else {
+            return;
+        };
+        let Some((_, mut keys)) = peer.sent.take_if(|(sent, _)| *sent == sequence) else {
+            return;
+        };
         if grants.0.is_empty() {
             keys.extend(peer.queued.drain(..)); // so that their plans do not count on a silent peer
         }
         let mut grants = grants.0.into_iter();
         for key in keys {
             let grant = grants.next().flatten();
-            self.buckets.settle(key, lender, grant.filter(LoanGrant::is_valid), now);
+            self.buckets
+                .settle(key, lender, grant.filter(LoanGrant::is_valid), now);
         }
     }
 }

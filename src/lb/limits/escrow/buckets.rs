@@ -92,7 +92,9 @@ impl Buckets {
     /// Creates the buckets of a node that owns nothing yet. `shards` is a power of two.
     pub(crate) fn new(shards: usize, secret: [u64; 2], wake: Box<dyn Fn() + Send + Sync>) -> Self {
         Self {
-            shards: std::iter::repeat_with(Mutex::default).take(shards).collect(),
+            shards: std::iter::repeat_with(Mutex::default)
+                .take(shards)
+                .collect(),
             hasher: SipHasher13::new_with_keys(secret[0], secret[1]),
             timers: Mutex::default(),
             timer_count: AtomicUsize::new(0),
@@ -131,7 +133,10 @@ impl Buckets {
             let own_use = account.used();
             shard.insert(fingerprint, key, account, own_use);
         }
-        let decide = |slot: &mut Slot| slot.key.request(cost, may_wait && (has_room || slot.due.is_some()));
+        let decide = |slot: &mut Slot| {
+            slot.key
+                .request(cost, may_wait && (has_room || slot.due.is_some()))
+        };
         let decision = self.change(shard, fingerprint, decide).flatten()?;
         Some(shard.count(decision, cost))
     }
@@ -145,24 +150,35 @@ impl Buckets {
         now: Moment,
     ) -> Option<Decision> {
         let shard = &mut *self.shard(fingerprint, now);
-        let decision = self.change(shard, fingerprint, |slot| slot.key.resume(cost, may_wait)).flatten()?;
+        let decision = self
+            .change(shard, fingerprint, |slot| slot.key.resume(cost, may_wait))
+            .flatten()?;
         Some(shard.count(decision, cost))
     }
 
     pub(crate) fn abandon(&self, fingerprint: u64, cost: u64, now: Moment) {
-        self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| slot.key.abandon(cost));
+        self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| {
+            slot.key.abandon(cost)
+        });
     }
 
     /// Puts tokens back, or ends leases.
     pub(crate) fn refund(&self, fingerprint: u64, limit: Allowance, cost: u64, now: Moment) {
         let shard = &mut *self.shard(fingerprint, now);
         let home = shard.division.home(limit.mode);
-        let is_cold = self.change(shard, fingerprint, |slot| slot.key.refund(cost)).is_none();
+        let is_cold = self
+            .change(shard, fingerprint, |slot| slot.key.refund(cost))
+            .is_none();
         if is_cold && home > 0.0 {
             let terms = BucketTerms::of(limit);
             let now = shard.now.as_secs_f64();
             let cold = &mut shard.cold[limit.mode as usize];
-            cold.store(fingerprint, &terms, cold.used(fingerprint, &terms, now) - cost as f64 / home, now);
+            cold.store(
+                fingerprint,
+                &terms,
+                cold.used(fingerprint, &terms, now) - cost as f64 / home,
+                now,
+            );
         }
     }
 
@@ -174,10 +190,18 @@ impl Buckets {
                 break;
             }
             let shard = lock(shard);
-            let keys = shard.hot.values().map(|slot| &slot.key).filter(|key| key.denials(now) > 0);
-            limited.extend(
-                keys.map(|key| (key.denials(now), Arc::clone(key.key()), key.account().terms().limit)),
-            );
+            let keys = shard
+                .hot
+                .values()
+                .map(|slot| &slot.key)
+                .filter(|key| key.denials(now) > 0);
+            limited.extend(keys.map(|key| {
+                (
+                    key.denials(now),
+                    Arc::clone(key.key()),
+                    key.account().terms().limit,
+                )
+            }));
         }
         limited
     }
@@ -188,7 +212,8 @@ impl Buckets {
             stats.allowed += shard.allowed;
             stats.denied += shard.denied;
             stats.hot_keys += shard.hot.len() as u64;
-            stats.overflows += shard.overflows + shard.cold.iter().map(ColdKeys::overflows).sum::<u64>();
+            stats.overflows +=
+                shard.overflows + shard.cold.iter().map(ColdKeys::overflows).sum::<u64>();
             stats.nodes = shard.division.live.len() as u64 + 1;
         }
         stats
@@ -218,9 +243,13 @@ impl Buckets {
         let result = change(slot);
         let round = slot.key.round_due();
         let is_rate = slot.key.account().terms().is_rate();
-        let is_wanted = || (round.is_some() || slot.key.denials(now) > 0) && self.has_room(&shard.division);
+        let is_wanted =
+            || (round.is_some() || slot.key.denials(now) > 0) && self.has_room(&shard.division);
         if slot.due.is_some() || is_rate || is_wanted() {
-            let due = round.map(|due| due.max(now)).or(slot.due).unwrap_or(now + TERM_MIN);
+            let due = round
+                .map(|due| due.max(now))
+                .or(slot.due)
+                .unwrap_or(now + TERM_MIN);
             self.set_timer(slot, fingerprint, due);
         } else if slot.key.account().used() <= 0.0 {
             shard.hot.remove(&fingerprint);
@@ -262,7 +291,9 @@ impl Buckets {
             shard.division = Arc::clone(division);
             shard.now = shard.now.max(now);
             for fingerprint in shard.hot.keys().copied().collect::<Vec<_>>() {
-                self.change(&mut shard, fingerprint, |slot| slot.key.set_division(division));
+                self.change(&mut shard, fingerprint, |slot| {
+                    slot.key.set_division(division)
+                });
             }
         }
     }
@@ -274,7 +305,9 @@ impl Buckets {
     /// Runs a key's timer, and returns the peers for which it has a loan request.
     pub(super) fn tick(&self, fingerprint: u64, now: Moment) -> Vec<NodeNumber> {
         let shard = &mut *self.shard(fingerprint, now);
-        let Some(slot) = shard.hot.get_mut(&fingerprint) else { return Vec::new() };
+        let Some(slot) = shard.hot.get_mut(&fingerprint) else {
+            return Vec::new();
+        };
         self.clear_timer(slot, fingerprint);
         slot.key.advance(shard.now);
         let (lenders, next) = slot.key.tick(&shard.division);
@@ -287,7 +320,12 @@ impl Buckets {
         } else if !terms.is_rate() && used > 0.0 {
             // The last lease removes the key.
         } else if account.home() <= 0.0
-            || cold.store(fingerprint, terms, used / account.home(), shard.now.as_secs_f64())
+            || cold.store(
+                fingerprint,
+                terms,
+                used / account.home(),
+                shard.now.as_secs_f64(),
+            )
         {
             shard.hot.remove(&fingerprint);
         } else {
@@ -302,7 +340,9 @@ impl Buckets {
         lender: NodeNumber,
         now: Moment,
     ) -> Option<LoanRequest> {
-        self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| slot.key.loan_request(lender))?
+        self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| {
+            slot.key.loan_request(lender)
+        })?
     }
 
     pub(super) fn grant(
@@ -328,7 +368,13 @@ impl Buckets {
         })
     }
 
-    pub(super) fn settle(&self, fingerprint: u64, lender: NodeNumber, grant: Option<LoanGrant>, now: Moment) {
+    pub(super) fn settle(
+        &self,
+        fingerprint: u64,
+        lender: NodeNumber,
+        grant: Option<LoanGrant>,
+        now: Moment,
+    ) {
         self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| {
             let is_round_over = slot.key.settle(lender, grant);
             if is_round_over {
@@ -339,7 +385,13 @@ impl Buckets {
 
     /// Frees the full buckets of some shards. Calls once a second reach every shard in 32 seconds.
     pub(crate) fn sweep(&self, now: Moment) {
-        for mut shard in self.shards.iter().skip((now.as_secs() % 32) as usize).step_by(32).map(lock) {
+        for mut shard in self
+            .shards
+            .iter()
+            .skip((now.as_secs() % 32) as usize)
+            .step_by(32)
+            .map(lock)
+        {
             for cold in &mut shard.cold {
                 cold.sweep(now.as_secs_f64());
             }
@@ -365,8 +417,13 @@ impl Shard {
         let cold = &mut self.cold[terms.limit.mode as usize];
         let used = cold.used(fingerprint, terms, now);
         let level = (terms.size - used) * home;
-        let remaining =
-            terms.size - cost - if terms.is_pooled(home, cost.max(1.0)) { used } else { used * home };
+        let remaining = terms.size
+            - cost
+            - if terms.is_pooled(home, cost.max(1.0)) {
+                used
+            } else {
+                used * home
+            };
         if cost <= 0.0 {
             return Some(allowed(remaining));
         }
@@ -377,15 +434,23 @@ impl Shard {
             }
             self.overflows += 1;
         }
-        let needed = if terms.may_overdraw(home, cost) { cost * home } else { cost };
+        let needed = if terms.may_overdraw(home, cost) {
+            cost * home
+        } else {
+            cost
+        };
         Some(if cost > terms.size {
-            Decision::Denied { retry_after: PERIOD_MAX }
+            Decision::Denied {
+                retry_after: PERIOD_MAX,
+            }
         } else if !covers(level, needed) {
             denied(needed - level, terms.rate * home)
         } else if cold.store(fingerprint, terms, used + cost / home, now) {
             allowed(remaining)
         } else {
-            Decision::Denied { retry_after: TERM_MIN }
+            Decision::Denied {
+                retry_after: TERM_MIN,
+            }
         })
     }
 
@@ -404,7 +469,11 @@ impl Shard {
     }
 
     fn count(&mut self, decision: Decision, cost: u64) -> Decision {
-        let counter = if decision.is_allowed() { &mut self.allowed } else { &mut self.denied };
+        let counter = if decision.is_allowed() {
+            &mut self.allowed
+        } else {
+            &mut self.denied
+        };
         *counter += u64::from(cost > 0);
         decision
     }

@@ -51,12 +51,23 @@ impl ColdKeys {
     /// The tokens that the whole bucket would lack if all of it were as empty as this node's share.
     pub(super) fn used(&self, fingerprint: u64, terms: &BucketTerms, now: f64) -> f64 {
         let entry = self.find(fingerprint).map(|place| &self.places[place]);
-        entry.map_or(0.0, |entry| (entry.full_at - now + f64::from(entry.residue)).max(0.0) * terms.rate)
+        entry.map_or(0.0, |entry| {
+            (entry.full_at - now + f64::from(entry.residue)).max(0.0) * terms.rate
+        })
     }
 
     /// Stores the figure that [`used`](Self::used) returns. Returns `false` if there is no room.
-    #[expect(clippy::cast_possible_truncation, reason = "neither needs more precision")]
-    pub(super) fn store(&mut self, fingerprint: u64, terms: &BucketTerms, used: f64, now: f64) -> bool {
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "neither needs more precision"
+    )]
+    pub(super) fn store(
+        &mut self,
+        fingerprint: u64,
+        terms: &BucketTerms,
+        used: f64,
+        now: f64,
+    ) -> bool {
         if used <= 0.0 {
             self.remove(fingerprint);
             return true;
@@ -65,7 +76,12 @@ impl ColdKeys {
         let full_at = now + wait;
         let residue = (wait - (full_at - now)) as f32;
         let pressure = (used / terms.size) as f32;
-        let new = Entry { fingerprint, full_at, residue, pressure };
+        let new = Entry {
+            fingerprint,
+            full_at,
+            residue,
+            pressure,
+        };
         if let Some(place) = self.find(fingerprint) {
             self.places[place] = new;
         } else if self.has_room() || self.make_room(terms.limit.mode, now) {
@@ -79,7 +95,10 @@ impl ColdKeys {
 
     pub(super) fn remove(&mut self, fingerprint: u64) {
         if let Some(place) = self.find(fingerprint) {
-            self.places[place] = Entry { fingerprint, ..Entry::default() };
+            self.places[place] = Entry {
+                fingerprint,
+                ..Entry::default()
+            };
         }
     }
 
@@ -104,7 +123,9 @@ impl ColdKeys {
         let mut kept = self.in_use(now);
         if kept.len() > KEPT_MAX && mode == LimitMode::Fair {
             kept.select_nth_unstable_by(KEPT_MAX, |a, b| {
-                b.pressure.total_cmp(&a.pressure).then(b.full_at.total_cmp(&a.full_at))
+                b.pressure
+                    .total_cmp(&a.pressure)
+                    .then(b.full_at.total_cmp(&a.full_at))
             });
             self.overflows += (kept.len() - KEPT_MAX) as u64;
             kept.truncate(KEPT_MAX);
@@ -120,11 +141,17 @@ impl ColdKeys {
     }
 
     fn in_use(&self, now: f64) -> Vec<Entry> {
-        self.places.iter().copied().filter(|entry| entry.full_at > now).collect()
+        self.places
+            .iter()
+            .copied()
+            .filter(|entry| entry.full_at > now)
+            .collect()
     }
 
     fn rebuild(&mut self, entries: Vec<Entry>) {
-        let places = (2 * entries.len()).next_power_of_two().clamp(16, ENTRIES_MAX * 4 / 3);
+        let places = (2 * entries.len())
+            .next_power_of_two()
+            .clamp(16, ENTRIES_MAX * 4 / 3);
         self.places = vec![Entry::default(); places].into();
         self.len = 0;
         for entry in entries {
@@ -140,7 +167,8 @@ impl ColdKeys {
     }
 
     fn find(&self, fingerprint: u64) -> Option<usize> {
-        self.probe(fingerprint).filter(|place| self.places[*place].fingerprint != 0)
+        self.probe(fingerprint)
+            .filter(|place| self.places[*place].fingerprint != 0)
     }
 
     /// The place that has the fingerprint, or else the empty one where it belongs.

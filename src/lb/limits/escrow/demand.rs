@@ -36,7 +36,12 @@ impl Demand {
     /// Starts with the tokens that the key used while it was cold.
     pub(super) fn new(terms: &BucketTerms, used: f64, now: Moment) -> Self {
         let linger = terms.fill_time().clamp(LINGER_MIN, LINGER_MAX);
-        Self { count: used, counted_at: now, linger, ..Self::default() }
+        Self {
+            count: used,
+            counted_at: now,
+            linger,
+            ..Self::default()
+        }
     }
 
     pub(super) const fn cost(&self) -> f64 {
@@ -45,7 +50,11 @@ impl Demand {
 
     /// The demand in tokens a second.
     pub(super) fn rate(&self) -> f64 {
-        if self.cost > 0.0 { self.stated / self.window } else { 0.0 }
+        if self.cost > 0.0 {
+            self.stated / self.window
+        } else {
+            0.0
+        }
     }
 
     /// Counts a request. Returns whether the demand changed by more than chance.
@@ -56,7 +65,8 @@ impl Demand {
         self.since_stated += cost;
         if is_higher {
             self.cost = cost;
-            self.window = ((terms.size / 4.0).max(WINDOW_REQUESTS * cost) / terms.rate).max(WINDOW_MIN);
+            self.window =
+                ((terms.size / 4.0).max(WINDOW_REQUESTS * cost) / terms.rate).max(WINDOW_MIN);
             self.state(self.count, now);
         }
         if cost >= self.cost {

@@ -26,11 +26,17 @@ impl Portion {
     pub(super) const NONE: Self = Self::even(0.0);
 
     pub(super) const fn even(fraction: f64) -> Self {
-        Self { rate: fraction, size: fraction }
+        Self {
+            rate: fraction,
+            size: fraction,
+        }
     }
 
     pub(super) fn zip(self, other: Self, combine: impl Fn(f64, f64) -> f64) -> Self {
-        Self { rate: combine(self.rate, other.rate), size: combine(self.size, other.size) }
+        Self {
+            rate: combine(self.rate, other.rate),
+            size: combine(self.size, other.size),
+        }
     }
 
     pub(super) fn min(self, other: Self) -> Self {
@@ -92,7 +98,11 @@ impl Position {
 
     /// The tokens that the node would give up for a request that waits.
     pub(super) fn free(&self) -> f64 {
-        if self.is_saving { 0.0 } else { self.level.max(0.0) }
+        if self.is_saving {
+            0.0
+        } else {
+            self.level.max(0.0)
+        }
     }
 
     pub(super) fn debt(&self) -> f64 {
@@ -100,7 +110,10 @@ impl Position {
     }
 
     fn is_valid(&self) -> bool {
-        self.home <= 1.0 && [self.home, self.level.abs(), self.floor, self.demand].into_iter().all(is_amount)
+        self.home <= 1.0
+            && [self.home, self.level.abs(), self.floor, self.demand]
+                .into_iter()
+                .all(is_amount)
     }
 }
 
@@ -143,7 +156,8 @@ pub(super) struct LoanRequest {
 
 impl LoanRequest {
     pub(super) fn is_valid(&self) -> bool {
-        let has_bucket = self.key.len() <= KEY_LEN_MAX && self.limit.count > 0 && self.limit.burst > 0;
+        let has_bucket =
+            self.key.len() <= KEY_LEN_MAX && self.limit.count > 0 && self.limit.burst > 0;
         let has_amounts = is_amount(self.returned) && is_amount(self.tokens);
         has_bucket
             && has_amounts
@@ -206,17 +220,36 @@ mod tests {
         };
         let request = LoanRequest {
             key: "k".into(),
-            limit: Allowance { count: 5, period_ms: 1_000, burst: 7, mode: LimitMode::Fair },
+            limit: Allowance {
+                count: 5,
+                period_ms: 1_000,
+                burst: 7,
+                mode: LimitMode::Fair,
+            },
             position,
-            kept: Portion { rate: 0.25, size: 0.5 },
+            kept: Portion {
+                rate: 0.25,
+                size: 0.5,
+            },
             returned: 4.0,
             wanted: Portion::even(0.125),
             tokens: 8.0,
             draw: Draw::Even,
         };
-        let requests = LoanRequests { from: 1, to: 2, sequence: 3, items: vec![request] };
-        let grants =
-            LoanGrants(vec![None, Some(LoanGrant { position, loan: Portion::even(0.25), tokens: 6.0 })]);
+        let requests = LoanRequests {
+            from: 1,
+            to: 2,
+            sequence: 3,
+            items: vec![request],
+        };
+        let grants = LoanGrants(vec![
+            None,
+            Some(LoanGrant {
+                position,
+                loan: Portion::even(0.25),
+                tokens: 6.0,
+            }),
+        ]);
         let sent = [rmp_serde::to_vec(&requests), rmp_serde::to_vec(&grants)];
         let released = [
             "940102039198a16b9405cd03e807a46661697297cb3fe0000000000000cb3ff0000000000000cb4000000000000000cb\

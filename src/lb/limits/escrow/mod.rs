@@ -18,7 +18,10 @@
 //! Amounts are floats, since a share of a small limit is a fraction of a token. Only operations that IEEE 754 defines
 //! exactly are used, so a simulation replays on any machine.
 
-#![expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
+#![expect(
+    clippy::cast_precision_loss,
+    reason = "counts above 2^53 need not be exact"
+)]
 
 mod account;
 pub(super) mod broker;

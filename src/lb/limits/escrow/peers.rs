@@ -69,14 +69,27 @@ impl KeyPeers {
     pub(super) fn refresh(&mut self, terms: &BucketTerms, division: &Division, now: Moment) {
         let home = 1.0 / (division.live.len() + 1) as f64;
         let term = terms.term();
-        let position = Position { home, level: home * terms.size, ..Position::default() };
+        let position = Position {
+            home,
+            level: home * terms.size,
+            ..Position::default()
+        };
         let lasts = |position: &Position| if position.home > 0.0 { term } else { TERM_MIN };
         self.known.retain(|peer| division.live.contains(&peer.node));
-        self.known.reserve_exact(division.live.len() - self.known.len());
+        self.known
+            .reserve_exact(division.live.len() - self.known.len());
         for (index, &node) in division.live.iter().enumerate() {
-            let assumed = Known { node, position, heard: None, is_awaited: false };
+            let assumed = Known {
+                node,
+                position,
+                heard: None,
+                is_awaited: false,
+            };
             match self.known.get_mut(index).filter(|peer| peer.node == node) {
-                Some(peer) if peer.heard.is_some_and(|at| now < at + lasts(&peer.position)) => {}
+                Some(peer)
+                    if peer
+                        .heard
+                        .is_some_and(|at| now < at + lasts(&peer.position)) => {}
                 Some(_) if self.requests.contains_key(&node) => {}
                 Some(peer) => *peer = assumed,
                 None => self.known.insert(index, assumed),
@@ -87,9 +100,12 @@ impl KeyPeers {
 
     /// Stores a peer's position. Returns whether it differs enough to change the plan.
     pub(super) fn hear(&mut self, node: NodeNumber, position: Position, now: Moment) -> bool {
-        let Some(peer) = self.find(node) else { return false };
+        let Some(peer) = self.find(node) else {
+            return false;
+        };
         let gist = |of: &Position| (of.revision, of.home > 0.0);
-        let has_changed = gist(&peer.position) != gist(&position) || position.urgency == Urgency::Waiting;
+        let has_changed =
+            gist(&peer.position) != gist(&position) || position.urgency == Urgency::Waiting;
         peer.position = position;
         peer.heard = Some(now);
         self.add_up();
@@ -97,7 +113,11 @@ impl KeyPeers {
     }
 
     /// Starts a round, and returns the peers that get a loan request: all that have answered their last.
-    pub(super) fn begin_round(&mut self, requests: Vec<OpenRequest>, now: Moment) -> Vec<NodeNumber> {
+    pub(super) fn begin_round(
+        &mut self,
+        requests: Vec<OpenRequest>,
+        now: Moment,
+    ) -> Vec<NodeNumber> {
         let mut asked = Vec::new();
         for (peer, request) in self.known.iter_mut().zip(requests) {
             let is_free = !self.requests.contains_key(&peer.node);
@@ -136,7 +156,10 @@ impl KeyPeers {
     /// The tokens that the present round may still bring.
     pub(super) fn expected(&self) -> f64 {
         let awaited = self.known.iter().filter(|peer| peer.is_awaited);
-        awaited.filter_map(|peer| self.requests.get(&peer.node)).map(|request| request.tokens).sum()
+        awaited
+            .filter_map(|peer| self.requests.get(&peer.node))
+            .map(|request| request.tokens)
+            .sum()
     }
 
     pub(super) fn has_open_requests(&self) -> bool {
@@ -144,7 +167,10 @@ impl KeyPeers {
     }
 
     pub(super) fn is_in_round(&self, now: Moment) -> bool {
-        self.sums.is_awaited && self.round_began.is_some_and(|began| now < began + ROUND_MAX)
+        self.sums.is_awaited
+            && self
+                .round_began
+                .is_some_and(|began| now < began + ROUND_MAX)
     }
 
     /// The time since the last complete round.
@@ -163,7 +189,10 @@ impl KeyPeers {
     }
 
     fn find(&mut self, node: NodeNumber) -> Option<&mut Known> {
-        let index = self.known.binary_search_by_key(&node, |peer| peer.node).ok()?;
+        let index = self
+            .known
+            .binary_search_by_key(&node, |peer| peer.node)
+            .ok()?;
         self.known.get_mut(index)
     }
 

@@ -31,11 +31,21 @@ impl Part {
 pub(super) struct LoanPlan(Vec<Part>);
 
 impl LoanPlan {
-    pub(super) fn new(terms: &BucketTerms, positions: impl Iterator<Item = (NodeNumber, Position)>) -> Self {
-        let part = |(node, position)| Part { node, position, need: Portion::NONE };
+    pub(super) fn new(
+        terms: &BucketTerms,
+        positions: impl Iterator<Item = (NodeNumber, Position)>,
+    ) -> Self {
+        let part = |(node, position)| Part {
+            node,
+            position,
+            need: Portion::NONE,
+        };
         let mut parts: Vec<_> = positions.map(part).collect();
         let whole: f64 = parts.iter().map(|part| part.position.home).sum();
-        let mut active: Vec<_> = parts.iter_mut().filter(|part| part.position.is_active()).collect();
+        let mut active: Vec<_> = parts
+            .iter_mut()
+            .filter(|part| part.position.is_active())
+            .collect();
         if whole > 0.0 && terms.size > 0.0 {
             if terms.is_rate() {
                 divide_rate(&mut active, whole, terms.size);
@@ -51,13 +61,25 @@ impl LoanPlan {
     }
 
     /// The loan that `borrower` should have from each other node: all lenders give the same fraction of their surplus.
-    pub(super) fn loans_to(&self, borrower: NodeNumber) -> impl Iterator<Item = (NodeNumber, Portion)> {
-        let sum = |of: fn(&Part) -> Portion| self.0.iter().fold(Portion::NONE, |sum, part| sum + of(part));
+    pub(super) fn loans_to(
+        &self,
+        borrower: NodeNumber,
+    ) -> impl Iterator<Item = (NodeNumber, Portion)> {
+        let sum = |of: fn(&Part) -> Portion| {
+            self.0
+                .iter()
+                .fold(Portion::NONE, |sum, part| sum + of(part))
+        };
         let turnover = sum(Part::surplus).zip(sum(Part::deficit), f64::max);
         let deficit = self.part_of(borrower).map_or(Portion::NONE, Part::deficit);
         let fraction = deficit.zip(turnover, |own, all| if own > 0.0 { own / all } else { 0.0 });
         let lenders = self.0.iter().filter(move |part| part.node != borrower);
-        lenders.map(move |part| (part.node, part.surplus().zip(fraction, |all, fraction| all * fraction)))
+        lenders.map(move |part| {
+            (
+                part.node,
+                part.surplus().zip(fraction, |all, fraction| all * fraction),
+            )
+        })
     }
 
     fn part_of(&self, node: NodeNumber) -> Option<&Part> {
@@ -72,7 +94,11 @@ fn divide_rate(active: &mut [&mut Part], whole: f64, size: f64) {
     let is_busy = |position: &Position| position.demand * count > 1.5 * demand;
     // The order is otherwise fixed: room that followed the latest request would always be behind a client that rotates.
     active.cold_sort_by_key(|Part { node, position, .. }| {
-        (position.urgency != Urgency::Waiting, !is_busy(position), *node)
+        (
+            position.urgency != Urgency::Waiting,
+            !is_busy(position),
+            *node,
+        )
     });
     let mut room = whole;
     let mut rate = 0.0;
@@ -86,14 +112,18 @@ fn divide_rate(active: &mut [&mut Part], whole: f64, size: f64) {
             };
             need.size = size.max(least).min(room);
             // Lenders that give up their room have no use for the rate that fills it.
-            need.rate = (HEADROOM * position.demand).max(if least > position.home { least } else { 0.0 });
+            need.rate =
+                (HEADROOM * position.demand).max(if least > position.home { least } else { 0.0 });
             room -= need.size;
             rate += need.rate;
         }
     }
     for Part { need, .. } in active {
         let fraction = need.rate / whole.max(rate);
-        *need = Portion { rate: fraction * whole, size: need.size.max(fraction * (room + need.size)) };
+        *need = Portion {
+            rate: fraction * whole,
+            size: need.size.max(fraction * (room + need.size)),
+        };
     }
 }
 
@@ -102,7 +132,10 @@ fn divide_leases(active: &mut [&mut Part], whole: f64, size: f64) {
     active.cold_sort_by_key(|part| (Reverse(part.position.urgency), part.node));
     let open: f64 = active.iter().map(|part| part.position.floor).sum();
     let mut free = (whole * size - open + SLACK).floor().max(0.0);
-    let mut takers = active.iter().filter(|part| part.position.demand > 0.0).count();
+    let mut takers = active
+        .iter()
+        .filter(|part| part.position.demand > 0.0)
+        .count();
     for Part { position, need, .. } in active {
         let more = position.demand.min((free / takers.max(1) as f64).ceil());
         need.size = (position.floor + more) / size;

@@ -84,7 +84,13 @@ pub(crate) struct Seating {
 
 impl Seating {
     pub(crate) fn new(node: NodeNumber) -> Self {
-        Self { seat: Seat { node, ..Seat::default() }, ..Self::default() }
+        Self {
+            seat: Seat {
+                node,
+                ..Seat::default()
+            },
+            ..Self::default()
+        }
     }
 
     /// The seat to publish, once the latest division is in force.
@@ -103,7 +109,11 @@ impl Seating {
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Moment> {
-        self.raise.map(|(_, at)| at).into_iter().chain(self.discovery_ends).min()
+        self.raise
+            .map(|(_, at)| at)
+            .into_iter()
+            .chain(self.discovery_ends)
+            .min()
     }
 
     pub(crate) fn update(&mut self, roster: &Roster, now: Moment) -> Division {
@@ -113,15 +123,24 @@ impl Seating {
             _ => None,
         };
         self.has_had_company |= roster.members > 1;
-        let assumed = if self.discovery_ends.is_some() || !roster.is_synced { roster.unseated } else { 0 };
+        let assumed = if self.discovery_ends.is_some() || !roster.is_synced {
+            roster.unseated
+        } else {
+            0
+        };
         let live = (1 + roster.live.len() + assumed) as u64;
 
         let unreserved = WHOLE.saturating_sub(shares(&roster.silent));
         let equal = WHOLE / (live + roster.silent.len() as u64);
-        self.seat.share = if roster.is_synced { equal.min(unreserved / live) } else { 0 };
+        self.seat.share = if roster.is_synced {
+            equal.min(unreserved / live)
+        } else {
+            0
+        };
         let fits = shares(&roster.live).saturating_add(self.seat.share) <= unreserved;
         self.seat.seen = fits.then(|| digest(roster.live.iter().chain([&self.seat])));
-        let is_agreed = fits && assumed == 0 && roster.live.iter().all(|seat| seat.seen == self.seat.seen);
+        let is_agreed =
+            fits && assumed == 0 && roster.live.iter().all(|seat| seat.seen == self.seat.seen);
         self.follow_share(is_agreed, now);
 
         let numbers = |seats: &[Seat]| seats.iter().map(|seat| seat.node).collect();
@@ -142,7 +161,11 @@ impl Seating {
             self.held = agreed;
             self.raise = None;
         }
-        self.held = if self.has_had_company { self.held.min(share) } else { share };
+        self.held = if self.has_had_company {
+            self.held.min(share)
+        } else {
+            share
+        };
         self.raise = match self.raise {
             Some((agreed, at)) if agreed.min(share) > self.held => Some((agreed.min(share), at)),
             _ if is_agreed && share > self.held => Some((share, now + RAISE_DELAY)),
@@ -152,7 +175,9 @@ impl Seating {
 }
 
 fn shares(seats: &[Seat]) -> u64 {
-    seats.iter().fold(0, |sum, seat| sum.saturating_add(seat.share))
+    seats
+        .iter()
+        .fold(0, |sum, seat| sum.saturating_add(seat.share))
 }
 
 /// A hash of shares that does not depend on their order.

@@ -72,7 +72,12 @@ pub(super) struct LocalBucket {
 impl LocalBucket {
     pub(super) fn name(&self) -> BucketName {
         let keeps_use = self.flags.has(BucketFlags::KEEPS_USE);
-        BucketName { key: self.key, limit: self.terms.limit, keeps_use, half: self.half }
+        BucketName {
+            key: self.key,
+            limit: self.terms.limit,
+            keeps_use,
+            half: self.half,
+        }
     }
 
     pub(super) fn level(&self) -> f64 {
@@ -90,7 +95,10 @@ impl LocalBucket {
     }
 
     /// Takes tokens, or puts them back, and notes that as unsent.
-    #[expect(clippy::cast_possible_truncation, reason = "the error is a ten-millionth of one report")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "the error is a ten-millionth of one report"
+    )]
     #[inline]
     pub(super) fn draw(&mut self, tokens: f64) {
         self.used = (self.used + tokens).clamp(0.0, AMOUNT_MAX);
@@ -125,7 +133,12 @@ pub(super) struct BucketBudget {
 
 impl BucketBudget {
     pub(super) fn new(buckets_max: usize, secret: u64) -> Self {
-        Self { limits: RwLock::default(), buckets: 0.into(), buckets_max, multiplier: secret | 1 }
+        Self {
+            limits: RwLock::default(),
+            buckets: 0.into(),
+            buckets_max,
+            multiplier: secret | 1,
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -139,7 +152,11 @@ impl BucketBudget {
     fn terms(&self, limit: Allowance) -> Arc<BucketTerms> {
         let known = read(&self.limits).get(&limit).cloned();
         known.unwrap_or_else(|| {
-            Arc::clone(write(&self.limits).entry(limit).or_insert_with(|| BucketTerms::of(limit).into()))
+            Arc::clone(
+                write(&self.limits)
+                    .entry(limit)
+                    .or_insert_with(|| BucketTerms::of(limit).into()),
+            )
         })
     }
 
@@ -147,7 +164,10 @@ impl BucketBudget {
         Arc::strong_count(terms) + self.len() >= self.buckets_max
     }
 
-    #[expect(clippy::cast_possible_truncation, reason = "folds the halves of the product")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "folds the halves of the product"
+    )]
     #[inline]
     fn place(&self, key: u64) -> u64 {
         let product = u128::from(key) * u128::from(self.multiplier);
@@ -169,8 +189,13 @@ impl BucketTable {
     }
 
     #[inline(always)]
-    pub(super) fn find(&mut self, name: &BucketName, budget: &BucketBudget) -> Option<&mut LocalBucket> {
-        let is_named = |bucket: &LocalBucket| bucket.key == name.key && bucket.terms.limit == name.limit;
+    pub(super) fn find(
+        &mut self,
+        name: &BucketName,
+        budget: &BucketBudget,
+    ) -> Option<&mut LocalBucket> {
+        let is_named =
+            |bucket: &LocalBucket| bucket.key == name.key && bucket.terms.limit == name.limit;
         self.table.find_mut(budget.place(name.key), is_named)
     }
 
@@ -221,7 +246,8 @@ impl BucketTable {
             flags: BucketFlags::default(),
             denials: 0,
         };
-        self.table.insert_unique(place, bucket, |bucket| budget.place(bucket.key));
+        self.table
+            .insert_unique(place, bucket, |bucket| budget.place(bucket.key));
     }
 
     /// Drops the full buckets that have nothing to send, and frees their memory.
@@ -230,7 +256,8 @@ impl BucketTable {
             bucket.refill(now);
             bucket.used > 0.0 || bucket.unsent != 0.0
         });
-        self.table.shrink_to(self.table.len() * 5 / 4, |bucket| budget.place(bucket.key));
+        self.table
+            .shrink_to(self.table.len() * 5 / 4, |bucket| budget.place(bucket.key));
     }
 
     /// Drops the quarter of a fair limit's keys that is farthest from the limit, so that a flood of new keys does not free a
@@ -259,7 +286,11 @@ impl BucketTable {
         true
     }
 
-    pub(super) fn retain(&mut self, budget: &BucketBudget, stays: impl FnMut(&mut LocalBucket) -> bool) {
+    pub(super) fn retain(
+        &mut self,
+        budget: &BucketBudget,
+        stays: impl FnMut(&mut LocalBucket) -> bool,
+    ) {
         let before = self.table.len();
         self.table.retain(stays);
         budget.buckets.fetch_sub(before - self.table.len(), Relaxed);
@@ -274,8 +305,10 @@ mod tests {
     #[test]
     fn a_flood_of_keys_under_one_limit_frees_no_limited_key_and_leaves_room_for_other_limits() {
         for flooded in [Rate::per_hour(100), Rate::per_hour(100).strict()] {
-            let (budget, mut buckets) =
-                (BucketBudget::new(200, 0x9e37_79b9_7f4a_7c15), BucketTable::default());
+            let (budget, mut buckets) = (
+                BucketBudget::new(200, 0x9e37_79b9_7f4a_7c15),
+                BucketTable::default(),
+            );
             let mut draw = |key: &str, rate: Rate, tokens| {
                 let bucket = buckets.open(&BucketName::new(key, rate.0, false), &budget, 0.0)?;
                 bucket.used += tokens;
@@ -283,7 +316,9 @@ mod tests {
             };
             assert_eq!(draw("eve", flooded, 100.0), Some(100.0));
             assert_eq!(draw("ann", Rate::per_minute(5), 1.0), Some(1.0));
-            let admitted = (0..1_000).filter_map(|key| draw(&key.to_string(), flooded, 2.0)).count();
+            let admitted = (0..1_000)
+                .filter_map(|key| draw(&key.to_string(), flooded, 2.0))
+                .count();
             assert_eq!(admitted == 1_000, flooded.mode() == LimitMode::Fair);
             assert!(budget.len() <= 101);
             assert_eq!(draw("eve", flooded, 0.0), Some(100.0));

@@ -27,17 +27,28 @@ pub(crate) struct PendingCall {
 
 pub(super) enum CallContents {
     Requests(Vec<OpenTokenRequest>),
-    Snapshots { snapshots: Vec<BucketSnapshot>, slots: Vec<usize>, ends_flush: bool },
+    Snapshots {
+        snapshots: Vec<BucketSnapshot>,
+        slots: Vec<usize>,
+        ends_flush: bool,
+    },
 }
 
 pub(super) fn pack_requests(to: RunId, peer: &mut KeeperPeer, now: Moment) -> KeeperCall {
-    let requests: Vec<_> = peer.requests.drain(..peer.requests.len().min(ITEMS_MAX)).collect();
+    let requests: Vec<_> = peer
+        .requests
+        .drain(..peer.requests.len().min(ITEMS_MAX))
+        .collect();
     peer.note_requests_sent(now);
     let message = KeeperMessage::Requests(requests.iter().map(|(request, _)| *request).collect());
     KeeperCall {
         message,
         timeout: peer.timeout(),
-        pending: PendingCall { to, sent: now, contents: CallContents::Requests(requests) },
+        pending: PendingCall {
+            to,
+            sent: now,
+            contents: CallContents::Requests(requests),
+        },
     }
 }
 
@@ -64,22 +75,34 @@ pub(super) fn pack_snapshots(
     // The last slot goes whole unless it is huge, so that its share does not arrive before its buckets.
     let mut snapshots = Vec::new();
     for _ in 0..4 * items_max {
-        let Some((name, is_lowered)) = peer.snapshots.pop_first() else { break };
+        let Some((name, is_lowered)) = peer.snapshots.pop_first() else {
+            break;
+        };
         if let Some(snapshot) = store.snapshot(name, is_lowered, now) {
             snapshots.push(snapshot);
         }
     }
-    let shares = slots.iter().filter_map(|slot| Some((u16::try_from(*slot).ok()?, share_of(*slot))));
+    let shares = slots
+        .iter()
+        .filter_map(|slot| Some((u16::try_from(*slot).ok()?, share_of(*slot))));
     let seeded = (peer.seeds.is_empty() && peer.snapshots.is_empty()).then_some(to);
     let ends_flush = peer.needs_flush && seeded.is_some() && peer.requests.is_empty();
     peer.note_snapshots_sent(now);
     KeeperCall {
-        message: KeeperMessage::Snapshots { snapshots: snapshots.clone(), shares: shares.collect(), seeded },
+        message: KeeperMessage::Snapshots {
+            snapshots: snapshots.clone(),
+            shares: shares.collect(),
+            seeded,
+        },
         timeout: SNAPSHOTS_TIMEOUT + PER_SNAPSHOT * snapshots.len().try_into().unwrap_or(0),
         pending: PendingCall {
             to,
             sent: now,
-            contents: CallContents::Snapshots { snapshots, slots, ends_flush },
+            contents: CallContents::Snapshots {
+                snapshots,
+                slots,
+                ends_flush,
+            },
         },
     }
 }

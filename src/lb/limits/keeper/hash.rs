@@ -23,6 +23,9 @@ mod tests {
         assert_eq!(hash("lb-1"), 0xfe9d_fc11_3336_ff8a);
         assert_eq!(hash("user=ann"), 0xe505_ac51_36f0_a81d);
         assert_eq!(hash("192.0.2.7"), 0xb07f_6652_c4b9_a96e);
-        assert_eq!(hash("edge/remote_address=2001:db8:0:1::/64"), 0x937c_52f6_f00a_68f8);
+        assert_eq!(
+            hash("edge/remote_address=2001:db8:0:1::/64"),
+            0x937c_52f6_f00a_68f8
+        );
     }
 }

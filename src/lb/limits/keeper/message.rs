@@ -32,7 +32,12 @@ pub(crate) struct BucketName {
 impl BucketName {
     #[inline(always)]
     pub(crate) fn new(key: &str, limit: Allowance, keeps_use: bool) -> Self {
-        Self { key: hash(key), limit, keeps_use, half: 0 }
+        Self {
+            key: hash(key),
+            limit,
+            keeps_use,
+            half: 0,
+        }
     }
 
     /// Names the key's own bucket by 0, and by 1 or 2 the half of a strict limit that one side of a partition may use.
@@ -40,7 +45,11 @@ impl BucketName {
     /// A half starts as a copy of the key's bucket, and pays twice for each request. So it is empty when half of what was
     /// left is used, and the mean of both halves is what the key has used on both sides.
     pub(super) fn half(self, half: u8) -> Self {
-        Self { key: self.key ^ u64::from(self.half ^ half), half, ..self }
+        Self {
+            key: self.key ^ u64::from(self.half ^ half),
+            half,
+            ..self
+        }
     }
 
     pub(crate) const fn slot(&self) -> usize {
@@ -52,7 +61,10 @@ impl BucketName {
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference"
+)]
 const fn is_whole(half: &u8) -> bool {
     *half == 0
 }
@@ -155,7 +167,9 @@ impl KeeperMessage {
             Self::Requests(requests) => {
                 requests.len() <= ITEMS_MAX && requests.iter().all(TokenRequest::is_valid)
             }
-            Self::Snapshots { snapshots, shares, .. } => {
+            Self::Snapshots {
+                snapshots, shares, ..
+            } => {
                 snapshots.iter().all(BucketSnapshot::is_valid)
                     && shares.iter().all(|(slot, _)| usize::from(*slot) < SLOTS)
             }
@@ -171,7 +185,10 @@ impl TokenReply {
 
     pub(crate) fn decode_all(bytes: &[u8]) -> Option<Vec<Self>> {
         let replies: Vec<Self> = decoder::from_slice(bytes).ok()?;
-        replies.iter().all(|reply| is_amount(reply.used)).then_some(replies)
+        replies
+            .iter()
+            .all(|reply| is_amount(reply.used))
+            .then_some(replies)
     }
 
     pub(crate) const fn used(&self) -> f64 {
@@ -191,16 +208,41 @@ mod tests {
 
     #[test]
     fn the_bytes_of_0_1_1_stay() {
-        let limit = Allowance { count: 5, period_ms: 1_000, burst: 7, mode: LimitMode::Strict };
+        let limit = Allowance {
+            count: 5,
+            period_ms: 1_000,
+            burst: 7,
+            mode: LimitMode::Strict,
+        };
         let name = BucketName::new("login/alice", limit, true);
-        let requests = vec![TokenRequest { name, spent: 1.0, age: 2.0, cost: Some(3) }];
-        let snapshots = vec![BucketSnapshot { name, used: 4.0, is_lowered: false }];
+        let requests = vec![TokenRequest {
+            name,
+            spent: 1.0,
+            age: 2.0,
+            cost: Some(3),
+        }];
+        let snapshots = vec![BucketSnapshot {
+            name,
+            used: 4.0,
+            is_lowered: false,
+        }];
         let sent = [
             KeeperMessage::Requests(requests).encode(),
-            KeeperMessage::Snapshots { snapshots, shares: vec![(9, StrictShare::Half)], seeded: Some(8) }
-                .encode(),
-            KeeperMessage::Inspect { name, resets: false }.encode(),
-            TokenReply::encode_all(&[TokenReply { grant: Grant::Withheld, used: 6.0 }]),
+            KeeperMessage::Snapshots {
+                snapshots,
+                shares: vec![(9, StrictShare::Half)],
+                seeded: Some(8),
+            }
+            .encode(),
+            KeeperMessage::Inspect {
+                name,
+                resets: false,
+            }
+            .encode(),
+            TokenReply::encode_all(&[TokenReply {
+                grant: Grant::Withheld,
+                used: 6.0,
+            }]),
         ];
         let released = [
             "81a6447261667473919493cf51124b847ce238b29405cd03e807a6737472696374c3cb3ff0000000000000ca40000000\
@@ -215,13 +257,32 @@ mod tests {
 
     #[test]
     fn the_bytes_of_0_1_2_stay() {
-        let limit = Allowance { count: 5, period_ms: 1_000, burst: 7, mode: LimitMode::Strict };
+        let limit = Allowance {
+            count: 5,
+            period_ms: 1_000,
+            burst: 7,
+            mode: LimitMode::Strict,
+        };
         let name = BucketName::new("login/alice", limit, true).half(1);
-        let requests = vec![TokenRequest { name, spent: 1.0, age: 2.0, cost: None }];
-        let snapshots = vec![BucketSnapshot { name, used: 4.0, is_lowered: true }];
+        let requests = vec![TokenRequest {
+            name,
+            spent: 1.0,
+            age: 2.0,
+            cost: None,
+        }];
+        let snapshots = vec![BucketSnapshot {
+            name,
+            used: 4.0,
+            is_lowered: true,
+        }];
         let sent = [
             KeeperMessage::Requests(requests).encode(),
-            KeeperMessage::Snapshots { snapshots, shares: Vec::new(), seeded: None }.encode(),
+            KeeperMessage::Snapshots {
+                snapshots,
+                shares: Vec::new(),
+                seeded: None,
+            }
+            .encode(),
         ];
         let released = [
             "81a6447261667473919494cf51124b847ce238b39405cd03e807a6737472696374c301cb3ff0000000000000ca400000\
@@ -231,17 +292,34 @@ mod tests {
         ];
         for (bytes, released) in sent.iter().zip(released) {
             assert_eq!(hex(bytes), released);
-            assert_eq!(hex(&KeeperMessage::decode(bytes).unwrap().encode()), released);
+            assert_eq!(
+                hex(&KeeperMessage::decode(bytes).unwrap().encode()),
+                released
+            );
         }
     }
 
     #[test]
     fn a_half_has_a_fourth_field_and_the_slot_of_its_key() {
-        let limit = Allowance { count: 5, period_ms: 1_000, burst: 7, mode: LimitMode::Strict };
+        let limit = Allowance {
+            count: 5,
+            period_ms: 1_000,
+            burst: 7,
+            mode: LimitMode::Strict,
+        };
         let name = BucketName::new("login/alice", limit, true);
-        let bytes = KeeperMessage::Inspect { name: name.half(2), resets: false }.encode();
-        assert_eq!(hex(&bytes), "81a7496e73706563749294cf51124b847ce238b09405cd03e807a6737472696374c302c2");
-        let Some(KeeperMessage::Inspect { name: read, .. }) = KeeperMessage::decode(&bytes) else { panic!() };
+        let bytes = KeeperMessage::Inspect {
+            name: name.half(2),
+            resets: false,
+        }
+        .encode();
+        assert_eq!(
+            hex(&bytes),
+            "81a7496e73706563749294cf51124b847ce238b09405cd03e807a6737472696374c302c2"
+        );
+        let Some(KeeperMessage::Inspect { name: read, .. }) = KeeperMessage::decode(&bytes) else {
+            panic!()
+        };
         assert_eq!((read.slot(), read.half(0)), (name.slot(), name));
     }
 }

@@ -13,8 +13,14 @@
 //! can be repeated. Only a refund or a reset lowers a copy, and says so. That merge would lose what one side of a
 //! partition has used, so each side counts a strict key in a [half](message::BucketName::half) of its own as well.
 
-#![expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
-#![expect(clippy::inline_always, reason = "the path of a check, measured with `bench limits`")]
+#![expect(
+    clippy::cast_precision_loss,
+    reason = "counts above 2^53 need not be exact"
+)]
+#![expect(
+    clippy::inline_always,
+    reason = "the path of a check, measured with `bench limits`"
+)]
 
 pub(super) mod bucket;
 pub(crate) mod call;

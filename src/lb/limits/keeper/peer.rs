@@ -54,7 +54,11 @@ pub(super) struct KeeperPeer {
 
 impl KeeperPeer {
     pub(super) fn new(knows_halves: bool) -> Self {
-        Self { needs_ping: true, knows_halves, ..Self::default() }
+        Self {
+            needs_ping: true,
+            knows_halves,
+            ..Self::default()
+        }
     }
 
     /// The lesser of the last two round trips, since one may have included a handshake or a lost packet.
@@ -67,7 +71,10 @@ impl KeeperPeer {
     }
 
     pub(super) fn lag(&self, now: Moment) -> PeerLag {
-        match self.snapshots_sent.map_or(Duration::ZERO, |sent| now.saturating_sub(sent)) {
+        match self
+            .snapshots_sent
+            .map_or(Duration::ZERO, |sent| now.saturating_sub(sent))
+        {
             age if self.is_down || age > self.timeout() => PeerLag::Down,
             age if age > 2 * self.round_trip() + 4 * PAUSE => PeerLag::Late,
             _ => PeerLag::Prompt,
@@ -81,15 +88,22 @@ impl KeeperPeer {
     }
 
     pub(super) fn requests_due(&self) -> Option<Moment> {
-        if self.requests.iter().any(|(_, waiting)| waiting.is_some() || self.needs_flush) {
+        if self
+            .requests
+            .iter()
+            .any(|(_, waiting)| waiting.is_some() || self.needs_flush)
+        {
             return Some(self.requests_sent + GATHERING * self.requests_open);
         }
-        (!self.requests.is_empty() && self.requests_open == 0).then_some(self.requests_sent + PAUSE / 5)
+        (!self.requests.is_empty() && self.requests_open == 0)
+            .then_some(self.requests_sent + PAUSE / 5)
     }
 
     pub(super) fn snapshots_due(&self) -> Option<Moment> {
-        let has_any =
-            self.needs_ping || self.needs_flush || !self.snapshots.is_empty() || !self.seeds.is_empty();
+        let has_any = self.needs_ping
+            || self.needs_flush
+            || !self.snapshots.is_empty()
+            || !self.seeds.is_empty();
         (has_any && self.snapshots_sent.is_none()).then_some(self.next_snapshots)
     }
 

@@ -92,8 +92,10 @@ impl SlotReplicas {
         me: RunId,
         candidates: &Candidates,
     ) -> StrictShare {
-        let has_lost_partner =
-            [self.keeper, self.deputy].iter().flatten().any(|run| candidates.is_vacant(*run));
+        let has_lost_partner = [self.keeper, self.deputy]
+            .iter()
+            .flatten()
+            .any(|run| candidates.is_vacant(*run));
         match share {
             _ if !next.has(me) && (self.has(me) || candidates.is_whole()) => StrictShare::Nothing,
             _ if candidates.is_whole() => StrictShare::Whole,
@@ -127,7 +129,10 @@ impl<'a> Ranking<'a> {
 
     /// The holder with the highest rank among those that fit.
     pub(super) fn first(&self, slot: usize, fits: impl Fn(RunId) -> bool) -> Option<&'a Candidate> {
-        first(self.holders.iter().copied().filter(|(_, of)| fits(of.run)), slot)
+        first(
+            self.holders.iter().copied().filter(|(_, of)| fits(of.run)),
+            slot,
+        )
     }
 
     pub(super) fn replicas(&self, slot: usize) -> SlotReplicas {
@@ -139,23 +144,40 @@ impl<'a> Ranking<'a> {
         SlotReplicas {
             keeper,
             deputy,
-            learners: self.learners.iter().filter(is_due).map(|(_, of)| of.run).collect(),
+            learners: self
+                .learners
+                .iter()
+                .filter(is_due)
+                .map(|(_, of)| of.run)
+                .collect(),
         }
     }
 }
 
 fn first<'a>(nodes: impl Iterator<Item = Hashed<'a>>, slot: usize) -> Option<&'a Candidate> {
-    nodes.max_by_key(|(node, of)| (!of.candidacy.is_remote, rank(*node, slot))).map(|(_, of)| of)
+    nodes
+        .max_by_key(|(node, of)| (!of.candidacy.is_remote, rank(*node, slot)))
+        .map(|(_, of)| of)
 }
 
 /// The keeper, and its deputy. The deputy is in another zone if there is one, so that the loss of a zone loses no bucket.
 fn pair<'a>(nodes: impl Iterator<Item = Hashed<'a>> + Clone, slot: usize) -> [Option<RunId>; 2] {
-    let Some(keeper) = first(nodes.clone(), slot) else { return [None; 2] };
+    let Some(keeper) = first(nodes.clone(), slot) else {
+        return [None; 2];
+    };
     let deputy = nodes
-        .map(|(node, of)| (of.candidacy.is_remote, of.zone == keeper.zone, Reverse(rank(node, slot)), of.run))
+        .map(|(node, of)| {
+            (
+                of.candidacy.is_remote,
+                of.zone == keeper.zone,
+                Reverse(rank(node, slot)),
+                of.run,
+            )
+        })
         // A keeper of format 1 that reaches all nodes has no remote deputy.
         .filter(|(is_remote, .., run)| {
-            *run != keeper.run && (keeper.knows_halves() || *is_remote == keeper.candidacy.is_remote)
+            *run != keeper.run
+                && (keeper.knows_halves() || *is_remote == keeper.candidacy.is_remote)
         })
         .min();
     [Some(keeper.run), deputy.map(|(.., run)| run)]
@@ -164,7 +186,9 @@ fn pair<'a>(nodes: impl Iterator<Item = Hashed<'a>> + Clone, slot: usize) -> [Op
 /// The node with the highest rank for a key.
 pub(crate) fn owner(nodes: impl IntoIterator<Item = NodeId>, key: &str) -> Option<NodeId> {
     let slot = slot_of(hash(key));
-    nodes.into_iter().max_by_key(|node| rank(hash(node.as_str()), slot))
+    nodes
+        .into_iter()
+        .max_by_key(|node| rank(hash(node.as_str()), slot))
 }
 
 /// A node's rendezvous rank for a slot. The constants are those of `SplitMix64` (Steele, Lea and Flood, 2014).
@@ -182,10 +206,20 @@ mod tests {
 
     /// Six seeded nodes, two in each of three zones.
     fn fleet() -> Vec<Candidate> {
-        let candidacy = Candidacy { is_seeded: true, is_remote: false, nodes: 6, format: FORMAT };
+        let candidacy = Candidacy {
+            is_seeded: true,
+            is_remote: false,
+            nodes: 6,
+            format: FORMAT,
+        };
         let node = |run| NodeId::new(format!("n{run}")).unwrap();
         (0..6)
-            .map(|run| Candidate { node: node(run), run, zone: Some((run % 3).to_string()), candidacy })
+            .map(|run| Candidate {
+                node: node(run),
+                run,
+                zone: Some((run % 3).to_string()),
+                candidacy,
+            })
             .collect()
     }
 
@@ -193,18 +227,23 @@ mod tests {
     fn every_node_keeps_about_its_part_and_its_deputies_are_in_other_zones() {
         let (fleet, mut kept) = (fleet(), [0; 6]);
         for replicas in (0..SLOTS).map(|slot| Ranking::new(&fleet).replicas(slot)) {
-            let [keeper, deputy] =
-                [replicas.keeper, replicas.deputy].map(|run| usize::try_from(run.unwrap()).unwrap());
+            let [keeper, deputy] = [replicas.keeper, replicas.deputy]
+                .map(|run| usize::try_from(run.unwrap()).unwrap());
             assert_ne!(keeper % 3, deputy % 3);
             kept[keeper] += 1;
         }
-        assert!(kept.iter().all(|slots| (130..210).contains(slots)), "{kept:?}");
+        assert!(
+            kept.iter().all(|slots| (130..210).contains(slots)),
+            "{kept:?}"
+        );
     }
 
     #[test]
     fn only_the_nodes_of_a_hub_keep_keys_while_there_is_one() {
         let mut fleet = fleet();
-        fleet[2..].iter_mut().for_each(|spoke| spoke.candidacy.is_remote = true);
+        fleet[2..]
+            .iter_mut()
+            .for_each(|spoke| spoke.candidacy.is_remote = true);
         assert!((0..SLOTS).all(|slot| Ranking::new(&fleet).keeper(slot).unwrap().run < 2));
         assert!(Ranking::new(&fleet[2..]).keeper(0).is_some());
     }
@@ -223,7 +262,15 @@ mod tests {
     #[test]
     fn a_candidacy_of_0_1_2_announces_format_2() {
         let released = b"\x84\xa9is_seeded\xc3\xa9is_remote\xc2\xa5nodes\x06\xa6format\x02";
-        let candidacy = Candidacy { is_seeded: true, is_remote: false, nodes: 6, format: 2 };
-        assert_eq!(rmp_serde::from_slice::<Candidacy>(released).unwrap(), candidacy);
+        let candidacy = Candidacy {
+            is_seeded: true,
+            is_remote: false,
+            nodes: 6,
+            format: 2,
+        };
+        assert_eq!(
+            rmp_serde::from_slice::<Candidacy>(released).unwrap(),
+            candidacy
+        );
     }
 }

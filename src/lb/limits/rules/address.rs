@@ -33,14 +33,19 @@ pub(super) struct AddressBlock {
 
 impl AddressBlock {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let Some((address, bits)) = text.split_once('/') else { return text.parse().ok().map(Self::single) };
+        let Some((address, bits)) = text.split_once('/') else {
+            return text.parse().ok().map(Self::single);
+        };
         let single = Self::single(address.parse().ok()?);
         let bits = bits.parse().ok()?;
         (bits <= single.bits).then(|| single.widened(bits))
     }
 
     const fn single(first: IpAddr) -> Self {
-        Self { first, bits: if first.is_ipv4() { 32 } else { 128 } }
+        Self {
+            first,
+            bits: if first.is_ipv4() { 32 } else { 128 },
+        }
     }
 
     fn widened(self, bits: u32) -> Self {
@@ -55,7 +60,10 @@ impl AddressBlock {
     /// The smallest block that covers this one and consists of whole clients.
     pub(super) fn of_clients(self) -> Self {
         match self.first.to_canonical() {
-            first @ IpAddr::V4(_) if self.first.is_ipv6() => Self { first, bits: self.bits - 96 },
+            first @ IpAddr::V4(_) if self.first.is_ipv6() => Self {
+                first,
+                bits: self.bits - 96,
+            },
             _ => self.widened(HOST_BITS),
         }
     }
@@ -82,10 +90,18 @@ impl AddressBlock {
     pub(super) fn stem(self) -> String {
         let whole = |width| (self.bits / width) as usize;
         let parts: Vec<_> = match self.first {
-            IpAddr::V4(at) => at.octets().iter().take(whole(8).min(3)).map(|it| format!("{it}.")).collect(),
-            IpAddr::V6(at) => {
-                at.segments().iter().take(whole(16).min(4)).map(|it| format!("{it:x}:")).collect()
-            }
+            IpAddr::V4(at) => at
+                .octets()
+                .iter()
+                .take(whole(8).min(3))
+                .map(|it| format!("{it}."))
+                .collect(),
+            IpAddr::V6(at) => at
+                .segments()
+                .iter()
+                .take(whole(16).min(4))
+                .map(|it| format!("{it:x}:"))
+                .collect(),
         };
         parts.concat()
     }
@@ -94,7 +110,9 @@ impl AddressBlock {
     pub(super) fn as_wildcard(self) -> Option<String> {
         let stem = self.stem();
         // A group of zeros may be written as `::`.
-        let is_whole = self.bits.is_multiple_of(if self.is_ipv4() { 8 } else { 16 })
+        let is_whole = self
+            .bits
+            .is_multiple_of(if self.is_ipv4() { 8 } else { 16 })
             && !stem.split(':').any(|it| it == "0");
         (is_whole && self.bits > 0 && !self.is_one_client()).then(|| stem + "*")
     }

@@ -2,7 +2,10 @@
 
 mod address;
 #[cfg(any(test, all(feature = "control", unix)))]
-#[cfg_attr(not(all(feature = "control", unix)), allow(dead_code, reason = "the tests use a part"))]
+#[cfg_attr(
+    not(all(feature = "control", unix)),
+    allow(dead_code, reason = "the tests use a part")
+)]
 pub(crate) mod normalise;
 mod pattern;
 #[cfg(test)]
@@ -72,14 +75,29 @@ struct RuleRecord {
 }
 
 impl From<LimitRule> for RuleRecord {
-    fn from(LimitRule { keys: pattern, rate, shared, dry_run, debt }: LimitRule) -> Self {
+    fn from(
+        LimitRule {
+            keys: pattern,
+            rate,
+            shared,
+            dry_run,
+            debt,
+        }: LimitRule,
+    ) -> Self {
         // No key begins like this, so older nodes list a dry run but never apply it. 60 characters fit `TEXT_LEN_MAX`.
         let keys = if dry_run {
             format!("(dry run) {pattern:.60}")
         } else {
             KeyPattern::new(&pattern).without_networks()
         };
-        Self { pattern: (pattern != keys).then_some(pattern), keys, rate, shared, dry_run, debt }
+        Self {
+            pattern: (pattern != keys).then_some(pattern),
+            keys,
+            rate,
+            shared,
+            dry_run,
+            debt,
+        }
     }
 }
 
@@ -87,14 +105,29 @@ impl TryFrom<RuleRecord> for LimitRule {
     type Error = String;
 
     fn try_from(
-        RuleRecord { keys, rate, shared, pattern, dry_run, debt }: RuleRecord,
+        RuleRecord {
+            keys,
+            rate,
+            shared,
+            pattern,
+            dry_run,
+            debt,
+        }: RuleRecord,
     ) -> Result<Self, String> {
         if dry_run && pattern.is_none() {
-            return Err("older nodes would enforce this dry run; use `phalanx limits set --dry-run`".into());
+            return Err(
+                "older nodes would enforce this dry run; use `phalanx limits set --dry-run`".into(),
+            );
         }
         let keys = pattern.unwrap_or(keys);
         check_pattern(&keys).map_err(|error| error.to_string())?;
-        Ok(Self { keys, rate, shared, dry_run, debt })
+        Ok(Self {
+            keys,
+            rate,
+            shared,
+            dry_run,
+            debt,
+        })
     }
 }
 
@@ -104,12 +137,20 @@ impl ListEntry for LimitRule {
 
     const TYPE: StateType = TYPE;
 
-    fn update_index(index: &mut Self::Index, name: &Arc<str>, _: Option<&Self>, new: Option<&Self>) {
+    fn update_index(
+        index: &mut Self::Index,
+        name: &Arc<str>,
+        _: Option<&Self>,
+        new: Option<&Self>,
+    ) {
         write(index).set(name, new);
     }
 
     fn read(record: &SyncableState, _: bool, (): &mut ()) -> Result<ReadEntry<Self>, Error> {
-        Ok(ReadEntry { entry: Some(record.value.decode_compact()?), repair: None })
+        Ok(ReadEntry {
+            entry: Some(record.value.decode_compact()?),
+            repair: None,
+        })
     }
 }
 
@@ -117,7 +158,13 @@ impl LimitRule {
     /// Creates a rule that gives each matching key a bucket of its own.
     #[must_use]
     pub fn new(keys: impl Into<String>, rate: Rate) -> Self {
-        Self { keys: keys.into(), rate, shared: false, dry_run: false, debt: false }
+        Self {
+            keys: keys.into(),
+            rate,
+            shared: false,
+            dry_run: false,
+            debt: false,
+        }
     }
 
     /// Creates a rule that exempts the matching keys from rules with less specific patterns, except shared ones.
@@ -141,7 +188,11 @@ impl LimitRule {
     /// The key for [`Limits::check`](super::Limits::check). It has the rule's name, so that two rules share no bucket.
     #[must_use]
     pub fn bucket(&self, name: &str, key: &str) -> String {
-        if self.shared { name.into() } else { [name, key].join(" ") }
+        if self.shared {
+            name.into()
+        } else {
+            [name, key].join(" ")
+        }
     }
 
     /// One request of `key`, for [`Limits::check_all`](super::Limits::check_all). If the rule's rate changes, the bucket
@@ -199,8 +250,20 @@ impl RuleIndex {
             let pattern = KeyPattern::new(&rule.keys);
             let prefix = pattern.prefix();
             let specificity = pattern.specificity();
-            let rules = self.by_prefix.entry(prefix.len()).or_default().entry(prefix.clone()).or_default();
-            rules.insert(Arc::clone(name), IndexedRule { rule, pattern, specificity });
+            let rules = self
+                .by_prefix
+                .entry(prefix.len())
+                .or_default()
+                .entry(prefix.clone())
+                .or_default();
+            rules.insert(
+                Arc::clone(name),
+                IndexedRule {
+                    rule,
+                    pattern,
+                    specificity,
+                },
+            );
             self.prefixes.insert(Arc::clone(name), prefix);
         }
     }
@@ -208,10 +271,19 @@ impl RuleIndex {
     fn matching(&self, key: &str) -> Vec<NamedRule> {
         let split = SplitKey::new(key);
         let start = key.as_bytes()[..key.len().min(TEXT_LEN_MAX)].to_ascii_lowercase();
-        let candidates = self.by_prefix.iter().filter_map(|(len, prefixes)| prefixes.get(start.get(..*len)?));
-        let mut rules: Vec<_> = candidates.flatten().filter(|(_, it)| it.pattern.matches(&split)).collect();
+        let candidates = self
+            .by_prefix
+            .iter()
+            .filter_map(|(len, prefixes)| prefixes.get(start.get(..*len)?));
+        let mut rules: Vec<_> = candidates
+            .flatten()
+            .filter(|(_, it)| it.pattern.matches(&split))
+            .collect();
         rules.cold_sort_by_key(|(name, it)| (Reverse(it.specificity), *name));
-        rules.into_iter().map(|(name, it)| (Arc::clone(name), Arc::clone(&it.rule))).collect()
+        rules
+            .into_iter()
+            .map(|(name, it)| (Arc::clone(name), Arc::clone(&it.rule)))
+            .collect()
     }
 }
 
@@ -219,12 +291,18 @@ impl RuleIndex {
 ///
 /// A dry run is selected if it would be as an enforced rule, but it displaces no enforced rule.
 fn applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
-    let mut own = matching.iter().map(|(_, rule)| rule).filter(|rule| !rule.shared);
+    let mut own = matching
+        .iter()
+        .map(|(_, rule)| rule)
+        .filter(|rule| !rule.shared);
     let first = own.clone().next().cloned();
     let enforced = own.find(|rule| !rule.dry_run).cloned();
     matching.retain(|(_, rule)| {
         let best = if rule.dry_run { &first } else { &enforced };
-        rule.shared || best.as_ref().is_some_and(|best| is_same_pattern(&best.keys, &rule.keys))
+        rule.shared
+            || best
+                .as_ref()
+                .is_some_and(|best| is_same_pattern(&best.keys, &rule.keys))
     });
     matching
 }
@@ -255,7 +333,9 @@ pub struct LimitRules {
 
 impl fmt::Debug for LimitRules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LimitRules").field("rules", &self.table.look(SharedList::len)).finish_non_exhaustive()
+        f.debug_struct("LimitRules")
+            .field("rules", &self.table.look(SharedList::len))
+            .finish_non_exhaustive()
     }
 }
 
@@ -267,7 +347,10 @@ impl LimitRules {
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         let list = SharedList::<LimitRule>::new(cluster.node_id());
         let index = Arc::clone(&list.index);
-        Ok(Self { table: Arc::new(AttachedTable::attach(cluster, list, check_record)?), index })
+        Ok(Self {
+            table: Arc::new(AttachedTable::attach(cluster, list, check_record)?),
+            index,
+        })
     }
 
     /// Adds or replaces a rule. Buckets that are [charged](LimitRule::charge) through it keep what was used.
@@ -296,7 +379,10 @@ impl LimitRules {
     /// Returns a rule.
     #[must_use]
     pub fn get(&self, name: impl AsRef<str>) -> Option<LimitRule> {
-        self.table.views().get(name.as_ref()).map(Arc::unwrap_or_clone)
+        self.table
+            .views()
+            .get(name.as_ref())
+            .map(Arc::unwrap_or_clone)
     }
 
     /// All rules, by name.
@@ -325,7 +411,10 @@ impl LimitRules {
     }
 
     /// Calls `callback` with every change of a rule, in order, on a dedicated thread.
-    pub fn on_change(&self, callback: impl Fn(&Change<LimitRule>) + Send + Sync + 'static) -> Subscription {
+    pub fn on_change(
+        &self,
+        callback: impl Fn(&Change<LimitRule>) + Send + Sync + 'static,
+    ) -> Subscription {
         self.table.subscribe(callback)
     }
 

@@ -11,7 +11,12 @@ const FORM: &str = "write DOMAIN/NAME=VALUE, as in edge/remote_address=192.0.2.0
 /// Normalises a pattern, and refuses one that can never match.
 pub(crate) fn pattern(typed: &str) -> Result<String, String> {
     let typed = typed.trim();
-    let refusal = |fault| format!("the pattern {} can never match: {fault}", shown::quoted(typed));
+    let refusal = |fault| {
+        format!(
+            "the pattern {} can never match: {fault}",
+            shown::quoted(typed)
+        )
+    };
     let is_network = AddressBlock::parse(typed).is_some_and(|block| !block.is_one_client());
     if is_network || typed.starts_with(&format!("{CLIENT}=")) {
         return Err(refusal(format!("it has no domain; {FORM}")));
@@ -30,25 +35,37 @@ pub(crate) fn warning(pattern: &str) -> Option<String> {
     if has_domain && (has_pairs || wildcard_covers_pairs) {
         return None;
     }
-    Some(format!("this pattern never matches a key of an agent, only a program's own; {FORM}"))
+    Some(format!(
+        "this pattern never matches a key of an agent, only a program's own; {FORM}"
+    ))
 }
 
 /// Normalises a key.
 pub(crate) fn key(typed: &str) -> Result<String, String> {
-    normalised(typed, one_client).map_err(|fault| format!("the key {}: {fault}", shown::quoted(typed)))
+    normalised(typed, one_client)
+        .map_err(|fault| format!("the key {}: {fault}", shown::quoted(typed)))
 }
 
 /// The key with its names in lower case, as checks over HTTP have them.
 pub(crate) fn with_lower_names(key: &str) -> String {
-    joined(segments(key).into_iter().map(|(name, value)| (name.to_ascii_lowercase(), value)))
+    joined(
+        segments(key)
+            .into_iter()
+            .map(|(name, value)| (name.to_ascii_lowercase(), value)),
+    )
 }
 
-fn normalised(typed: &str, client: impl Fn(&str) -> Result<String, String>) -> Result<String, String> {
+fn normalised(
+    typed: &str,
+    client: impl Fn(&str) -> Result<String, String>,
+) -> Result<String, String> {
     let mut pairs: Vec<(&str, String)> = Vec::new();
     for (name, value) in segments(typed.trim()) {
         match pairs.as_mut_slice() {
             // In `path=/find?q=1`, `find?q` is no name.
-            [_, .., (_, last)] if name.contains(['?', '&', ';']) => last.extend(["/", name, "=", value]),
+            [_, .., (_, last)] if name.contains(['?', '&', ';']) => {
+                last.extend(["/", name, "=", value])
+            }
             _ => pairs.push((name, value.into())),
         }
     }
@@ -59,7 +76,11 @@ fn normalised(typed: &str, client: impl Fn(&str) -> Result<String, String>) -> R
         if name.is_empty() || name.trim() != *name {
             return Err(format!("a name is empty or has spaces around it; {FORM}"));
         }
-        *value = if name.eq_ignore_ascii_case(CLIENT) { client(value)? } else { escaped(value) };
+        *value = if name.eq_ignore_ascii_case(CLIENT) {
+            client(value)?
+        } else {
+            escaped(value)
+        };
     }
     Ok(joined(pairs))
 }
@@ -73,13 +94,17 @@ fn one_client(value: &str) -> Result<String, String> {
 }
 
 fn client_pattern(value: &str) -> Result<String, String> {
-    let (address, further_pairs) = value.strip_suffix("/*").map_or((value, ""), |address| (address, "/*"));
+    let (address, further_pairs) = value
+        .strip_suffix("/*")
+        .map_or((value, ""), |address| (address, "/*"));
     match AddressBlock::parse(address).map(AddressBlock::of_clients) {
         Some(block) if block.is_one_client() || further_pairs.is_empty() => {
             Ok(format!("{block}{further_pairs}"))
         }
         Some(_) => Err("/* cannot follow a network; name the pairs, as in /path=*".into()),
-        None if is_wildcard(address.strip_suffix("/64").unwrap_or(address)) => Ok(value.to_ascii_lowercase()),
+        None if is_wildcard(address.strip_suffix("/64").unwrap_or(address)) => {
+            Ok(value.to_ascii_lowercase())
+        }
         None => Err(format!(
             "{} is no address; use one like 192.0.2.7, a network like 192.0.2.0/24 or 2001:db8::/48, or *",
             shown::quoted(value)
@@ -97,8 +122,12 @@ fn is_wildcard(text: &str) -> bool {
     text.contains('*')
         && start.split(separator).count() <= parts_max
         && end.chars().all(|c| c == '*')
-        && text.chars().all(|c| c.is_ascii_hexdigit() || c == separator || c == '*')
-        && text.split(separator).all(|part| is_address_part(part, is_ipv6))
+        && text
+            .chars()
+            .all(|c| c.is_ascii_hexdigit() || c == separator || c == '*')
+        && text
+            .split(separator)
+            .all(|part| is_address_part(part, is_ipv6))
 }
 
 /// Whether `part` has a `*`, or is an octet or a group as keys write it.
@@ -109,13 +138,21 @@ fn is_address_part(part: &str, is_ipv6: bool) -> bool {
     if part.contains('*') {
         return true;
     }
-    let is_number = if is_ipv6 { u16::from_str_radix(part, 16).is_ok() } else { part.parse::<u8>().is_ok() };
+    let is_number = if is_ipv6 {
+        u16::from_str_radix(part, 16).is_ok()
+    } else {
+        part.parse::<u8>().is_ok()
+    };
     is_number && (part == "0" || !part.starts_with('0'))
 }
 
 /// Escapes `=` and `%` as keys do, unless that was done already.
 fn escaped(value: &str) -> String {
-    let is_escape = |at: usize| ["%3D", "%25"].iter().any(|escape| value[at..].starts_with(escape));
+    let is_escape = |at: usize| {
+        ["%3D", "%25"]
+            .iter()
+            .any(|escape| value[at..].starts_with(escape))
+    };
     let mut text = String::new();
     for (at, c) in value.char_indices() {
         match c {

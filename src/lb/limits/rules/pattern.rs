@@ -38,15 +38,24 @@ struct KeySegment<'a> {
 
 impl<'a> SplitKey<'a> {
     pub(super) fn new(text: &'a str) -> Self {
-        let split = segments(text).into_iter().map(|(name, value)| KeySegment::new(name, value));
-        Self { text, segments: split.collect() }
+        let split = segments(text)
+            .into_iter()
+            .map(|(name, value)| KeySegment::new(name, value));
+        Self {
+            text,
+            segments: split.collect(),
+        }
     }
 }
 
 impl<'a> KeySegment<'a> {
     fn new(name: &str, value: &'a str) -> Self {
         let client = AddressBlock::parse(value).filter(|block| block.is_one_client());
-        Self { name: name.to_ascii_lowercase(), value, client }
+        Self {
+            name: name.to_ascii_lowercase(),
+            value,
+            client,
+        }
     }
 }
 
@@ -56,8 +65,14 @@ impl KeyPattern {
         if split.len() == 1 || split.iter().any(|(_, value)| value.contains('=')) {
             split.clear();
         }
-        let segments = split.into_iter().map(|(name, value)| PatternSegment::new(name, value)).collect();
-        Self { text: text.into(), segments }
+        let segments = split
+            .into_iter()
+            .map(|(name, value)| PatternSegment::new(name, value))
+            .collect();
+        Self {
+            text: text.into(),
+            segments,
+        }
     }
 
     pub(super) fn matches(&self, key: &SplitKey<'_>) -> bool {
@@ -85,7 +100,9 @@ impl KeyPattern {
             return true;
         }
         // A `/*` after the domain or a value also stands for further pairs.
-        let Some(value) = own.value.strip_suffix("/*") else { return false };
+        let Some(value) = own.value.strip_suffix("/*") else {
+            return false;
+        };
         if !wildcard_matches(value, other.value) {
             return false;
         }
@@ -103,20 +120,42 @@ impl KeyPattern {
 
     /// The text with which every matching key begins, in lower case.
     pub(super) fn prefix(&self) -> Vec<u8> {
-        let text = self
-            .with_networks(|network| Some(if network.is_ipv4() { network.stem() + "*" } else { "*".into() }));
-        text.bytes().take_while(|byte| *byte != b'*').map(|byte| byte.to_ascii_lowercase()).collect()
+        let text = self.with_networks(|network| {
+            Some(if network.is_ipv4() {
+                network.stem() + "*"
+            } else {
+                "*".into()
+            })
+        });
+        text.bytes()
+            .take_while(|byte| *byte != b'*')
+            .map(|byte| byte.to_ascii_lowercase())
+            .collect()
     }
 
     /// A network counts like the wildcard for its whole octets, so that it ranks between that and its addresses.
     pub(super) fn specificity(&self) -> Specificity {
         let text = self.with_networks(|network| {
             let stem = network.stem();
-            let client = network.is_one_client().then(|| network.of_clients().to_string());
-            Some(client.filter(|client| client.len() > stem.len()).unwrap_or(stem + "*"))
+            let client = network
+                .is_one_client()
+                .then(|| network.of_clients().to_string());
+            Some(
+                client
+                    .filter(|client| client.len() > stem.len())
+                    .unwrap_or(stem + "*"),
+            )
         });
-        let bits = self.segments.iter().filter_map(|segment| Some(segment.network?.bits() + 1)).sum();
-        (text.split('*').map(str::len).sum(), !text.contains('*'), bits)
+        let bits = self
+            .segments
+            .iter()
+            .filter_map(|segment| Some(segment.network?.bits() + 1))
+            .sum();
+        (
+            text.split('*').map(str::len).sum(),
+            !text.contains('*'),
+            bits,
+        )
     }
 
     /// The pattern for nodes that know no networks, as far as wildcards can express them.
@@ -125,22 +164,43 @@ impl KeyPattern {
     }
 
     fn with_networks(&self, written: impl Fn(AddressBlock) -> Option<String>) -> String {
-        if self.segments.iter().all(|segment| segment.network.is_none()) {
+        if self
+            .segments
+            .iter()
+            .all(|segment| segment.network.is_none())
+        {
             return self.text.clone();
         }
-        joined(segments(&self.text).into_iter().zip(&self.segments).map(|((name, value), segment)| {
-            (name, segment.network.and_then(&written).unwrap_or_else(|| value.into()))
-        }))
+        joined(segments(&self.text).into_iter().zip(&self.segments).map(
+            |((name, value), segment)| {
+                (
+                    name,
+                    segment
+                        .network
+                        .and_then(&written)
+                        .unwrap_or_else(|| value.into()),
+                )
+            },
+        ))
     }
 }
 
 impl PatternSegment {
     fn new(name: &str, value: &str) -> Self {
         let name = name.to_ascii_lowercase();
-        let block = if name.is_empty() { None } else { AddressBlock::parse(value) };
+        let block = if name.is_empty() {
+            None
+        } else {
+            AddressBlock::parse(value)
+        };
         // Keys have the /64 of an IPv6 client, so a rule for one of its addresses stands for that.
-        let network = block.filter(|block| !block.is_one_client() || (name == CLIENT && !block.is_ipv4()));
-        Self { name, value: value.into(), network }
+        let network =
+            block.filter(|block| !block.is_one_client() || (name == CLIENT && !block.is_ipv4()));
+        Self {
+            name,
+            value: value.into(),
+            network,
+        }
     }
 
     fn matches_value(&self, key: &KeySegment<'_>) -> bool {
@@ -164,7 +224,10 @@ pub(super) fn segments(text: &str) -> Vec<(&str, &str)> {
     let mut value_at = 0;
     let mut piece_at = 0;
     for (equals, _) in text.match_indices('=') {
-        if let Some(slash) = text[piece_at..equals].rfind('/').map(|slash| piece_at + slash) {
+        if let Some(slash) = text[piece_at..equals]
+            .rfind('/')
+            .map(|slash| piece_at + slash)
+        {
             found.push((name, &text[value_at..slash]));
             name = &text[slash + 1..equals];
             value_at = equals + 1;
@@ -176,7 +239,9 @@ pub(super) fn segments(text: &str) -> Vec<(&str, &str)> {
 }
 
 /// Reverses [`segments`].
-pub(super) fn joined(segments: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> String {
+pub(super) fn joined(
+    segments: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>,
+) -> String {
     let mut text = String::new();
     for (at, (name, value)) in segments.into_iter().enumerate() {
         if at > 0 {
@@ -189,10 +254,18 @@ pub(super) fn joined(segments: impl IntoIterator<Item = (impl AsRef<str>, impl A
 
 /// Whether `text` matches a pattern in which `*` stands for any text.
 fn wildcard_matches(pattern: &str, text: &str) -> bool {
-    let Some((prefix, rest)) = pattern.split_once('*') else { return text == pattern };
+    let Some((prefix, rest)) = pattern.split_once('*') else {
+        return text == pattern;
+    };
     let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let Some(inner) = text.strip_prefix(prefix).and_then(|text| text.strip_suffix(suffix)) else {
+    let Some(inner) = text
+        .strip_prefix(prefix)
+        .and_then(|text| text.strip_suffix(suffix))
+    else {
         return false;
     };
-    middle.split('*').try_fold(inner, |rest, text| Some(rest.split_once(text)?.1)).is_some()
+    middle
+        .split('*')
+        .try_fold(inner, |rest, text| Some(rest.split_once(text)?.1))
+        .is_some()
 }

@@ -23,7 +23,11 @@ fn names(rules: &[NamedRule]) -> Vec<&str> {
 #[track_caller]
 fn assert_matches(cases: &[(&str, &str, bool)]) {
     for (keys, key, expected) in cases {
-        assert_eq!(index(&[("a", keys, "")]).matching(key).len(), usize::from(*expected), "{keys} {key}");
+        assert_eq!(
+            index(&[("a", keys, "")]).matching(key).len(),
+            usize::from(*expected),
+            "{keys} {key}"
+        );
     }
 }
 
@@ -34,7 +38,11 @@ fn a_pattern_with_pairs_matches_keys_of_equal_depth() {
         ("edge/user=*", "edge/user=a/b", true),
         ("edge/user=*", "edge/user=ann/path=/a", false),
         ("edge/user=*/path=/a", "edge/user=ann/path=/a", true),
-        ("edge/user=*/path=/a", "edge/user=ann/plan=gold/path=/a", false),
+        (
+            "edge/user=*/path=/a",
+            "edge/user=ann/plan=gold/path=/a",
+            false,
+        ),
         ("edge/path=/api/*", "edge/path=/api/a/b", true),
         ("edge/path=/api/*", "edge/path=/api/a/user=ann", false),
         ("*/user=*", "edge/user=ann", true),
@@ -60,16 +68,52 @@ fn a_wildcard_in_the_place_of_pairs_matches_any_depth() {
 #[test]
 fn a_network_matches_its_clients() {
     assert_matches(&[
-        ("e/remote_address=192.0.2.0/25", "e/remote_address=192.0.2.127", true),
-        ("e/remote_address=192.0.2.0/25", "e/remote_address=192.0.2.128", false),
-        ("e/remote_address=0.0.0.0/0", "e/remote_address=192.0.2.1", true),
-        ("e/remote_address=0.0.0.0/0", "e/remote_address=::/64", false),
-        ("e/remote_address=10.0.0.0/8/path=*", "e/remote_address=10.1.1.1/path=/", true),
-        ("e/remote_address=2001:db8::/47", "e/remote_address=2001:db8:1:2::/64", true),
-        ("e/remote_address=2001:db8::/48", "e/remote_address=2001:db8:1:2::/64", false),
-        ("e/remote_address=2001:db8::1", "e/remote_address=2001:db8::/64", true),
+        (
+            "e/remote_address=192.0.2.0/25",
+            "e/remote_address=192.0.2.127",
+            true,
+        ),
+        (
+            "e/remote_address=192.0.2.0/25",
+            "e/remote_address=192.0.2.128",
+            false,
+        ),
+        (
+            "e/remote_address=0.0.0.0/0",
+            "e/remote_address=192.0.2.1",
+            true,
+        ),
+        (
+            "e/remote_address=0.0.0.0/0",
+            "e/remote_address=::/64",
+            false,
+        ),
+        (
+            "e/remote_address=10.0.0.0/8/path=*",
+            "e/remote_address=10.1.1.1/path=/",
+            true,
+        ),
+        (
+            "e/remote_address=2001:db8::/47",
+            "e/remote_address=2001:db8:1:2::/64",
+            true,
+        ),
+        (
+            "e/remote_address=2001:db8::/48",
+            "e/remote_address=2001:db8:1:2::/64",
+            false,
+        ),
+        (
+            "e/remote_address=2001:db8::1",
+            "e/remote_address=2001:db8::/64",
+            true,
+        ),
         ("e/x-real-ip=192.0.2.0/24", "e/x-real-ip=192.0.2.1", true),
-        ("e/masked_remote_address=192.0.2.0/24", "e/masked_remote_address=192.0.2.0/24", true),
+        (
+            "e/masked_remote_address=192.0.2.0/24",
+            "e/masked_remote_address=192.0.2.0/24",
+            true,
+        ),
     ]);
 }
 
@@ -78,14 +122,33 @@ fn the_narrower_network_wins() {
     for (client, wider) in [
         (
             "10.0.0.1",
-            &["10.0.0.0/31", "10.0.0.0/24", "10.0.0.*", "10.0.0.0/9", "10.0.0.0/8", "0.0.0.0/0", "*"][..],
+            &[
+                "10.0.0.0/31",
+                "10.0.0.0/24",
+                "10.0.0.*",
+                "10.0.0.0/9",
+                "10.0.0.0/8",
+                "0.0.0.0/0",
+                "*",
+            ][..],
         ),
         ("::/64", &["::/63", "::/48", "::/9", "::/0", "*"]),
-        ("2001:db8:0:1::/64", &["2001:db8::/56", "2001:db8::/32", "2001:*", "*"]),
+        (
+            "2001:db8:0:1::/64",
+            &["2001:db8::/56", "2001:db8::/32", "2001:*", "*"],
+        ),
     ] {
-        let keys: Vec<_> =
-            [&[client], wider].concat().iter().map(|it| format!("e/remote_address={it}")).collect();
-        let index = index(&keys.iter().map(|keys| (&**keys, &**keys, "")).collect::<Vec<_>>());
+        let keys: Vec<_> = [&[client], wider]
+            .concat()
+            .iter()
+            .map(|it| format!("e/remote_address={it}"))
+            .collect();
+        let index = index(
+            &keys
+                .iter()
+                .map(|keys| (&**keys, &**keys, ""))
+                .collect::<Vec<_>>(),
+        );
         assert_eq!(names(&index.matching(&keys[0])), keys);
     }
 }
@@ -102,14 +165,27 @@ fn the_most_specific_pattern_and_all_shared_rules_apply_and_a_dry_run_displaces_
         ("total", "*", "shared dry"),
     ]);
     let applying = |key| applying(index.matching(key));
-    assert_eq!(names(&applying("e/ip=10.0.0.1")), ["trial", "office", "daily", "peak", "total"]);
-    assert_eq!(names(&applying("e/ip=11.0.0.1")), ["default", "outranked", "total"]);
+    assert_eq!(
+        names(&applying("e/ip=10.0.0.1")),
+        ["trial", "office", "daily", "peak", "total"]
+    );
+    assert_eq!(
+        names(&applying("e/ip=11.0.0.1")),
+        ["default", "outranked", "total"]
+    );
 }
 
 #[test]
 fn patterns_that_differ_in_the_case_of_names_apply_together() {
-    let index = index(&[("a", "e/X-User=*a*", ""), ("b", "e/x-user=*a*", ""), ("c", "e/x-user=*A*", "")]);
-    assert_eq!(names(&applying(index.matching("e/x-user=Anna"))), ["a", "b"]);
+    let index = index(&[
+        ("a", "e/X-User=*a*", ""),
+        ("b", "e/x-user=*a*", ""),
+        ("c", "e/x-user=*A*", ""),
+    ]);
+    assert_eq!(
+        names(&applying(index.matching("e/x-user=Anna"))),
+        ["a", "b"]
+    );
 }
 
 #[test]
@@ -122,7 +198,10 @@ fn a_record_gives_older_nodes_a_pattern_that_is_safe_for_them() {
         ("e/ip=2001:db8::/32", false, "e/ip=2001:db8:*"),
         ("e/ip=2001:db8::/48", false, "e/ip=2001:db8::/48"),
     ] {
-        let rule = LimitRule { dry_run, ..LimitRule::new(keys, Rate::per_second(1)) };
+        let rule = LimitRule {
+            dry_run,
+            ..LimitRule::new(keys, Rate::per_second(1))
+        };
         let record = serde_json::to_value(&rule).unwrap();
         assert_eq!(record["keys"], for_older);
         assert_eq!(serde_json::from_value::<LimitRule>(record).unwrap(), rule);
@@ -136,20 +215,41 @@ fn a_record_gives_older_nodes_a_pattern_that_is_safe_for_them() {
 #[test]
 fn a_typed_pattern_is_normalised() {
     for (typed, stored) in [
-        ("e/remote_address=192.0.2.7/24", "e/remote_address=192.0.2.0/24"),
-        ("e/remote_address=192.0.2.7/32 ", "e/remote_address=192.0.2.7"),
-        ("e/remote_address=::ffff:192.0.2.0/120", "e/remote_address=192.0.2.0/24"),
-        ("e/remote_address=2001:DB8::1/*", "e/remote_address=2001:db8::/64/*"),
+        (
+            "e/remote_address=192.0.2.7/24",
+            "e/remote_address=192.0.2.0/24",
+        ),
+        (
+            "e/remote_address=192.0.2.7/32 ",
+            "e/remote_address=192.0.2.7",
+        ),
+        (
+            "e/remote_address=::ffff:192.0.2.0/120",
+            "e/remote_address=192.0.2.0/24",
+        ),
+        (
+            "e/remote_address=2001:DB8::1/*",
+            "e/remote_address=2001:db8::/64/*",
+        ),
         ("e/remote_address=2001:DB8:*", "e/remote_address=2001:db8:*"),
         ("e/token=YQ==", "e/token=YQ%3D%3D"),
-        ("e/path=/a%20b?q=*/user=a%3D", "e/path=/a%2520b?q%3D*/user=a%3D"),
+        (
+            "e/path=/a%20b?q=*/user=a%3D",
+            "e/path=/a%2520b?q%3D*/user=a%3D",
+        ),
         ("own%key=*", "own%key=*"),
         (" e/* ", "e/*"),
         ("e/remote_address=1:2:3:4:*", "e/remote_address=1:2:3:4:*"),
         ("e/remote_address=10.0.*.1", "e/remote_address=10.0.*.1"),
-        ("e/remote_address=2001:db8:0:*::/64", "e/remote_address=2001:db8:0:*::/64"),
+        (
+            "e/remote_address=2001:db8:0:*::/64",
+            "e/remote_address=2001:db8:0:*::/64",
+        ),
     ] {
-        assert_eq!([typed, stored].map(|text| normalise::pattern(text).unwrap()), [stored; 2]);
+        assert_eq!(
+            [typed, stored].map(|text| normalise::pattern(text).unwrap()),
+            [stored; 2]
+        );
     }
 }
 
@@ -167,8 +267,14 @@ fn a_pattern_that_can_never_match_is_refused_and_one_that_only_a_program_can_mat
         "2001:0db8:*",
         "*.cafe.de",
     ];
-    for address in ["192.0.2.0/33", "192.0.2.256", "192.0.2", "example.com", ""].iter().chain(&wildcards) {
-        assert!(normalise::pattern(&format!("e/remote_address={address}")).is_err(), "{address}");
+    for address in ["192.0.2.0/33", "192.0.2.256", "192.0.2", "example.com", ""]
+        .iter()
+        .chain(&wildcards)
+    {
+        assert!(
+            normalise::pattern(&format!("e/remote_address={address}")).is_err(),
+            "{address}"
+        );
     }
     for keys in ["192.0.2.0/24", "remote_address=*", "e/=a", "e/user =a"] {
         assert!(normalise::pattern(keys).is_err(), "{keys}");

@@ -16,7 +16,10 @@ pub(super) struct Unanswered {
 
 impl Unanswered {
     pub(super) fn new(picked: Picked) -> Self {
-        Self { start: picked.slot().clients.answers.start(), picked: Some(picked) }
+        Self {
+            start: picked.slot().clients.answers.start(),
+            picked: Some(picked),
+        }
     }
 
     pub(super) fn picked(&self) -> &Picked {
@@ -70,7 +73,12 @@ pub(super) struct Answering {
 impl Answering {
     pub(super) fn new(picked: Picked, stream: Option<StreamPlace>) -> Self {
         let errors_before = picked.slot().count.streak.errors();
-        Self { picked, has_erred: false, errors_before, _stream: stream }
+        Self {
+            picked,
+            has_erred: false,
+            errors_before,
+            _stream: stream,
+        }
     }
 
     pub(super) fn note_fault(&mut self, error: &dyn Display) {

@@ -29,17 +29,26 @@ pub(super) struct Attempts {
 
 impl Attempts {
     pub(super) fn new(head: &Parts, scheme: Scheme, key: Option<u64>) -> Self {
-        Self { spare: SpareHead::of(head), scheme, key, keeps_home: false, failed: Vec::new() }
+        Self {
+            spare: SpareHead::of(head),
+            scheme,
+            key,
+            keeps_home: false,
+            failed: Vec::new(),
+        }
     }
 
     /// Picks a backend that has not failed the request. If there is none, one that has accepted a connection may get another.
     pub(super) fn pick(&self, pool: &Pool) -> Result<Unanswered, NoBackend> {
-        let untried = pool
-            .roster
-            .pick(pool.scope, self.key, &|slot| self.keeps_home || self.failure_at(slot).is_none());
+        let untried = pool.roster.pick(pool.scope, self.key, &|slot| {
+            self.keeps_home || self.failure_at(slot).is_none()
+        });
         let picked = untried.or_else(|_| {
             pool.roster.pick(pool.scope, self.key, &|slot| {
-                matches!(self.failure_at(slot), Some(AttemptFailure::Unprocessed | AttemptFailure::Later))
+                matches!(
+                    self.failure_at(slot),
+                    Some(AttemptFailure::Unprocessed | AttemptFailure::Later)
+                )
             })
         });
         picked.map(Unanswered::new)
@@ -47,21 +56,27 @@ impl Attempts {
 
     fn failure_at(&self, slot: &Slot) -> Option<AttemptFailure> {
         let mut failed = self.failed.iter();
-        let last =
-            failed.rfind(|(at, _)| at.name() == slot.name() && at.address() == slot.upstream.address());
+        let last = failed
+            .rfind(|(at, _)| at.name() == slot.name() && at.address() == slot.upstream.address());
         last.map(|(_, failure)| *failure)
     }
 
     /// The head for an attempt: the `original` or else its copy, with the backend's address in the URI.
-    pub(super) fn head_for(&self, attempt: &Unanswered, original: Option<Parts>) -> Result<Parts, BoxError> {
+    pub(super) fn head_for(
+        &self,
+        attempt: &Unanswered,
+        original: Option<Parts>,
+    ) -> Result<Parts, BoxError> {
         let mut head = original.map_or_else(|| self.spare.restore(), Ok)?;
         let picked = attempt.picked();
-        let authority =
-            picked.authority().ok_or_else(|| format!("no URI can have the address {}", picked.address()))?;
+        let authority = picked
+            .authority()
+            .ok_or_else(|| format!("no URI can have the address {}", picked.address()))?;
         let mut uri = std::mem::take(&mut head.uri).into_parts();
         uri.scheme = Some(self.scheme.clone());
         uri.authority = Some(authority.clone());
-        uri.path_and_query.get_or_insert_with(|| PathAndQuery::from_static("/"));
+        uri.path_and_query
+            .get_or_insert_with(|| PathAndQuery::from_static("/"));
         head.uri = Uri::from_parts(uri)?;
         Ok(head)
     }
@@ -75,7 +90,8 @@ impl Attempts {
     ) -> bool {
         attempt.report(failure, causes(error).last().unwrap_or(error));
         let picked = attempt.end();
-        self.keeps_home = self.key.is_some() && self.failed.is_empty() && causes(error).any(is_turned_away);
+        self.keeps_home =
+            self.key.is_some() && self.failed.is_empty() && causes(error).any(is_turned_away);
         // Only once, so that a request that kills its backend does not go on to all (RFC 9110, 9.2.2).
         let may_arrive_again = self.is_idempotent() && !self.may_have_arrived();
         self.failed.push((picked.upstream().clone(), failure));
@@ -87,7 +103,9 @@ impl Attempts {
     }
 
     pub(super) fn may_have_arrived(&self) -> bool {
-        self.failed.iter().any(|(_, failure)| *failure == AttemptFailure::Later)
+        self.failed
+            .iter()
+            .any(|(_, failure)| *failure == AttemptFailure::Later)
     }
 
     /// Lets a response name its backend, and hold the pick for as long as the backend works on the request.

@@ -33,7 +33,10 @@ pub(super) struct Loan<B> {
 
 impl<B> Loan<B> {
     pub(super) fn new(body: B) -> Arc<Self> {
-        Arc::new(Self { body: Mutex::new(Some(body)), was_seen: AtomicBool::new(false) })
+        Arc::new(Self {
+            body: Mutex::new(Some(body)),
+            was_seen: AtomicBool::new(false),
+        })
     }
 
     /// Whether the client has asked for the body's length or data. It needs the length to write the head, so otherwise it has
@@ -66,11 +69,19 @@ impl<B> PoolBody<B> {
     }
 
     pub(super) fn of_request(loan: &Arc<Loan<B>>) -> Self {
-        Self { inner: None, loan: Some(Arc::clone(loan)), answering: None }
+        Self {
+            inner: None,
+            loan: Some(Arc::clone(loan)),
+            answering: None,
+        }
     }
 
     pub(super) const fn of_response(body: B, answering: Option<Answering>) -> Self {
-        Self { inner: Some(body), loan: None, answering }
+        Self {
+            inner: Some(body),
+            loan: None,
+            answering,
+        }
     }
 
     fn look<R>(&self, look: impl FnOnce(&B) -> R) -> Option<R> {
@@ -83,7 +94,11 @@ impl<B> PoolBody<B> {
 
 impl<B> Default for PoolBody<B> {
     fn default() -> Self {
-        Self { inner: None, loan: None, answering: None }
+        Self {
+            inner: None,
+            loan: None,
+            answering: None,
+        }
     }
 }
 
@@ -106,7 +121,9 @@ impl<B: Body> Body for PoolBody<B> {
         if let Some(loan) = this.loan.take() {
             this.inner.set(loan.take());
         }
-        let Some(mut inner) = this.inner.as_pin_mut() else { return Poll::Ready(None) };
+        let Some(mut inner) = this.inner.as_pin_mut() else {
+            return Poll::Ready(None);
+        };
         let frame = ready!(inner.as_mut().poll_frame(cx));
         let has_ended = match &frame {
             Some(Ok(frame)) => frame.is_trailers() || inner.is_end_stream(),
@@ -132,12 +149,15 @@ impl<B: Body> Body for PoolBody<B> {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.look(B::size_hint).unwrap_or_else(|| SizeHint::with_exact(0))
+        self.look(B::size_hint)
+            .unwrap_or_else(|| SizeHint::with_exact(0))
     }
 }
 
 impl<B> fmt::Debug for PoolBody<B> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PoolBody").field("picked", &self.picked()).finish_non_exhaustive()
+        f.debug_struct("PoolBody")
+            .field("picked", &self.picked())
+            .finish_non_exhaustive()
     }
 }

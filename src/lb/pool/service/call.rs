@@ -28,18 +28,27 @@ impl<F: Send, Out> BackendCall<F, Out> {
         S::Error: Into<BoxError>,
         F: Future<Output = Result<Response<Out>, S::Error>>,
     {
-        match client.poll_ready(&mut Context::from_waker(Waker::noop())).map_err(Into::into) {
-            Poll::Ready(Ok(())) => Self::Sent { answer: client.call(request) },
+        match client
+            .poll_ready(&mut Context::from_waker(Waker::noop()))
+            .map_err(Into::into)
+        {
+            Poll::Ready(Ok(())) => Self::Sent {
+                answer: client.call(request),
+            },
             Poll::Ready(Err(error)) => Self::boxed(async { Err(error) }),
             Poll::Pending => Self::boxed(async move {
-                poll_fn(|cx| client.poll_ready(cx)).await.map_err(Into::into)?;
+                poll_fn(|cx| client.poll_ready(cx))
+                    .await
+                    .map_err(Into::into)?;
                 client.call(request).await.map_err(Into::into)
             }),
         }
     }
 
     pub(super) fn boxed(answer: impl Future<Output = Answer<Out>> + Send + 'static) -> Self {
-        Self::Boxed { answer: Box::pin(answer) }
+        Self::Boxed {
+            answer: Box::pin(answer),
+        }
     }
 }
 

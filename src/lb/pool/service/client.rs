@@ -44,13 +44,27 @@ impl Pool {
     ///
     /// # Examples
     /// See [`PoolClient`].
-    pub fn client<S>(&self, make: impl Fn(&Upstream) -> S + Send + Sync + 'static) -> PoolClient<S> {
+    pub fn client<S>(
+        &self,
+        make: impl Fn(&Upstream) -> S + Send + Sync + 'static,
+    ) -> PoolClient<S> {
         static LAST_ID: AtomicU64 = AtomicU64::new(0);
         let id = LAST_ID.fetch_add(1, Relaxed);
-        let clients =
-            Clients { id, pool: self.clone(), make: Box::new(make), fresh: Semaphore::new(FRESH_MAX).into() };
-        let rules = Rules { scheme: Scheme::HTTP, key: None, limit: None };
-        PoolClient(Arc::new(Sender { clients: Arc::new(clients), rules }))
+        let clients = Clients {
+            id,
+            pool: self.clone(),
+            make: Box::new(make),
+            fresh: Semaphore::new(FRESH_MAX).into(),
+        };
+        let rules = Rules {
+            scheme: Scheme::HTTP,
+            key: None,
+            limit: None,
+        };
+        PoolClient(Arc::new(Sender {
+            clients: Arc::new(clients),
+            rules,
+        }))
     }
 }
 
@@ -114,25 +128,40 @@ struct Clients<S> {
 impl<S> PoolClient<S> {
     /// Gives every request the scheme `https` in place of `http`, for a client with TLS.
     pub fn https(self) -> Self {
-        self.with(Rules { scheme: Scheme::HTTPS, ..self.0.rules.clone() })
+        self.with(Rules {
+            scheme: Scheme::HTTPS,
+            ..self.0.rules.clone()
+        })
     }
 
     /// Chooses each request's backend [by its key](Pool::pick_by), or by load if `key` returns `None`. The head that `key` sees
     /// has its host in the `Host` header.
-    pub fn by_key<K: AsRef<[u8]>>(self, key: impl Fn(&Parts) -> Option<K> + Send + Sync + 'static) -> Self {
+    pub fn by_key<K: AsRef<[u8]>>(
+        self,
+        key: impl Fn(&Parts) -> Option<K> + Send + Sync + 'static,
+    ) -> Self {
         let hash = move |head: &Parts| Some(owner_hash(key(head)?.as_ref()));
-        self.with(Rules { key: Some(Arc::new(hash)), ..self.0.rules.clone() })
+        self.with(Rules {
+            key: Some(Arc::new(hash)),
+            ..self.0.rules.clone()
+        })
     }
 
     /// Gives up an attempt if the head of its response has not arrived `limit` after the last part of the request was sent.
     /// Unlike a time limit around the whole service, this lets a long upload finish, and leaves time to try another
     /// backend. By default there is no limit.
     pub fn answer_within(self, limit: Duration) -> Self {
-        self.with(Rules { limit: Some(limit), ..self.0.rules.clone() })
+        self.with(Rules {
+            limit: Some(limit),
+            ..self.0.rules.clone()
+        })
     }
 
     fn with(&self, rules: Rules) -> Self {
-        Self(Arc::new(Sender { clients: Arc::clone(&self.0.clients), rules }))
+        Self(Arc::new(Sender {
+            clients: Arc::clone(&self.0.clients),
+            rules,
+        }))
     }
 }
 
@@ -157,7 +186,11 @@ where
         as_http1(&mut head);
         announce_body(&mut head, &body);
         let Rules { scheme, key, .. } = &self.0.rules;
-        let attempts = Attempts::new(&head, scheme.clone(), key.as_ref().and_then(|key| key(&head)));
+        let attempts = Attempts::new(
+            &head,
+            scheme.clone(),
+            key.as_ref().and_then(|key| key(&head)),
+        );
         let attempt = match attempts.pick(&self.0.clients.pool) {
             Ok(attempt) => attempt,
             Err(error) => return Box::pin(async { Err(error.into()) }),
@@ -190,11 +223,13 @@ where
             Ok(head) => Request::from_parts(head, body),
             Err(error) => return BackendCall::boxed(async { Err(error) }),
         };
-        let Clients { id, make, fresh, .. } = &*self.clients;
+        let Clients {
+            id, make, fresh, ..
+        } = &*self.clients;
         let slot = attempt.picked().slot();
         // A request's last chance must not meet a kept connection that its backend is closing.
-        let is_wary =
-            attempts.may_have_arrived() || (!attempts.is_idempotent() && slot.clients.take_wary_request());
+        let is_wary = attempts.may_have_arrived()
+            || (!attempts.is_idempotent() && slot.clients.take_wary_request());
         if is_wary && let Ok(place) = Arc::clone(fresh).try_acquire_owned() {
             let call = BackendCall::begin(make(&slot.upstream), request);
             return BackendCall::boxed(async move {
@@ -216,10 +251,15 @@ where
         loop {
             let error = match within(self.rules.limit, &upload, pin!(call)).await {
                 Ok(response) => return Ok(attempts.answer(attempt, response)),
-                Err(source) => UpstreamError { upstream: attempt.picked().upstream().clone(), source },
+                Err(source) => UpstreamError {
+                    upstream: attempt.picked().upstream().clone(),
+                    source,
+                },
             };
             let may_repeat = fail(&mut attempts, attempt, &upload, &error);
-            let Some(body) = may_repeat.then(|| upload.begin()).flatten() else { return Err(error.into()) };
+            let Some(body) = may_repeat.then(|| upload.begin()).flatten() else {
+                return Err(error.into());
+            };
             attempt = attempts.pick(&self.clients.pool).map_err(|_| error)?;
             call = self.begin(&attempts, &attempt, None, body);
         }
@@ -227,7 +267,12 @@ where
 }
 
 /// Reports a failed attempt. Returns whether another may follow.
-fn fail(attempts: &mut Attempts, attempt: Unanswered, upload: &Upload, error: &UpstreamError) -> bool {
+fn fail(
+    attempts: &mut Attempts,
+    attempt: Unanswered,
+    upload: &Upload,
+    error: &UpstreamError,
+) -> bool {
     let is_stalled_upload = error.source.is::<Silence>() && upload.is_awaited();
     let has_bad_host = error.source.is::<InvalidUri>();
     if upload.has_failed() || is_stalled_upload || has_bad_host {
@@ -237,7 +282,9 @@ fn fail(attempts: &mut Attempts, attempt: Unanswered, upload: &Upload, error: &U
     let was_seen = upload.end_attempt();
     let failure = AttemptFailure::of(&*error.source, was_seen);
     // Only HTTP/1 closes a connection without saying which requests it has taken.
-    if failure == AttemptFailure::Later && causes(&*error.source).any(<dyn Error>::is::<legacy::Error>) {
+    if failure == AttemptFailure::Later
+        && causes(&*error.source).any(<dyn Error>::is::<legacy::Error>)
+    {
         attempt.picked().slot().clients.note_reset();
     }
     attempts.fail(attempt, failure, &*error.source)
@@ -249,13 +296,17 @@ async fn within<T>(
     upload: &Upload,
     mut answer: Pin<&mut impl Future<Output = Result<T, BoxError>>>,
 ) -> Result<T, BoxError> {
-    let Some(limit) = limit else { return answer.await };
+    let Some(limit) = limit else {
+        return answer.await;
+    };
     let mut rest = limit;
     loop {
         if let Ok(answer) = timeout(rest, answer.as_mut()).await {
             return answer;
         }
-        rest = upload.last_read().map_or(Duration::ZERO, |read| limit.saturating_sub(read.elapsed()));
+        rest = upload
+            .last_read()
+            .map_or(Duration::ZERO, |read| limit.saturating_sub(read.elapsed()));
         if rest.is_zero() {
             return Err(Silence(limit).into());
         }
@@ -268,11 +319,21 @@ fn as_http1(head: &mut Parts) {
         head.headers.insert(HOST, host);
     }
     if head.version >= Version::HTTP_2 {
-        let cookies: Vec<_> = head.headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+        let cookies: Vec<_> = head
+            .headers
+            .get_all(COOKIE)
+            .iter()
+            .map(HeaderValue::as_bytes)
+            .collect();
         if cookies.len() > 1
             && let Ok(mut joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
         {
-            joined.set_sensitive(head.headers.get_all(COOKIE).iter().any(HeaderValue::is_sensitive));
+            joined.set_sensitive(
+                head.headers
+                    .get_all(COOKIE)
+                    .iter()
+                    .any(HeaderValue::is_sensitive),
+            );
             head.headers.insert(COOKIE, joined);
         }
     }
@@ -283,7 +344,9 @@ fn as_http1(head: &mut Parts) {
 fn announce_body(head: &mut Parts, body: &impl Body) {
     let has_open_length = !body.is_end_stream() && body.size_hint().exact().is_none();
     if has_open_length && head.method == Method::GET && !head.headers.contains_key(CONTENT_LENGTH) {
-        head.headers.entry(TRANSFER_ENCODING).or_insert(HeaderValue::from_static("chunked"));
+        head.headers
+            .entry(TRANSFER_ENCODING)
+            .or_insert(HeaderValue::from_static("chunked"));
     }
 }
 
@@ -301,7 +364,9 @@ impl<S> Clone for PoolClient<S> {
 
 impl<S> fmt::Debug for PoolClient<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PoolClient").field("pool", &self.0.clients.pool).finish_non_exhaustive()
+        f.debug_struct("PoolClient")
+            .field("pool", &self.0.clients.pool)
+            .finish_non_exhaustive()
     }
 }
 
@@ -322,7 +387,8 @@ impl UpstreamError {
     /// Whether the backend has not connected or [answered](PoolClient::answer_within) in time.
     #[must_use]
     pub fn is_timeout(&self) -> bool {
-        self.source.is::<Silence>() || io_kinds(&*self.source).any(|kind| kind == io::ErrorKind::TimedOut)
+        self.source.is::<Silence>()
+            || io_kinds(&*self.source).any(|kind| kind == io::ErrorKind::TimedOut)
     }
 }
 

@@ -25,17 +25,20 @@ impl AttemptFailure {
     /// A client that has not `seen` the body has sent nothing, since it needs the length to write the head.
     pub(super) fn of(error: &(dyn Error + 'static), has_seen_body: bool) -> Self {
         let is_connect = causes(error).any(|cause| {
-            cause.is::<NotConnected>() || cause.downcast_ref().is_some_and(legacy::Error::is_connect)
+            cause.is::<NotConnected>()
+                || cause.downcast_ref().is_some_and(legacy::Error::is_connect)
         });
         // An established connection can time out or lose its route too.
         let is_unsent = is_connect || !has_seen_body;
-        if io_kinds(error)
-            .any(|kind| kind == io::ErrorKind::ConnectionRefused || (is_unsent && is_unreachable(kind)))
-        {
+        if io_kinds(error).any(|kind| {
+            kind == io::ErrorKind::ConnectionRefused || (is_unsent && is_unreachable(kind))
+        }) {
             Self::Unreachable
         } else if is_connect {
             Self::NotConnected
-        } else if causes(error).any(|cause| is_turned_away(cause) || (is_unsent && is_given_up(cause))) {
+        } else if causes(error)
+            .any(|cause| is_turned_away(cause) || (is_unsent && is_given_up(cause)))
+        {
             Self::Unprocessed
         } else {
             Self::Later

@@ -99,8 +99,11 @@ where
             let (place, mut sender) = loop {
                 let (place, ahead) = link.take_place();
                 let connected = place.0.get_or_init(|| {
-                    let opening =
-                        Http2Connection::open(link.connector.clone(), request.uri().clone(), &**link.adjust);
+                    let opening = Http2Connection::open(
+                        link.connector.clone(),
+                        request.uri().clone(),
+                        &**link.adjust,
+                    );
                     Box::pin(async { opening.await.map_err(|error| NotConnected(error.into())) })
                 });
                 let connection = connected.await.as_ref().map_err(NotConnected::clone)?;
@@ -118,7 +121,9 @@ where
                     response.extensions_mut().insert(place);
                     Ok(response)
                 }
-                Err(error) if error.message().is_some() => Err(HandedBack(error.into_error()).into()),
+                Err(error) if error.message().is_some() => {
+                    Err(HandedBack(error.into_error()).into())
+                }
                 Err(error) => Err(error.into_error().into()),
             }
         })
@@ -130,7 +135,9 @@ impl<C> Link<C> {
     fn take_place(&self) -> (StreamPlace, usize) {
         let mut connections = lock(&self.connections);
         connections.retain(|connecting| !has_ended(connecting));
-        let with_room = connections.iter().position(|it| places_taken(it) < places(it));
+        let with_room = connections
+            .iter()
+            .position(|it| places_taken(it) < places(it));
         let at = with_room.unwrap_or(connections.len());
         if with_room.is_none() {
             connections.push(Arc::default());
@@ -145,7 +152,9 @@ impl<C> Link<C> {
 }
 
 fn has_ended(connecting: &Connecting) -> bool {
-    connecting.get().is_some_and(|made| made.as_ref().map_or(true, |made| made.sender.is_closed()))
+    connecting
+        .get()
+        .is_some_and(|made| made.as_ref().map_or(true, |made| made.sender.is_closed()))
 }
 
 fn places_taken(connecting: &Arc<Connecting>) -> usize {
@@ -154,12 +163,17 @@ fn places_taken(connecting: &Arc<Connecting>) -> usize {
 
 /// All requests wait for a connection that is being made. Those beyond its limit then go on to the next.
 fn places(connecting: &Connecting) -> usize {
-    connecting.get().and_then(|made| made.as_ref().ok()).map_or(usize::MAX, Http2Connection::streams_max)
+    connecting
+        .get()
+        .and_then(|made| made.as_ref().ok())
+        .map_or(usize::MAX, Http2Connection::streams_max)
 }
 
 fn move_host_to_uri(request: &mut Request<RequestBody>) -> Result<(), BoxError> {
     *request.version_mut() = Version::HTTP_2;
-    let Some(host) = request.headers_mut().remove(HOST) else { return Ok(()) };
+    let Some(host) = request.headers_mut().remove(HOST) else {
+        return Ok(());
+    };
     let mut uri = std::mem::take(request.uri_mut()).into_parts();
     uri.authority = Some(host.as_bytes().try_into()?);
     *request.uri_mut() = Uri::from_parts(uri)?;

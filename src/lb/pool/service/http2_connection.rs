@@ -32,12 +32,18 @@ pub(super) struct Http2Connection {
 }
 
 impl Http2Connection {
-    pub(super) async fn open<C>(mut connector: C, backend: Uri, adjust: &Adjust) -> Result<Self, BoxError>
+    pub(super) async fn open<C>(
+        mut connector: C,
+        backend: Uri,
+        adjust: &Adjust,
+    ) -> Result<Self, BoxError>
     where
         C: Service<Uri, Error: Into<BoxError>>,
         C::Response: rt::Read + rt::Write + Unpin + Send + 'static,
     {
-        poll_fn(|cx| connector.poll_ready(cx)).await.map_err(Into::into)?;
+        poll_fn(|cx| connector.poll_ready(cx))
+            .await
+            .map_err(Into::into)?;
         let stream = connector.call(backend).await.map_err(Into::into)?;
         let executor = Http2Executor::default();
         let mut builder = Builder::new(executor.clone());
@@ -57,7 +63,10 @@ impl Http2Connection {
         let socket = executor.take_socket_task();
         // It ends after the last sender and the last stream. Its requests report its errors.
         tokio::spawn(async move { tokio::join!(biased; socket, dispatcher) });
-        Ok(Self { sender, streams_max })
+        Ok(Self {
+            sender,
+            streams_max,
+        })
     }
 
     pub(super) fn streams_max(&self) -> usize {
@@ -67,7 +76,11 @@ impl Http2Connection {
     /// Waits until the backend has told its limit of streams, or the connection has ended.
     pub(super) async fn settings(&self) {
         if *self.streams_max.borrow() == STREAMS_UNKNOWN {
-            let _ = self.streams_max.clone().wait_for(|limit| *limit != STREAMS_UNKNOWN).await;
+            let _ = self
+                .streams_max
+                .clone()
+                .wait_for(|limit| *limit != STREAMS_UNKNOWN)
+                .await;
         }
     }
 }
@@ -77,7 +90,10 @@ impl Http2Connection {
 /// That one shares a task with hyper's dispatcher of requests. Otherwise a GOAWAY could arrive in the middle of a dispatch,
 /// and hyper would report a request as refused that h2 still sends.
 #[derive(Clone, Default)]
-#[expect(unnameable_types, reason = "a program meets it only as the parameter of hyper's builder")]
+#[expect(
+    unnameable_types,
+    reason = "a program meets it only as the parameter of hyper's builder"
+)]
 pub struct Http2Executor(Arc<HeldTask>);
 
 #[derive(Default)]
@@ -89,7 +105,9 @@ struct HeldTask {
 impl Http2Executor {
     fn take_socket_task(&self) -> SocketTask {
         self.0.is_past.store(true, Relaxed);
-        lock(&self.0.task).take().unwrap_or_else(|| Box::pin(async {}))
+        lock(&self.0.task)
+            .take()
+            .unwrap_or_else(|| Box::pin(async {}))
     }
 }
 

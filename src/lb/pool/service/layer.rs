@@ -58,7 +58,10 @@ impl<S> Layer<S> for PoolLayer {
     type Service = PoolService<S>;
 
     fn layer(&self, inner: S) -> PoolService<S> {
-        PoolService { inner, pool: Arc::clone(&self.0) }
+        PoolService {
+            inner,
+            pool: Arc::clone(&self.0),
+        }
     }
 }
 
@@ -176,7 +179,9 @@ where
                 }
                 (Stage::Failed(error), _) => return Poll::Ready(Err(error)),
                 (Stage::Sending(..) | Stage::Over, _) => {
-                    return Poll::Ready(Err("the future of a request was polled after its end".into()));
+                    return Poll::Ready(Err(
+                        "the future of a request was polled after its end".into()
+                    ));
                 }
             }
         }
@@ -199,12 +204,23 @@ impl<S, In> Exchange<S, In> {
     }
 
     /// Reports a failed attempt. Returns the error unless another attempt may follow.
-    fn fail(&mut self, attempt: Unanswered, loan: Arc<Loan<In>>, error: BoxError) -> Result<(), BoxError> {
-        let may_repeat = self.attempts.fail(attempt, AttemptFailure::of(&*error, loan.was_seen()), &*error);
+    fn fail(
+        &mut self,
+        attempt: Unanswered,
+        loan: Arc<Loan<In>>,
+        error: BoxError,
+    ) -> Result<(), BoxError> {
+        let may_repeat = self.attempts.fail(
+            attempt,
+            AttemptFailure::of(&*error, loan.was_seen()),
+            &*error,
+        );
         if !may_repeat {
             return Err(error);
         }
-        let Some(body) = loan.take_back() else { return Err(error) };
+        let Some(body) = loan.take_back() else {
+            return Err(error);
+        };
         self.stage = Stage::Waiting(body, error);
         Ok(())
     }
@@ -212,6 +228,8 @@ impl<S, In> Exchange<S, In> {
 
 impl<S, F, In> fmt::Debug for PoolFuture<S, F, In> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PoolFuture").field("failed", &self.exchange.attempts.failed).finish_non_exhaustive()
+        f.debug_struct("PoolFuture")
+            .field("failed", &self.exchange.attempts.failed)
+            .finish_non_exhaustive()
     }
 }

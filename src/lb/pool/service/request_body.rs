@@ -70,8 +70,14 @@ impl Upload {
 
     /// The whole body for a new attempt, unless a part of it is lost.
     pub(super) fn begin(&self) -> Option<RequestBody> {
-        let mut body = RequestBody { recording: self.0.clone(), attempt: 0, replayed: 0 };
-        let Some(recording) = &self.0 else { return Some(body) };
+        let mut body = RequestBody {
+            recording: self.0.clone(),
+            attempt: 0,
+            replayed: 0,
+        };
+        let Some(recording) = &self.0 else {
+            return Some(body);
+        };
         let recording = lock(recording);
         if recording.kept.is_none() || recording.source == SourceState::Failed {
             return None;
@@ -82,7 +88,9 @@ impl Upload {
 
     /// Takes the body from the client of a failed attempt. Returns whether that may have asked for its length or data.
     pub(super) fn end_attempt(&self) -> bool {
-        let Some(recording) = &self.0 else { return true };
+        let Some(recording) = &self.0 else {
+            return true;
+        };
         let mut recording = lock(recording);
         recording.attempt += 1;
         if let Some(replaced) = recording.waiting.take() {
@@ -93,12 +101,16 @@ impl Upload {
 
     /// Whether the caller's own body has failed, as when a visitor aborts an upload.
     pub(super) fn has_failed(&self) -> bool {
-        self.0.as_ref().is_some_and(|recording| lock(recording).source == SourceState::Failed)
+        self.0
+            .as_ref()
+            .is_some_and(|recording| lock(recording).source == SourceState::Failed)
     }
 
     /// Whether the backend waits for the caller's next frame.
     pub(super) fn is_awaited(&self) -> bool {
-        self.0.as_ref().is_some_and(|recording| lock(recording).waiting.is_some())
+        self.0
+            .as_ref()
+            .is_some_and(|recording| lock(recording).waiting.is_some())
     }
 
     pub(super) fn last_read(&self) -> Option<Instant> {
@@ -107,7 +119,10 @@ impl Upload {
 }
 
 impl Recording {
-    fn poll_source(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_source(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if self.source == SourceState::Ended {
             return Poll::Ready(None);
         }
@@ -132,7 +147,10 @@ impl Recording {
     }
 
     fn kept_from(&self, first: usize) -> &[Frame<Bytes>] {
-        self.kept.as_ref().and_then(|kept| kept.get(first..)).unwrap_or_default()
+        self.kept
+            .as_ref()
+            .and_then(|kept| kept.get(first..))
+            .unwrap_or_default()
     }
 }
 
@@ -145,7 +163,9 @@ impl Body for RequestBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = self.get_mut();
-        let Some(recording) = &this.recording else { return Poll::Ready(None) };
+        let Some(recording) = &this.recording else {
+            return Poll::Ready(None);
+        };
         let mut recording = lock(recording);
         if recording.attempt != this.attempt {
             return Poll::Ready(Some(Err("the request has gone to another backend".into())));
@@ -160,15 +180,21 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        let Some(recording) = &self.recording else { return true };
+        let Some(recording) = &self.recording else {
+            return true;
+        };
         let mut recording = lock(recording);
         let has_ended = recording.source == SourceState::Ended || recording.rest.is_end_stream();
         recording.was_seen |= has_ended; // a client needs to know no more of an empty body
-        has_ended && recording.attempt == self.attempt && recording.kept_from(self.replayed).is_empty()
+        has_ended
+            && recording.attempt == self.attempt
+            && recording.kept_from(self.replayed).is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {
-        let Some(recording) = &self.recording else { return SizeHint::with_exact(0) };
+        let Some(recording) = &self.recording else {
+            return SizeHint::with_exact(0);
+        };
         let mut recording = lock(recording);
         recording.was_seen = true;
         let kept = len_of(recording.kept_from(self.replayed)) as u64;
@@ -182,7 +208,9 @@ impl Body for RequestBody {
 
 impl fmt::Debug for RequestBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RequestBody").field("attempt", &self.attempt).finish_non_exhaustive()
+        f.debug_struct("RequestBody")
+            .field("attempt", &self.attempt)
+            .finish_non_exhaustive()
     }
 }
 
@@ -194,5 +222,9 @@ fn copy_of(frame: &Frame<Bytes>) -> Frame<Bytes> {
 }
 
 fn len_of(frames: &[Frame<Bytes>]) -> usize {
-    frames.iter().filter_map(Frame::data_ref).map(Bytes::len).sum()
+    frames
+        .iter()
+        .filter_map(Frame::data_ref)
+        .map(Bytes::len)
+        .sum()
 }

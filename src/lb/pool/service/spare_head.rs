@@ -20,8 +20,11 @@ pub(super) struct SpareHead {
 impl SpareHead {
     pub(super) fn of(head: &Parts) -> Self {
         let path = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
-        let headers_len: usize =
-            head.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 3).sum();
+        let headers_len: usize = head
+            .headers
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len() + 3)
+            .sum();
         let mut text = Vec::with_capacity(path.len() + headers_len);
         text.extend_from_slice(path.as_bytes());
         for (name, value) in &head.headers {
@@ -30,7 +33,12 @@ impl SpareHead {
             text.extend_from_slice(&[END, value.is_sensitive().into()]);
             text.extend_from_slice(value.as_bytes());
         }
-        Self { method: head.method.clone(), version: head.version, extensions: head.extensions.clone(), text }
+        Self {
+            method: head.method.clone(),
+            version: head.version,
+            extensions: head.extensions.clone(),
+            text,
+        }
     }
 
     pub(super) const fn method(&self) -> &Method {
@@ -41,7 +49,10 @@ impl SpareHead {
     pub(super) fn restore(&self) -> http::Result<Parts> {
         let mut fields = self.text.split(|byte| *byte == END);
         let path = PathAndQuery::try_from(fields.next().unwrap_or_default())?;
-        let mut request = Request::builder().method(self.method.clone()).version(self.version).uri(path);
+        let mut request = Request::builder()
+            .method(self.method.clone())
+            .version(self.version)
+            .uri(path);
         while let Some((name, [is_sensitive, value @ ..])) = fields.next().zip(fields.next()) {
             let mut value = HeaderValue::from_bytes(value)?;
             value.set_sensitive(*is_sensitive != 0);
@@ -61,17 +72,39 @@ mod tests {
     fn a_restored_head_has_all_but_the_authority() {
         let mut secret = HeaderValue::from_bytes(b"caf\xe9\t: x").unwrap();
         secret.set_sensitive(true);
-        for uri in ["https://shop.example/a%20b?c=d", "http://shop.example?c=d", "/", "*"] {
+        for uri in [
+            "https://shop.example/a%20b?c=d",
+            "http://shop.example?c=d",
+            "/",
+            "*",
+        ] {
             let request = Request::put(uri).version(Version::HTTP_2).extension(7_u8);
-            let request = request.header("cookie", "a").header("x-empty", "").header("cookie", &secret);
+            let request = request
+                .header("cookie", "a")
+                .header("x-empty", "")
+                .header("cookie", &secret);
             let (head, ()) = request.body(()).unwrap().into_parts();
             let spare = SpareHead::of(&head);
             let restored = spare.restore().unwrap();
-            assert_eq!((restored.uri.path(), restored.uri.query()), (head.uri.path(), head.uri.query()));
-            assert_eq!((&restored.method, restored.version), (&head.method, head.version));
-            assert_eq!((&restored.headers, restored.extensions.get()), (&head.headers, Some(&7_u8)));
+            assert_eq!(
+                (restored.uri.path(), restored.uri.query()),
+                (head.uri.path(), head.uri.query())
+            );
+            assert_eq!(
+                (&restored.method, restored.version),
+                (&head.method, head.version)
+            );
+            assert_eq!(
+                (&restored.headers, restored.extensions.get()),
+                (&head.headers, Some(&7_u8))
+            );
             assert!(
-                restored.headers.get_all("cookie").iter().map(HeaderValue::is_sensitive).eq([false, true])
+                restored
+                    .headers
+                    .get_all("cookie")
+                    .iter()
+                    .map(HeaderValue::is_sensitive)
+                    .eq([false, true])
             );
         }
     }

@@ -75,7 +75,11 @@ enum Stage {
 impl PortChecks {
     pub(in crate::proto) fn new() -> Self {
         let budgets = std::array::from_fn(|_| RateLimit::new(CHECK_RATE, CHECK_BURST));
-        Self { running: SmallMap::new(), budgets, last_probe: 0 }
+        Self {
+            running: SmallMap::new(),
+            budgets,
+            last_probe: 0,
+        }
     }
 
     pub(super) fn next_probe(&mut self) -> u64 {
@@ -84,12 +88,18 @@ impl PortChecks {
     }
 
     pub(super) fn awaits_pings(&self, id: &NodeId, seq: u64) -> bool {
-        self.running.get(id).is_some_and(|check| check.stage == Stage::Pings(seq))
+        self.running
+            .get(id)
+            .is_some_and(|check| check.stage == Stage::Pings(seq))
     }
 
     pub(in crate::proto) fn end(&mut self, io: &mut Io, prober: &mut Prober, id: &NodeId) {
         io.timers.clear(&Timer::PortCheck(id.clone()));
-        if let Some(PortCheck { stage: Stage::Pings(seq), .. }) = self.running.remove(id) {
+        if let Some(PortCheck {
+            stage: Stage::Pings(seq),
+            ..
+        }) = self.running.remove(id)
+        {
             prober.cancel_probe(io, seq);
         }
     }
@@ -101,9 +111,21 @@ impl PortChecks {
         }
         let probe = self.next_probe();
         let is_reported = cue == PortCue::Report;
-        let check = PortCheck { stage: Stage::FirstProbe, tries: 0, probe, refused: None, is_reported };
-        let crowd = if is_reported { cx.members.live().saturating_sub(ICMP_BURST) } else { 0 };
-        let wait = cx.io.jitter(ICMP_EVERY * u32::try_from(crowd).unwrap_or(u32::MAX));
+        let check = PortCheck {
+            stage: Stage::FirstProbe,
+            tries: 0,
+            probe,
+            refused: None,
+            is_reported,
+        };
+        let crowd = if is_reported {
+            cx.members.live().saturating_sub(ICMP_BURST)
+        } else {
+            0
+        };
+        let wait = cx
+            .io
+            .jitter(ICMP_EVERY * u32::try_from(crowd).unwrap_or(u32::MAX));
         self.continue_at(&mut cx.io, id, check, cx.now.time + wait);
     }
 
@@ -116,14 +138,20 @@ impl PortChecks {
 impl Swim {
     /// Notes a sign of life, which shows a refusal before it to be false.
     pub(in crate::proto) fn disprove_refusal(&mut self, cx: &mut Context, id: &NodeId) {
-        if self.ports.running.get(id).is_some_and(|check| check.refused.is_some()) {
+        if self
+            .ports
+            .running
+            .get(id)
+            .is_some_and(|check| check.refused.is_some())
+        {
             self.distrust_port(cx, id);
         }
     }
 
     /// Ignores refusals at a member's address until it restarts or moves.
     pub(in crate::proto) fn distrust_port(&mut self, cx: &mut Context, id: &NodeId) {
-        cx.members.note(id, |member| member.port = PortTrust::Misleads);
+        cx.members
+            .note(id, |member| member.port = PortTrust::Misleads);
         self.ports.end(&mut cx.io, &mut self.prober, id);
     }
 }
@@ -137,7 +165,11 @@ impl Protocol {
             return;
         }
         // For an untested port, the reporter's test stands in.
-        let is_tested = self.cx.members.get(id).is_some_and(|member| member.port == PortTrust::Answers);
+        let is_tested = self
+            .cx
+            .members
+            .get(id)
+            .is_some_and(|member| member.port == PortTrust::Answers);
         if (is_tested || is_reported)
             && !self.swim.leave.has_begun()
             && may_check(&self.cx, &self.swim.lost, id)
@@ -148,7 +180,11 @@ impl Protocol {
 
     /// Handles a peer's report of a closed port.
     pub(in crate::proto) fn on_port_closed(&mut self, from: &NodeId, report: &Solicit) {
-        let epoch = self.cx.members.get(&report.node_id).map(|member| member.body.epoch);
+        let epoch = self
+            .cx
+            .members
+            .get(&report.node_id)
+            .map(|member| member.body.epoch);
         if epoch == Some(report.epoch) && self.swim.report_limit.take(from, self.cx.now.time) {
             self.check_port(&report.node_id, PortCue::Report);
         }
@@ -157,14 +193,23 @@ impl Protocol {
     /// Takes the answer to an `Output::ProbePort`: from a QUIC endpoint if `is_open`, else the host's refusal.
     pub(crate) fn handle_port(&mut self, id: &NodeId, probe: u64, is_open: bool, now: Now) {
         self.enter(now);
-        let Some(check) = self.swim.ports.running.get_mut(id).filter(|check| check.probe == probe) else {
+        let Some(check) = self
+            .swim
+            .ports
+            .running
+            .get_mut(id)
+            .filter(|check| check.probe == probe)
+        else {
             if self.swim.port_tests.end(&mut self.cx, probe) {
                 self.cx.note_port_test(id, is_open);
             }
             return;
         };
         match check.stage {
-            _ if is_open => self.swim.ports.end(&mut self.cx.io, &mut self.swim.prober, id),
+            _ if is_open => self
+                .swim
+                .ports
+                .end(&mut self.cx.io, &mut self.swim.prober, id),
             Stage::FirstProbe => {
                 check.stage = Stage::Pings(0);
                 check.tries = 0;
@@ -184,14 +229,21 @@ impl Protocol {
 
     /// Takes the next step of a check.
     pub(in crate::proto) fn continue_port_check(&mut self, id: &NodeId) {
-        let Some(mut check) = self.swim.ports.running.get(id).copied() else { return };
-        let goes_on =
-            check.tries < TRIES && !self.swim.leave.has_begun() && may_check(&self.cx, &self.swim.lost, id);
+        let Some(mut check) = self.swim.ports.running.get(id).copied() else {
+            return;
+        };
+        let goes_on = check.tries < TRIES
+            && !self.swim.leave.has_begun()
+            && may_check(&self.cx, &self.swim.lost, id);
         if !goes_on {
-            self.swim.ports.end(&mut self.cx.io, &mut self.swim.prober, id);
+            self.swim
+                .ports
+                .end(&mut self.cx.io, &mut self.swim.prober, id);
             return;
         }
-        let Some(member) = self.cx.members.get(id) else { return };
+        let Some(member) = self.cx.members.get(id) else {
+            return;
+        };
         check.tries += 1;
         let is_measured = member.linked || self.cx.is_meshed();
         let least = if is_measured {
@@ -203,7 +255,12 @@ impl Protocol {
             Some(least) if !is_measured => least * ROUND_TRIPS,
             _ => Duration::MAX,
         };
-        let wait = self.swim.timeouts.for_ack(&self.cx, id).min(estimate).max(ANSWER_MIN);
+        let wait = self
+            .swim
+            .timeouts
+            .for_ack(&self.cx, id)
+            .min(estimate)
+            .max(ANSWER_MIN);
         let mut until = self.cx.now.time + wait * check.tries;
         match check.stage {
             Stage::FirstProbe => probe_port(&mut self.cx, id, check.probe),
@@ -220,7 +277,12 @@ impl Protocol {
                 self.cx.io.timers.clear(&Timer::ProbeDirect(seq)); // the helpers are asked at once
                 self.ask_helpers(seq, limit);
                 check.stage = Stage::Pings(seq);
-                until = self.cx.io.timers.at(&Timer::ProbeEnd(seq)).unwrap_or(self.cx.now.time);
+                until = self
+                    .cx
+                    .io
+                    .timers
+                    .at(&Timer::ProbeEnd(seq))
+                    .unwrap_or(self.cx.now.time);
             }
             Stage::Grace => {
                 check.stage = Stage::LastProbe;
@@ -232,36 +294,67 @@ impl Protocol {
                 return;
             }
         }
-        self.swim.ports.continue_at(&mut self.cx.io, id, check, until);
+        self.swim
+            .ports
+            .continue_at(&mut self.cx.io, id, check, until);
     }
 
     /// Handles the failure of a check's pings, given the helpers and whether each sent a nack. Without a nack, from the
     /// member's zone if that was asked, a firewall may be refusing this node's packets to all of them.
     pub(super) fn on_port_pings_failed(&mut self, id: &NodeId, helpers: &SmallMap<NodeId, bool>) {
-        let Some((member, check)) = self.cx.members.get(id).zip(self.swim.ports.running.get(id)) else {
+        let Some((member, check)) = self.cx.members.get(id).zip(self.swim.ports.running.get(id))
+        else {
             return;
         };
         let members = &self.cx.members;
         let is_remote = member.body.zone != *members.my_zone();
         let needs_neighbour = is_remote
-            && members.others().any(|(other, row)| row.is_live() && members.is_neighbour(other, member));
+            && members
+                .others()
+                .any(|(other, row)| row.is_live() && members.is_neighbour(other, member));
         let counts = |helper| !needs_neighbour || members.is_neighbour(helper, member);
-        if members.live() == 2 || helpers.iter().any(|(helper, nacked)| *nacked && counts(helper)) {
-            let late = self.cx.now.time + if helpers.len() > 1 { GRACE } else { GRACE_FEW_HELPERS };
-            let until = check.refused.map_or(late, |refused| late.max(refused + REOPEN));
-            let check = PortCheck { stage: Stage::Grace, tries: 0, ..*check };
-            self.swim.ports.continue_at(&mut self.cx.io, id, check, until);
+        if members.live() == 2
+            || helpers
+                .iter()
+                .any(|(helper, nacked)| *nacked && counts(helper))
+        {
+            let late = self.cx.now.time
+                + if helpers.len() > 1 {
+                    GRACE
+                } else {
+                    GRACE_FEW_HELPERS
+                };
+            let until = check
+                .refused
+                .map_or(late, |refused| late.max(refused + REOPEN));
+            let check = PortCheck {
+                stage: Stage::Grace,
+                tries: 0,
+                ..*check
+            };
+            self.swim
+                .ports
+                .continue_at(&mut self.cx.io, id, check, until);
             if let Some(accusation) = self.cx.members.accusation(id, false) {
                 self.suspect(&accusation, "its port is closed");
                 // Confirms peers' suspicions, should the check end without a death.
-                self.swim.piggyback.queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
+                self.swim
+                    .piggyback
+                    .queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
             }
         }
     }
 
     fn declare_killed(&mut self, id: &NodeId, check: PortCheck) {
-        self.swim.ports.end(&mut self.cx.io, &mut self.swim.prober, id);
-        if self.cx.members.get(id).is_none_or(|member| member.status != NodeStatus::Suspect) {
+        self.swim
+            .ports
+            .end(&mut self.cx.io, &mut self.swim.prober, id);
+        if self
+            .cx
+            .members
+            .get(id)
+            .is_none_or(|member| member.status != NodeStatus::Suspect)
+        {
             return;
         }
         self.set_dead(id, "its port is closed, and there was no answer to pings");
@@ -270,24 +363,38 @@ impl Protocol {
         let mut wait = suspicion::shortest(&self.cx.config, self.cx.members.live())
             .saturating_sub(self.cx.config.ping_timeout);
         if check.is_reported {
-            wait += self.cx.config.ping_timeout / 4 + self.cx.io.jitter(self.cx.config.ping_timeout);
+            wait +=
+                self.cx.config.ping_timeout / 4 + self.cx.io.jitter(self.cx.config.ping_timeout);
         }
-        self.cx.io.timers.set(Timer::ReportDeath(id.clone()), self.cx.now.time + wait);
+        self.cx
+            .io
+            .timers
+            .set(Timer::ReportDeath(id.clone()), self.cx.now.time + wait);
     }
 
     /// Spreads an early death, unless the member is back. A peer's report cancels the timer.
     pub(in crate::proto) fn report_death(&mut self, id: &NodeId) {
-        let is_dead = self.cx.members.get(id).is_some_and(|member| member.status == NodeStatus::Dead);
+        let is_dead = self
+            .cx
+            .members
+            .get(id)
+            .is_some_and(|member| member.status == NodeStatus::Dead);
         if is_dead && let Some(accusation) = self.cx.members.accusation(id, true) {
             self.spread(Packet::of(kind::ACCUSATION, &accusation), false);
-            self.swim.piggyback.queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
+            self.swim
+                .piggyback
+                .queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
         }
     }
 }
 
 pub(super) fn probe_port(cx: &mut Context, id: &NodeId, probe: u64) {
     if let Some(member) = cx.members.get(id) {
-        cx.io.outputs.push_back(Output::ProbePort { of: id.clone(), address: member.body.address, probe });
+        cx.io.outputs.push_back(Output::ProbePort {
+            of: id.clone(),
+            address: member.body.address,
+            probe,
+        });
     }
 }
 
@@ -296,14 +403,20 @@ fn may_check(cx: &Context, lost: &LostZones, id: &NodeId) -> bool {
     cx.config.port_probes
         && *id != cx.config.node_id
         && cx.members.get(id).is_some_and(|member| {
-            member.is_live() && member.port != PortTrust::Misleads && !lost.contains(&member.body.zone)
+            member.is_live()
+                && member.port != PortTrust::Misleads
+                && !lost.contains(&member.body.zone)
         })
 }
 
 /// The median of the shortest round trips to a member's zone. It stands in for a member outside the overlay.
 fn zone_round_trip(members: &Members, member: &Member) -> Option<Duration> {
-    let zone = members.others().filter(|(_, other)| other.body.zone == member.body.zone);
-    let mut paths: Vec<_> = zone.filter_map(|(_, other)| Some(other.rtt()?.least)).collect();
+    let zone = members
+        .others()
+        .filter(|(_, other)| other.body.zone == member.body.zone);
+    let mut paths: Vec<_> = zone
+        .filter_map(|(_, other)| Some(other.rtt()?.least))
+        .collect();
     paths.sort_unstable();
     paths.get(paths.len() / 2).copied()
 }

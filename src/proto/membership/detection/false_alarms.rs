@@ -32,6 +32,9 @@ impl FalseAlarms {
     }
 
     pub(in crate::proto::membership) fn recent(&self, now: Time) -> u32 {
-        self.0.iter().map(|(_, at)| u32::from(now.since(*at) < REMEMBERED)).sum()
+        self.0
+            .iter()
+            .map(|(_, at)| u32::from(now.since(*at) < REMEMBERED))
+            .sum()
     }
 }

@@ -25,11 +25,20 @@ pub(super) struct LatePing {
 impl LatePing {
     /// A ping whose target is excused for a period by each packet that has arrived since.
     pub(super) fn sent_at(sent: Time, cx: &Context) -> Self {
-        Self { sent, counts_from: sent, excuses_for: cx.config.ping_interval }
+        Self {
+            sent,
+            counts_from: sent,
+            excuses_for: cx.config.ping_interval,
+        }
     }
 
     /// Begins or continues a member's grace. Returns when to judge the member again, or `None` if it is not excused.
-    pub(super) fn grant_grace(self, cx: &mut Context, id: &NodeId, path: Option<PathReport>) -> Option<Time> {
+    pub(super) fn grant_grace(
+        self,
+        cx: &mut Context,
+        id: &NodeId,
+        path: Option<PathReport>,
+    ) -> Option<Time> {
         let now = cx.now.time;
         let path = path?;
         let mut until = self.sent + path.answer_within;
@@ -52,7 +61,12 @@ pub(super) fn is_merely_slow(path: PathReport, waited: Duration) -> bool {
 /// Returns the start of the member's grace, which is now unless one has begun since its last message.
 fn begin_grace(cx: &mut Context, id: &NodeId) -> Option<Time> {
     let member = cx.members.get(id)?;
-    let begun = member.notes().grace_begun.filter(|begun| member.heard < Some(*begun)).unwrap_or(cx.now.time);
-    cx.members.note(id, |member| member.notes_mut().grace_begun = Some(begun));
+    let begun = member
+        .notes()
+        .grace_begun
+        .filter(|begun| member.heard < Some(*begun))
+        .unwrap_or(cx.now.time);
+    cx.members
+        .note(id, |member| member.notes_mut().grace_begun = Some(begun));
     Some(begun)
 }

@@ -31,7 +31,10 @@ pub(super) struct CutOff {
 
 impl Isolation {
     pub(in crate::proto) fn new(now: Time) -> Self {
-        Self { heard: now, ..Self::default() }
+        Self {
+            heard: now,
+            ..Self::default()
+        }
     }
 
     pub(in crate::proto) fn heard(&self) -> Time {
@@ -57,20 +60,32 @@ impl Isolation {
     pub(super) fn cut_off_by_silence(&self, cx: &Context) -> Option<CutOff> {
         let before = cx.members.live();
         let is_silent = cx.now.time.since(self.heard) >= suspicion::longest(&cx.config, before);
-        is_silent.then_some(CutOff { before, alive: 0, since: self.heard, wall_ms: cx.now.wall_ms })
+        is_silent.then_some(CutOff {
+            before,
+            alive: 0,
+            since: self.heard,
+            wall_ms: cx.now.wall_ms,
+        })
     }
 
     /// Emits `IsolationSuspected`; `end_isolation` emits its counterpart.
     pub(super) fn report(&mut self, cx: &mut Context, alive: usize, before: usize) {
         self.reported = Some(before);
-        cx.event_data(EventKind::IsolationSuspected, None, EventData::Isolation { alive, before });
+        cx.event_data(
+            EventKind::IsolationSuspected,
+            None,
+            EventData::Isolation { alive, before },
+        );
     }
 
     /// Counts a death. Returns an isolation if over half of the members died within the maximum suspicion timeout.
     fn count_death(&mut self, cx: &Context, id: &NodeId) -> Option<CutOff> {
         let window = suspicion::longest(&cx.config, cx.members.live());
         self.deaths.push_back((cx.now.time, id.clone()));
-        while self.deaths.front().is_some_and(|(death, _)| cx.now.time.since(*death) > window)
+        while self
+            .deaths
+            .front()
+            .is_some_and(|(death, _)| cx.now.time.since(*death) > window)
             || self.deaths.len() > DEATHS_MAX
         {
             self.deaths.pop_front();
@@ -79,12 +94,19 @@ impl Isolation {
         let since = self.deaths.front()?.0;
         let before = alive + self.deaths.len();
         let is_new = self.cut_off.is_none() && self.deaths.len() * 2 > before;
-        is_new.then_some(CutOff { before, alive, since, wall_ms: cx.now.wall_ms })
+        is_new.then_some(CutOff {
+            before,
+            alive,
+            since,
+            wall_ms: cx.now.wall_ms,
+        })
     }
 
     /// Whether half of the members are back, or all missing ones have left or been forgotten.
     fn is_over(&self, cx: &Context) -> bool {
-        let Some(cut_off) = self.cut_off else { return false };
+        let Some(cut_off) = self.cut_off else {
+            return false;
+        };
         let is_any_missing = cx.members.iter().any(|(_, member)| self.is_doubted(member));
         (!is_any_missing || cx.members.live() * 2 >= cut_off.before)
             && (cx.members.live() == 1 || self.cut_off_by_silence(cx).is_none())
@@ -100,7 +122,9 @@ impl Protocol {
     pub(crate) fn view(&self) -> ClusterView {
         let since = self.swim.isolation.cut_off.map(|cut_off| cut_off.wall_ms);
         let since = since.or_else(|| self.swim.lost.majority_since_ms(&self.cx.members));
-        since.map_or(ClusterView::Connected, |since| ClusterView::Isolated(wall_time(since)))
+        since.map_or(ClusterView::Connected, |since| {
+            ClusterView::Isolated(wall_time(since))
+        })
     }
 
     /// Fails static: if most members die together, this node is more likely cut off. Call before the table shows the
@@ -122,17 +146,26 @@ impl Protocol {
         {
             self.swim.isolation.reported = None;
             let alive = self.cx.members.live();
-            self.cx.event_data(EventKind::IsolationEnded, None, EventData::Isolation { alive, before });
+            self.cx.event_data(
+                EventKind::IsolationEnded,
+                None,
+                EventData::Isolation { alive, before },
+            );
         }
     }
 
     /// Starts or ends an isolation, during which the registers of doubted members stay visible.
     pub(super) fn set_isolated(&mut self, cut_off: Option<CutOff>) {
-        let dead = self.cx.members.ids_where(|member| member.status == NodeStatus::Dead);
+        let dead = self
+            .cx
+            .members
+            .ids_where(|member| member.status == NodeStatus::Dead);
         self.change_members(&dead, |core| {
             if let Some(CutOff { since, .. }) = cut_off {
                 for id in &dead {
-                    core.cx.members.note(id, |member| member.doubted = member.since >= since);
+                    core.cx
+                        .members
+                        .note(id, |member| member.doubted = member.since >= since);
                 }
             }
             core.swim.isolation.cut_off = cut_off;

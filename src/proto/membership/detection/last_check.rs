@@ -69,7 +69,12 @@ impl LastChecks {
     }
 
     /// Clears a member's suspicion timers and its last check.
-    pub(in crate::proto) fn clear_suspicion(&mut self, io: &mut Io, prober: &mut Prober, id: &NodeId) {
+    pub(in crate::proto) fn clear_suspicion(
+        &mut self,
+        io: &mut Io,
+        prober: &mut Prober,
+        id: &NodeId,
+    ) {
         for timer in [Timer::Suspicion, Timer::EarlyCheck, Timer::CheckEnd] {
             io.timers.clear(&timer(id.clone()));
         }
@@ -89,7 +94,12 @@ impl LastChecks {
     }
 
     /// Returns the new end of a check, if packets that arrived during the suspicion excuse the suspect.
-    fn grant_grace(&self, cx: &mut Context, suspect: &NodeId, paths: PathReports<'_>) -> Option<Time> {
+    fn grant_grace(
+        &self,
+        cx: &mut Context,
+        suspect: &NodeId,
+        paths: PathReports<'_>,
+    ) -> Option<Time> {
         let late = LatePing {
             sent: self.0.get(suspect)?.begun,
             counts_from: cx.members.get(suspect)?.since,
@@ -120,12 +130,22 @@ impl Check {
 
     /// The time by which all witnesses should have answered. A queue on the way can outlast the ping timeout.
     fn answers_due(&self, paths: PathReports<'_>) -> Time {
-        let waits = self.witnesses.iter().filter_map(paths).map(|path| path.answer_within);
+        let waits = self
+            .witnesses
+            .iter()
+            .filter_map(paths)
+            .map(|path| path.answer_within);
         self.begun + waits.max().unwrap_or_default()
     }
 
     /// Interprets a suspect's silence. `has_helper` if this node reaches its zone only through a helper.
-    fn silence(&self, members: &Members, lost: &LostZones, suspect: &Member, has_helper: bool) -> Silence {
+    fn silence(
+        &self,
+        members: &Members,
+        lost: &LostZones,
+        suspect: &Member,
+        has_helper: bool,
+    ) -> Silence {
         if self.neighbours == 0 {
             return Silence::Death; // in the local zone, or alone in its zone
         }
@@ -155,11 +175,18 @@ impl Protocol {
         if self.swim.checks.is_running(suspect) {
             return;
         }
-        let Some(member) = self.cx.members.get(suspect) else { return };
-        let Some(suspicion) = &member.suspicion else { return };
+        let Some(member) = self.cx.members.get(suspect) else {
+            return;
+        };
+        let Some(suspicion) = &member.suspicion else {
+            return;
+        };
         let excused = self.swim.lost.excused_until(&self.cx, suspect);
         if let Some(until) = excused.filter(|until| now.time < *until) {
-            self.cx.io.timers.set(Timer::Suspicion(suspect.clone()), until);
+            self.cx
+                .io
+                .timers
+                .set(Timer::Suspicion(suspect.clone()), until);
             return;
         }
         self.cx.io.counters.self_checks += 1;
@@ -168,9 +195,16 @@ impl Protocol {
         let is_direct = member.is_direct();
         // A lost handshake is repeated only after a while, so a check that must dial outlasts a few repetitions.
         let dials = !member.linked && !self.cx.is_meshed();
-        let to_dial =
-            if dials { suspicion.ends().since(now.time).min(DIAL_WAIT_MAX) } else { Duration::ZERO };
-        let pings = if self.swim.timeouts.awareness.misses_messages() { LOSSY_PINGS } else { 1 };
+        let to_dial = if dials {
+            suspicion.ends().since(now.time).min(DIAL_WAIT_MAX)
+        } else {
+            Duration::ZERO
+        };
+        let pings = if self.swim.timeouts.awareness.misses_messages() {
+            LOSSY_PINGS
+        } else {
+            1
+        };
         let pings_to_suspect = if is_early { EARLY_PINGS } else { pings };
         for _ in 0..pings_to_suspect {
             self.ping(suspect, PingPurpose::Check, None);
@@ -183,13 +217,22 @@ impl Protocol {
         }
         // These pings judge a whole zone, so one lost or late packet must not decide.
         for neighbour in neighbours.iter().cycle().take(CHECK_OTHERS) {
-            self.ping(neighbour, PingPurpose::CheckNeighbour(suspect.clone()), None);
+            self.ping(
+                neighbour,
+                PingPurpose::CheckNeighbour(suspect.clone()),
+                None,
+            );
         }
         let mut wait = self.cx.config.ping_timeout;
         // Measured paths need less than the ping timeout, which would add half a second to each detection.
         if is_direct && !is_early && neighbours.is_empty() {
             let for_ack = |id| self.swim.timeouts.for_ack(&self.cx, id);
-            wait = wait.min(others.iter().map(for_ack).fold(for_ack(suspect), Duration::max));
+            wait = wait.min(
+                others
+                    .iter()
+                    .map(for_ack)
+                    .fold(for_ack(suspect), Duration::max),
+            );
         }
         let check = Check {
             begun: now.time,
@@ -200,47 +243,73 @@ impl Protocol {
             witnesses: [others, neighbours].concat(),
         };
         self.swim.checks.0.insert(suspect.clone(), check);
-        self.cx.io.timers.set(Timer::CheckEnd(suspect.clone()), now.time + wait.max(CHECK_MIN).max(to_dial));
+        self.cx.io.timers.set(
+            Timer::CheckEnd(suspect.clone()),
+            now.time + wait.max(CHECK_MIN).max(to_dial),
+        );
     }
 
     /// Ends a check that the suspect did not answer.
     pub(in crate::proto) fn end_check(&mut self, suspect: &NodeId, paths: PathReports<'_>) {
         if let Some(until) = self.swim.checks.grant_grace(&mut self.cx, suspect, paths) {
             self.ping(suspect, PingPurpose::Check, None);
-            self.cx.io.timers.set(Timer::CheckEnd(suspect.clone()), until);
+            self.cx
+                .io
+                .timers
+                .set(Timer::CheckEnd(suspect.clone()), until);
             return;
         }
         let now = self.cx.now;
-        let Some(check) = self.swim.checks.0.get(suspect) else { return };
+        let Some(check) = self.swim.checks.0.get(suspect) else {
+            return;
+        };
         let member = self.cx.members.get(suspect);
-        let Some((member, suspicion)) = member.and_then(|member| Some((member, member.suspicion.as_ref()?)))
+        let Some((member, suspicion)) =
+            member.and_then(|member| Some((member, member.suspicion.as_ref()?)))
         else {
-            self.swim.checks.take(&mut self.cx.io, &mut self.swim.prober, suspect);
+            self.swim
+                .checks
+                .take(&mut self.cx.io, &mut self.swim.prober, suspect);
             return;
         };
         let is_valid = check.is_valid(suspicion, self.cx.members.live(), now.time);
-        let silence =
-            check.silence(&self.cx.members, &self.swim.lost, member, self.zone_helper(suspect).is_some());
+        let silence = check.silence(
+            &self.cx.members,
+            &self.swim.lost,
+            member,
+            self.zone_helper(suspect).is_some(),
+        );
         let is_connected = check.asked == 0 || check.answered > 0;
         let answers_due = check.answers_due(paths);
         if (!is_valid || silence == Silence::OfZone) && now.time < answers_due {
-            self.cx.io.timers.set(Timer::CheckEnd(suspect.clone()), answers_due);
+            self.cx
+                .io
+                .timers
+                .set(Timer::CheckEnd(suspect.clone()), answers_due);
             return;
         }
-        self.swim.checks.take(&mut self.cx.io, &mut self.swim.prober, suspect);
+        self.swim
+            .checks
+            .take(&mut self.cx.io, &mut self.swim.prober, suspect);
         if silence == Silence::OfZone && is_connected {
             self.lose_zone_of(suspect);
         } else if is_valid && silence == Silence::Unconfirmed {
             // A death in a remote zone needs a confirmation from that zone, so ask again.
             let wait = suspicion::shortest(&self.cx.config, self.cx.members.live());
-            self.cx.io.timers.set(Timer::Suspicion(suspect.clone()), now.time + wait);
+            self.cx
+                .io
+                .timers
+                .set(Timer::Suspicion(suspect.clone()), now.time + wait);
             self.solicit(suspect);
         } else if is_valid {
             self.declare_dead(suspect);
         } else {
             self.cx.io.counters.self_checks_void += 1;
             self.swim.timeouts.awareness.degrade(1);
-            self.cx.io.timers.set(Timer::Suspicion(suspect.clone()), now.time + self.cx.config.ping_interval);
+            self.cx.io.timers.set(
+                Timer::Suspicion(suspect.clone()),
+                now.time + self.cx.config.ping_interval,
+            );
         }
     }
 }
@@ -249,7 +318,13 @@ impl Protocol {
 fn pick_control_group(cx: &mut Context, suspect: &NodeId) -> Vec<NodeId> {
     let home = cx.members.local_part();
     let except = BTreeSet::from([suspect.clone()]);
-    let near = cx.members.some_alive_within(&mut cx.io.rng, home.clone(), CHECK_OTHERS, &except);
+    let near = cx
+        .members
+        .some_alive_within(&mut cx.io.rng, home.clone(), CHECK_OTHERS, &except);
     let is_all = home.len() == cx.members.ring().len();
-    if near.len() > 1 || is_all { near } else { cx.members.some_alive(&mut cx.io.rng, CHECK_OTHERS, &except) }
+    if near.len() > 1 || is_all {
+        near
+    } else {
+        cx.members.some_alive(&mut cx.io.rng, CHECK_OTHERS, &except)
+    }
 }

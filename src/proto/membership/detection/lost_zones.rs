@@ -16,7 +16,9 @@ impl LostZones {
 
     /// Whether a member's zone is lost.
     pub(in crate::proto) fn contains_member(&self, members: &Members, id: &NodeId) -> bool {
-        members.get(id).is_some_and(|member| self.contains(&member.body.zone))
+        members
+            .get(id)
+            .is_some_and(|member| self.contains(&member.body.zone))
     }
 
     /// The earliest time at which a member of a lost zone can be declared dead.
@@ -33,7 +35,11 @@ impl LostZones {
 
     /// Restarts a lost zone's grace period, because a claim relayed by a third zone shows life there.
     pub(in crate::proto) fn renew(&mut self, cx: &Context, id: &NodeId) {
-        if let Some((since, _)) = cx.members.get(id).and_then(|member| self.0.get_mut(&member.body.zone)) {
+        if let Some((since, _)) = cx
+            .members
+            .get(id)
+            .and_then(|member| self.0.get_mut(&member.body.zone))
+        {
             *since = cx.now.time;
         }
     }
@@ -43,7 +49,9 @@ impl LostZones {
         if self.0.is_empty() {
             return None;
         }
-        let lost = cx.members.ids_where(|m| m.is_live() && !m.linked && self.contains(&m.body.zone));
+        let lost = cx
+            .members
+            .ids_where(|m| m.is_live() && !m.linked && self.contains(&m.body.zone));
         if lost.is_empty() {
             return None;
         }
@@ -52,12 +60,19 @@ impl LostZones {
 
     /// Forgets lost zones without members.
     pub(in crate::proto) fn sweep(&mut self, members: &Members) {
-        self.0.retain(|zone, _| members.others().any(|(_, member)| member.body.zone == *zone));
+        self.0.retain(|zone, _| {
+            members
+                .others()
+                .any(|(_, member)| member.body.zone == *zone)
+        });
     }
 
     /// The number of live members in lost zones.
     fn live(&self, members: &Members) -> usize {
-        members.others().filter(|(_, member)| member.is_live() && self.contains(&member.body.zone)).count()
+        members
+            .others()
+            .filter(|(_, member)| member.is_live() && self.contains(&member.body.zone))
+            .count()
     }
 }
 
@@ -69,22 +84,41 @@ impl Protocol {
     /// Marks a zone as lost. Its members stay suspect for up to `dead_node_reclaim`.
     pub(super) fn lose_zone_of(&mut self, id: &NodeId) {
         let now = self.cx.now;
-        let Some(zone) = self.cx.members.get(id).map(|member| member.body.zone.clone()) else { return };
+        let Some(zone) = self
+            .cx
+            .members
+            .get(id)
+            .map(|member| member.body.zone.clone())
+        else {
+            return;
+        };
         self.cx.io.counters.zones_lost += 1;
-        let nodes = self.cx.members.ids_where(|member| member.body.zone == zone && member.is_live());
+        let nodes = self
+            .cx
+            .members
+            .ids_where(|member| member.body.zone == zone && member.is_live());
         // A zone that was lost before this node started gets only the rest of its time.
         let silent = |member: &Member| match member.notes().suspected_since {
             Some(since) if member.heard.is_none() => since,
             _ => now.time,
         };
-        let since =
-            nodes.iter().filter_map(|id| self.cx.members.get(id)).map(silent).max().unwrap_or(now.time);
+        let since = nodes
+            .iter()
+            .filter_map(|id| self.cx.members.get(id))
+            .map(silent)
+            .max()
+            .unwrap_or(now.time);
         self.swim.lost.0.insert(zone.clone(), (since, now.wall_ms));
         for id in &nodes {
             self.suspect_for_zone(id);
-            self.cx.members.note(id, |member| member.since = member.since.min(since));
+            self.cx
+                .members
+                .note(id, |member| member.since = member.since.min(since));
         }
-        let data = EventData::Zone { zone, nodes: nodes.len() };
+        let data = EventData::Zone {
+            zone,
+            nodes: nodes.len(),
+        };
         self.cx.event_data(EventKind::ZoneUnreachable, None, data);
         let live = self.cx.members.live();
         let lost = self.swim.lost.live(&self.cx.members);
@@ -97,16 +131,34 @@ impl Protocol {
     /// Keeps a member suspect while its zone is lost, regardless of accusations.
     pub(super) fn suspect_for_zone(&mut self, id: &NodeId) {
         let now = self.cx.now;
-        let Some(until) = self.swim.lost.excused_until(&self.cx, id) else { return };
-        if self.cx.members.get(id).is_some_and(|member| member.status == NodeStatus::Alive) {
-            let suspicion =
-                Suspicion::new(self.me.clone(), &self.cx.config, self.cx.members.live(), now.time);
+        let Some(until) = self.swim.lost.excused_until(&self.cx, id) else {
+            return;
+        };
+        if self
+            .cx
+            .members
+            .get(id)
+            .is_some_and(|member| member.status == NodeStatus::Alive)
+        {
+            let suspicion = Suspicion::new(
+                self.me.clone(),
+                &self.cx.config,
+                self.cx.members.live(),
+                now.time,
+            );
             let cause = "its zone cannot be reached";
-            self.cx.members.update(id, now.time, |member| member.set_suspect(suspicion, cause));
+            self.cx
+                .members
+                .update(id, now.time, |member| member.set_suspect(suspicion, cause));
             self.event(EventKind::NodeSuspect, id, cause);
         }
-        self.swim.checks.clear_suspicion(&mut self.cx.io, &mut self.swim.prober, id);
-        self.cx.io.timers.set(Timer::Suspicion(id.clone()), until.max(now.time));
+        self.swim
+            .checks
+            .clear_suspicion(&mut self.cx.io, &mut self.swim.prober, id);
+        self.cx
+            .io
+            .timers
+            .set(Timer::Suspicion(id.clone()), until.max(now.time));
     }
 
     /// Recovers a lost zone when a member of it is heard. Suspects accused from within the zone get a new timeout; the
@@ -115,14 +167,28 @@ impl Protocol {
         if self.swim.lost.0.is_empty() {
             return;
         }
-        let Some(zone) = self.cx.members.get(id).map(|member| member.body.zone.clone()) else { return };
+        let Some(zone) = self
+            .cx
+            .members
+            .get(id)
+            .map(|member| member.body.zone.clone())
+        else {
+            return;
+        };
         if self.swim.lost.0.remove(&zone).is_none() {
             return;
         }
         let wait = suspicion::shortest(&self.cx.config, self.cx.members.live());
-        let nodes = self.cx.members.ids_where(|member| member.body.zone == zone && member.is_live());
+        let nodes = self
+            .cx
+            .members
+            .ids_where(|member| member.body.zone == zone && member.is_live());
         for id in &nodes {
-            let suspicion = self.cx.members.get(id).and_then(|member| member.suspicion.as_ref());
+            let suspicion = self
+                .cx
+                .members
+                .get(id)
+                .and_then(|member| member.suspicion.as_ref());
             match suspicion.map(|suspicion| suspicion.by_neighbour) {
                 Some(false) => {
                     let cause = "its zone can be reached again";
@@ -131,13 +197,23 @@ impl Protocol {
                 }
                 Some(true) => {
                     let wait = wait + self.cx.io.jitter(wait);
-                    self.cx.io.timers.set(Timer::Suspicion(id.clone()), self.cx.now.time + wait);
+                    self.cx
+                        .io
+                        .timers
+                        .set(Timer::Suspicion(id.clone()), self.cx.now.time + wait);
                 }
                 None => {}
             }
         }
         self.cx.members.touch();
-        self.cx.event_data(EventKind::ZoneReachable, None, EventData::Zone { zone, nodes: nodes.len() });
+        self.cx.event_data(
+            EventKind::ZoneReachable,
+            None,
+            EventData::Zone {
+                zone,
+                nodes: nodes.len(),
+            },
+        );
         self.on_member(id, MemberChange::Returned);
     }
 }

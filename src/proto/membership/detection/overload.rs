@@ -60,7 +60,9 @@ impl Overload {
 
     /// The extra time to allow for a round trip.
     pub(in crate::proto::membership) fn delay(&self, now: Time) -> Duration {
-        self.delay.filter(|(_, until)| now < *until).map_or(Duration::ZERO, |(delay, _)| delay)
+        self.delay
+            .filter(|(_, until)| now < *until)
+            .map_or(Duration::ZERO, |(delay, _)| delay)
     }
 }
 

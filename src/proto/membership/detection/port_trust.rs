@@ -30,7 +30,9 @@ impl PortTests {
         if cx.needs_port_test(id) && self.due.iter().all(|(due, _)| due != id) {
             self.due.push_back((id.clone(), 0));
             if self.running.is_none() {
-                cx.io.timers.set_by(Timer::PortTest, cx.now.time + TEST_EVERY);
+                cx.io
+                    .timers
+                    .set_by(Timer::PortTest, cx.now.time + TEST_EVERY);
             }
         }
     }
@@ -53,7 +55,9 @@ impl PortTests {
                 closed_port::probe_port(cx, &id, probe);
                 self.due.push_back((id.clone(), tries + 1));
                 self.running = Some((id, probe));
-                cx.io.timers.set(Timer::PortTest, cx.now.time + cx.config.ping_timeout);
+                cx.io
+                    .timers
+                    .set(Timer::PortTest, cx.now.time + cx.config.ping_timeout);
                 return;
             }
         }
@@ -61,7 +65,10 @@ impl PortTests {
 
     /// Ends the running test if `probe` is its number. Returns whether it did.
     pub(super) fn end(&mut self, cx: &mut Context, probe: u64) -> bool {
-        let has_ended = self.running.take_if(|(_, running)| *running == probe).is_some();
+        let has_ended = self
+            .running
+            .take_if(|(_, running)| *running == probe)
+            .is_some();
         if has_ended {
             cx.io.timers.set(Timer::PortTest, cx.now.time + TEST_EVERY);
         }
@@ -72,28 +79,45 @@ impl PortTests {
 impl Context {
     pub(super) fn note_port_test(&mut self, id: &NodeId, is_open: bool) {
         if self.needs_port_test(id) {
-            let trust = if is_open { PortTrust::Answers } else { PortTrust::Misleads };
+            let trust = if is_open {
+                PortTrust::Answers
+            } else {
+                PortTrust::Misleads
+            };
             self.members.note(id, |member| member.port = trust);
         }
     }
 
     fn needs_port_test(&self, id: &NodeId) -> bool {
         self.config.port_probes
-            && self.members.get(id).is_some_and(|m| m.is_live() && m.linked && m.port == PortTrust::Untested)
+            && self
+                .members
+                .get(id)
+                .is_some_and(|m| m.is_live() && m.linked && m.port == PortTrust::Untested)
     }
 }
 
 impl Protocol {
     /// Discards all that is known of a member's port, because it has restarted or moved.
     pub(in crate::proto) fn retest_port(&mut self, id: &NodeId) {
-        self.swim.ports.end(&mut self.cx.io, &mut self.swim.prober, id);
-        self.swim.port_tests.running.take_if(|(running, _)| running == id);
-        self.cx.members.note(id, |member| member.port = PortTrust::Untested);
+        self.swim
+            .ports
+            .end(&mut self.cx.io, &mut self.swim.prober, id);
+        self.swim
+            .port_tests
+            .running
+            .take_if(|(running, _)| running == id);
+        self.cx
+            .members
+            .note(id, |member| member.port = PortTrust::Untested);
         self.swim.port_tests.plan(&mut self.cx, id);
     }
 
     /// Informs the connected peers that this node's port will be closed until the next process opens it.
-    #[cfg_attr(not(unix), allow(dead_code, reason = "the hand-over needs a Unix socket"))]
+    #[cfg_attr(
+        not(unix),
+        allow(dead_code, reason = "the hand-over needs a Unix socket")
+    )]
     pub(crate) fn announce_hand_over(&mut self, now: Now) {
         self.enter(now);
         self.swim.port_tests.is_handing_over = true;

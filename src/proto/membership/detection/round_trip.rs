@@ -20,7 +20,11 @@ impl Rtt {
     pub(crate) fn sampled(before: Option<Self>, sample: Duration) -> Self {
         // A sample far below all earlier ones shows that those measured a queue, or another path.
         match before.filter(|before| before.least <= SHORT.max(sample * 2)) {
-            None => Self { smooth: sample, var: sample / 2, least: sample },
+            None => Self {
+                smooth: sample,
+                var: sample / 2,
+                least: sample,
+            },
             Some(Self { smooth, var, least }) => Self {
                 var: (var * 3 + smooth.abs_diff(sample)) / 4,
                 smooth: (smooth * 7 + sample) / 8,

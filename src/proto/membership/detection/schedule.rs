@@ -23,7 +23,11 @@ impl Schedule {
         let steps = others.min(2 * reach) as u64;
         let pass = period / steps;
         let index = period % steps;
-        if self.pass.as_ref().is_none_or(|(of, among, ..)| (*of, *among) != (pass, (nodes, reach))) {
+        if self
+            .pass
+            .as_ref()
+            .is_none_or(|(of, among, ..)| (*of, *among) != (pass, (nodes, reach)))
+        {
             let mut hasher = SipHasher13::new_with_keys(self.key.0, self.key.1);
             hasher.write(&pass.to_le_bytes());
             hasher.write(&(others as u64).to_le_bytes());
@@ -33,7 +37,9 @@ impl Schedule {
             self.pass = Some((pass, (nodes, reach), steps));
         }
         let (_, _, steps) = self.pass.as_ref()?;
-        steps.get(usize::try_from(index).ok()?).map(|step| *step as usize)
+        steps
+            .get(usize::try_from(index).ok()?)
+            .map(|step| *step as usize)
     }
 }
 
@@ -41,14 +47,21 @@ impl Schedule {
 ///
 /// Blocks of `step` ranks alternate between the halves, so a prober and its target use different ones, except around the
 /// end of the ring. The position spreads a half's probes out. A margin at both ends allows for early and late timers.
-pub(crate) fn offset(period: Duration, (rank, place): (usize, u64), step: usize, nodes: usize) -> Duration {
+pub(crate) fn offset(
+    period: Duration,
+    (rank, place): (usize, u64),
+    step: usize,
+    nodes: usize,
+) -> Duration {
     let half = u32::from(rank / step.min(nodes - step) % 2 == 1);
     period * (16 + 128 * half + u32::from(place.to_le_bytes()[0] % 32)) / 256
 }
 
 /// log10, rounded up; at least 1.
 pub(crate) fn log10_ceil(n: usize) -> u32 {
-    n.saturating_sub(1).checked_ilog10().map_or(1, |log| log + 1)
+    n.saturating_sub(1)
+        .checked_ilog10()
+        .map_or(1, |log| log + 1)
 }
 
 #[cfg(test)]
@@ -67,7 +80,9 @@ mod tests {
             assert_eq!(targets.len(), nodes);
             assert!(!step.is_multiple_of(nodes));
         }
-        let steps: BTreeSet<_> = (0..16).map(|period| schedule.step(period, nodes, nodes).unwrap()).collect();
+        let steps: BTreeSet<_> = (0..16)
+            .map(|period| schedule.step(period, nodes, nodes).unwrap())
+            .collect();
         assert_eq!(steps.len(), 16);
     }
 
@@ -83,8 +98,9 @@ mod tests {
             let mut schedule = Schedule::new((1, 2));
             let first = expected.len() as u64 * 7; // where a pass begins
             let turns = first..first + expected.len() as u64;
-            let mut steps: Vec<_> =
-                turns.map(|period| schedule.step(period, nodes, reach).unwrap()).collect();
+            let mut steps: Vec<_> = turns
+                .map(|period| schedule.step(period, nodes, reach).unwrap())
+                .collect();
             steps.sort_unstable();
             assert_eq!(steps, expected, "{nodes} nodes, {reach} to either side");
         }
@@ -93,12 +109,16 @@ mod tests {
     #[test]
     fn a_prober_and_its_target_probe_half_a_period_apart() {
         let period = Duration::from_secs(1);
-        for (step, rank) in
-            [1, 2, 3, 97, 98, 99].into_iter().flat_map(|step| (3..97).map(move |rank| (step, rank)))
+        for (step, rank) in [1, 2, 3, 97, 98, 99]
+            .into_iter()
+            .flat_map(|step| (3..97).map(move |rank| (step, rank)))
         {
-            let [prober, target] =
-                [(rank, 0), ((rank + step) % 100, u64::MAX)].map(|at| offset(period, at, step, 100));
-            assert!((375..=625).contains(&prober.abs_diff(target).as_millis()), "{step} from {rank}");
+            let [prober, target] = [(rank, 0), ((rank + step) % 100, u64::MAX)]
+                .map(|at| offset(period, at, step, 100));
+            assert!(
+                (375..=625).contains(&prober.abs_diff(target).as_millis()),
+                "{step} from {rank}"
+            );
         }
     }
 
@@ -109,6 +129,9 @@ mod tests {
 
     #[test]
     fn the_logarithm_counts_digits() {
-        assert_eq!([1, 2, 10, 11, 100, 101, 1_000].map(log10_ceil), [1, 1, 1, 2, 2, 3, 3]);
+        assert_eq!(
+            [1, 2, 10, 11, 100, 101, 1_000].map(log10_ceil),
+            [1, 1, 1, 2, 2, 3, 3]
+        );
     }
 }

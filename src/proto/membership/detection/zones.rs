@@ -32,20 +32,30 @@ impl Members {
 
     /// The ring indexes of a zone.
     pub(in crate::proto) fn part_of(&mut self, zone: &Zone) -> Range<usize> {
-        let span = Span { zone: zone.clone(), lo: 0, hi: u64::MAX };
+        let span = Span {
+            zone: zone.clone(),
+            lo: 0,
+            hi: u64::MAX,
+        };
         members::part_within(self.ring(), &span)
     }
 
     /// The ring indexes of the local zone, or the whole ring if this node is alone in its zone.
     pub(in crate::proto) fn local_part(&mut self) -> Range<usize> {
         let home = self.part_of(&self.my_zone().clone());
-        if home.is_empty() { 0..self.ring().len() } else { home }
+        if home.is_empty() {
+            0..self.ring().len()
+        } else {
+            home
+        }
     }
 
     /// Whether the accuser is in the accused member's zone.
     pub(in crate::proto) fn is_neighbour(&self, accuser: &NodeId, member: &Member) -> bool {
         *accuser != member.body.node_id
-            && self.get(accuser).is_some_and(|accuser| accuser.body.zone == member.body.zone)
+            && self
+                .get(accuser)
+                .is_some_and(|accuser| accuser.body.zone == member.body.zone)
     }
 }
 
@@ -54,7 +64,11 @@ impl Context {
     pub(in crate::proto) fn part_to_compare_with(&mut self) -> Range<usize> {
         let home = self.members.local_part();
         let all = 0..self.members.ring().len();
-        if home == all || self.io.rng.u8(..100) < REMOTE_PERCENT { all } else { home }
+        if home == all || self.io.rng.u8(..100) < REMOTE_PERCENT {
+            all
+        } else {
+            home
+        }
     }
 
     /// Picks other members of a member's remote zone, alive before suspect. Empty for the local zone.
@@ -64,10 +78,16 @@ impl Context {
             return Vec::new();
         };
         let part = self.members.part_of(&zone);
-        let others = self.members.ring()[part].iter().map(|place| place.node_id.clone());
+        let others = self.members.ring()[part]
+            .iter()
+            .map(|place| place.node_id.clone());
         let mut others: Vec<_> = others.filter(|other| other != id).collect();
         self.io.rng.shuffle(&mut others);
-        others.cold_sort_by_key(|id| self.members.get(id).map(|member| (member.status, !member.linked)));
+        others.cold_sort_by_key(|id| {
+            self.members
+                .get(id)
+                .map(|member| (member.status, !member.linked))
+        });
         others.truncate(count);
         others
     }
@@ -91,7 +111,11 @@ impl RemoteTurn {
             return None; // a node alone in its zone probes remote members every period anyway
         }
         let rank = ring[home.clone()].partition_point(|other| *other < me) as u64;
-        Some(Self { number: period / REMOTE_EVERY, home, rank })
+        Some(Self {
+            number: period / REMOTE_EVERY,
+            home,
+            rank,
+        })
     }
 
     /// The target among the remote members that the overlay keeps.
@@ -108,22 +132,39 @@ impl RemoteTurn {
         let nodes = home.len() as u64 + 1;
         // Rotate the pairs, so that a member is not always judged over the same bad path.
         let rank = (self.rank + (self.number.wrapping_mul(MIX) >> 32)) % nodes;
-        let at = usize::try_from(self.number.wrapping_mul(nodes).wrapping_add(rank) % remote).ok()?;
+        let at =
+            usize::try_from(self.number.wrapping_mul(nodes).wrapping_add(rank) % remote).ok()?;
         let place = if at < home.start { at } else { at + home.len() };
         ring.get(place).map(|place| place.node_id.clone())
     }
 }
 
 /// The answer for a remote node that missed a member's death and still waits for a confirmation.
-pub(super) fn confirm_for_remote(members: &Members, asker: &NodeId, solicit: &Solicit) -> Option<Accusation> {
-    let Solicit { node_id, epoch, incarnation } = solicit;
-    let is_remote = |zone: &Zone| members.get(asker).is_some_and(|asker| asker.body.zone != *zone);
+pub(super) fn confirm_for_remote(
+    members: &Members,
+    asker: &NodeId,
+    solicit: &Solicit,
+) -> Option<Accusation> {
+    let Solicit {
+        node_id,
+        epoch,
+        incarnation,
+    } = solicit;
+    let is_remote = |zone: &Zone| {
+        members
+            .get(asker)
+            .is_some_and(|asker| asker.body.zone != *zone)
+    };
     let is_gone = match (members.get(node_id), members.forgotten(node_id)) {
         (Some(member), _) => {
             let known = (member.body.epoch, member.body.incarnation);
-            member.is_gone_unsigned() && known == (*epoch, *incarnation) && is_remote(&member.body.zone)
+            member.is_gone_unsigned()
+                && known == (*epoch, *incarnation)
+                && is_remote(&member.body.zone)
         }
-        (None, Some(forgotten)) => (forgotten.epoch, forgotten.incarnation) >= (*epoch, *incarnation),
+        (None, Some(forgotten)) => {
+            (forgotten.epoch, forgotten.incarnation) >= (*epoch, *incarnation)
+        }
         (None, None) => false,
     };
     is_gone.then(|| Accusation {

@@ -94,24 +94,42 @@ impl Swim {
         {
             return;
         }
-        let Some(member) = cx.members.get(id).filter(|member| member.is_live() && !member.linked) else {
+        let Some(member) = cx
+            .members
+            .get(id)
+            .filter(|member| member.is_live() && !member.linked)
+        else {
             return;
         };
         let back_off = match member.failed_dials {
             0 => Duration::ZERO,
             failed => backoff::after(failed, DIAL_BACK_OFF, DIAL_BACK_OFF_MAX),
         };
-        let peers = if cx.is_meshed() { cx.members.live() } else { cx.config.kept_connections };
+        let peers = if cx.is_meshed() {
+            cx.members.live()
+        } else {
+            cx.config.kept_connections
+        };
         let peers = u32::try_from(peers).unwrap_or(u32::MAX);
-        let spread = DIAL_SPREAD_PER_MEMBER.saturating_mul(peers).min(DIAL_SPREAD_MAX);
+        let spread = DIAL_SPREAD_PER_MEMBER
+            .saturating_mul(peers)
+            .min(DIAL_SPREAD_MAX);
         let jitter = cx.io.jitter(spread.max(back_off / 4));
-        cx.io.timers.set(Timer::Dial(id.clone()), cx.now.time + back_off + jitter);
+        cx.io
+            .timers
+            .set(Timer::Dial(id.clone()), cx.now.time + back_off + jitter);
     }
 
     /// Whether to wait for a member's planned first dial, because this node has just started or is behind with its
     /// dials. Dialling on demand would make nodes that start together all dial at once.
-    pub(in crate::proto) fn is_awaited(&self, cx: &Context, sync_state: &SyncState, id: &NodeId) -> bool {
-        let is_new = |member: &Member| !member.linked && member.rtt().is_none() && member.failed_dials == 0;
+    pub(in crate::proto) fn is_awaited(
+        &self,
+        cx: &Context,
+        sync_state: &SyncState,
+        id: &NodeId,
+    ) -> bool {
+        let is_new =
+            |member: &Member| !member.linked && member.rtt().is_none() && member.failed_dials == 0;
         cx.members.get(id).is_some_and(is_new)
             && (!self.dials.due.is_empty() || cx.is_starting(sync_state))
             && (self.dials.is_pending(&cx.io, id) || cx.io.timers.at(&Timer::Overlay).is_some())
@@ -130,7 +148,9 @@ impl Swim {
         while running.len() < DIALS_AHEAD
             && let Some(id) = due.pop_front()
         {
-            let Some(member) = cx.members.get(&id) else { continue };
+            let Some(member) = cx.members.get(&id) else {
+                continue;
+            };
             if !member.is_live() || member.linked || !self.overlay.keeps(cx, &id) {
                 continue;
             }
@@ -143,7 +163,10 @@ impl Swim {
 impl Context {
     pub(in crate::proto) fn dial(&mut self, id: &NodeId) {
         if let Some(member) = self.members.get(id) {
-            self.io.outputs.push_back(Output::Dial { to: id.clone(), address: member.body.address });
+            self.io.outputs.push_back(Output::Dial {
+                to: id.clone(),
+                address: member.body.address,
+            });
         }
     }
 
@@ -151,18 +174,31 @@ impl Context {
     /// timeout or a moved host, and would take half a minute to time out.
     pub(in crate::proto) fn redial(&mut self, id: &NodeId) {
         if let Some(member) = self.members.get(id).filter(|member| member.linked) {
-            self.io.outputs.push_back(Output::Redial { to: id.clone(), address: member.body.address });
+            self.io.outputs.push_back(Output::Redial {
+                to: id.clone(),
+                address: member.body.address,
+            });
         }
     }
 }
 
 impl Protocol {
     /// The last connection to a peer is gone.
-    pub(crate) fn handle_disconnected(&mut self, peer: &NodeId, code: CloseCode, by_peer: bool, now: Now) {
+    pub(crate) fn handle_disconnected(
+        &mut self,
+        peer: &NodeId,
+        code: CloseCode,
+        by_peer: bool,
+        now: Now,
+    ) {
         self.enter(now);
         self.on_member(peer, MemberChange::Disconnected);
-        let Some(is_live) = self.cx.members.get(peer).map(Member::is_live) else { return };
-        self.swim.dials.note_disconnected(&mut self.cx.members, peer);
+        let Some(is_live) = self.cx.members.get(peer).map(Member::is_live) else {
+            return;
+        };
+        self.swim
+            .dials
+            .note_disconnected(&mut self.cx.members, peer);
         if !is_live {
             self.swim.await_return(&mut self.cx, peer); // it was still shutting down
             return;
@@ -182,7 +218,9 @@ impl Protocol {
         }
         if code == CloseCode::RATE_LIMITED {
             // The peer is alive, and would refuse an immediate dial.
-            self.cx.members.note(peer, |member| member.failed_dials = member.failed_dials.saturating_add(1));
+            self.cx.members.note(peer, |member| {
+                member.failed_dials = member.failed_dials.saturating_add(1)
+            });
         } else {
             self.probe_now(peer);
         }
@@ -190,10 +228,17 @@ impl Protocol {
     }
 
     /// Handles a failed dial. `refused` is the close code if the remote side refused it.
-    pub(crate) fn handle_dial_failed(&mut self, peer: &NodeId, refused: Option<CloseCode>, now: Now) {
+    pub(crate) fn handle_dial_failed(
+        &mut self,
+        peer: &NodeId,
+        refused: Option<CloseCode>,
+        now: Now,
+    ) {
         self.enter(now);
         rejoin::stop_if_refused(&mut self.cx, peer, refused);
-        self.cx.members.note(peer, |member| member.failed_dials = member.failed_dials.saturating_add(1));
+        self.cx.members.note(peer, |member| {
+            member.failed_dials = member.failed_dials.saturating_add(1)
+        });
         self.swim.end_dial(&mut self.cx, peer);
         self.swim.plan_dial(&mut self.cx, peer);
         if refused.is_none() {

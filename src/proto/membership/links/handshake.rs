@@ -15,7 +15,9 @@ impl Protocol {
     pub(crate) fn introduction(&self, peer: Option<&NodeId>) -> Introduction {
         let me = self.cx.members.me();
         // Send the chain that signed the claim; the current one may be newer.
-        let claim = me.signed.to_wire(self.cx.members.chain(me.signed.chain_hash));
+        let claim = me
+            .signed
+            .to_wire(self.cx.members.chain(me.signed.chain_hash));
         let core = CoreHello {
             claim,
             clock: self.store.clock(),
@@ -30,7 +32,9 @@ impl Protocol {
             incarnation: me.body.incarnation,
             zone: me.body.zone.clone(),
             listen: Some(me.body.address),
-            your_epoch: peer.and_then(|peer| self.cx.members.remembered_epoch(peer)).unwrap_or(0),
+            your_epoch: peer
+                .and_then(|peer| self.cx.members.remembered_epoch(peer))
+                .unwrap_or(0),
             core: codec::encode(&core).into(),
         }
     }
@@ -47,7 +51,10 @@ impl Protocol {
             return Judgement::Refuse(CloseCode::DUPLICATE_ID, reason);
         }
         let Ok(hello) = codec::decode::<CoreHello>(&peer.core) else {
-            return refuse(CloseCode::PROTOCOL_VIOLATION, "its introduction cannot be read");
+            return refuse(
+                CloseCode::PROTOCOL_VIOLATION,
+                "its introduction cannot be read",
+            );
         };
         let Some(body) = hello.claim.checked_body(now) else {
             return refuse(
@@ -63,7 +70,10 @@ impl Protocol {
         }
         // The hello's zone was checked against the TLS certificate; an older certificate may have signed the claim.
         if body.zone != peer.zone {
-            return refuse(CloseCode::IDENTITY_MISMATCH, "its claim names another zone than its hello");
+            return refuse(
+                CloseCode::IDENTITY_MISMATCH,
+                "its claim names another zone than its hello",
+            );
         }
         // A stored claim was verified when it arrived.
         let is_known = self
@@ -73,15 +83,28 @@ impl Protocol {
             .is_some_and(|known| known.signed == StoredClaim::of(&hello.claim));
         let signed = &hello.claim;
         let cluster = &self.cx.config.cluster;
-        let verifies =
-            |chain| ClaimCheck { body: &body, signed, chain: &chain, cluster }.is_signed(&*self.crypto);
+        let verifies = |chain| {
+            ClaimCheck {
+                body: &body,
+                signed,
+                chain: &chain,
+                cluster,
+            }
+            .is_signed(&*self.crypto)
+        };
         if !is_known && !self.cx.members.chain_for(signed).is_some_and(verifies) {
-            return refuse(CloseCode::IDENTITY_MISMATCH, "its claim is not signed by its certificate");
+            return refuse(
+                CloseCode::IDENTITY_MISMATCH,
+                "its claim is not signed by its certificate",
+            );
         }
         match self.cx.members.get(&peer.node_id) {
             // An equal address proves nothing: the newcomer may have copied it.
             Some(known) if known.is_live() && known.body.epoch != body.epoch => {
-                Judgement::Incumbent { epoch: known.body.epoch, address: known.body.address }
+                Judgement::Incumbent {
+                    epoch: known.body.epoch,
+                    address: known.body.address,
+                }
             }
             _ => Judgement::Admit,
         }
@@ -144,13 +167,19 @@ impl Protocol {
     }
 
     pub(crate) fn seen_elsewhere(&self) -> Option<SocketAddr> {
-        self.cx.members.others().find_map(|(id, _)| self.cx.members.seen_elsewhere_by(id))
+        self.cx
+            .members
+            .others()
+            .find_map(|(id, _)| self.cx.members.seen_elsewhere_by(id))
     }
 }
 
 /// Informs a peer that it dialled from an IP other than its advertised one: it may be behind NAT unknowingly.
 fn send_seen_at(cx: &mut Context, peer: &NodeId, from: SocketAddr) {
-    let advertised = cx.members.get(peer).map(|member| member.body.address.ip().to_canonical());
+    let advertised = cx
+        .members
+        .get(peer)
+        .map(|member| member.body.address.ip().to_canonical());
     if advertised.is_some_and(|advertised| advertised != from.ip().to_canonical()) {
         cx.send_part(peer, kind::SEEN_AT, &SeenAt { address: from });
     }
@@ -160,20 +189,36 @@ impl Members {
     /// The address at which a peer sees this node, if its IP differs from the advertised one.
     pub(in crate::proto) fn seen_elsewhere_by(&self, peer: &NodeId) -> Option<SocketAddr> {
         let advertised = self.me().body.address.ip().to_canonical();
-        self.get(peer)?.notes().seen_at.filter(|seen| seen.ip().to_canonical() != advertised)
+        self.get(peer)?
+            .notes()
+            .seen_at
+            .filter(|seen| seen.ip().to_canonical() != advertised)
     }
 }
 
 impl Context {
     /// Notes the address from which a peer saw this node dial, and reports it if it is not the advertised one.
-    pub(in crate::proto) fn on_seen_at(&mut self, limit: &mut RateLimit, from: &NodeId, seen: SeenAt) {
-        let known = self.members.get(from).and_then(|member| member.notes().seen_at);
+    pub(in crate::proto) fn on_seen_at(
+        &mut self,
+        limit: &mut RateLimit,
+        from: &NodeId,
+        seen: SeenAt,
+    ) {
+        let known = self
+            .members
+            .get(from)
+            .and_then(|member| member.notes().seen_at);
         if known == Some(seen.address) || !limit.take(from, self.now.time) {
             return;
         }
-        self.members.note(from, |member| member.notes_mut().seen_at = Some(seen.address));
+        self.members.note(from, |member| {
+            member.notes_mut().seen_at = Some(seen.address)
+        });
         if self.members.seen_elsewhere_by(from).is_some() {
-            self.io.outputs.push_back(Output::SeenAt { by: from.clone(), address: seen.address });
+            self.io.outputs.push_back(Output::SeenAt {
+                by: from.clone(),
+                address: seen.address,
+            });
         }
     }
 }

@@ -30,16 +30,35 @@ impl Swim {
         let known = self.indirect.helpers_of_any(&cx.members, [id]);
         if !self.seems_out_of_reach(cx, id) {
             let third = one_of_each_third_zone(&mut cx.io.rng, &mut cx.members, &place);
-            let further = known.iter().chain(&third).filter(|other| *other != id && !near.contains(other));
+            let further = known
+                .iter()
+                .chain(&third)
+                .filter(|other| *other != id && !near.contains(other));
             let further = distinct(further, SEARCH_MAX.saturating_sub(count));
-            return if near.is_empty() { (further, near) } else { (near, further) };
+            return if near.is_empty() {
+                (further, near)
+            } else {
+                (near, further)
+            };
         }
         near.retain(|helper| cx.members.is_direct(helper));
         // A hub is in another zone, or at least farther away than the members of this node's site.
         let my_zone = &cx.members.me().body.zone;
-        let mut rest: Vec<_> = cx.members.others().filter(|(_, member)| member.can_relay()).collect();
-        rest.cold_sort_by_key(|(_, m)| (m.body.zone == *my_zone, Reverse(m.rtt().map(|rtt| rtt.least))));
-        let rest = rest.into_iter().map(|(id, _)| id).filter(|other| *other != id);
+        let mut rest: Vec<_> = cx
+            .members
+            .others()
+            .filter(|(_, member)| member.can_relay())
+            .collect();
+        rest.cold_sort_by_key(|(_, m)| {
+            (
+                m.body.zone == *my_zone,
+                Reverse(m.rtt().map(|rtt| rtt.least)),
+            )
+        });
+        let rest = rest
+            .into_iter()
+            .map(|(id, _)| id)
+            .filter(|other| *other != id);
         let known = known.iter().filter(|other| *other != id);
         if self.indirect.helpers_of(&cx.members, id).next().is_some() {
             return (distinct(known.chain(rest), count), Vec::new());
@@ -65,7 +84,11 @@ impl Swim {
 
 /// Picks a connected member of each zone but this node's and that of a remote member.
 /// Without these helpers, a cut between two sites causes suspicions although a third reaches both.
-fn one_of_each_third_zone(rng: &mut fastrand::Rng, members: &mut Members, place: &RingPlace) -> Vec<NodeId> {
+fn one_of_each_third_zone(
+    rng: &mut fastrand::Rng,
+    members: &mut Members,
+    place: &RingPlace,
+) -> Vec<NodeId> {
     if place.zone == members.me().body.zone {
         return Vec::new();
     }
@@ -73,7 +96,10 @@ fn one_of_each_third_zone(rng: &mut fastrand::Rng, members: &mut Members, place:
     let mut chosen = Vec::new();
     for zone in places.chunk_by(|a, b| a.zone == b.zone) {
         if zone[0].zone != place.zone && zone[0].zone != members.me().body.zone {
-            let connected: Vec<_> = zone.iter().filter(|at| members.can_relay(&at.node_id)).collect();
+            let connected: Vec<_> = zone
+                .iter()
+                .filter(|at| members.can_relay(&at.node_id))
+                .collect();
             if let Some(drawn) = rng.choice(connected) {
                 chosen.push(drawn.node_id.clone());
             }
@@ -89,11 +115,17 @@ fn unconnected_partners_of(cx: &mut Context, place: &RingPlace) -> Vec<NodeId> {
         return Vec::new();
     }
     let ring = cx.members.take_ring();
-    let zones = ring
-        .chunk_by(|a, b| a.zone == b.zone)
-        .filter(|zone| zone[0].zone != place.zone && zone.iter().any(|at| cx.members.can_relay(&at.node_id)));
-    let mut partners: Vec<_> = zones.flat_map(|zone| overlay::around(zone, place.hash, 2)).collect();
-    partners.retain(|at| cx.members.get(&at.node_id).is_some_and(|m| !m.linked && !m.indirect));
+    let zones = ring.chunk_by(|a, b| a.zone == b.zone).filter(|zone| {
+        zone[0].zone != place.zone && zone.iter().any(|at| cx.members.can_relay(&at.node_id))
+    });
+    let mut partners: Vec<_> = zones
+        .flat_map(|zone| overlay::around(zone, place.hash, 2))
+        .collect();
+    partners.retain(|at| {
+        cx.members
+            .get(&at.node_id)
+            .is_some_and(|m| !m.linked && !m.indirect)
+    });
     partners.cold_sort_by_key(|at| at.zone == cx.members.me().body.zone);
     let partners = distinct(partners.into_iter().map(|at| &at.node_id), DIALLED_MAX);
     cx.members.put_ring(ring);

@@ -47,7 +47,10 @@ struct IndirectPath {
 
 impl IndirectPaths {
     pub(in crate::proto) fn new() -> Self {
-        Self { paths: SmallMap::new(), forward_limit: RateLimit::new(FORWARDS_PER_SECOND, FORWARDS_BURST) }
+        Self {
+            paths: SmallMap::new(),
+            forward_limit: RateLimit::new(FORWARDS_PER_SECOND, FORWARDS_BURST),
+        }
     }
 
     /// Drops a member that was removed from the table.
@@ -61,8 +64,12 @@ impl IndirectPaths {
 
     /// Adds a helper whose answer was not the first. Returns whether it had been asked.
     pub(in crate::proto) fn add_helper(&mut self, helper: &NodeId, seq: u64) -> bool {
-        let Some(path) = self.paths.values_mut().find(|path| path.seq == seq) else { return false };
-        let Some(at) = path.awaited.iter().position(|awaited| awaited == helper) else { return false };
+        let Some(path) = self.paths.values_mut().find(|path| path.seq == seq) else {
+            return false;
+        };
+        let Some(at) = path.awaited.iter().position(|awaited| awaited == helper) else {
+            return false;
+        };
         path.helpers.push(path.awaited.swap_remove(at));
         path.helpers.truncate(HELPERS_MAX);
         true
@@ -78,7 +85,9 @@ impl IndirectPaths {
 
     /// Has the helpers pass the accusation on to a suspect that this node cannot ping. Only its refutation clears it.
     pub(in crate::proto) fn ask_for_refutation(&self, cx: &mut Context, id: &NodeId) {
-        let Some(member) = cx.members.get(id) else { return };
+        let Some(member) = cx.members.get(id) else {
+            return;
+        };
         if !self.has_paths() || member.is_direct() {
             return;
         }
@@ -101,7 +110,8 @@ impl IndirectPaths {
     }
 
     pub(in crate::proto) fn has_paths_into_own_zone(&self, members: &Members) -> bool {
-        self.reached(members).any(|member| member.body.zone == members.me().body.zone)
+        self.reached(members)
+            .any(|member| member.body.zone == members.me().body.zone)
     }
 
     /// The members that have a path.
@@ -115,7 +125,11 @@ impl IndirectPaths {
         members: &'a Members,
         id: &NodeId,
     ) -> impl Iterator<Item = &'a NodeId> + use<'a> {
-        let helpers = self.paths.get(id).into_iter().flat_map(|path| &path.helpers);
+        let helpers = self
+            .paths
+            .get(id)
+            .into_iter()
+            .flat_map(|path| &path.helpers);
         helpers.filter(|helper| members.can_relay(helper))
     }
 
@@ -134,7 +148,11 @@ impl IndirectPaths {
         if !self.has_paths() {
             return Vec::new();
         }
-        if nodes.iter().filter_map(|at| cx.members.get(&at.node_id)).any(|member| member.indirect) {
+        if nodes
+            .iter()
+            .filter_map(|at| cx.members.get(&at.node_id))
+            .any(|member| member.indirect)
+        {
             self.helpers_of_any(&cx.members, nodes.iter().map(|at| &at.node_id))
         } else {
             Vec::new()
@@ -151,16 +169,20 @@ impl IndirectPaths {
             return None;
         }
         let zone = &members.get(id)?.body.zone;
-        let mut alive =
-            self.reached(members).filter(|m| m.body.zone == *zone && m.status == NodeStatus::Alive);
-        let helper = alive.find_map(|member| self.helpers_of(members, &member.body.node_id).next())?;
+        let mut alive = self
+            .reached(members)
+            .filter(|m| m.body.zone == *zone && m.status == NodeStatus::Alive);
+        let helper =
+            alive.find_map(|member| self.helpers_of(members, &member.body.node_id).next())?;
         let is_direct = |(_, member): (_, &Member)| member.can_relay() && member.body.zone == *zone;
         (*zone != members.me().body.zone && !members.others().any(is_direct)).then_some(helper)
     }
 
     /// Describes a member, with the helper through which it is reached.
     pub(in crate::proto) fn info_of(&self, members: &Members, member: &Member) -> NodeInfo {
-        self.describe(members, member, || self.zone_helper(members, &member.body.node_id))
+        self.describe(members, member, || {
+            self.zone_helper(members, &member.body.node_id)
+        })
     }
 
     fn describe<'a>(
@@ -171,8 +193,11 @@ impl IndirectPaths {
     ) -> NodeInfo {
         let mut info = member.info();
         if self.has_paths() && member.is_live() && !member.is_direct() {
-            info.reached_through =
-                self.helpers_of(members, &member.body.node_id).next().or_else(of_zone).cloned();
+            info.reached_through = self
+                .helpers_of(members, &member.body.node_id)
+                .next()
+                .or_else(of_zone)
+                .cloned();
         }
         info
     }
@@ -187,13 +212,23 @@ impl Protocol {
         seq: u64,
         awaited: Vec<NodeId>,
     ) {
-        let path = IndirectPath { helpers: vec![helper.clone()], found: self.cx.now.time, seq, awaited };
+        let path = IndirectPath {
+            helpers: vec![helper.clone()],
+            found: self.cx.now.time,
+            seq,
+            awaited,
+        };
         let is_new = self.swim.indirect.paths.insert(id.clone(), path).is_none();
         self.cx.members.note(id, |member| member.indirect = true);
         if !self.swim.overlay.keeps(&self.cx, helper) {
             self.swim.overlay.hold_connections(self.cx.now);
         }
-        if self.cx.members.get(id).is_some_and(|member| member.status == NodeStatus::Alive) {
+        if self
+            .cx
+            .members
+            .get(id)
+            .is_some_and(|member| member.status == NodeStatus::Alive)
+        {
             // All members of a lost zone were made suspect, so this one has signed a claim since.
             self.regain_zone_of(id);
         } else {
@@ -218,7 +253,8 @@ impl Protocol {
 
     /// Probes a member after the first dial that got no answer, so that a new spoke finds its paths at once.
     pub(super) fn look_for_path(&mut self, id: &NodeId) {
-        let is_due = |member: &Member| member.failed_dials == 1 && !member.linked && self.lacks_path(member);
+        let is_due =
+            |member: &Member| member.failed_dials == 1 && !member.linked && self.lacks_path(member);
         if self.cx.members.get(id).is_some_and(is_due) {
             self.probe_now(id);
         }
@@ -228,7 +264,12 @@ impl Protocol {
     pub(in crate::proto) fn sweep_paths(&mut self) {
         let now = self.cx.now;
         self.swim.indirect.forward_limit.sweep(now.time);
-        let old = self.swim.indirect.paths.iter().filter(|(_, path)| now.time.since(path.found) >= REFRESH);
+        let old = self
+            .swim
+            .indirect
+            .paths
+            .iter()
+            .filter(|(_, path)| now.time.since(path.found) >= REFRESH);
         for id in old.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
             if self.swim.overlay.keeps(&self.cx, &id) {
                 self.probe_now(&id);
@@ -240,9 +281,18 @@ impl Protocol {
 
     #[cfg(any(test, feature = "fuzzing"))]
     pub(in crate::proto) fn check_paths(&self) {
-        assert!(self.swim.indirect.paths.keys().eq(&self.cx.members.ids_where(|member| member.indirect)));
         assert!(
-            self.swim.indirect.reached(&self.cx.members).all(Member::is_live),
+            self.swim
+                .indirect
+                .paths
+                .keys()
+                .eq(&self.cx.members.ids_where(|member| member.indirect))
+        );
+        assert!(
+            self.swim
+                .indirect
+                .reached(&self.cx.members)
+                .all(Member::is_live),
             "a path to a member that is gone"
         );
     }
@@ -256,8 +306,17 @@ impl Protocol {
     pub(crate) fn nodes(&self) -> BTreeMap<NodeId, NodeInfo> {
         let mut helpers = BTreeMap::new();
         let infos = self.cx.members.iter().map(|(id, member)| {
-            let of_zone = || *helpers.entry(&member.body.zone).or_insert_with(|| self.zone_helper(id));
-            (id.clone(), self.swim.indirect.describe(&self.cx.members, member, of_zone))
+            let of_zone = || {
+                *helpers
+                    .entry(&member.body.zone)
+                    .or_insert_with(|| self.zone_helper(id))
+            };
+            (
+                id.clone(),
+                self.swim
+                    .indirect
+                    .describe(&self.cx.members, member, of_zone),
+            )
         });
         infos.collect()
     }
@@ -266,17 +325,27 @@ impl Protocol {
 /// The members to probe after a new path to `id`: quiet ones of its zone, which the same cause may affect. The
 /// schedule would take minutes to reach them.
 fn follow_ups(cx: &Context, id: &NodeId, lacks_path: impl Fn(&Member) -> bool) -> Vec<NodeId> {
-    let Some(zone) = cx.members.get(id).map(|member| &member.body.zone) else { return Vec::new() };
+    let Some(zone) = cx.members.get(id).map(|member| &member.body.zone) else {
+        return Vec::new();
+    };
     let is_quiet = |member: &Member| {
         member.body.zone == *zone
             && lacks_path(member)
             && !member.is_heard_within(cx.config.ping_interval, cx.now.time)
     };
-    let mut quiet: Vec<_> = cx.members.others().filter(|(_, member)| is_quiet(member)).collect();
+    let mut quiet: Vec<_> = cx
+        .members
+        .others()
+        .filter(|(_, member)| is_quiet(member))
+        .collect();
     quiet.cold_sort_by_key(|(_, member)| member.heard);
     let unheard = quiet.partition_point(|(_, member)| member.heard.is_none());
     let count = unheard.clamp(FOLLOW_UPS_MIN, FOLLOW_UPS_MAX);
-    quiet.into_iter().take(count).map(|(id, _)| id.clone()).collect()
+    quiet
+        .into_iter()
+        .take(count)
+        .map(|(id, _)| id.clone())
+        .collect()
 }
 
 /// Keeps the first occurrence of each id, and at most `most` ids.

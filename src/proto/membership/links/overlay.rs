@@ -11,7 +11,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::connections::MIX;
 use crate::proto::{
-    Context, Member, Members, Now, Output, Protocol, ProtocolConfig, RingPlace, SyncState, Time, Timer,
+    Context, Member, Members, Now, Output, Protocol, ProtocolConfig, RingPlace, SyncState, Time,
+    Timer,
 };
 use crate::{NodeId, NodeStatus};
 
@@ -45,7 +46,11 @@ impl Context {
 
     /// The number of ring neighbours on each side that are kept.
     pub(in crate::proto) fn reach(&self) -> usize {
-        if self.is_meshed() { usize::MAX } else { (degree(&self.config) / NEAR_PART).max(1) }
+        if self.is_meshed() {
+            usize::MAX
+        } else {
+            (degree(&self.config) / NEAR_PART).max(1)
+        }
     }
 
     /// The members to keep in other zones: in each, the two around this node's position.
@@ -53,9 +58,12 @@ impl Context {
         let me = RingPlace::of(self.members.me());
         let is_meshed = self.is_meshed();
         let zones = self.members.ring().chunk_by(|a, b| a.zone == b.zone);
-        let partners = zones.filter(|zone| zone[0].zone != me.zone).flat_map(|zone| {
-            around(zone, me.hash, if is_meshed { zone.len() } else { 2 }).map(|at| at.node_id.clone())
-        });
+        let partners = zones
+            .filter(|zone| zone[0].zone != me.zone)
+            .flat_map(|zone| {
+                around(zone, me.hash, if is_meshed { zone.len() } else { 2 })
+                    .map(|at| at.node_id.clone())
+            });
         partners.collect()
     }
 }
@@ -98,11 +106,14 @@ impl Overlay {
         if is_held || !sync_state.is_synced() || !self.is_established(&cx.members) {
             return;
         }
-        let surplus =
-            cx.members.ids_where(|m| m.linked && m.is_live() && !self.kept.contains(&m.body.node_id));
+        let surplus = cx
+            .members
+            .ids_where(|m| m.linked && m.is_live() && !self.kept.contains(&m.body.node_id));
         let before = std::mem::replace(&mut self.surplus, surplus.into_iter().collect());
         for peer in self.surplus.intersection(&before) {
-            cx.io.outputs.push_back(Output::Release { peer: peer.clone() });
+            cx.io
+                .outputs
+                .push_back(Output::Release { peer: peer.clone() });
         }
     }
 }
@@ -117,7 +128,11 @@ impl Protocol {
     pub(in crate::proto) fn plan_overlay(&mut self) {
         let chosen = self.choose_overlay();
         self.swim.overlay.revision = self.cx.members.revision();
-        self.swim.overlay.kept = if self.cx.is_meshed() { BTreeSet::new() } else { chosen.clone() };
+        self.swim.overlay.kept = if self.cx.is_meshed() {
+            BTreeSet::new()
+        } else {
+            chosen.clone()
+        };
         for id in &chosen {
             if !self.swim.dials.is_pending(&self.cx.io, id) {
                 self.swim.plan_dial(&mut self.cx, id);
@@ -139,14 +154,22 @@ impl Protocol {
 
     /// Probes one of the alive members that a peer does not list. If the others have forgotten it, no neighbour watches
     /// it, and it would stay alive here for ever.
-    pub(in crate::proto) fn probe_unwatched(&mut self, peer: &NodeId, is_listed: impl Fn(&NodeId) -> bool) {
+    pub(in crate::proto) fn probe_unwatched(
+        &mut self,
+        peer: &NodeId,
+        is_listed: impl Fn(&NodeId) -> bool,
+    ) {
         if self.cx.is_meshed() || self.cx.members.get(peer).is_none_or(|peer| peer.unsynced) {
             return;
         }
         let is_old = |member: &Member| {
-            member.status == NodeStatus::Alive && self.cx.now.time.since(member.since) > KNOWN_TO_ALL
+            member.status == NodeStatus::Alive
+                && self.cx.now.time.since(member.since) > KNOWN_TO_ALL
         };
-        let unlisted = self.cx.members.ids_where(|member| is_old(member) && !is_listed(&member.body.node_id));
+        let unlisted = self
+            .cx
+            .members
+            .ids_where(|member| is_old(member) && !is_listed(&member.body.node_id));
         if let Some(id) = self.cx.io.rng.choice(unlisted) {
             self.probe_now(&id);
         }
@@ -163,7 +186,9 @@ impl Protocol {
         {
             self.plan_overlay();
         }
-        self.swim.overlay.release_surplus(&mut self.cx, &self.sync_state);
+        self.swim
+            .overlay
+            .release_surplus(&mut self.cx, &self.sync_state);
     }
 }
 
@@ -173,7 +198,11 @@ fn degree(config: &ProtocolConfig) -> usize {
 }
 
 /// Up to `count` members of a zone, starting with the last one before a position.
-pub(super) fn around(zone: &[RingPlace], hash: u64, count: usize) -> impl Iterator<Item = &RingPlace> {
+pub(super) fn around(
+    zone: &[RingPlace],
+    hash: u64,
+    count: usize,
+) -> impl Iterator<Item = &RingPlace> {
     let before = zone.partition_point(|other| other.hash < hash) + zone.len() - 1;
     (before..before + count.min(zone.len())).map(|at| &zone[at % zone.len()])
 }
@@ -193,14 +222,22 @@ fn small_world<'a>(
         apart.min(nodes - apart)
     };
     let weight = |distance: usize| (1_u64 << 24) / distance as u64;
-    let total: u64 = (0..others.len()).map(distance).filter(|distance| *distance > near).map(weight).sum();
+    let total: u64 = (0..others.len())
+        .map(distance)
+        .filter(|distance| *distance > near)
+        .map(weight)
+        .sum();
     let far = degree.saturating_sub(near.saturating_mul(2)) as u64;
     let is_chosen = move |(at, other): &(usize, &RingPlace)| {
         // The draw belongs to the pair, so it is the same at both ends, and a join changes few choices.
         let draw = mine.wrapping_add(other.hash).wrapping_mul(MIX) >> 32;
         distance(*at) <= near || (draw * total) >> 32 < far * weight(distance(*at))
     };
-    others.iter().enumerate().filter(is_chosen).map(|(_, other)| &other.node_id)
+    others
+        .iter()
+        .enumerate()
+        .filter(is_chosen)
+        .map(|(_, other)| &other.node_id)
 }
 
 #[cfg(test)]
@@ -233,8 +270,16 @@ mod tests {
     fn choices_are_mutual_equally_many_at_any_size_and_stable_under_a_join() {
         for nodes in [40, 400] {
             let chosen = choices(&ring(nodes));
-            assert!(chosen.iter().all(|(a, b)| chosen.contains(&(b.clone(), a.clone()))));
-            assert!((15 * nodes..17 * nodes).contains(&chosen.len()), "{} of {nodes}", chosen.len());
+            assert!(
+                chosen
+                    .iter()
+                    .all(|(a, b)| chosen.contains(&(b.clone(), a.clone())))
+            );
+            assert!(
+                (15 * nodes..17 * nodes).contains(&chosen.len()),
+                "{} of {nodes}",
+                chosen.len()
+            );
             assert!(choices(&ring(nodes + 1)).difference(&chosen).count() < 4 * 16);
         }
     }

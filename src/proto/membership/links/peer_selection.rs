@@ -35,7 +35,8 @@ impl Members {
         let nodes = &places[part];
         let mut some: Vec<NodeId> = Vec::new();
         let fits = |some: &[NodeId], id: &NodeId, linked: bool| {
-            self.get(id).is_some_and(|m| m.status == NodeStatus::Alive && m.is_direct() == linked)
+            self.get(id)
+                .is_some_and(|m| m.status == NodeStatus::Alive && m.is_direct() == linked)
                 && !except.contains(id)
                 && !some.contains(id)
         };
@@ -68,29 +69,54 @@ impl Context {
         let reach = self.reach();
         let mut except = BTreeSet::from([id.clone()]);
         let Some(place) = self.members.get(id).map(RingPlace::of) else {
-            return self.members.some_alive_within(&mut self.io.rng, 0..others, count, &except);
+            return self
+                .members
+                .some_alive_within(&mut self.io.rng, 0..others, count, &except);
         };
-        let part = part_within(self.members.ring(), &Span { zone: place.zone.clone(), lo: 0, hi: u64::MAX });
+        let part = part_within(
+            self.members.ring(),
+            &Span {
+                zone: place.zone.clone(),
+                lo: 0,
+                hi: u64::MAX,
+            },
+        );
         let is_remote = place.zone != self.members.me().body.zone;
         let most = if is_remote { count - count / 3 } else { count };
         let mut some = Vec::new();
         if reach < others {
             let rank = self.members.ring().partition_point(|other| *other < place);
             let near = rank.saturating_sub(reach).max(part.start)..(rank + reach + 1).min(part.end);
-            some = self.members.some_alive_within(&mut self.io.rng, near, most, &except);
+            some = self
+                .members
+                .some_alive_within(&mut self.io.rng, near, most, &except);
             some.retain(|helper| self.members.is_linked(helper));
             except.extend(some.iter().cloned());
         }
         if some.len() < most {
             let lacking = most - some.len();
-            some.extend(self.members.some_alive_within(&mut self.io.rng, part.clone(), lacking, &except));
+            some.extend(self.members.some_alive_within(
+                &mut self.io.rng,
+                part.clone(),
+                lacking,
+                &except,
+            ));
         }
         // Fill up from the larger part of the ring outside that zone.
-        let elsewhere = if part.start > others - part.end { 0..part.start } else { part.end..others };
+        let elsewhere = if part.start > others - part.end {
+            0..part.start
+        } else {
+            part.end..others
+        };
         if some.len() < count && !elsewhere.is_empty() {
             except.extend(some.iter().cloned());
             let lacking = count - some.len();
-            some.extend(self.members.some_alive_within(&mut self.io.rng, elsewhere, lacking, &except));
+            some.extend(self.members.some_alive_within(
+                &mut self.io.rng,
+                elsewhere,
+                lacking,
+                &except,
+            ));
         }
         some
     }

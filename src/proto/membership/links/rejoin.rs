@@ -28,7 +28,9 @@ impl Swim {
     pub(in crate::proto) fn await_return(&self, cx: &mut Context, id: &NodeId) {
         if !self.leave.has_begun() {
             let wait = first_wait(cx);
-            cx.io.timers.set_by(Timer::DialMissing(id.clone()), cx.now.time + wait);
+            cx.io
+                .timers
+                .set_by(Timer::DialMissing(id.clone()), cx.now.time + wait);
         }
     }
 
@@ -39,12 +41,21 @@ impl Swim {
         }
         let absent = latest_absent(cx);
         let every = EVERY.max(cx.config.ping_interval);
-        let rounds = if absent.len() > ABSENT_PER_ROUND { 2 } else { 1 };
-        cx.io.timers.set(Timer::DialAbsent, cx.now.time + every * rounds);
+        let rounds = if absent.len() > ABSENT_PER_ROUND {
+            2
+        } else {
+            1
+        };
+        cx.io
+            .timers
+            .set(Timer::DialAbsent, cx.now.time + every * rounds);
         let hears_nobody = cx.now.time.since(self.isolation.heard()) > every;
         for (place, address) in absent {
             if hears_nobody || is_successor_of(&cx.members, &place) {
-                cx.io.outputs.push_back(Output::DialMissing { to: place.node_id, address });
+                cx.io.outputs.push_back(Output::DialMissing {
+                    to: place.node_id,
+                    address,
+                });
             }
         }
     }
@@ -56,7 +67,9 @@ impl Protocol {
         if self.swim.leave.has_begun() {
             return;
         }
-        let Some(member) = self.cx.members.get(id) else { return };
+        let Some(member) = self.cx.members.get(id) else {
+            return;
+        };
         let status = member.status;
         let linked = member.linked;
         let address = member.body.address;
@@ -67,7 +80,10 @@ impl Protocol {
         };
         // Another member may have the address by now.
         let is_taken = || {
-            self.cx.members.others().any(|(other, m)| other != id && m.is_live() && m.body.address == address)
+            self.cx
+                .members
+                .others()
+                .any(|(other, m)| other != id && m.is_live() && m.body.address == address)
         };
         if is_over || is_taken() {
             if !member.is_live() {
@@ -78,7 +94,10 @@ impl Protocol {
         // A member that left is still shutting down while its connection is open.
         let is_leaving = status == NodeStatus::Left && linked;
         if !is_leaving {
-            self.cx.io.outputs.push_back(Output::DialMissing { to: id.clone(), address });
+            self.cx.io.outputs.push_back(Output::DialMissing {
+                to: id.clone(),
+                address,
+            });
         }
         match status {
             NodeStatus::Suspect => self.ask_sign_of_life(id),
@@ -87,13 +106,19 @@ impl Protocol {
             _ => {}
         }
         let next = shared_interval(&self.cx.members, EVERY);
-        self.cx.io.timers.set(Timer::DialMissing(id.clone()), self.cx.now.time + next);
+        self.cx
+            .io
+            .timers
+            .set(Timer::DialMissing(id.clone()), self.cx.now.time + next);
     }
 
     /// Contacts a random dead member, so that a healed partition merges. Includes members that left without a signed
     /// claim, or a false report of a leave could keep the halves apart.
     pub(in crate::proto) fn heal_partition(&mut self) {
-        self.cx.io.timers.set(Timer::HealPartition, self.cx.now.time + self.cx.config.push_pull_interval / 4);
+        self.cx.io.timers.set(
+            Timer::HealPartition,
+            self.cx.now.time + self.cx.config.push_pull_interval / 4,
+        );
         let dead = self.cx.members.ids_where(Member::is_gone_unsigned);
         let lost = self.swim.lost.pick_member(&mut self.cx);
         if self.swim.leave.has_begun() {
@@ -122,7 +147,9 @@ pub(super) fn shared_interval(members: &Members, every: Duration) -> Duration {
 
 /// Draws the delay before the first dial to a missing member.
 fn first_wait(cx: &mut Context) -> Duration {
-    FIRST + cx.io.jitter(shared_interval(&cx.members, EVERY).saturating_sub(EVERY))
+    FIRST
+        + cx.io
+            .jitter(shared_interval(&cx.members, EVERY).saturating_sub(EVERY))
 }
 
 /// Stops dialling after a permanent refusal: another node has the address, or this node is not trusted.
@@ -150,14 +177,21 @@ pub(in crate::proto) fn plan_absent_dials(cx: &mut Context) {
 
 /// The members that went last, except those whose address a later member took.
 fn latest_absent(cx: &Context) -> Vec<(RingPlace, SocketAddr)> {
-    let (live, mut gone): (Vec<_>, Vec<_>) =
-        cx.members.iter().map(|(_, member)| member).partition(|member| member.is_live());
+    let (live, mut gone): (Vec<_>, Vec<_>) = cx
+        .members
+        .iter()
+        .map(|(_, member)| member)
+        .partition(|member| member.is_live());
     let mut taken: BTreeSet<_> = live.iter().map(|member| member.body.address).collect();
     gone.cold_sort_by_key(|member| Reverse(member.since));
     let mut absent = Vec::new();
     for member in gone {
         let is_last_at_address = taken.insert(member.body.address);
-        let is_missing = cx.io.timers.at(&Timer::DialMissing(member.body.node_id.clone())).is_some();
+        let is_missing = cx
+            .io
+            .timers
+            .at(&Timer::DialMissing(member.body.node_id.clone()))
+            .is_some();
         let is_shutting_down = member.status != NodeStatus::Dead && member.linked;
         if is_last_at_address && !member.refuses && !is_missing && !is_shutting_down {
             absent.push((RingPlace::of(member), member.body.address));
@@ -174,5 +208,10 @@ fn is_successor_of(members: &Members, place: &RingPlace) -> bool {
     let distance = |member: &Member| member.place.wrapping_sub(place.hash);
     let mine = distance(members.me());
     let is_nearer = |member: &Member| member.status == NodeStatus::Alive && distance(member) < mine;
-    members.others().filter(|(_, member)| is_nearer(member)).take(SUCCESSORS).count() < SUCCESSORS
+    members
+        .others()
+        .filter(|(_, member)| is_nearer(member))
+        .take(SUCCESSORS)
+        .count()
+        < SUCCESSORS
 }

@@ -48,8 +48,13 @@ struct Seed {
 
 impl Seed {
     fn note_answer(&mut self, answer: Answer, now: Time) {
-        self.refusals = if answer == Answer::Refused { self.refusals.saturating_add(1) } else { 0 };
-        if self.answer.as_ref().map(std::mem::discriminant) != Some(std::mem::discriminant(&answer)) {
+        self.refusals = if answer == Answer::Refused {
+            self.refusals.saturating_add(1)
+        } else {
+            0
+        };
+        if self.answer.as_ref().map(std::mem::discriminant) != Some(std::mem::discriminant(&answer))
+        {
             self.since = now;
         }
         self.answer = Some(answer);
@@ -58,7 +63,9 @@ impl Seed {
 
     /// The seed's member, if it is connected, or needs no connection because its neighbours in the overlay watch it.
     fn present_member(&self, members: &Members, overlay: &Overlay) -> Option<NodeId> {
-        let Some(Answer::Member(id)) = &self.answer else { return None };
+        let Some(Answer::Member(id)) = &self.answer else {
+            return None;
+        };
         let is_present = |member: &Member| {
             member.status == NodeStatus::Alive && (member.linked || overlay.is_established(members))
         };
@@ -76,7 +83,11 @@ impl Seed {
                 backoff::after(self.refusals.saturating_sub(1), REFUSED_MIN, REFUSED_MAX)
             }
             Some(Answer::Silence) | None => {
-                let every = if cx.now.time.since(self.since) < LONG { SILENT } else { SILENT_LONG };
+                let every = if cx.now.time.since(self.since) < LONG {
+                    SILENT
+                } else {
+                    SILENT_LONG
+                };
                 shared_interval(&cx.members, every)
             }
         }
@@ -90,7 +101,9 @@ pub(in crate::proto) struct Seeds(SmallMap<u64, Seed>);
 impl Seeds {
     /// Whether a seed may still lead to an unknown node.
     pub(in crate::proto) fn is_any_unanswered(&self) -> bool {
-        self.0.values().any(|seed| matches!(seed.answer, None | Some(Answer::Refused | Answer::Silence)))
+        self.0
+            .values()
+            .any(|seed| matches!(seed.answer, None | Some(Answer::Refused | Answer::Silence)))
     }
 
     /// Whether an address of a seed has yet to be tried to the end.
@@ -111,7 +124,13 @@ impl Protocol {
     /// Adds a seed, which is contacted periodically until it is dropped.
     pub(crate) fn add_seed(&mut self, number: u64, now: Now) {
         self.enter(now);
-        let seed = Seed { asked: now.time, answer: None, since: now.time, refusals: 0, is_searching: false };
+        let seed = Seed {
+            asked: now.time,
+            answer: None,
+            since: now.time,
+            refusals: 0,
+            is_searching: false,
+        };
         self.swim.seeds.0.insert(number, seed);
         self.cx.io.outputs.push_back(Output::AskSeed { number });
     }
@@ -129,7 +148,9 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn on_seed_answer(&mut self, number: u64, answer: Answer) {
-        let Some(seed) = self.swim.seeds.0.get_mut(&number) else { return };
+        let Some(seed) = self.swim.seeds.0.get_mut(&number) else {
+            return;
+        };
         seed.note_answer(answer, self.cx.now.time);
         if let Some(id) = seed.present_member(&self.cx.members, &self.swim.overlay) {
             self.watch_seed(number, &id);
@@ -137,14 +158,19 @@ impl Protocol {
         }
         let wait = seed.interval(&self.cx, &self.sync_state);
         let at = seed.asked + wait + self.cx.io.jitter(wait / 4);
-        self.cx.io.timers.set(Timer::Seed(number), at.max(self.cx.now.time));
+        self.cx
+            .io
+            .timers
+            .set(Timer::Seed(number), at.max(self.cx.now.time));
     }
 
     pub(in crate::proto) fn ask_seed(&mut self, number: u64) {
         if self.swim.leave.has_begun() {
             return;
         }
-        let Some(seed) = self.swim.seeds.0.get_mut(&number) else { return };
+        let Some(seed) = self.swim.seeds.0.get_mut(&number) else {
+            return;
+        };
         if self.cx.now.time.since(seed.asked) < ANSWERED
             && let Some(id) = seed.present_member(&self.cx.members, &self.swim.overlay)
         {
@@ -157,11 +183,18 @@ impl Protocol {
 
     /// Pings a seed's member if it has been quiet.
     fn watch_seed(&mut self, number: u64, id: &NodeId) {
-        if self.cx.members.get(id).is_some_and(|m| m.linked && !m.is_heard_within(UNHEARD, self.cx.now.time))
+        if self
+            .cx
+            .members
+            .get(id)
+            .is_some_and(|m| m.linked && !m.is_heard_within(UNHEARD, self.cx.now.time))
         {
             self.ask_sign_of_life(id);
         }
         let wait = shared_interval(&self.cx.members, UNHEARD);
-        self.cx.io.timers.set(Timer::Seed(number), self.cx.now.time + wait);
+        self.cx
+            .io
+            .timers
+            .set(Timer::Seed(number), self.cx.now.time + wait);
     }
 }

@@ -32,7 +32,9 @@ pub(in crate::proto) struct EpochGuard {
 impl EpochGuard {
     /// Allows a raise for a rival claim, and then none for `CLAIM_EVERY`.
     pub(in crate::proto) fn allow_for_claim(&mut self, now: Time) -> bool {
-        let allowed = self.for_claim.is_none_or(|last| now.since(last) >= CLAIM_EVERY);
+        let allowed = self
+            .for_claim
+            .is_none_or(|last| now.since(last) >= CLAIM_EVERY);
         if allowed {
             self.for_claim = Some(now);
         }
@@ -52,7 +54,9 @@ impl EpochGuard {
     fn allow_for_report(&mut self, now: Time) -> bool {
         let wait = match self.for_report {
             Some((last, wait)) if now.since(last) < wait => return false,
-            Some((last, wait)) if now.since(last) < BACK_OFF_RESET => backoff::doubled(wait, BACK_OFF_MAX),
+            Some((last, wait)) if now.since(last) < BACK_OFF_RESET => {
+                backoff::doubled(wait, BACK_OFF_MAX)
+            }
             _ => BACK_OFF_MIN,
         };
         self.for_report = Some((now, wait));
@@ -70,7 +74,9 @@ impl Members {
         state_type: &StateType,
         dots: &Ranges,
     ) -> bool {
-        source == self.my_id() && epoch >= self.me().body.epoch && !store.has_written(state_type, epoch, dots)
+        source == self.my_id()
+            && epoch >= self.me().body.epoch
+            && !store.has_written(state_type, epoch, dots)
     }
 }
 
@@ -81,7 +87,11 @@ impl Protocol {
         if remembered <= epoch || remembered >= self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS) {
             return;
         }
-        if self.swim.epoch_guard.allow_or_defer(remembered, self.cx.now.time) {
+        if self
+            .swim
+            .epoch_guard
+            .allow_or_defer(remembered, self.cx.now.time)
+        {
             self.raise_epoch(remembered);
         }
     }
@@ -119,7 +129,9 @@ impl Protocol {
     /// Corrects the epoch of an unconnected node. A connected peer has accepted the epoch, so then the clock may be
     /// wrong at present, and only an exchange can tell.
     pub(in crate::proto) fn correct_epoch_if_alone(&mut self) {
-        if is_future(self.cx.members.me().body.epoch, self.cx.now.wall_ms) && self.swim.dials.links() == 0 {
+        if is_future(self.cx.members.me().body.epoch, self.cx.now.wall_ms)
+            && self.swim.dials.links() == 0
+        {
             self.correct_epoch();
         }
     }
@@ -132,7 +144,9 @@ impl Protocol {
         if self.swim.leave.has_begun() {
             return;
         }
-        let earlier = self.store.last_own_epoch(self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS));
+        let earlier = self
+            .store
+            .last_own_epoch(self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS));
         let epoch = draw_epoch(&mut self.cx.io.rng, earlier, self.cx.now);
         self.on_member(&self.me.clone(), MemberChange::EpochWithdrawn);
         self.switch_epoch(epoch);
@@ -157,5 +171,8 @@ impl Protocol {
 /// have left the same epoch, and two writers in one epoch would reuse dots.
 fn draw_epoch(rng: &mut fastrand::Rng, above: u64, now: Now) -> u64 {
     let latest = now.wall_ms.saturating_add(AHEAD_MAX_MS); // peers refuse anything later
-    above.saturating_add(rng.u64(1..=EPOCH_STEP_MAX_MS)).max(now.wall_ms).min(latest)
+    above
+        .saturating_add(rng.u64(1..=EPOCH_STEP_MAX_MS))
+        .max(now.wall_ms)
+        .min(latest)
 }

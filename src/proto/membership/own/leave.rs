@@ -32,8 +32,13 @@ impl Leave {
 impl Members {
     /// Whether all connected peers are unsynced, so that leaving now would lose state.
     pub(in crate::proto) fn is_last_source(&self, sync_state: &SyncState) -> bool {
-        let mut others = self.others().filter(|(_, member)| member.is_live() && member.linked).peekable();
-        sync_state.is_synced() && others.peek().is_some() && others.all(|(_, member)| member.unsynced)
+        let mut others = self
+            .others()
+            .filter(|(_, member)| member.is_live() && member.linked)
+            .peekable();
+        sync_state.is_synced()
+            && others.peek().is_some()
+            && others.all(|(_, member)| member.unsynced)
     }
 }
 
@@ -50,7 +55,11 @@ impl Protocol {
         });
         self.flush_now();
         self.swim.leave.begun = true;
-        self.cx.members.update(&self.me.clone(), now.time, |member| member.status = NodeStatus::Left);
+        self.cx
+            .members
+            .update(&self.me.clone(), now.time, |member| {
+                member.status = NodeStatus::Left
+            });
         self.cx.io.timers.set(Timer::Leave, now.time + LEAVE_MAX);
         self.end_leave_if_spread();
     }

@@ -46,8 +46,13 @@ impl Protocol {
             body.sign(&mut self.cx, &*self.crypto, &chain)
         };
         self.cx.members.keep_chain(signed.chain_hash, &chain);
-        let mut member =
-            Member::new(body, &signed, self.cx.members.place_of(&self.me), now.time, now.wall_ms);
+        let mut member = Member::new(
+            body,
+            &signed,
+            self.cx.members.place_of(&self.me),
+            now.time,
+            now.wall_ms,
+        );
         member.cause = "this node".into();
         member.notes_mut().signed_types = self.cx.config.signed.clone();
         self.cx.members.insert(member, now.time);
@@ -55,7 +60,11 @@ impl Protocol {
 
     /// Changes this node's claim and spreads it.
     pub(super) fn update_claim(&mut self, change: impl FnOnce(&mut ClaimBody)) {
-        self.cx.members.update(&self.me.clone(), self.cx.now.time, |member| change(&mut member.body));
+        self.cx
+            .members
+            .update(&self.me.clone(), self.cx.now.time, |member| {
+                change(&mut member.body)
+            });
         self.publish_claim();
     }
 
@@ -67,7 +76,10 @@ impl Protocol {
             self.spread_own_claim(&body, signature);
             return;
         }
-        self.cx.io.timers.set_by(Timer::Sign, self.cx.now.time + OVERDUE);
+        self.cx
+            .io
+            .timers
+            .set_by(Timer::Sign, self.cx.now.time + OVERDUE);
         if matches!(self.swim.own_claim, OwnClaim::Idle) {
             self.swim.own_claim = OwnClaim::Wanted;
         }
@@ -86,7 +98,9 @@ impl Protocol {
     /// Takes the signature for `claim_to_sign`; `None` if the key failed.
     pub(crate) fn claim_signed(&mut self, signature: Option<Bytes>, now: Now) {
         self.enter(now);
-        let OwnClaim::Signing(body) = std::mem::take(&mut self.swim.own_claim) else { return };
+        let OwnClaim::Signing(body) = std::mem::take(&mut self.swim.own_claim) else {
+            return;
+        };
         let is_outdated = signature.is_some() && *body != self.cx.members.me().body;
         self.spread_own_claim(&body, signature);
         if is_outdated {
@@ -112,10 +126,19 @@ impl Protocol {
         let signed = with_signature(&self.cx.config, body, signature, &chain);
         // The chain is attached only when new; peers that lack it request it.
         let first = body.incarnation == 0 || signed.chain_hash != before;
-        let with_chain = SignedClaim { chain: Some(chain.clone()), ..signed.clone() };
+        let with_chain = SignedClaim {
+            chain: Some(chain.clone()),
+            ..signed.clone()
+        };
         self.cx.members.keep_chain(signed.chain_hash, &chain);
-        self.cx.members.update(&self.me, self.cx.now.time, |member| member.signed = StoredClaim::of(&signed));
-        self.swim.piggyback.queue(&self.cx.members, &self.me, kind::CLAIM, &signed);
+        self.cx
+            .members
+            .update(&self.me, self.cx.now.time, |member| {
+                member.signed = StoredClaim::of(&signed)
+            });
+        self.swim
+            .piggyback
+            .queue(&self.cx.members, &self.me, kind::CLAIM, &signed);
         let sent = if first { with_chain } else { signed };
         self.spread(Packet::of(kind::CLAIM, &sent), body.left);
     }
@@ -143,7 +166,9 @@ impl Protocol {
 
     /// Notes the validity of this node's certificate.
     pub(crate) fn note_own_term(&mut self, term: ChainTerm) {
-        self.cx.members.note(&self.me.clone(), |member| member.term = Some(term));
+        self.cx
+            .members
+            .note(&self.me.clone(), |member| member.term = Some(term));
     }
 
     /// Replaces this node's tags, which the caller has checked.
@@ -170,7 +195,11 @@ impl Protocol {
             body.address = address;
             body.incarnation = body.incarnation.saturating_add(1);
         });
-        self.event(EventKind::NodeUpdate, &self.me.clone(), "its address has changed");
+        self.event(
+            EventKind::NodeUpdate,
+            &self.me.clone(),
+            "its address has changed",
+        );
     }
 }
 
@@ -190,7 +219,12 @@ impl ClaimBody {
     }
 }
 
-fn with_signature(config: &ProtocolConfig, body: &ClaimBody, signature: Bytes, chain: &[u8]) -> SignedClaim {
+fn with_signature(
+    config: &ProtocolConfig,
+    body: &ClaimBody,
+    signature: Bytes,
+    chain: &[u8],
+) -> SignedClaim {
     SignedClaim {
         body: body.encode(config.versions.1),
         signature,

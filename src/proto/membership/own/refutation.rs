@@ -1,7 +1,9 @@
 //! Refutation (SWIM §4.2): a node that is reported suspect or dead raises its incarnation and spreads a new claim.
 
 use crate::NodeId;
-use crate::proto::{Member, Protocol, ProtocolConfig, Time, Timer, membership::detection::suspicion};
+use crate::proto::{
+    Member, Protocol, ProtocolConfig, Time, Timer, membership::detection::suspicion,
+};
 use crate::wire::Accusation;
 
 #[derive(Clone, Debug, Default)]
@@ -27,18 +29,30 @@ impl Refutation {
     /// The earliest time for the next refutation: one per gossip tick, or accusers could make this node sign
     /// and spread at any rate.
     fn earliest(&self, config: &ProtocolConfig) -> Time {
-        self.last.map_or(Time::ZERO, |last| last + config.gossip_interval)
+        self.last
+            .map_or(Time::ZERO, |last| last + config.gossip_interval)
     }
 }
 
 impl Protocol {
     /// Handles an accusation against this node.
     pub(in crate::proto) fn on_accused(&mut self, from: &NodeId, accusation: &Accusation) {
-        let Accusation { epoch, incarnation, dead, .. } = *accusation;
+        let Accusation {
+            epoch,
+            incarnation,
+            dead,
+            ..
+        } = *accusation;
         // If the accuser has just returned, it was the absent one.
         let longest = suspicion::longest(&self.cx.config, self.cx.members.live());
-        let is_back = |member: &Member| member.returns > 0 && self.cx.now.time.since(member.since) < longest;
-        let was_away = dead && !self.cx.members.get(&accusation.accuser).is_some_and(is_back);
+        let is_back =
+            |member: &Member| member.returns > 0 && self.cx.now.time.since(member.since) < longest;
+        let was_away = dead
+            && !self
+                .cx
+                .members
+                .get(&accusation.accuser)
+                .is_some_and(is_back);
         let mine = &self.cx.members.me().body;
         if epoch == mine.epoch && incarnation >= mine.incarnation {
             if was_away {
@@ -57,7 +71,9 @@ impl Protocol {
             return;
         }
         // Ignore `accused`: a later incarnation is a lie, and must not drive this node's to its bound.
-        self.swim.refutation.note_accusation(mine.body.incarnation, sender);
+        self.swim
+            .refutation
+            .note_accusation(mine.body.incarnation, sender);
         let earliest = self.swim.refutation.earliest(&self.cx.config);
         if earliest <= self.cx.now.time {
             self.refute_now();
@@ -67,7 +83,9 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn refute_now(&mut self) {
-        let Some(above) = self.swim.refutation.pending.take() else { return };
+        let Some(above) = self.swim.refutation.pending.take() else {
+            return;
+        };
         if self.cx.members.me().body.incarnation > above {
             return; // another change has raised it meanwhile
         }

@@ -46,7 +46,9 @@ impl Protocol {
             self.on_accused(from, accusation);
             return;
         }
-        let Some(member) = self.cx.members.get(&accusation.node_id) else { return };
+        let Some(member) = self.cx.members.get(&accusation.node_id) else {
+            return;
+        };
         let known = (member.body.epoch, member.body.incarnation);
         let status = member.status;
         let heard = member.is_heard_within(self.cx.config.ping_interval, now.time);
@@ -56,7 +58,9 @@ impl Protocol {
                 self.cx.send_claim(from, &accusation.node_id);
             }
         } else if said > known {
-            self.swim.claim_requests.request(&mut self.cx, from, &accusation.node_id);
+            self.swim
+                .claim_requests
+                .request(&mut self.cx, from, &accusation.node_id);
         } else if member.is_live() {
             if status == NodeStatus::Alive && heard {
                 // Direct contact outweighs a report, but the member should still refute it.
@@ -64,12 +68,17 @@ impl Protocol {
             } else {
                 self.suspect(accusation, "a peer suspects it");
                 // All senders share one budget, because one accuser's reports arrive through many relays.
-                if status == NodeStatus::Alive && !self.swim.suspicion_limit.take(&self.me, now.time) {
+                if status == NodeStatus::Alive
+                    && !self.swim.suspicion_limit.take(&self.me, now.time)
+                {
                     check_soon(&mut self.cx, &accusation.node_id);
                 }
             }
         } else if accusation.dead {
-            self.cx.io.timers.clear(&Timer::ReportDeath(accusation.node_id.clone()));
+            self.cx
+                .io
+                .timers
+                .clear(&Timer::ReportDeath(accusation.node_id.clone()));
         }
     }
 
@@ -78,21 +87,40 @@ impl Protocol {
         let now = self.cx.now;
         let id = &accusation.node_id;
         let members = self.cx.members.live();
-        let Some(member) = self.cx.members.get(id).filter(|member| member.is_live()) else { return };
+        let Some(member) = self.cx.members.get(id).filter(|member| member.is_live()) else {
+            return;
+        };
         let by_neighbour = self.cx.members.is_neighbour(&accusation.accuser, member);
         // A check that must dial takes a ping timeout, so it begins that much earlier.
         let dials = !member.linked && !self.cx.is_meshed();
-        let lead = if dials { self.cx.config.ping_timeout } else { Duration::ZERO };
+        let lead = if dials {
+            self.cx.config.ping_timeout
+        } else {
+            Duration::ZERO
+        };
         if member.status == NodeStatus::Alive {
-            let mut suspicion =
-                Suspicion::new(accusation.accuser.clone(), &self.cx.config, members, now.time);
+            let mut suspicion = Suspicion::new(
+                accusation.accuser.clone(),
+                &self.cx.config,
+                members,
+                now.time,
+            );
             suspicion.reported_dead = accusation.dead;
             suspicion.by_neighbour = by_neighbour;
-            if let Some(warned) = member.notes().warned.filter(|warned| member.heard < Some(*warned)) {
+            if let Some(warned) = member
+                .notes()
+                .warned
+                .filter(|warned| member.heard < Some(*warned))
+            {
                 suspicion.note_forwarded(warned);
             }
-            self.cx.io.timers.set(Timer::Suspicion(id.clone()), (suspicion.ends() - lead).max(now.time));
-            self.cx.members.update(id, now.time, |member| member.set_suspect(suspicion, cause));
+            self.cx.io.timers.set(
+                Timer::Suspicion(id.clone()),
+                (suspicion.ends() - lead).max(now.time),
+            );
+            self.cx
+                .members
+                .update(id, now.time, |member| member.set_suspect(suspicion, cause));
             self.cx.io.counters.suspicions += 1;
             self.event(EventKind::NodeSuspect, id, cause);
         } else {
@@ -110,7 +138,10 @@ impl Protocol {
             if let Some(ends) = ends
                 && !self.swim.checks.is_running(id)
             {
-                self.cx.io.timers.set(Timer::Suspicion(id.clone()), ends.max(now.time));
+                self.cx
+                    .io
+                    .timers
+                    .set(Timer::Suspicion(id.clone()), ends.max(now.time));
             }
         }
         if accusation.dead && !self.swim.checks.is_running(id) {
@@ -121,7 +152,9 @@ impl Protocol {
     /// Starts the last check of a suspect that was reported dead. Any other suspect gets a ping, so that a peer that
     /// accuses everyone cannot keep them all suspect for the full timeout.
     pub(in crate::proto) fn check_early(&mut self, id: &NodeId) {
-        let Some(member) = self.cx.members.get(id) else { return };
+        let Some(member) = self.cx.members.get(id) else {
+            return;
+        };
         match &member.suspicion {
             Some(suspicion) if suspicion.reported_dead => self.begin_check(id),
             Some(_) if member.linked => self.ask_sign_of_life(id),
@@ -131,8 +164,12 @@ impl Protocol {
 
     /// Suspects a member that failed this node's probe, and spreads the accusation.
     pub(in crate::proto) fn accuse(&mut self, id: &NodeId, cause: &str) {
-        let Some(member) = self.cx.members.get(id).filter(|member| member.is_live()) else { return };
-        let Some(accusation) = self.cx.members.accusation(id, false) else { return };
+        let Some(member) = self.cx.members.get(id).filter(|member| member.is_live()) else {
+            return;
+        };
+        let Some(accusation) = self.cx.members.accusation(id, false) else {
+            return;
+        };
         let first = member.status == NodeStatus::Alive;
         // Spread only accusations that can still shorten the suspicion, and the first from the suspect's own zone,
         // which other zones wait for.
@@ -146,7 +183,9 @@ impl Protocol {
             return;
         }
         self.spread(Packet::of(kind::ACCUSATION, &accusation), false);
-        self.swim.piggyback.queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
+        self.swim
+            .piggyback
+            .queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
         if first {
             self.solicit(id);
         }
@@ -154,7 +193,9 @@ impl Protocol {
 
     /// Asks K + 2 members to ping a suspect now, so that confirmations need not wait for the probe schedule.
     pub(in crate::proto) fn solicit(&mut self, id: &NodeId) {
-        let Some(member) = self.cx.members.get(id) else { return };
+        let Some(member) = self.cx.members.get(id) else {
+            return;
+        };
         let solicit = member.solicitation();
         let count = suspicion::confirmations_needed(&self.cx.config, self.cx.members.live()) + 2;
         for peer in self.cx.some_alive_near(id, count) {
@@ -197,13 +238,22 @@ impl Protocol {
 
     pub(in crate::proto) fn set_alive(&mut self, id: &NodeId, cause: &str) {
         let now = self.cx.now.time;
-        self.cx.members.update(id, now, |member| member.set_status(NodeStatus::Alive, cause, now));
-        self.swim.checks.clear_suspicion(&mut self.cx.io, &mut self.swim.prober, id);
+        self.cx.members.update(id, now, |member| {
+            member.set_status(NodeStatus::Alive, cause, now)
+        });
+        self.swim
+            .checks
+            .clear_suspicion(&mut self.cx.io, &mut self.swim.prober, id);
     }
 
     /// Declares a suspect dead after it failed the last check.
     pub(in crate::proto) fn declare_dead(&mut self, id: &NodeId) {
-        let Some(suspicion) = self.cx.members.get(id).and_then(|member| member.suspicion.clone()) else {
+        let Some(suspicion) = self
+            .cx
+            .members
+            .get(id)
+            .and_then(|member| member.suspicion.clone())
+        else {
             return;
         };
         let accusers: Vec<_> = suspicion.accusers().map(NodeId::as_str).collect();
@@ -218,13 +268,17 @@ impl Protocol {
                 // Only the first to declare a death spreads it, or every member would.
                 self.spread(Packet::of(kind::ACCUSATION, &accusation), false);
             }
-            self.swim.piggyback.queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
+            self.swim
+                .piggyback
+                .queue(&self.cx.members, id, kind::ACCUSATION, &accusation);
         }
     }
 
     pub(in crate::proto) fn set_dead(&mut self, id: &NodeId, cause: &str) {
         let now = self.cx.now;
-        self.swim.checks.clear_suspicion(&mut self.cx.io, &mut self.swim.prober, id);
+        self.swim
+            .checks
+            .clear_suspicion(&mut self.cx.io, &mut self.swim.prober, id);
         self.swim.prober.cancel_probes_of(&mut self.cx.io, id);
         self.swim.indirect.end(&mut self.cx.members, id);
         self.cx.io.counters.deaths += 1;
@@ -246,12 +300,18 @@ impl Protocol {
     /// corrects them. That needs no signature, since the member is dialled and can return either way.
     pub(in crate::proto) fn note_left(&mut self, id: &NodeId, cause: &str) {
         let now = self.cx.now;
-        self.swim.checks.clear_suspicion(&mut self.cx.io, &mut self.swim.prober, id);
+        self.swim
+            .checks
+            .clear_suspicion(&mut self.cx.io, &mut self.swim.prober, id);
         self.swim.prober.cancel_probes_of(&mut self.cx.io, id);
         self.swim.indirect.end(&mut self.cx.members, id);
         self.change_member(id, |core| {
             core.cx.members.update(id, now.time, |member| {
-                let since = if member.is_live() { now.time } else { member.since };
+                let since = if member.is_live() {
+                    now.time
+                } else {
+                    member.since
+                };
                 member.set_status(NodeStatus::Left, cause, since);
             });
         });
@@ -293,7 +353,8 @@ fn take_warning(cx: &mut Context, id: &NodeId, interval: Duration) -> bool {
     let warned = cx.members.get(id).and_then(|member| member.notes().warned);
     let is_due = warned.is_none_or(|warned| cx.now.time.since(warned) >= interval);
     if is_due {
-        cx.members.note(id, |member| member.notes_mut().warned = Some(cx.now.time));
+        cx.members
+            .note(id, |member| member.notes_mut().warned = Some(cx.now.time));
     }
     is_due
 }
@@ -301,5 +362,7 @@ fn take_warning(cx: &mut Context, id: &NodeId, interval: Duration) -> bool {
 /// Schedules an early check, with jitter, because all members receive an accusation at the same time.
 fn check_soon(cx: &mut Context, id: &NodeId) {
     let jitter = cx.io.jitter(cx.config.ping_timeout / 4);
-    cx.io.timers.set_by(Timer::EarlyCheck(id.clone()), cx.now.time + jitter);
+    cx.io
+        .timers
+        .set_by(Timer::EarlyCheck(id.clone()), cx.now.time + jitter);
 }

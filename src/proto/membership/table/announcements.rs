@@ -32,15 +32,26 @@ impl Announcements {
         if self.0.is_empty() {
             return;
         }
-        let Some(claim) = signed.checked_body(cx.now) else { return };
+        let Some(claim) = signed.checked_body(cx.now) else {
+            return;
+        };
         // An older claim is no substitute.
-        if cx.members.get(&claim.node_id).is_some_and(|member| rank(&claim) >= rank(&member.body)) {
+        if cx
+            .members
+            .get(&claim.node_id)
+            .is_some_and(|member| rank(&claim) >= rank(&member.body))
+        {
             self.0.remove(&claim.node_id);
         }
     }
 
     fn take_due(&mut self, now: Time) -> Vec<NodeId> {
-        let due = self.0.iter().filter(|(_, at)| **at <= now).map(|(id, _)| id.clone()).collect();
+        let due = self
+            .0
+            .iter()
+            .filter(|(_, at)| **at <= now)
+            .map(|(id, _)| id.clone())
+            .collect();
         self.0.retain(|_, at| *at > now);
         due
     }
@@ -50,7 +61,9 @@ impl Protocol {
     pub(in crate::proto) fn announce(&mut self) {
         for id in self.swim.announcements.take_due(self.cx.now.time) {
             // A claim without its status would revive a dead member.
-            if !self.cx.members.is_live(&id) || self.cx.is_meshed() && self.cx.members.is_linked(&id) {
+            if !self.cx.members.is_live(&id)
+                || self.cx.is_meshed() && self.cx.members.is_linked(&id)
+            {
                 continue;
             }
             if let Some(claim) = self.cx.members.claim_with_chain(&id) {

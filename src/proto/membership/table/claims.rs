@@ -28,10 +28,19 @@ pub(in crate::proto) struct ClaimRequests(SmallMap<NodeId, Time>);
 impl ClaimRequests {
     /// Requests a claim and its certificates from the peer that named it.
     pub(super) fn request(&mut self, cx: &mut Context, peer: &NodeId, id: &NodeId) {
-        let is_recent = self.0.get(id).is_some_and(|asked| cx.now.time.since(*asked) < REQUEST_EVERY);
+        let is_recent = self
+            .0
+            .get(id)
+            .is_some_and(|asked| cx.now.time.since(*asked) < REQUEST_EVERY);
         if !is_recent && self.0.len() < REQUESTS_MAX {
             self.0.insert(id.clone(), cx.now.time);
-            cx.send_part(peer, kind::NEED_CLAIM, &NeedClaim { node_id: id.clone() });
+            cx.send_part(
+                peer,
+                kind::NEED_CLAIM,
+                &NeedClaim {
+                    node_id: id.clone(),
+                },
+            );
         }
     }
 
@@ -41,7 +50,8 @@ impl ClaimRequests {
     }
 
     pub(in crate::proto) fn sweep(&mut self, now: Time) {
-        self.0.retain(|_, asked| now.since(*asked) < REQUEST_AGE_MAX);
+        self.0
+            .retain(|_, asked| now.since(*asked) < REQUEST_AGE_MAX);
     }
 }
 
@@ -68,7 +78,11 @@ impl ClaimOrigin {
 
     /// The age of the member's status at the sender; zero if it was not sent.
     fn age(self) -> Duration {
-        if let Self::Row(_, age) = self { age } else { Duration::ZERO }
+        if let Self::Row(_, age) = self {
+            age
+        } else {
+            Duration::ZERO
+        }
     }
 }
 
@@ -94,8 +108,9 @@ pub(in crate::proto) fn is_future(epoch: u64, wall_ms: u64) -> bool {
 
 fn within_bounds(body: &ClaimBody, wall_ms: u64) -> bool {
     let latest = wall_ms.saturating_add(AHEAD_MAX_MS);
-    let is_name =
-        |zone: &String| zone.len() <= limits::ZONE_LEN_MAX && limits::find_disruptive(zone).is_none();
+    let is_name = |zone: &String| {
+        zone.len() <= limits::ZONE_LEN_MAX && limits::find_disruptive(zone).is_none()
+    };
     body.epoch <= latest
         && body.incarnation <= latest
         && body.zone.as_ref().is_none_or(is_name)
@@ -106,9 +121,14 @@ impl SignedClaim {
     /// Decodes the claim and checks it against every bound that does not need its signature.
     pub(in crate::proto) fn checked_body(&self, now: Now) -> Option<ClaimBody> {
         let body: ClaimBody = codec::decode(&self.body).ok()?;
-        let chain_fits = self.chain.as_ref().is_none_or(|chain| chain.len() <= limits::CHAIN_LEN_MAX);
-        (chain_fits && self.body.len() <= limits::CLAIM_LEN_MAX && within_bounds(&body, now.wall_ms))
-            .then_some(body)
+        let chain_fits = self
+            .chain
+            .as_ref()
+            .is_none_or(|chain| chain.len() <= limits::CHAIN_LEN_MAX);
+        (chain_fits
+            && self.body.len() <= limits::CLAIM_LEN_MAX
+            && within_bounds(&body, now.wall_ms))
+        .then_some(body)
     }
 }
 
@@ -135,12 +155,18 @@ impl ClaimCheck<'_> {
 
     /// Whether the chain's key signed the claim, whoever issued the chain.
     pub(in crate::proto) fn is_by_key(&self, crypto: &dyn CoreCrypto) -> bool {
-        crypto.is_by(self.chain, &signed_message(self.cluster, &self.signed.body), &self.signed.signature)
+        crypto.is_by(
+            self.chain,
+            &signed_message(self.cluster, &self.signed.body),
+            &self.signed.signature,
+        )
     }
 
     /// Whether the signature is valid if expiry, revocation and zone are ignored.
     fn was_signed(&self, crypto: &dyn CoreCrypto) -> bool {
-        self.names_chain() && crypto.has_issued(&self.body.node_id, self.chain) && self.is_by_key(crypto)
+        self.names_chain()
+            && crypto.has_issued(&self.body.node_id, self.chain)
+            && self.is_by_key(crypto)
     }
 }
 
@@ -172,14 +198,20 @@ impl Protocol {
         }
         let news = would_change(&self.cx, &body, &signed.body, origin);
         let doubled = self.cx.members.get(&body.node_id).is_some_and(|member| {
-            member.is_doubled_by(&body, &signed.body) && (news || member.may_report_equivocation(now))
+            member.is_doubled_by(&body, &signed.body)
+                && (news || member.may_report_equivocation(now))
         });
         if !news && !doubled {
             return ClaimOutcome::Nothing;
         }
         let Some(chain) = self.cx.members.chain_for(signed) else {
-            if !self.unknown.has_met(&body.node_id, signed.chain_hash, now.time) {
-                self.swim.claim_requests.request(&mut self.cx, sender, &body.node_id);
+            if !self
+                .unknown
+                .has_met(&body.node_id, signed.chain_hash, now.time)
+            {
+                self.swim
+                    .claim_requests
+                    .request(&mut self.cx, sender, &body.node_id);
             }
             return ClaimOutcome::Nothing;
         };
@@ -187,13 +219,21 @@ impl Protocol {
         // its invalid ones are charged to the rate limit.
         let is_counted = doubled || origin == ClaimOrigin::Relayed;
         let limit = &mut self.swim.report_limit;
-        let is_allowed =
-            if is_counted { limit.take(sender, now.time) } else { limit.has_token(sender, now.time) };
+        let is_allowed = if is_counted {
+            limit.take(sender, now.time)
+        } else {
+            limit.has_token(sender, now.time)
+        };
         if origin != ClaimOrigin::Directly && !is_allowed {
             self.cx.io.counters.claims_over_budget += 1;
             return ClaimOutcome::Nothing;
         }
-        let check = ClaimCheck { body: &body, signed, chain: &chain, cluster: &self.cx.config.cluster };
+        let check = ClaimCheck {
+            body: &body,
+            signed,
+            chain: &chain,
+            cluster: &self.cx.config.cluster,
+        };
         if !check.names_chain() || !check.is_signed(&*self.crypto) {
             if let ClaimOrigin::Row(standing, age) = origin
                 && check.was_signed(&*self.crypto)
@@ -203,7 +243,8 @@ impl Protocol {
                 }
                 return self.on_revoked_claim(body, signed, &chain, standing, age);
             }
-            self.unknown.count_refused_claim(&mut self.cx.io, &*self.crypto, &check, now);
+            self.unknown
+                .count_refused_claim(&mut self.cx.io, &*self.crypto, &check, now);
             self.swim.report_limit.take(sender, now.time);
             return ClaimOutcome::Refused;
         }
@@ -235,7 +276,13 @@ impl Protocol {
                 if let ClaimOrigin::Row(RowStatus::Suspect, _) = origin
                     && let Some(accusation) = self.cx.members.accusation(&id, false)
                 {
-                    self.suspect(&Accusation { accuser: sender.clone(), ..accusation }, "a peer suspects it");
+                    self.suspect(
+                        &Accusation {
+                            accuser: sender.clone(),
+                            ..accusation
+                        },
+                        "a peer suspects it",
+                    );
                 }
             }
         }
@@ -256,7 +303,10 @@ impl Protocol {
     ) -> ClaimOutcome {
         let now = self.cx.now;
         let is_gone = standing.is_gone_unsigned() || body.left;
-        if !is_gone || self.cx.members.is_live(&body.node_id) || self.cx.members.len() >= MEMBERS_MAX {
+        if !is_gone
+            || self.cx.members.is_live(&body.node_id)
+            || self.cx.members.len() >= MEMBERS_MAX
+        {
             self.cx.io.counters.claims_refused += 1;
             return ClaimOutcome::Refused;
         }
@@ -269,7 +319,11 @@ impl Protocol {
         let dead = standing == RowStatus::Dead && !body.left;
         self.change_member(&id, |core| {
             core.cx.members.update(&id, now.time, |member| {
-                member.status = if dead { NodeStatus::Dead } else { NodeStatus::Left };
+                member.status = if dead {
+                    NodeStatus::Dead
+                } else {
+                    NodeStatus::Left
+                };
                 member.since = now.time - age;
                 member.set_claim(body, signed);
             });
@@ -283,11 +337,21 @@ impl Protocol {
         let id = body.node_id.clone();
         self.cx.members.readmit(&id);
         let gone = origin.gone_as(&body);
-        let mut member = Member::new(body, signed, self.cx.members.place_of(&id), now.time, now.wall_ms);
+        let mut member = Member::new(
+            body,
+            signed,
+            self.cx.members.place_of(&id),
+            now.time,
+            now.wall_ms,
+        );
         member.cause = "first seen".into();
         if let Some(status) = gone {
             // No event, but the member can be queried and dialled.
-            member.set_status(status, "already gone when first seen", now.time - origin.age());
+            member.set_status(
+                status,
+                "already gone when first seen",
+                now.time - origin.age(),
+            );
             self.cx.members.insert(member, now.time);
             plan_absent_dials(&mut self.cx);
             return;
@@ -299,7 +363,11 @@ impl Protocol {
         self.change_member(&id, |core| core.cx.members.insert(member, now.time));
         self.end_isolation();
         self.swim.lost.renew(&self.cx, &id);
-        let cause = if origin == ClaimOrigin::Directly { "it connected" } else { "a peer announced it" };
+        let cause = if origin == ClaimOrigin::Directly {
+            "it connected"
+        } else {
+            "a peer announced it"
+        };
         self.event(EventKind::NodeJoin, &id, cause);
         self.swim.plan_dial(&mut self.cx, &id);
     }
@@ -308,7 +376,9 @@ impl Protocol {
     fn apply_claim(&mut self, body: ClaimBody, signed: &SignedClaim, origin: ClaimOrigin) {
         let now = self.cx.now;
         let id = body.node_id.clone();
-        let Some(before) = self.cx.members.get(&id) else { return };
+        let Some(before) = self.cx.members.get(&id) else {
+            return;
+        };
         let was = before.status;
         let old = before.body.clone();
         if let ClaimOrigin::Row(standing, age) = origin
@@ -334,7 +404,11 @@ impl Protocol {
         let restarted = body.epoch != old.epoch;
         let left = body.left;
         let moved = body.address != old.address;
-        let status = if left { NodeStatus::Left } else { NodeStatus::Alive };
+        let status = if left {
+            NodeStatus::Left
+        } else {
+            NodeStatus::Alive
+        };
         let (kind, cause) = describe_change(was, &old, &body);
         if !left {
             self.swim.lost.renew(&self.cx, &id);
@@ -365,11 +439,15 @@ impl Protocol {
         if was == NodeStatus::Suspect && !restarted && !left {
             self.swim.timeouts.false_alarms.note(&id, now.time);
         }
-        self.swim.checks.clear_suspicion(&mut self.cx.io, &mut self.swim.prober, &id);
+        self.swim
+            .checks
+            .clear_suspicion(&mut self.cx.io, &mut self.swim.prober, &id);
         if restarted || moved {
             self.retest_port(&id);
         } else {
-            self.swim.ports.end(&mut self.cx.io, &mut self.swim.prober, &id);
+            self.swim
+                .ports
+                .end(&mut self.cx.io, &mut self.swim.prober, &id);
         }
         // A ping sent before a refutation must not accuse the new incarnation. Each such accusation would solicit
         // further pings, and one slow member would cause ever more of both.
@@ -393,7 +471,10 @@ impl Protocol {
 /// Whether the claim, if true, changes anything. A stored epoch that this node would now refuse came from wrong
 /// clocks, and would outrank the member's claims for years.
 fn would_change(cx: &Context, body: &ClaimBody, text: &[u8], origin: ClaimOrigin) -> bool {
-    match (cx.members.get(&body.node_id), cx.members.forgotten(&body.node_id)) {
+    match (
+        cx.members.get(&body.node_id),
+        cx.members.forgotten(&body.node_id),
+    ) {
         (Some(member), _) => {
             member.is_superseded_by(body, text) || is_future(member.body.epoch, cx.now.wall_ms)
         }
@@ -407,9 +488,16 @@ fn would_change(cx: &Context, body: &ClaimBody, text: &[u8], origin: ClaimOrigin
 }
 
 /// The event, if any, and the cause for a member with the status `was` whose claim `new` replaces `old`.
-fn describe_change(was: NodeStatus, old: &ClaimBody, new: &ClaimBody) -> (Option<EventKind>, &'static str) {
+fn describe_change(
+    was: NodeStatus,
+    old: &ClaimBody,
+    new: &ClaimBody,
+) -> (Option<EventKind>, &'static str) {
     if new.left {
-        return ((was != NodeStatus::Left).then_some(EventKind::NodeLeave), "it left gracefully");
+        return (
+            (was != NodeStatus::Left).then_some(EventKind::NodeLeave),
+            "it left gracefully",
+        );
     }
     let restarted = new.epoch != old.epoch;
     let kind = match was {
@@ -431,7 +519,9 @@ fn describe_change(was: NodeStatus, old: &ClaimBody, new: &ClaimBody) -> (Option
 
 /// Notes the validity of the certificate behind a member's claim, which may be newer than its connection's.
 fn note_term(members: &mut Members, crypto: &dyn CoreCrypto, id: &NodeId) {
-    let chain = members.get(id).and_then(|member| members.chain(member.signed.chain_hash));
+    let chain = members
+        .get(id)
+        .and_then(|member| members.chain(member.signed.chain_hash));
     let term = chain.and_then(|chain| crypto.term(&chain));
     members.note(id, |member| member.term = term);
 }

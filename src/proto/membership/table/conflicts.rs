@@ -23,8 +23,14 @@ impl Member {
 impl Context {
     /// Reports that a member signed two things under one number: its key is shared, and can be revoked.
     pub(in crate::proto) fn report_equivocation(&mut self, id: &NodeId, what: &str) {
-        if self.members.get(id).is_some_and(|member| member.may_report_equivocation(self.now)) {
-            self.members.note(id, |member| member.notes_mut().doubled = Some(self.now.time));
+        if self
+            .members
+            .get(id)
+            .is_some_and(|member| member.may_report_equivocation(self.now))
+        {
+            self.members.note(id, |member| {
+                member.notes_mut().doubled = Some(self.now.time)
+            });
             self.io.counters.signed_twice += 1;
             let data = EventData::Reason(format!("it signed {what}: its key is used twice"));
             self.event_data(EventKind::NodeConflict, Some(id.clone()), data);
@@ -52,11 +58,19 @@ impl Context {
 
     /// Emits a conflict event, rate-limited per member. Returns whether it did.
     fn emit_conflict(&mut self, node: &NodeId, reason: &str) -> bool {
-        let is_due =
-            self.members.get(node).is_some_and(|member| may_report(member.notes().conflict, self.now));
+        let is_due = self
+            .members
+            .get(node)
+            .is_some_and(|member| may_report(member.notes().conflict, self.now));
         if is_due {
-            self.members.note(node, |member| member.notes_mut().conflict = Some(self.now.time));
-            self.event_data(EventKind::NodeConflict, Some(node.clone()), EventData::Reason(reason.into()));
+            self.members.note(node, |member| {
+                member.notes_mut().conflict = Some(self.now.time)
+            });
+            self.event_data(
+                EventKind::NodeConflict,
+                Some(node.clone()),
+                EventData::Reason(reason.into()),
+            );
         }
         is_due
     }
@@ -81,9 +95,15 @@ impl Protocol {
             return;
         }
         let mine = &self.cx.members.me().body;
-        let check = ClaimCheck { body, signed, chain: &chain, cluster: &self.cx.config.cluster };
+        let check = ClaimCheck {
+            body,
+            signed,
+            chain: &chain,
+            cluster: &self.cx.config.cluster,
+        };
         if !check.names_chain() || !check.is_signed(&*self.crypto) {
-            self.unknown.count_refused_claim(&mut self.cx.io, &*self.crypto, &check, now);
+            self.unknown
+                .count_refused_claim(&mut self.cx.io, &*self.crypto, &check, now);
             return;
         }
         if body.left && body.epoch == mine.epoch && !mine.left {
@@ -109,7 +129,15 @@ impl Protocol {
         self.enter(now);
         let news = self.cx.emit_conflict(node, reason);
         if news {
-            self.spread(Packet::of(kind::CONFLICT, &Conflict { node_id: node.clone() }), false);
+            self.spread(
+                Packet::of(
+                    kind::CONFLICT,
+                    &Conflict {
+                        node_id: node.clone(),
+                    },
+                ),
+                false,
+            );
         }
         news
     }

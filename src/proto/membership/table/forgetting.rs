@@ -17,10 +17,18 @@ impl Member {
 
 impl Members {
     /// Takes a peer's ages where they are greater, but not from before this node last heard the member.
-    pub(in crate::proto) fn adopt_ages<'a>(&mut self, rows: impl Iterator<Item = &'a MemberRow>, now: Now) {
-        for row in rows.filter(|row| !matches!(row.standing, RowStatus::Alive | RowStatus::Suspect)) {
-            let Some(member) = self.get(&row.node_id) else { continue };
-            let is_same = (member.body.epoch, member.body.incarnation) == (row.epoch, row.incarnation);
+    pub(in crate::proto) fn adopt_ages<'a>(
+        &mut self,
+        rows: impl Iterator<Item = &'a MemberRow>,
+        now: Now,
+    ) {
+        for row in rows.filter(|row| !matches!(row.standing, RowStatus::Alive | RowStatus::Suspect))
+        {
+            let Some(member) = self.get(&row.node_id) else {
+                continue;
+            };
+            let is_same =
+                (member.body.epoch, member.body.incarnation) == (row.epoch, row.incarnation);
             let reported = now.time - Duration::from_millis(row.since_ms);
             let since = member.heard.map_or(reported, |heard| heard.max(reported));
             if is_same && !member.is_live() && since < member.since {
@@ -35,7 +43,8 @@ impl Members {
             return None;
         }
         let gone = self.others().filter(|(_, member)| !member.is_live());
-        gone.min_by_key(|(_, member)| member.since).map(|(id, _)| id.clone())
+        gone.min_by_key(|(_, member)| member.since)
+            .map(|(id, _)| id.clone())
     }
 }
 
@@ -45,10 +54,15 @@ impl Protocol {
         if forget.node_id == self.me {
             return false; // also while it leaves
         }
-        let Some(member) = self.cx.members.get(&forget.node_id) else { return false };
+        let Some(member) = self.cx.members.get(&forget.node_id) else {
+            return false;
+        };
         let known = (member.body.epoch, member.body.incarnation);
-        if !member.is_forgettable(self.swim.lost.contains_member(&self.cx.members, &forget.node_id))
-            || known > (forget.epoch, forget.incarnation)
+        if !member.is_forgettable(
+            self.swim
+                .lost
+                .contains_member(&self.cx.members, &forget.node_id),
+        ) || known > (forget.epoch, forget.incarnation)
         {
             return false;
         }
@@ -56,7 +70,9 @@ impl Protocol {
             // Subscribers have counted it as live until now.
             self.event(EventKind::NodeDead, &forget.node_id, "it was forgotten");
         }
-        self.swim.checks.clear_suspicion(&mut self.cx.io, &mut self.swim.prober, &forget.node_id);
+        self.swim
+            .checks
+            .clear_suspicion(&mut self.cx.io, &mut self.swim.prober, &forget.node_id);
         self.remove_member(&forget.node_id);
         self.end_isolation();
         true
@@ -95,13 +111,22 @@ impl Protocol {
         self.enter(now);
         let known = self.cx.members.get(node);
         let Some(member) = known.filter(|m| {
-            *node != self.me && m.is_forgettable(self.swim.lost.contains_member(&self.cx.members, node))
+            *node != self.me
+                && m.is_forgettable(self.swim.lost.contains_member(&self.cx.members, node))
         }) else {
-            let status = known.map_or("unknown", |member| member.status.as_str()).into();
-            return Err(Error::NotForgettable { node_id: node.clone(), status });
+            let status = known
+                .map_or("unknown", |member| member.status.as_str())
+                .into();
+            return Err(Error::NotForgettable {
+                node_id: node.clone(),
+                status,
+            });
         };
-        let forget =
-            Forget { node_id: node.clone(), epoch: member.body.epoch, incarnation: member.body.incarnation };
+        let forget = Forget {
+            node_id: node.clone(),
+            epoch: member.body.epoch,
+            incarnation: member.body.incarnation,
+        };
         self.forget_member(&forget);
         self.spread(Packet::of(kind::FORGET, &forget), false);
         Ok(())

@@ -105,7 +105,13 @@ pub(crate) enum PortTrust {
 }
 
 impl Member {
-    pub(crate) fn new(body: ClaimBody, signed: &SignedClaim, place: u64, now: Time, wall_ms: u64) -> Self {
+    pub(crate) fn new(
+        body: ClaimBody,
+        signed: &SignedClaim,
+        place: u64,
+        now: Time,
+        wall_ms: u64,
+    ) -> Self {
         Self {
             body,
             signed: StoredClaim::of(signed),
@@ -203,8 +209,9 @@ impl Member {
 
     /// Whether the member counts as alive although the last dial or probe failed, as after a relayed refutation.
     pub(crate) fn is_alive_but_unreached(&self) -> bool {
-        let is_refuted =
-            || matches!(self.notes().probed, Some((ProbeOutcome::Failed, _))) && self.is_unanswering();
+        let is_refuted = || {
+            matches!(self.notes().probed, Some((ProbeOutcome::Failed, _))) && self.is_unanswering()
+        };
         self.status == NodeStatus::Alive && (!self.linked && self.failed_dials > 0 || is_refuted())
     }
 
@@ -226,7 +233,10 @@ impl Member {
             status: self.status,
             join_time: wall_time(self.joined_ms),
             last_seen: wall_time(self.heard_ms),
-            last_probe: self.notes().probed.map(|(outcome, ms)| LastProbe { outcome, at: wall_time(ms) }),
+            last_probe: self.notes().probed.map(|(outcome, ms)| LastProbe {
+                outcome,
+                at: wall_time(ms),
+            }),
             reached_through: None,
             zone: self.body.zone.clone(),
             tags: self.body.tags.clone(),
@@ -238,7 +248,14 @@ impl Member {
 
     /// The member's row in a snapshot. That is `earlier` if it still holds, so that one change copies no other's tags.
     pub(crate) fn as_live(&self, earlier: Option<&Arc<LiveMember>>) -> Arc<LiveMember> {
-        let ClaimBody { node_id, address, epoch, zone, tags, .. } = &self.body;
+        let ClaimBody {
+            node_id,
+            address,
+            epoch,
+            zone,
+            tags,
+            ..
+        } = &self.body;
         if let Some(row) = earlier
             && (row.status, row.epoch, row.address) == (self.status, *epoch, *address)
             && (&row.zone, &row.tags) == (zone, tags)

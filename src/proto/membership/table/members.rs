@@ -21,7 +21,11 @@ pub(crate) struct RingPlace {
 impl RingPlace {
     pub(crate) fn of(member: &Member) -> Self {
         let zone = member.body.zone.clone();
-        Self { zone, hash: member.place, node_id: member.body.node_id.clone() }
+        Self {
+            zone,
+            hash: member.place,
+            node_id: member.body.node_id.clone(),
+        }
     }
 }
 
@@ -93,7 +97,9 @@ impl Members {
     }
 
     pub(crate) fn me(&self) -> &Member {
-        self.table.get(&self.me).expect("this node is in its own table from the start")
+        self.table
+            .get(&self.me)
+            .expect("this node is in its own table from the start")
     }
 
     pub(crate) fn my_id(&self) -> &NodeId {
@@ -110,7 +116,10 @@ impl Members {
 
     /// The ids of the other members that match.
     pub(crate) fn ids_where(&self, matches: impl Fn(&Member) -> bool) -> Vec<NodeId> {
-        self.others().filter(|(_, member)| matches(member)).map(|(id, _)| id.clone()).collect()
+        self.others()
+            .filter(|(_, member)| matches(member))
+            .map(|(id, _)| id.clone())
+            .collect()
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -146,16 +155,24 @@ impl Members {
     }
 
     pub(crate) fn note_rtt(&mut self, peer: &NodeId, sample: Duration) {
-        self.note(peer, |member| member.notes_mut().rtt = Some(Rtt::sampled(member.rtt(), sample)));
+        self.note(peer, |member| {
+            member.notes_mut().rtt = Some(Rtt::sampled(member.rtt(), sample))
+        });
     }
 
     /// Changes a member, its claim and status included.
     pub(crate) fn update(&mut self, id: &NodeId, now: Time, change: impl FnOnce(&mut Member)) {
-        let Some(member) = self.table.remove(id) else { return };
+        let Some(member) = self.table.remove(id) else {
+            return;
+        };
         let mut member = Arc::unwrap_or_clone(member);
         self.discount(id, &member);
         change(&mut member);
-        debug_assert_eq!(member.suspicion.is_some(), member.status == NodeStatus::Suspect, "{id}");
+        debug_assert_eq!(
+            member.suspicion.is_some(),
+            member.status == NodeStatus::Suspect,
+            "{id}"
+        );
         self.insert(member, now);
     }
 
@@ -262,7 +279,9 @@ impl Members {
     /// The other live members, by zone and position.
     pub(crate) fn ring(&mut self) -> &[RingPlace] {
         if self.ring.is_none() {
-            let live = self.iter().filter(|(id, member)| **id != self.me && member.is_live());
+            let live = self
+                .iter()
+                .filter(|(id, member)| **id != self.me && member.is_live());
             let mut ring: Vec<_> = live.map(|(_, member)| RingPlace::of(member)).collect();
             ring.sort_unstable();
             self.ring = Some(ring);
@@ -286,7 +305,10 @@ impl Members {
 
     /// The chain that a claim carries, or else the stored one that it names.
     pub(crate) fn chain_for(&self, signed: &SignedClaim) -> Option<Bytes> {
-        signed.chain.clone().or_else(|| self.chain(signed.chain_hash))
+        signed
+            .chain
+            .clone()
+            .or_else(|| self.chain(signed.chain_hash))
     }
 
     /// A member's signed claim, with the certificates that verify it.
@@ -306,7 +328,11 @@ impl Members {
     }
 
     fn drop_unused_chains(&mut self) {
-        let used: BTreeSet<_> = self.table.values().map(|member| member.signed.chain_hash).collect();
+        let used: BTreeSet<_> = self
+            .table
+            .values()
+            .map(|member| member.signed.chain_hash)
+            .collect();
         Arc::make_mut(&mut self.chains).retain(|hash, _| used.contains(hash));
     }
 
@@ -321,11 +347,18 @@ impl Members {
     }
 
     pub(crate) fn remember_forgotten(&mut self, last: &ClaimBody, now: Time) {
-        let forgotten = Forgotten { epoch: last.epoch, incarnation: last.incarnation, since: now };
+        let forgotten = Forgotten {
+            epoch: last.epoch,
+            incarnation: last.incarnation,
+            since: now,
+        };
         self.forgotten.insert(last.node_id.clone(), forgotten);
         if self.forgotten.len() > FORGOTTEN_MAX {
-            let oldest =
-                self.forgotten.iter().min_by_key(|(_, forgotten)| forgotten.since).map(|(id, _)| id.clone());
+            let oldest = self
+                .forgotten
+                .iter()
+                .min_by_key(|(_, forgotten)| forgotten.since)
+                .map(|(id, _)| id.clone());
             if let Some(oldest) = oldest {
                 self.forgotten.remove(&oldest);
             }
@@ -337,7 +370,8 @@ impl Members {
     }
 
     pub(crate) fn sweep_forgotten(&mut self, age: Duration, now: Time) {
-        self.forgotten.retain(|_, forgotten| now.since(forgotten.since) < age);
+        self.forgotten
+            .retain(|_, forgotten| now.since(forgotten.since) < age);
         if self.has_shrunk {
             self.has_shrunk = false;
             self.drop_unused_chains();

@@ -23,7 +23,11 @@ pub(in crate::proto) struct RateLimit {
 
 impl RateLimit {
     pub(in crate::proto) fn new(per_second: u32, burst: u32) -> Self {
-        Self { per_second, burst, left: SmallMap::new() }
+        Self {
+            per_second,
+            burst,
+            left: SmallMap::new(),
+        }
     }
 
     pub(in crate::proto) fn for_reports() -> Self {
@@ -62,8 +66,12 @@ impl RateLimit {
 
     /// Forgets full buckets.
     pub(in crate::proto) fn sweep(&mut self, now: Time) {
-        let full: Vec<_> =
-            self.left.keys().filter(|sender| self.left(sender, now) >= self.full()).cloned().collect();
+        let full: Vec<_> = self
+            .left
+            .keys()
+            .filter(|sender| self.left(sender, now) >= self.full())
+            .cloned()
+            .collect();
         for sender in full {
             self.left.remove(&sender);
         }
@@ -81,8 +89,12 @@ mod tests {
         let (a, b) = (NodeId::new("a").unwrap(), NodeId::new("b").unwrap());
         let at = |ms| Time::ZERO + Duration::from_millis(ms);
         let mut limit = RateLimit::for_reports();
-        let mut taken = |sender: &NodeId, ms| (0..9_999).filter(|_| limit.take(sender, at(ms))).count();
-        assert_eq!([taken(&a, 0), taken(&b, 0), taken(&a, 500)], [2_000, 2_000, 100]);
+        let mut taken =
+            |sender: &NodeId, ms| (0..9_999).filter(|_| limit.take(sender, at(ms))).count();
+        assert_eq!(
+            [taken(&a, 0), taken(&b, 0), taken(&a, 500)],
+            [2_000, 2_000, 100]
+        );
         assert_eq!(taken(&a, 4), 0, "a clock that goes back gives nothing");
         limit.sweep(at(10_000));
         assert_eq!(limit.left.len(), 1, "the bucket of b is full again");

@@ -25,7 +25,9 @@ fn is_settling(member: &Member, now: Now) -> bool {
 impl Members {
     /// Starts the estimate of a round trip again from the shortest one, if that lowers it.
     pub(in crate::proto) fn forget_slow_start(&mut self, id: &NodeId) {
-        let Some(rtt) = self.get(id).and_then(Member::rtt) else { return };
+        let Some(rtt) = self.get(id).and_then(Member::rtt) else {
+            return;
+        };
         let fresh = Rtt::sampled(None, rtt.least);
         if fresh.bound() < rtt.bound() {
             self.note(id, |member| member.notes_mut().rtt = Some(fresh));
@@ -46,9 +48,20 @@ impl Context {
 
     /// Sets `Timer::Settled` for a member that has just started.
     pub(in crate::proto) fn await_settling(&mut self, id: &NodeId) {
-        if let Some(member) = self.members.get(id).filter(|member| is_settling(member, self.now)) {
-            let rest = member.body.epoch.saturating_add(SETTLING_MS).saturating_sub(self.now.wall_ms);
-            self.io.timers.set(Timer::Settled(id.clone()), self.now.time + Duration::from_millis(rest));
+        if let Some(member) = self
+            .members
+            .get(id)
+            .filter(|member| is_settling(member, self.now))
+        {
+            let rest = member
+                .body
+                .epoch
+                .saturating_add(SETTLING_MS)
+                .saturating_sub(self.now.wall_ms);
+            self.io.timers.set(
+                Timer::Settled(id.clone()),
+                self.now.time + Duration::from_millis(rest),
+            );
         }
     }
 }

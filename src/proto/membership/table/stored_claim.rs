@@ -18,7 +18,11 @@ pub(crate) struct StoredClaim {
 impl StoredClaim {
     pub(crate) fn of(signed: &SignedClaim) -> Self {
         let bytes = [&signed.body[..], &signed.signature[..]].concat().into();
-        Self { bytes, body_len: signed.body.len(), chain_hash: signed.chain_hash }
+        Self {
+            bytes,
+            body_len: signed.body.len(),
+            chain_hash: signed.chain_hash,
+        }
     }
 
     pub(crate) fn body(&self) -> &[u8] {
@@ -37,7 +41,12 @@ impl StoredClaim {
     pub(crate) fn to_wire(&self, chain: Option<Bytes>) -> SignedClaim {
         let mut body = Bytes::copy_from_slice(&self.bytes);
         let signature = body.split_off(self.body_len);
-        SignedClaim { body, signature, chain_hash: self.chain_hash, chain }
+        SignedClaim {
+            body,
+            signature,
+            chain_hash: self.chain_hash,
+            chain,
+        }
     }
 }
 

@@ -45,20 +45,36 @@ pub(in crate::proto) struct RefusedOrders {
 }
 
 impl RefusedOrders {
-    pub(in crate::proto) fn add(&mut self, store: &Store, batch: &RecordBatch, refused: &[u64], now: Now) {
+    pub(in crate::proto) fn add(
+        &mut self,
+        store: &Store,
+        batch: &RecordBatch,
+        refused: &[u64],
+        now: Now,
+    ) {
         let of = StateType::from(&batch.state_type);
         let refused = refused.iter().copied().collect::<BTreeSet<_>>();
-        let records =
-            batch.records.iter().filter(|record| !of.is_per_node() && refused.contains(&record.seq));
-        for record in records.filter(|record| store.precedence(&of, batch, record, now) == Precedence::Wins) {
+        let records = batch
+            .records
+            .iter()
+            .filter(|record| !of.is_per_node() && refused.contains(&record.seq));
+        for record in
+            records.filter(|record| store.precedence(&of, batch, record, now) == Precedence::Wins)
+        {
             let is_read = !record.deleted || store.is_live(&of, &record.key, &batch.source);
             self.is_visible |= is_read && of.as_str() != BuiltIn::OrderAuthor.name(); // only the log reads that
             if self.len < OFFER_LEN_MAX {
                 self.len += size_of_order(record);
                 // Copied, or each would pin its frame.
-                let [value, proof] = [&record.value, &record.proof].map(|part| Bytes::copy_from_slice(part));
+                let [value, proof] =
+                    [&record.value, &record.proof].map(|part| Bytes::copy_from_slice(part));
                 let record = record.with_parts(record.key.to_string().into(), value, proof);
-                self.orders.push(RecordBatch::new(&of, &batch.source, batch.epoch, vec![record]));
+                self.orders.push(RecordBatch::new(
+                    &of,
+                    &batch.source,
+                    batch.epoch,
+                    vec![record],
+                ));
             }
         }
     }
@@ -138,18 +154,37 @@ impl Disputes {
     }
 
     /// The voters within reach that have not been asked since that time.
-    pub(super) fn unanswered(&self, members: &Members, voters: &[NodeId], since: Time) -> Vec<NodeId> {
-        let is_due = |id: &&NodeId| self.ballots.get(*id).is_none_or(|ballot| ballot.asked < since);
-        let is_in_reach =
-            |id: &&NodeId| members.get(id).is_some_and(|member| member.is_live() && !member.indirect);
-        voters.iter().filter(is_due).filter(is_in_reach).cloned().collect()
+    pub(super) fn unanswered(
+        &self,
+        members: &Members,
+        voters: &[NodeId],
+        since: Time,
+    ) -> Vec<NodeId> {
+        let is_due = |id: &&NodeId| {
+            self.ballots
+                .get(*id)
+                .is_none_or(|ballot| ballot.asked < since)
+        };
+        let is_in_reach = |id: &&NodeId| {
+            members
+                .get(id)
+                .is_some_and(|member| member.is_live() && !member.indirect)
+        };
+        voters
+            .iter()
+            .filter(is_due)
+            .filter(is_in_reach)
+            .cloned()
+            .collect()
     }
 
     /// Ends the disputes whose order nobody holds any more, or has been replaced here.
     pub(super) fn close_settled(&mut self, cx: &Context, store: &Store) {
         self.ballots.retain(|id, _| cx.members.is_live(id));
         self.open.retain(|hash, Dispute { of, batch, .. }| {
-            self.ballots.values().any(|ballot| ballot.held.contains(hash))
+            self.ballots
+                .values()
+                .any(|ballot| ballot.held.contains(hash))
                 && store.precedence(of, batch, &batch.records[0], cx.now) == Precedence::Wins
         });
     }
@@ -163,9 +198,14 @@ impl Disputes {
     ) -> Vec<(RecordBatch, BTreeSet<NodeId>)> {
         let decided = self.open.iter().filter(|(hash, dispute)| {
             let is_overdue = now.time.since(dispute.since) >= PATIENCE;
-            self.count(hash, dispute, voters).verdict(dispute.is_genuine, is_overdue) == Some(verdict)
+            self.count(hash, dispute, voters)
+                .verdict(dispute.is_genuine, is_overdue)
+                == Some(verdict)
         });
-        let decided: Vec<_> = decided.take(SETTLED_AT_ONCE).map(|(hash, _)| hash.clone()).collect();
+        let decided: Vec<_> = decided
+            .take(SETTLED_AT_ONCE)
+            .map(|(hash, _)| hash.clone())
+            .collect();
         let mut taken = Vec::new();
         for hash in &decided {
             taken.extend(self.take(hash, now));
@@ -178,8 +218,12 @@ impl Disputes {
         for voter in voters {
             match self.ballots.get(voter) {
                 Some(ballot) if ballot.held.contains(hash) => count.hold += 1,
-                Some(ballot) if ballot.asked < dispute.since || !ballot.is_whole => count.silent += 1,
-                Some(ballot) if ballot.is_synced && !ballot.skipped.contains(&dispute.of) => count.lack += 1,
+                Some(ballot) if ballot.asked < dispute.since || !ballot.is_whole => {
+                    count.silent += 1
+                }
+                Some(ballot) if ballot.is_synced && !ballot.skipped.contains(&dispute.of) => {
+                    count.lack += 1
+                }
                 Some(_) => count.abstain += 1,
                 None => count.silent += 1,
             }
@@ -188,13 +232,17 @@ impl Disputes {
     }
 
     fn take(&mut self, hash: &OrderHash, now: Now) -> Option<(RecordBatch, BTreeSet<NodeId>)> {
-        let Dispute { mut batch, read, .. } = self.open.remove(hash)?;
+        let Dispute {
+            mut batch, read, ..
+        } = self.open.remove(hash)?;
         let holders = self.holders(hash);
         for ballot in self.ballots.values_mut() {
             ballot.held.remove(hash);
         }
         let record = &mut batch.records[0];
-        record.ttl_ms = record.ttl_ms.map(|ttl_ms| ttl_ms.saturating_sub(millis(now.time.since(read))));
+        record.ttl_ms = record
+            .ttl_ms
+            .map(|ttl_ms| ttl_ms.saturating_sub(millis(now.time.since(read))));
         Some((batch, holders))
     }
 
@@ -207,11 +255,17 @@ impl Disputes {
     }
 
     pub(super) fn listed(&self) -> Vec<ReviewedOrder> {
-        let mut open: Vec<_> =
-            self.open.iter().map(|(hash, it)| (hash, &it.batch, &it.batch.records[0])).collect();
-        open.cold_sort_by_key(|(_, batch, record)| (record.deleted, &batch.state_type, &record.key));
+        let mut open: Vec<_> = self
+            .open
+            .iter()
+            .map(|(hash, it)| (hash, &it.batch, &it.batch.records[0]))
+            .collect();
+        open.cold_sort_by_key(|(_, batch, record)| {
+            (record.deleted, &batch.state_type, &record.key)
+        });
         let open = open.into_iter().take(LISTED_MAX);
-        open.map(|(hash, batch, record)| reviewed(batch, record, self.holders(hash))).collect()
+        open.map(|(hash, batch, record)| reviewed(batch, record, self.holders(hash)))
+            .collect()
     }
 }
 
@@ -225,23 +279,38 @@ impl Protocol {
         is_synced: bool,
     ) {
         let now = self.cx.now;
-        let Some(member) = self.cx.members.get(peer) else { return };
+        let Some(member) = self.cx.members.get(peer) else {
+            return;
+        };
         let mut skipped: BTreeSet<_> = self.store.types().into_iter().collect();
         skipped.retain(|of| {
             self.cx.config.roles.guards(of.as_str())
                 && (member.notes().disabled.contains(of) || !self.cx.signs_alike(of, peer))
         });
         let is_whole = refused.len < OFFER_LEN_MAX;
-        let mut ballot = Ballot { asked, held: BTreeSet::new(), is_whole, is_synced, skipped };
+        let mut ballot = Ballot {
+            asked,
+            held: BTreeSet::new(),
+            is_whole,
+            is_synced,
+            skipped,
+        };
         for mut batch in refused.orders {
             let of = StateType::from(&batch.state_type);
             if !self.guard.may_adopt(&of, false, now) {
                 continue;
             }
-            let Some(mut record) = batch.records.pop() else { continue };
+            let Some(mut record) = batch.records.pop() else {
+                continue;
+            };
             let hash = order_hash(&*self.crypto, &batch, &record);
             ballot.held.insert(hash.clone());
-            let known = self.guard.disputes.open.get(&hash).map(|known| (known.since, known.is_genuine));
+            let known = self
+                .guard
+                .disputes
+                .open
+                .get(&hash)
+                .map(|known| (known.since, known.is_genuine));
             let mut is_genuine = false;
             if known.is_none_or(|(_, was_genuine)| !was_genuine)
                 && let Ok(proof) = read_proof(&record)
@@ -253,19 +322,27 @@ impl Protocol {
                     &self.cx.members,
                     &signer,
                 );
-                let is_revoked =
-                    rights::judge(rights, of.as_str(), record.timestamp_ms) == Err(RecordFault::Revoked);
+                let is_revoked = rights::judge(rights, of.as_str(), record.timestamp_ms)
+                    == Err(RecordFault::Revoked);
                 is_genuine = is_revoked
-                    && self.verify_proof(peer, &batch, &mut record, &proof, true).is_ok()
+                    && self
+                        .verify_proof(peer, &batch, &mut record, &proof, true)
+                        .is_ok()
                     && hold_to_signed_end(&mut record, &proof, now).is_ok();
             }
             if is_genuine || known.is_none() {
                 batch.records.push(record);
                 let since = known.map_or(now.time, |(since, _)| since);
-                self.guard
-                    .disputes
-                    .open
-                    .insert(hash, Dispute { of, batch, read: now.time, since, is_genuine });
+                self.guard.disputes.open.insert(
+                    hash,
+                    Dispute {
+                        of,
+                        batch,
+                        read: now.time,
+                        since,
+                        is_genuine,
+                    },
+                );
             }
         }
         self.guard.disputes.ballots.insert(peer.clone(), ballot);
@@ -277,12 +354,20 @@ impl Protocol {
     /// Adopts the disputed orders that a peer holds, whatever the vote. Returns their number.
     pub(crate) fn adopt_from(&mut self, peer: &NodeId, now: Now) -> Result<usize, Error> {
         self.enter(now);
-        if !self.cx.config.roles.guarded().any(|name| self.guard.has_grant(name, now)) {
+        if !self
+            .cx
+            .config
+            .roles
+            .guarded()
+            .any(|name| self.guard.has_grant(name, now))
+        {
             self.check_grant(&BuiltIn::Backend.state_type(), now)?;
         }
         let Some(ballot) = self.guard.disputes.ballots.get(peer) else {
             self.sync_early(peer);
-            return Err(Error::NotCompared { node_id: peer.clone() });
+            return Err(Error::NotCompared {
+                node_id: peer.clone(),
+            });
         };
         let mut adopted = 0;
         for hash in ballot.held.clone() {
@@ -295,10 +380,16 @@ impl Protocol {
 }
 
 /// The other members, unless they have left or are revoked. Dead ones count, or one side of a partition would decide.
-pub(super) fn voters(rights: &RightsCache, crypto: &dyn CoreCrypto, members: &Members) -> Vec<NodeId> {
+pub(super) fn voters(
+    rights: &RightsCache,
+    crypto: &dyn CoreCrypto,
+    members: &Members,
+) -> Vec<NodeId> {
     let voters = members.others().filter(|(_, member)| {
         member.status != NodeStatus::Left
-            && !rights.of_member(crypto, members, member).is_some_and(|it| it.is_revoked)
+            && !rights
+                .of_member(crypto, members, member)
+                .is_some_and(|it| it.is_revoked)
     });
     voters.map(|(id, _)| id.clone()).collect()
 }
@@ -307,7 +398,12 @@ pub(super) fn voters(rights: &RightsCache, crypto: &dyn CoreCrypto, members: &Me
 pub(super) fn overruling(store: &Store, disputed: &RecordBatch, now: Now) -> Packet {
     let of = StateType::from(&disputed.state_type);
     let record = &disputed.records[0];
-    let dots = Dots::new(&of, &disputed.source, disputed.epoch, vec![(record.seq, record.seq)]);
+    let dots = Dots::new(
+        &of,
+        &disputed.source,
+        disputed.epoch,
+        vec![(record.seq, record.seq)],
+    );
     let mut packet = Packet::of(kind::OVERRULE, &dots);
     // A record that is still unsigned is about to be spread.
     let own = store.batch_under(&of, &record.key, &disputed.source, now);
@@ -319,7 +415,12 @@ pub(super) fn overruling(store: &Store, disputed: &RecordBatch, now: Now) -> Pac
 
 fn order_hash(crypto: &dyn CoreCrypto, batch: &RecordBatch, record: &WireRecord) -> OrderHash {
     let ttl_ms = (record.ttl_ms.is_some() && !record.deleted).then_some(0);
-    let record = WireRecord { seq: 0, ttl_ms, proof: Bytes::new(), ..record.clone() };
+    let record = WireRecord {
+        seq: 0,
+        ttl_ms,
+        proof: Bytes::new(),
+        ..record.clone()
+    };
     crypto.digest(&codec::encode(&(&batch.state_type, &batch.source, record)))
 }
 
@@ -342,13 +443,22 @@ mod tests {
             ([2, 0, 0, 2], [None; 2]),
         ];
         for ([hold, lack, abstain, silent], expected) in cases {
-            let count = VoteCount { hold, lack, abstain, silent };
+            let count = VoteCount {
+                hold,
+                lack,
+                abstain,
+                silent,
+            };
             assert_eq!(
                 [false, true].map(|is_overdue| count.verdict(true, is_overdue)),
                 expected,
                 "{count:?}"
             );
-            assert_ne!(count.verdict(false, true), Some(Adopt), "no operator has signed it");
+            assert_ne!(
+                count.verdict(false, true),
+                Some(Adopt),
+                "no operator has signed it"
+            );
         }
     }
 }

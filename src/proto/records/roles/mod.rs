@@ -24,7 +24,8 @@ use crate::proto::{Context, CoreCrypto, Now, Protocol, Store, Timer};
 use crate::types::grants::SignerRights;
 use crate::wire::{Forget, RecordBatch, WireRecord};
 use crate::{
-    Error, NodeId, Options, ReviewedOrder, StateType, SyncableState, Value, types::built_in::BuiltIn,
+    Error, NodeId, Options, ReviewedOrder, StateType, SyncableState, Value,
+    types::built_in::BuiltIn,
 };
 
 /// The orders listed for review. The log has those that no longer fit.
@@ -74,13 +75,21 @@ impl Protocol {
             return Ok(());
         }
         let operators = self.cx.members.others().filter(|(_, member)| {
-            let rights = || self.guard.rights.of_member(&*self.crypto, &self.cx.members, member);
+            let rights = || {
+                self.guard
+                    .rights
+                    .of_member(&*self.crypto, &self.cx.members, member)
+            };
             member.is_live() && rights::judge(rights().as_ref(), of.as_str(), now.wall_ms).is_ok()
         });
         Err(Error::Forbidden {
             node_id: self.me.clone(),
             state_type: of.to_string(),
-            is_expired: self.guard.own.as_ref().is_some_and(|own| permits(&own.grants, of.as_str())),
+            is_expired: self
+                .guard
+                .own
+                .as_ref()
+                .is_some_and(|own| permits(&own.grants, of.as_str())),
             operators: operators.map(|(id, _)| id.clone()).collect(),
         })
     }
@@ -93,10 +102,17 @@ impl Protocol {
         if forgotten::has_remains(self, node) {
             return forgotten::order_drop(self, node);
         }
-        let life = self.cx.members.get(node).map(|member| (member.body.epoch, member.body.incarnation));
+        let life = self
+            .cx
+            .members
+            .get(node)
+            .map(|member| (member.body.epoch, member.body.incarnation));
         self.forget(node, now)?;
         if self.cx.config.roles.is_on() {
-            let options = Options { ttl: Some(self.cx.config.dead_node_reclaim), urgent: true };
+            let options = Options {
+                ttl: Some(self.cx.config.dead_node_reclaim),
+                urgent: true,
+            };
             self.broadcast(&of, node.as_str(), Value::encode(&life)?, options, now)?;
         }
         forgotten::order_drop(self, node)
@@ -126,8 +142,13 @@ impl Protocol {
         if self.swim.leave.has_begun() {
             return;
         }
-        self.cx.io.timers.set(Timer::Review, self.cx.now.time + REVIEW_EVERY);
-        self.guard.rights.learn_members(&*self.crypto, &self.cx.members);
+        self.cx
+            .io
+            .timers
+            .set(Timer::Review, self.cx.now.time + REVIEW_EVERY);
+        self.guard
+            .rights
+            .learn_members(&*self.crypto, &self.cx.members);
         self.find_orphans();
         self.settle_orphans();
         if self.cx.config.roles.is_enforcing() {
@@ -136,7 +157,9 @@ impl Protocol {
             }
         }
         if let Some((of, key, value, options)) = self.guard.setting_to_publish(&self.cx)
-            && self.broadcast(&of, key, value, options, self.cx.now).is_err()
+            && self
+                .broadcast(&of, key, value, options, self.cx.now)
+                .is_err()
         {
             self.guard.setting = PublishedSetting::default(); // the next review tries again
         }
@@ -144,15 +167,24 @@ impl Protocol {
 }
 
 pub(in crate::proto) fn review_soon(cx: &mut Context) {
-    cx.io.timers.set_by(Timer::Review, cx.now.time + REVIEW_SOON);
+    cx.io
+        .timers
+        .set_by(Timer::Review, cx.now.time + REVIEW_SOON);
 }
 
 fn orders_to_forget(store: &Store) -> Vec<Forget> {
     let read = |(record, _): (SyncableState, u64)| {
         let (epoch, incarnation) = record.value.decode_compact().ok()?;
-        Some(Forget { node_id: NodeId::new(record.key).ok()?, epoch, incarnation })
+        Some(Forget {
+            node_id: NodeId::new(record.key).ok()?,
+            epoch,
+            incarnation,
+        })
     };
-    store.live(&BuiltIn::Forget.state_type()).filter_map(read).collect()
+    store
+        .live(&BuiltIn::Forget.state_type())
+        .filter_map(read)
+        .collect()
 }
 
 /// The approximate size of an order with its signature and its batch.

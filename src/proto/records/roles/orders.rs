@@ -21,7 +21,8 @@ impl Protocol {
         let is_enforcing = self.cx.config.roles.is_enforcing();
         let precedence = self.store.precedence(of, batch, record, self.cx.now);
         // A node with roles off passes records on without their proofs.
-        let mends_proof = precedence == Precedence::OtherProof && self.guard.orphans.contains(of, dot);
+        let mends_proof =
+            precedence == Precedence::OtherProof && self.guard.orphans.contains(of, dot);
         let is_new = if is_enforcing || way == RecordPath::Resent {
             precedence == Precedence::Wins
         } else {
@@ -32,8 +33,12 @@ impl Protocol {
         }
         let proof = read_proof(record)?;
         let signer = (batch.source.clone(), proof.chain_hash);
-        let rights =
-            self.guard.rights.of_signer(&*self.crypto, &self.signatures.chains, &self.cx.members, &signer);
+        let rights = self.guard.rights.of_signer(
+            &*self.crypto,
+            &self.signatures.chains,
+            &self.cx.members,
+            &signer,
+        );
         let verdict = rights::judge(rights, of.as_str(), record.timestamp_ms);
         if is_enforcing && rights.is_some() {
             verdict?; // before the signature, since a peer offers its orphans in every exchange
@@ -62,7 +67,12 @@ pub(super) fn hold_to_signed_end(
     if !record.deleted
         && let Some(lease) = &proof.lease
     {
-        record.ttl_ms = Some(lease.ends_ms.checked_sub(now.wall_ms).ok_or(RecordFault::Mistimed)?);
+        record.ttl_ms = Some(
+            lease
+                .ends_ms
+                .checked_sub(now.wall_ms)
+                .ok_or(RecordFault::Mistimed)?,
+        );
     }
     Ok(())
 }

@@ -9,10 +9,13 @@ use std::time::Duration;
 use super::disputes::{DisputeVerdict, overruling, voters};
 use super::{LISTED_MAX, OrderGuard, review_soon, reviewed, rights, size_of_order};
 use crate::proto::output::OrderNews;
-use crate::proto::{Io, Now, Output, Protocol, Ranges, Store, Time, Vector, store::PAGE, store::Precedence};
+use crate::proto::{
+    Io, Now, Output, Protocol, Ranges, Store, Time, Vector, store::PAGE, store::Precedence,
+};
 use crate::wire::{Dots, RecordBatch, limits};
 use crate::{
-    NodeId, ReviewedOrder, StateType, SyncableState, types::built_in::BuiltIn, util::small_map::SmallMap,
+    NodeId, ReviewedOrder, StateType, SyncableState, types::built_in::BuiltIn,
+    util::small_map::SmallMap,
 };
 
 /// The bytes of orphans adopted in one review: about 300 orders, whose signatures take 10 ms.
@@ -36,14 +39,22 @@ impl Orphans {
         self.dots.get(of)
     }
 
-    pub(super) fn contains(&self, of: &StateType, (source, epoch, seq): (&NodeId, u64, u64)) -> bool {
+    pub(super) fn contains(
+        &self,
+        of: &StateType,
+        (source, epoch, seq): (&NodeId, u64, u64),
+    ) -> bool {
         self.of_type(of)
             .and_then(|dots| dots.get(&(source.clone(), epoch)))
             .is_some_and(|dots| dots.contains(seq))
     }
 
     pub(super) fn count(&self) -> u64 {
-        self.dots.values().flat_map(Vector::values).map(Ranges::count).sum()
+        self.dots
+            .values()
+            .flat_map(Vector::values)
+            .map(Ranges::count)
+            .sum()
     }
 
     pub(super) fn adopted(&self) -> Vec<ReviewedOrder> {
@@ -60,11 +71,14 @@ impl Orphans {
     }
 
     fn entries(&self) -> impl Iterator<Item = (&StateType, &(NodeId, u64), &Ranges)> {
-        self.dots.iter().flat_map(|(of, vector)| vector.iter().map(move |(entry, dots)| (of, entry, dots)))
+        self.dots
+            .iter()
+            .flat_map(|(of, vector)| vector.iter().map(move |(entry, dots)| (of, entry, dots)))
     }
 
     fn note_adopted(&mut self, io: &mut Io, order: ReviewedOrder) {
-        io.outputs.push_back(Output::Orders(Box::new(OrderNews::Adopted(order.clone()))));
+        io.outputs
+            .push_back(Output::Orders(Box::new(OrderNews::Adopted(order.clone()))));
         if self.adopted.len() == LISTED_MAX {
             self.adopted.pop_front();
         }
@@ -82,15 +96,28 @@ impl OrderGuard {
     fn next_orphans(&self, store: &Store, me: &NodeId, now: Now) -> Vec<RecordBatch> {
         let mut batches = Vec::new();
         let mut bytes = 0;
-        let entries = self.orphans.entries().filter(|(of, entry, _)| self.may_adopt(of, entry.0 == *me, now));
+        let entries = self
+            .orphans
+            .entries()
+            .filter(|(of, entry, _)| self.may_adopt(of, entry.0 == *me, now));
         for (of, (source, epoch), dots) in entries {
             for seq in dots.iter().flat_map(|(lo, hi)| lo..=hi) {
                 if bytes >= ADOPTED_AT_ONCE {
                     return batches;
                 }
-                let (batch, _) =
-                    store.records_at(of, source, *epoch, &Ranges::from_iter([seq]), usize::MAX, now);
-                bytes += batch.iter().flat_map(|batch| &batch.records).map(size_of_order).sum::<usize>();
+                let (batch, _) = store.records_at(
+                    of,
+                    source,
+                    *epoch,
+                    &Ranges::from_iter([seq]),
+                    usize::MAX,
+                    now,
+                );
+                bytes += batch
+                    .iter()
+                    .flat_map(|batch| &batch.records)
+                    .map(size_of_order)
+                    .sum::<usize>();
                 batches.extend(batch);
             }
         }
@@ -101,10 +128,22 @@ impl OrderGuard {
 impl Protocol {
     /// Searches the guarded types that have changed.
     pub(in crate::proto) fn find_orphans(&mut self) {
-        let Self { guard, store, crypto, signatures, me, .. } = self;
+        let Self {
+            guard,
+            store,
+            crypto,
+            signatures,
+            me,
+            ..
+        } = self;
         let members = &self.cx.members;
         let roles = &self.cx.config.roles;
-        let OrderGuard { own, rights, orphans, .. } = guard;
+        let OrderGuard {
+            own,
+            rights,
+            orphans,
+            ..
+        } = guard;
         let types = store.types();
         orphans.dots.retain(|of, _| types.contains(of));
         for of in types.into_iter().filter(|of| roles.guards(of.as_str())) {
@@ -115,9 +154,12 @@ impl Protocol {
             }
             let dots = store.dots_where(&of, |(source, epoch), chain, timestamp_ms| {
                 let rights = match chain {
-                    Some(chain) => {
-                        rights.of_signer(&**crypto, &signatures.chains, members, &(source.clone(), chain))
-                    }
+                    Some(chain) => rights.of_signer(
+                        &**crypto,
+                        &signatures.chains,
+                        members,
+                        &(source.clone(), chain),
+                    ),
                     // It is signed when it is sent.
                     None if source == me && epoch == members.me().body.epoch => own.as_ref(),
                     None => None,
@@ -130,8 +172,10 @@ impl Protocol {
                 orphans.dots.insert(of, dots);
             }
         }
-        let has_work =
-            guard.orphans.entries().any(|(of, entry, _)| guard.may_adopt(of, entry.0 == *me, self.cx.now));
+        let has_work = guard
+            .orphans
+            .entries()
+            .any(|(of, entry, _)| guard.may_adopt(of, entry.0 == *me, self.cx.now));
         guard.orphans.since = has_work.then(|| guard.orphans.since.unwrap_or(self.cx.now.time));
     }
 
@@ -142,27 +186,52 @@ impl Protocol {
         // Nobody else can write a per-node order again, so all nodes drop it.
         let mut dropped = Vec::new();
         for (of, entry, dots) in self.guard.orphans.entries() {
-            if is_enforcing && of.is_per_node() && !self.guard.may_adopt(of, entry.0 == self.me, now) {
-                dropped.extend(drop_orphans(&mut self.cx.io, &mut self.store, of, entry, dots));
+            if is_enforcing
+                && of.is_per_node()
+                && !self.guard.may_adopt(of, entry.0 == self.me, now)
+            {
+                dropped.extend(drop_orphans(
+                    &mut self.cx.io,
+                    &mut self.store,
+                    of,
+                    entry,
+                    dots,
+                ));
             }
         }
         self.emit_deleted(dropped);
 
         self.guard.disputes.close_settled(&self.cx, &self.store);
         let own_since = self.guard.orphans.since;
-        let Some(since) = own_since.max(self.guard.disputes.latest()) else { return };
+        let Some(since) = own_since.max(self.guard.disputes.latest()) else {
+            return;
+        };
         let voters = voters(&self.guard.rights, &*self.crypto, &self.cx.members);
-        for (batch, holders) in self.guard.disputes.take_decided(DisputeVerdict::Adopt, &voters, now) {
+        for (batch, holders) in
+            self.guard
+                .disputes
+                .take_decided(DisputeVerdict::Adopt, &voters, now)
+        {
             self.adopt_orders(&batch, &holders);
         }
-        let unanswered = |since| self.guard.disputes.unanswered(&self.cx.members, &voters, since);
-        let to_ask = if is_enforcing { unanswered(since) } else { Vec::new() };
+        let unanswered = |since| {
+            self.guard
+                .disputes
+                .unanswered(&self.cx.members, &voters, since)
+        };
+        let to_ask = if is_enforcing {
+            unanswered(since)
+        } else {
+            Vec::new()
+        };
         if let Some(since) = own_since {
             // The adoption of an outdated orphan could beat its successor, whose version may be only one above.
             let has_asked =
                 !is_enforcing || unanswered(since).is_empty() || now.time.since(since) >= ASKS_FOR;
-            let is_informed = self.sync_state.is_synced() || self.guard.disputes.has_synced_answer();
-            let has_room = self.store.unspread_bytes() + self.signatures.queue.bytes() < ADOPTED_AT_ONCE;
+            let is_informed =
+                self.sync_state.is_synced() || self.guard.disputes.has_synced_answer();
+            let has_room =
+                self.store.unspread_bytes() + self.signatures.queue.bytes() < ADOPTED_AT_ONCE;
             if has_asked && is_informed && has_room && self.sync_state.purges.is_empty() {
                 for batch in self.guard.next_orphans(&self.store, &self.me, now) {
                     self.adopt_orders(&batch, &BTreeSet::new());
@@ -170,34 +239,52 @@ impl Protocol {
             }
         } else {
             // Only now, since a holder would refuse an orphan as the replacement.
-            for (batch, holders) in self.guard.disputes.take_decided(DisputeVerdict::Overrule, &voters, now) {
+            for (batch, holders) in
+                self.guard
+                    .disputes
+                    .take_decided(DisputeVerdict::Overrule, &voters, now)
+            {
                 for holder in &holders {
                     self.cx.send(holder, overruling(&self.store, &batch, now));
                 }
             }
         }
-        for peer in self.cx.io.rng.choose_multiple(to_ask, limits::EXCHANGES_MAX) {
+        for peer in self
+            .cx
+            .io
+            .rng
+            .choose_multiple(to_ask, limits::EXCHANGES_MAX)
+        {
             self.sync_early(&peer);
         }
     }
 
     /// Writes orders again in this node's name. `holders` is empty if they are stored here. Returns their number.
-    pub(super) fn adopt_orders(&mut self, batch: &RecordBatch, holders: &BTreeSet<NodeId>) -> usize {
+    pub(super) fn adopt_orders(
+        &mut self,
+        batch: &RecordBatch,
+        holders: &BTreeSet<NodeId>,
+    ) -> usize {
         let now = self.cx.now;
         let of = StateType::from(&batch.state_type);
         let mut effects = Vec::new();
         let mut adopted = 0;
         for record in &batch.records {
-            if !holders.is_empty() && self.store.precedence(&of, batch, record, now) != Precedence::Wins {
+            if !holders.is_empty()
+                && self.store.precedence(&of, batch, record, now) != Precedence::Wins
+            {
                 continue;
             }
             self.store.write_again(&of, record, now, &mut effects);
             adopted += 1;
             self.cx.io.counters.orders_adopted += 1;
             // Thousands of old deletions and notes of authors would push the orders in force off the list.
-            let is_old = record.deleted && record.timestamp_ms < self.store.tombstones_reach_ms(now);
+            let is_old =
+                record.deleted && record.timestamp_ms < self.store.tombstones_reach_ms(now);
             if !is_old && of.as_str() != BuiltIn::OrderAuthor.name() {
-                self.guard.orphans.note_adopted(&mut self.cx.io, reviewed(batch, record, holders.clone()));
+                self.guard
+                    .orphans
+                    .note_adopted(&mut self.cx.io, reviewed(batch, record, holders.clone()));
             }
         }
         self.note_own_write(&of);
@@ -209,22 +296,39 @@ impl Protocol {
 
     /// Drops orphans that most members lack, at the request of a peer with the grant. An order that counts is never dropped.
     pub(in crate::proto) fn on_overrule(&mut self, from: &NodeId, overruled: &Dots) {
-        let Some((of, dots)) = self.store.kept_dots(overruled) else { return };
+        let Some((of, dots)) = self.store.kept_dots(overruled) else {
+            return;
+        };
         if !self.cx.config.roles.enforces(of.as_str()) {
             return;
         }
-        let Some(peer) = self.cx.members.get(from) else { return };
-        let rights = self.guard.rights.of_member(&*self.crypto, &self.cx.members, peer);
+        let Some(peer) = self.cx.members.get(from) else {
+            return;
+        };
+        let rights = self
+            .guard
+            .rights
+            .of_member(&*self.crypto, &self.cx.members, peer);
         if rights::judge(rights.as_ref(), of.as_str(), self.cx.now.wall_ms).is_err() {
             self.cx.io.counters.bygone_refused += 1;
             return;
         }
         let entry = (overruled.source.clone(), overruled.epoch);
-        let Some(orphans) = self.guard.orphans.of_type(&of).and_then(|orphans| orphans.get(&entry)) else {
+        let Some(orphans) = self
+            .guard
+            .orphans
+            .of_type(&of)
+            .and_then(|orphans| orphans.get(&entry))
+        else {
             return;
         };
-        let dropped =
-            drop_orphans(&mut self.cx.io, &mut self.store, &of, &entry, &dots.intersection(orphans));
+        let dropped = drop_orphans(
+            &mut self.cx.io,
+            &mut self.store,
+            &of,
+            &entry,
+            &dots.intersection(orphans),
+        );
         self.sync_state.note_change(self.cx.now.time);
         self.emit_deleted(dropped);
     }
@@ -245,7 +349,10 @@ fn drop_orphans(
     }
     io.counters.records_bygone += dropped.len() as u64;
     io.counters.orders_overruled += dropped.len() as u64;
-    io.outputs
-        .extend(dropped.iter().map(|order| Output::Orders(Box::new(OrderNews::Dropped(order.clone())))));
+    io.outputs.extend(
+        dropped
+            .iter()
+            .map(|order| Output::Orders(Box::new(OrderNews::Dropped(order.clone())))),
+    );
     dropped.into_iter().map(|order| (order, *epoch)).collect()
 }

@@ -13,7 +13,11 @@ const CACHED_MAX: usize = 1 << 17;
 const MEMBERS_AT_ONCE: usize = 64;
 
 /// Decides whether an order of that type and date counts. Reads no clock, so that all replicas decide alike.
-pub(super) fn judge(rights: Option<&SignerRights>, name: &str, timestamp_ms: u64) -> Result<(), RecordFault> {
+pub(super) fn judge(
+    rights: Option<&SignerRights>,
+    name: &str,
+    timestamp_ms: u64,
+) -> Result<(), RecordFault> {
     match rights {
         None => Err(RecordFault::Unproved),
         Some(rights) if !permits(&rights.grants, name) => Err(RecordFault::Ungranted),
@@ -57,9 +61,14 @@ impl RightsCache {
 
     /// Judges some members in advance, so that a refused write need not judge them all to name the operators.
     pub(super) fn learn_members(&mut self, crypto: &dyn CoreCrypto, members: &Members) {
-        let new = members.iter().filter(|(_, member)| !self.0.contains_key(&signer_of_claim(member)));
+        let new = members
+            .iter()
+            .filter(|(_, member)| !self.0.contains_key(&signer_of_claim(member)));
         for (_, member) in new.take(MEMBERS_AT_ONCE).collect::<Vec<_>>() {
-            self.insert(signer_of_claim(member), self.of_member(crypto, members, member));
+            self.insert(
+                signer_of_claim(member),
+                self.of_member(crypto, members, member),
+            );
         }
     }
 

@@ -8,7 +8,8 @@ use super::OrderGuard;
 use crate::proto::{Context, Member, Now, Protocol, ProtocolConfig, Store, Time, store::signer_of};
 use crate::wire::RecordBatch;
 use crate::{
-    MemberRole, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value, types::built_in::BuiltIn,
+    MemberRole, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value,
+    types::built_in::BuiltIn,
 };
 
 const KEY: &str = "setting";
@@ -43,18 +44,32 @@ impl OrderGuard {
     ) -> Option<(StateType, &'static str, Value, Options)> {
         let orphans = self.orphans.count();
         let lasts = cx.config.dead_node_reclaim.clamp(LASTS_MIN, LASTS_MAX);
-        if self.setting.0.is_some_and(|(before, at)| before == orphans && cx.now.time.since(at) < lasts / 3) {
+        if self
+            .setting
+            .0
+            .is_some_and(|(before, at)| before == orphans && cx.now.time.since(at) < lasts / 3)
+        {
             return None;
         }
         self.setting.0 = Some((orphans, cx.now.time));
         let value = Value::encode(&self.own_setting(&cx.config)).ok()?;
-        Some((BuiltIn::RoleSetting.state_type(), KEY, value, Options { ttl: Some(lasts), urgent: false }))
+        Some((
+            BuiltIn::RoleSetting.state_type(),
+            KEY,
+            value,
+            Options {
+                ttl: Some(lasts),
+                urgent: false,
+            },
+        ))
     }
 }
 
 /// The setting that a member has published since its last start.
 fn setting_of(store: &Store, member: &Member) -> Option<Setting> {
-    let mut records = store.of_source(&BuiltIn::RoleSetting.state_type(), &member.body.node_id).into_iter();
+    let mut records = store
+        .of_source(&BuiltIn::RoleSetting.state_type(), &member.body.node_id)
+        .into_iter();
     records
         .find(|(record, epoch)| record.key == KEY && *epoch == member.body.epoch)?
         .0
@@ -77,19 +92,27 @@ impl Protocol {
             disputed: guard.disputes.listed(),
             ..RolesStatus::default()
         };
-        for (id, member) in members.iter().filter(|(_, member)| member.status != NodeStatus::Left) {
+        for (id, member) in members
+            .iter()
+            .filter(|(_, member)| member.status != NodeStatus::Left)
+        {
             let rights = guard.rights.of_member(&*self.crypto, members, member);
             if rights.as_ref().is_some_and(|rights| rights.is_revoked) {
                 continue;
             }
-            let setting =
-                if *id == self.me { Some(guard.own_setting(config)) } else { setting_of(store, member) };
+            let setting = if *id == self.me {
+                Some(guard.own_setting(config))
+            } else {
+                setting_of(store, member)
+            };
             let role = MemberRole {
                 is_live: member.is_live(),
                 grants: rights.map(|rights| rights.grants).unwrap_or_default(),
                 roles: setting.as_ref().map(|setting| setting.roles),
                 orphans: setting.as_ref().map_or(0, |setting| setting.orphans),
-                guard_types: setting.map(|setting| setting.guard_types).unwrap_or_default(),
+                guard_types: setting
+                    .map(|setting| setting.guard_types)
+                    .unwrap_or_default(),
             };
             status.members.insert(id.clone(), role);
         }
@@ -102,13 +125,26 @@ impl Protocol {
         not(all(feature = "control", unix)),
         allow(dead_code, reason = "only the control socket logs orders")
     )]
-    pub(crate) fn certificate_of(&self, of: &StateType, key: &str, now: Now) -> Option<(NodeId, String)> {
-        let RecordBatch { source, epoch, records, .. } = self.store.batch_under(of, key, &self.me, now)?;
+    pub(crate) fn certificate_of(
+        &self,
+        of: &StateType,
+        key: &str,
+        now: Now,
+    ) -> Option<(NodeId, String)> {
+        let RecordBatch {
+            source,
+            epoch,
+            records,
+            ..
+        } = self.store.batch_under(of, key, &self.me, now)?;
         let is_unsent = source == self.me
             && epoch == self.cx.members.me().body.epoch
             && self.cx.config.signs(of.as_str());
         let chain = match signer_of(&records[0].proof) {
-            Some(hash) => self.signatures.chains.get(&self.cx.members, &(source.clone(), hash))?,
+            Some(hash) => self
+                .signatures
+                .chains
+                .get(&self.cx.members, &(source.clone(), hash))?,
             None if is_unsent => self.crypto.chain(),
             None => return None,
         };

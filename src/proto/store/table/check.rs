@@ -37,43 +37,79 @@ impl RecordTable {
             }
         }
         let ranges = self.vector().flat_map(|(source, epoch, ranges)| {
-            ranges.iter().map(move |range| range_hash((self.hash_key, source, epoch), range))
+            ranges
+                .iter()
+                .map(move |range| range_hash((self.hash_key, source, epoch), range))
         });
         let digest = ranges.fold(digest, u64::wrapping_add);
-        assert_eq!((digest, stay + ends), (self.digest, self.live), "the hash of all, and how many live");
+        assert_eq!(
+            (digest, stay + ends),
+            (self.digest, self.live),
+            "the hash of all, and how many live"
+        );
         assert_eq!(
             self.bytes,
-            self.from(0).map(|(_, held)| held.key().len() + held.value().len()).sum::<usize>()
+            self.from(0)
+                .map(|(_, held)| held.key().len() + held.value().len())
+                .sum::<usize>()
         );
         assert_eq!(leases, self.leases, "the hash of those that expire");
         // Each record was found in each index, so with as many entries as records there is nothing else in it.
         let all = stay + ends + ended;
         let dots = self.entries.iter().map(|entry| entry.dots.len()).sum();
-        let kept = [self.index.len(), dots, self.expiries.len(), self.tombstones.len()];
-        assert_eq!(kept, [all, all, ends, ended], "an index has more than the records");
+        let kept = [
+            self.index.len(),
+            dots,
+            self.expiries.len(),
+            self.tombstones.len(),
+        ];
+        assert_eq!(
+            kept,
+            [all, all, ends, ended],
+            "an index has more than the records"
+        );
         assert!(
             self.entries.iter().map(|entry| entry.stays).eq(stays),
             "the hash of an entry is not that of its records"
         );
         let entries = || (0_u32..).zip(&self.entries);
-        let kept =
-            entries().flat_map(|(entry, of)| of.dots.sums().map(move |(block, sum)| ((entry, block), sum)));
-        assert!(kept.eq(sums), "the hash of a block is not that of its records");
-        let kept =
-            entries().flat_map(|(entry, of)| of.signers.iter().map(move |(by, many)| ((entry, *by), *many)));
-        assert!(kept.eq(signers), "the signers counted are not those of the records");
+        let kept = entries().flat_map(|(entry, of)| {
+            of.dots
+                .sums()
+                .map(move |(block, sum)| ((entry, block), sum))
+        });
+        assert!(
+            kept.eq(sums),
+            "the hash of a block is not that of its records"
+        );
+        let kept = entries().flat_map(|(entry, of)| {
+            of.signers
+                .iter()
+                .map(move |(by, many)| ((entry, *by), *many))
+        });
+        assert!(
+            kept.eq(signers),
+            "the signers counted are not those of the records"
+        );
     }
 
     /// Checks that every index finds the record.
     fn check_places(&self, number: u32, held: RecordRef<'_>) {
         let key = held.key();
         let seq = held.seq();
-        assert_eq!(self.find(key, held.source()), Some(number), "two records under one key, or none: {key}");
+        assert_eq!(
+            self.find(key, held.source()),
+            Some(number),
+            "two records under one key, or none: {key}"
+        );
         assert!(
             held.entry.dots.range(seq, seq).any(|(_, of)| of == number),
             "a record without its dot: {key}"
         );
-        assert!(held.entry.known.contains(seq), "a record outside the vector: {key}");
+        assert!(
+            held.entry.known.contains(seq),
+            "a record outside the vector: {key}"
+        );
         let ends = match held.fate() {
             Fate::Stays => true,
             Fate::Ends(at) => self.expiries.contains(&(at, number)),
@@ -97,14 +133,24 @@ mod tests {
     fn table() -> RecordTable {
         let mut table = RecordTable::new(false, (1, 2), (3, 4));
         let end = Time::from_micros(5);
-        for (seq, fate) in (1..).zip([Fate::Stays, Fate::Stays, Fate::Ends(end), Fate::Ended(end)]) {
+        for (seq, fate) in (1..).zip([Fate::Stays, Fate::Stays, Fate::Ends(end), Fate::Ended(end)])
+        {
             let (key, source) = (format!("k{seq}"), id("x"));
             let record = Incoming {
                 key: &key,
                 source: &source,
                 epoch: 1,
-                head: RecordHead { seq, version: seq, timestamp_ms: 0, fate },
-                value: if matches!(fate, Fate::Ended(_)) { b"" } else { b"\x01" },
+                head: RecordHead {
+                    seq,
+                    version: seq,
+                    timestamp_ms: 0,
+                    fate,
+                },
+                value: if matches!(fate, Fate::Ended(_)) {
+                    b""
+                } else {
+                    b"\x01"
+                },
                 proof: b"",
             };
             table.learn(&source, 1, |known| known.add(seq, seq, usize::MAX));
@@ -123,11 +169,19 @@ mod tests {
             ("index lacks one", |table| table.index = Index::default()),
             ("index has one more", |table| table.index.insert(0, 99)),
             ("expiries lack one", |table| table.expiries.clear()),
-            ("expiries have one more", |table| _ = table.expiries.insert((Time::ZERO, 0))),
+            ("expiries have one more", |table| {
+                _ = table.expiries.insert((Time::ZERO, 0))
+            }),
             ("tombstones lack one", |table| table.tombstones.clear()),
-            ("dots lack one", |table| table.entries[0].dots.remove(1, 0, 0)),
-            ("dots have one more", |table| table.entries[0].dots.insert(9, 0, 0)),
-            ("the vector lacks one", |table| table.entries[0].known.remove(3)),
+            ("dots lack one", |table| {
+                table.entries[0].dots.remove(1, 0, 0)
+            }),
+            ("dots have one more", |table| {
+                table.entries[0].dots.insert(9, 0, 0)
+            }),
+            ("the vector lacks one", |table| {
+                table.entries[0].known.remove(3)
+            }),
             ("sums", |table| {
                 table.entries[0].dots.remove(1, 0, 0);
                 table.entries[0].dots.insert(1, 0, 7);

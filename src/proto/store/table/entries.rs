@@ -33,12 +33,17 @@ impl RecordTable {
     }
 
     /// Dates the entries that have become spent, and clears the dates of those that are in use again.
-    pub(in super::super) fn mark_spent(&mut self, wall_ms: u64, has_ended: impl Fn(&NodeId, u64) -> bool) {
+    pub(in super::super) fn mark_spent(
+        &mut self,
+        wall_ms: u64,
+        has_ended: impl Fn(&NodeId, u64) -> bool,
+    ) {
         for number in self.numbers.values() {
             let entry = &mut self.entries[*number as usize];
             let is_spent = entry.dots.len() == 0 && has_ended(&entry.source, entry.epoch);
             // A later date came from a wrong clock.
-            entry.spent_ms = is_spent.then(|| entry.spent_ms.map_or(wall_ms, |since| since.min(wall_ms)));
+            entry.spent_ms =
+                is_spent.then(|| entry.spent_ms.map_or(wall_ms, |since| since.min(wall_ms)));
         }
     }
 

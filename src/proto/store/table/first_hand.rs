@@ -22,12 +22,18 @@ impl RecordTable {
     /// Adds a stored record to the digest, or removes it. A record that expires has the same term before and after.
     #[cold]
     pub(super) fn toggle_held(&mut self, number: u32) {
-        let Some(held) = self.at_number(number) else { return };
+        let Some(held) = self.at_number(number) else {
+            return;
+        };
         let term = if held.fate() == Fate::Stays {
             held.hash()
         } else {
             let mut hasher = held.entry.hasher;
-            hasher.write([held.seq(), held.version()].map(u64::to_le_bytes).as_flattened());
+            hasher.write(
+                [held.seq(), held.version()]
+                    .map(u64::to_le_bytes)
+                    .as_flattened(),
+            );
             hasher.hash(held.key_bytes())
         };
         self.held_digest = self.held_digest.map(|digest| digest ^ term);
@@ -38,11 +44,18 @@ impl RecordTable {
         if !self.is_first_hand() {
             return;
         }
-        let scattered =
-            self.entries.iter().filter(|entry| entry.known.len() > entry.dots.len() + SPARE_RANGES);
-        let scattered: Vec<_> = scattered.map(|entry| (entry.source.clone(), entry.epoch)).collect();
+        let scattered = self
+            .entries
+            .iter()
+            .filter(|entry| entry.known.len() > entry.dots.len() + SPARE_RANGES);
+        let scattered: Vec<_> = scattered
+            .map(|entry| (entry.source.clone(), entry.epoch))
+            .collect();
         for (source, epoch) in scattered {
-            let held: Vec<_> = self.at(&source, epoch, 0, u64::MAX).map(|held| held.seq()).collect();
+            let held: Vec<_> = self
+                .at(&source, epoch, 0, u64::MAX)
+                .map(|held| held.seq())
+                .collect();
             self.unlearn(&source, epoch);
             for seq in held {
                 self.learn(&source, epoch, |known| known.add(seq, seq, usize::MAX));

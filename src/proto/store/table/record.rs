@@ -50,8 +50,21 @@ impl OwnedRecord {
     }
 
     pub(in super::super) fn under<'a>(&'a self, key: &'a str) -> Incoming<'a> {
-        let Self { source, epoch, head, value, proof } = self;
-        Incoming { key, source, epoch: *epoch, head: *head, value, proof }
+        let Self {
+            source,
+            epoch,
+            head,
+            value,
+            proof,
+        } = self;
+        Incoming {
+            key,
+            source,
+            epoch: *epoch,
+            head: *head,
+            value,
+            proof,
+        }
     }
 }
 
@@ -68,7 +81,11 @@ impl Incoming<'_> {
         SyncableState {
             state_type: state_type.clone(),
             key: self.key.into(),
-            value: if self.is_deleted() { Value::NIL } else { Value::from_checked(value()) },
+            value: if self.is_deleted() {
+                Value::NIL
+            } else {
+                Value::from_checked(value())
+            },
             version: self.head.version,
             source_node: self.source.clone(),
             timestamp: wall_time(self.head.timestamp_ms),
@@ -126,7 +143,8 @@ impl<'a> RecordRef<'a> {
     }
 
     pub(super) fn hash(self) -> u64 {
-        self.entry.record_hash(self.seq(), self.version(), self.key_bytes(), self.value())
+        self.entry
+            .record_hash(self.seq(), self.version(), self.key_bytes(), self.value())
     }
 
     /// Whether readers would see no difference, given equal keys.

@@ -6,32 +6,59 @@ use crate::wire::{Proof, codec};
 
 impl RecordTable {
     /// Replaces the proof of the record with this key and dot, if it is stored.
-    pub(in super::super) fn set_proof(&mut self, key: &str, dot: (&NodeId, u64, u64), proof: &[u8]) {
-        let Some(number) = self.find_dot(key, dot) else { return };
+    pub(in super::super) fn set_proof(
+        &mut self,
+        key: &str,
+        dot: (&NodeId, u64, u64),
+        proof: &[u8],
+    ) {
+        let Some(number) = self.find_dot(key, dot) else {
+            return;
+        };
         if let Some(record) = self.at_number(number).map(RecordRef::to_record) {
-            self.rewrite(number, &Incoming { proof, ..record.under(key) });
+            self.rewrite(
+                number,
+                &Incoming {
+                    proof,
+                    ..record.under(key)
+                },
+            );
         }
     }
 
     /// The chains that signed a source's records, each with the records' epoch.
     pub(in super::super) fn signers_of(&self, source: &NodeId) -> impl Iterator<Item = (u64, u64)> {
         let entries = self.entries_from(source, 0);
-        entries.flat_map(|entry| entry.signers.keys().map(|chain_hash| (entry.epoch, *chain_hash)))
+        entries.flat_map(|entry| {
+            entry
+                .signers
+                .keys()
+                .map(|chain_hash| (entry.epoch, *chain_hash))
+        })
     }
 
     /// The number of a source's records that this chain has not signed.
     pub(in super::super) fn not_signed_by(&self, source: &NodeId, chain_hash: u64) -> usize {
         let entries = self.entries_from(source, 0);
         entries
-            .map(|entry| entry.dots.len() - entry.signers.get(&chain_hash).map_or(0, |count| *count as usize))
+            .map(|entry| {
+                entry.dots.len()
+                    - entry
+                        .signers
+                        .get(&chain_hash)
+                        .map_or(0, |count| *count as usize)
+            })
             .sum()
     }
 
     /// Each source with each chain that signed some of its records; a pair may repeat.
     pub(in super::super) fn signers(&self) -> impl Iterator<Item = (&NodeId, u64)> {
-        self.entries
-            .iter()
-            .flat_map(|entry| entry.signers.keys().map(|chain_hash| (&entry.source, *chain_hash)))
+        self.entries.iter().flat_map(|entry| {
+            entry
+                .signers
+                .keys()
+                .map(|chain_hash| (&entry.source, *chain_hash))
+        })
     }
 }
 
@@ -41,5 +68,7 @@ pub(crate) fn signer_of(proof: &[u8]) -> Option<u64> {
     if proof.is_empty() {
         return None;
     }
-    codec::decode(proof).ok().map(|proof: Proof| proof.chain_hash)
+    codec::decode(proof)
+        .ok()
+        .map(|proof: Proof| proof.chain_hash)
 }

@@ -11,7 +11,10 @@ use crate::util::small_map::SmallMap;
 
 impl RecordTable {
     pub(in super::super) fn vector(&self) -> impl Iterator<Item = (&NodeId, u64, &Ranges)> {
-        let entries = self.numbers.values().map(|number| &self.entries[*number as usize]);
+        let entries = self
+            .numbers
+            .values()
+            .map(|number| &self.entries[*number as usize]);
         entries
             .filter(|entry| !entry.known.is_empty())
             .map(|entry| (&entry.source, entry.epoch, &entry.known))
@@ -34,8 +37,14 @@ impl RecordTable {
         others: usize,
         most: usize,
     ) {
-        let entries = self.numbers.range((source.clone(), 0)..=(source.clone(), u64::MAX));
-        if entries.filter(|(_, number)| **number as usize >= others).count() < most {
+        let entries = self
+            .numbers
+            .range((source.clone(), 0)..=(source.clone(), u64::MAX));
+        if entries
+            .filter(|(_, number)| **number as usize >= others)
+            .count()
+            < most
+        {
             self.entry_number(source, epoch);
         }
     }
@@ -51,8 +60,14 @@ impl RecordTable {
     }
 
     /// A source's entries, from `epoch` on.
-    pub(super) fn entries_from(&self, source: &NodeId, epoch: u64) -> impl Iterator<Item = &SourceEpoch> {
-        let numbers = self.numbers.range((source.clone(), epoch)..=(source.clone(), u64::MAX));
+    pub(super) fn entries_from(
+        &self,
+        source: &NodeId,
+        epoch: u64,
+    ) -> impl Iterator<Item = &SourceEpoch> {
+        let numbers = self
+            .numbers
+            .range((source.clone(), epoch)..=(source.clone(), u64::MAX));
         numbers.map(|(_, number)| &self.entries[*number as usize])
     }
 
@@ -100,7 +115,9 @@ impl RecordTable {
     }
 
     pub(in super::super) fn ranges(&self, source: &NodeId, epoch: u64) -> Option<&Ranges> {
-        self.entry(source, epoch).map(|entry| &entry.known).filter(|known| !known.is_empty())
+        self.entry(source, epoch)
+            .map(|entry| &entry.known)
+            .filter(|known| !known.is_empty())
     }
 
     /// The known dots of a source, from `epoch` on.
@@ -109,7 +126,9 @@ impl RecordTable {
         source: &NodeId,
         epoch: u64,
     ) -> impl Iterator<Item = (u64, &Ranges)> {
-        let entries = self.entries_from(source, epoch).map(|entry| (entry.epoch, &entry.known));
+        let entries = self
+            .entries_from(source, epoch)
+            .map(|entry| (entry.epoch, &entry.known));
         entries.filter(|(_, known)| !known.is_empty())
     }
 
@@ -129,7 +148,9 @@ impl RecordTable {
 
     /// Raises the floor, but not above the known dots.
     pub(in super::super) fn raise_floor(&mut self, source: &NodeId, epoch: u64, floor: u64) {
-        let Some(entry) = self.entry_mut(source, epoch) else { return };
+        let Some(entry) = self.entry_mut(source, epoch) else {
+            return;
+        };
         entry.floor = entry.floor.max(floor.min(entry.known.max().unwrap_or(0)));
     }
 
@@ -145,7 +166,13 @@ impl RecordTable {
         self.named.take();
         let key = (self.hash_key, source, epoch);
         let digest = &mut self.digest;
-        let mut learner = Learner { known, held: dots.len(), key, digest, last: None };
+        let mut learner = Learner {
+            known,
+            held: dots.len(),
+            key,
+            digest,
+            last: None,
+        };
         let learnt = learn(&mut learner);
         learner.count_last();
         learnt
@@ -157,7 +184,9 @@ impl RecordTable {
         entry.floor = 0;
         for range in std::mem::take(&mut entry.known).iter() {
             self.named.take();
-            self.digest = self.digest.wrapping_sub(range_hash((self.hash_key, source, epoch), range));
+            self.digest = self
+                .digest
+                .wrapping_sub(range_hash((self.hash_key, source, epoch), range));
         }
     }
 }
@@ -223,7 +252,10 @@ impl Learner<'_> {
 }
 
 /// A range's term in the digest.
-pub(super) fn range_hash((hash_key, source, epoch): ((u64, u64), &NodeId, u64), (lo, hi): (u64, u64)) -> u64 {
+pub(super) fn range_hash(
+    (hash_key, source, epoch): ((u64, u64), &NodeId, u64),
+    (lo, hi): (u64, u64),
+) -> u64 {
     let mut hasher = SipHasher13::new_with_keys(hash_key.0, hash_key.1);
     hasher.write(source.as_str().as_bytes());
     hasher.write_u8(2);

@@ -63,7 +63,14 @@ enum Step {
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let (node, key) = (|| 0..3_usize, || 0..2_u8);
-    let put_as = (node(), any::<bool>(), key(), 1..12_u64, 0..3_u64, prop::bool::weighted(0.3));
+    let put_as = (
+        node(),
+        any::<bool>(),
+        key(),
+        1..12_u64,
+        0..3_u64,
+        prop::bool::weighted(0.3),
+    );
     let step = prop_oneof![
         6 => (node(), any::<bool>(), key(), prop::option::weighted(0.3, 1..30_u64))
             .prop_map(|(node, per_node, key, ttl_ms)| Step::Put { node, per_node, key, ttl_ms }),
@@ -121,14 +128,19 @@ impl World {
     /// The writes whose dots a node knows.
     fn known(&self, node: usize) -> Vec<&ModelRecord> {
         let dots = dots_of(&self.stores[node]);
-        self.written.iter().filter(|written| dots.contains(&written.dot)).collect()
+        self.written
+            .iter()
+            .filter(|written| dots.contains(&written.dot))
+            .collect()
     }
 
     /// The record that a node's write under the key must beat.
     fn held(&self, node: usize, of: &StateType, key: &str) -> Option<&ModelRecord> {
         let owner = of.is_per_node().then(|| NAMES[node].to_owned());
         let place = (name_of(of), key.to_owned(), owner);
-        winners(self.known(node)).into_iter().find(|written| written.place() == place)
+        winners(self.known(node))
+            .into_iter()
+            .find(|written| written.place() == place)
     }
 
     fn note(
@@ -144,22 +156,42 @@ impl World {
         *count += 1;
         let dot = (name_of(of), NAMES[node].to_owned(), epoch, *count);
         let value = if deleted { Bytes::new() } else { value };
-        self.written.push(ModelRecord { dot, key: key.into(), version, deleted, value, expires });
+        self.written.push(ModelRecord {
+            dot,
+            key: key.into(),
+            version,
+            deleted,
+            value,
+            expires,
+        });
     }
 
     fn arrive(&mut self, batch: &RecordBatch, to: usize) {
         let own = batch.source.as_str() == NAMES[to];
         let outcome = self.stores[to].merge(batch, at(self.ms), &mut Vec::new());
-        assert!(outcome.refused.is_empty() && !outcome.forged && !(own && outcome.new_dots), "{outcome:?}");
+        assert!(
+            outcome.refused.is_empty() && !outcome.forged && !(own && outcome.new_dots),
+            "{outcome:?}"
+        );
     }
 
     fn go(&mut self, exchange: usize) {
-        let Exchange { from, to, of, theirs } = &mut self.exchanges[exchange];
+        let Exchange {
+            from,
+            to,
+            of,
+            theirs,
+        } = &mut self.exchanges[exchange];
         let (from, to, of) = (*from, *to, of.clone());
         let (batches, more) = self.stores[from].delta(&of, theirs, 40, at(self.ms));
         for batch in &batches {
-            let known = theirs.entry((batch.source.clone(), batch.epoch)).or_default();
-            batch.records.iter().for_each(|record| _ = known.insert(record.seq));
+            let known = theirs
+                .entry((batch.source.clone(), batch.epoch))
+                .or_default();
+            batch
+                .records
+                .iter()
+                .for_each(|record| _ = known.insert(record.seq));
         }
         for batch in batches {
             self.arrive(&batch, to);
@@ -175,7 +207,12 @@ impl World {
 
     fn begin(&mut self, from: usize, to: usize, of: StateType) {
         let theirs = self.stores[to].vector(&of);
-        self.exchanges.push(Exchange { from, to, of, theirs });
+        self.exchanges.push(Exchange {
+            from,
+            to,
+            of,
+            theirs,
+        });
     }
 
     /// Runs exchanges between all pairs until nothing changes.
@@ -196,7 +233,8 @@ impl World {
     fn pass(&mut self, ms: u64) {
         self.ms += ms;
         // Expiring records are delivered at once, since a delay would shift their expiry.
-        self.sent.retain(|batch| batch.records.iter().all(|record| record.ttl_ms.is_none()));
+        self.sent
+            .retain(|batch| batch.records.iter().all(|record| record.ttl_ms.is_none()));
         for store in &mut self.stores {
             store.expire(at(self.ms), &mut Vec::new());
         }
@@ -206,11 +244,17 @@ impl World {
         let now = self.now();
         let of = |per_node| if per_node { owned() } else { shared() };
         match *step {
-            Step::Put { node, per_node, key, ttl_ms } => {
+            Step::Put {
+                node,
+                per_node,
+                key,
+                ttl_ms,
+            } => {
                 let (of, key, value) = (of(per_node), key.to_string(), value(u64::from(key)));
                 let ttl = ttl_ms.map(Duration::from_millis);
                 let options = Options { ttl, urgent: false };
-                let state = self.stores[node].put(&of, &key, value.clone(), options, now, &mut Vec::new());
+                let state =
+                    self.stores[node].put(&of, &key, value.clone(), options, now, &mut Vec::new());
                 let latest = self.known(node).iter().map(|written| written.version).max();
                 assert!(
                     latest.is_none_or(|latest| state.version > latest),
@@ -219,9 +263,20 @@ impl World {
                 let expires = ttl_ms.map(|ttl| self.ms + ttl);
                 self.note(node, &of, &key, (state.version, false, value), expires);
             }
-            Step::PutAs { node, per_node, key, version, number, deleted } => {
+            Step::PutAs {
+                node,
+                per_node,
+                key,
+                version,
+                number,
+                deleted,
+            } => {
                 let (of, key, value) = (of(per_node), key.to_string(), value(number));
-                let encoded = if deleted { Value::NIL } else { Value::from_checked(value.clone()) };
+                let encoded = if deleted {
+                    Value::NIL
+                } else {
+                    Value::from_checked(value.clone())
+                };
                 let mut state =
                     SyncableState::new(of.clone(), key.clone(), encoded, version, id(NAMES[node]));
                 state.deleted = deleted;
@@ -233,18 +288,33 @@ impl World {
                 );
                 // An expiring record is not replaced at an equal version: nodes where it has expired would disagree.
                 let wins = self.held(node, &of, &key).is_none_or(|held| {
-                    let held_said = (held.version, held.dot.1.clone(), held.deleted, held.value.clone());
+                    let held_said = (
+                        held.version,
+                        held.dot.1.clone(),
+                        held.deleted,
+                        held.value.clone(),
+                    );
                     let ends = held.expires.is_some() && held_said.1 == said.1;
-                    if per_node || ends { version > held.version } else { said > held_said }
+                    if per_node || ends {
+                        version > held.version
+                    } else {
+                        said > held_said
+                    }
                 });
                 assert_eq!(self.stores[node].put_as(state, now, &mut Vec::new()), wins);
                 if wins {
                     self.note(node, &of, &key, (version, deleted, value), None);
                 }
             }
-            Step::Remove { node, per_node, key } => {
+            Step::Remove {
+                node,
+                per_node,
+                key,
+            } => {
                 let (of, key) = (of(per_node), key.to_string());
-                let live = self.held(node, &of, &key).is_some_and(|held| held.is_live(self.ms));
+                let live = self
+                    .held(node, &of, &key)
+                    .is_some_and(|held| held.is_live(self.ms));
                 let removed = self.stores[node].remove(&of, &key, now, &mut Vec::new());
                 assert_eq!(removed.is_some(), live);
                 if live {
@@ -254,18 +324,31 @@ impl World {
             }
             Step::NewEpoch { node } => {
                 let old = self.stores[node].config.epoch;
-                let mut own: Vec<ModelRecord> = winners(self.known(node)).into_iter().cloned().collect();
+                let mut own: Vec<ModelRecord> =
+                    winners(self.known(node)).into_iter().cloned().collect();
                 own.retain(|written| written.dot.1 == NAMES[node] && written.dot.2 == old);
                 own.sort_by_key(|written| written.dot.clone());
                 self.stores[node].new_epoch(old + 1, now);
                 for w in own {
-                    let of = if w.dot.0 == "owned" { owned() } else { shared() };
-                    self.note(node, &of, &w.key, (w.version, w.deleted, w.value), w.expires);
+                    let of = if w.dot.0 == "owned" {
+                        owned()
+                    } else {
+                        shared()
+                    };
+                    self.note(
+                        node,
+                        &of,
+                        &w.key,
+                        (w.version, w.deleted, w.value),
+                        w.expires,
+                    );
                 }
             }
             Step::Spread { node, to } => {
                 while let Some((batch, _)) = self.stores[node].take_unspread(40, now) {
-                    for other in (0..NAMES.len()).filter(|other| *other != node && to >> other & 1 == 1) {
+                    for other in
+                        (0..NAMES.len()).filter(|other| *other != node && to >> other & 1 == 1)
+                    {
                         self.arrive(&batch, other);
                     }
                     self.sent.push(batch);
@@ -298,7 +381,8 @@ impl World {
                     .filter(|written| !written.is_live(self.ms))
                     .map(ModelRecord::place)
                     .collect();
-                self.written.retain(|written| !gone.contains(&written.place()));
+                self.written
+                    .retain(|written| !gone.contains(&written.place()));
             }
         }
     }
@@ -307,7 +391,12 @@ impl World {
     fn check(&self) {
         for (node, store) in self.stores.iter().enumerate() {
             store.check();
-            assert_eq!(view_of(store), view(self.known(node), self.ms), "{}", NAMES[node]);
+            assert_eq!(
+                view_of(store),
+                view(self.known(node), self.ms),
+                "{}",
+                NAMES[node]
+            );
         }
     }
 }
@@ -318,12 +407,29 @@ fn an_expiring_record_is_not_replaced_at_an_equal_version() {
     let mut batches = Vec::new();
     let mut spread = |a: &mut Store| batches.extend(a.take_unspread(usize::MAX, at(0)));
     let ttl = Some(Duration::from_millis(5));
-    let version =
-        a.put(&shared(), "x", value(1), Options { ttl, urgent: false }, at(0), &mut Vec::new()).version;
+    let version = a
+        .put(
+            &shared(),
+            "x",
+            value(1),
+            Options { ttl, urgent: false },
+            at(0),
+            &mut Vec::new(),
+        )
+        .version;
     spread(&mut a);
-    let again = SyncableState::new(shared(), "x", Value::from_checked(value(2)), version, id("a"));
+    let again = SyncableState::new(
+        shared(),
+        "x",
+        Value::from_checked(value(2)),
+        version,
+        id("a"),
+    );
     assert!(!a.put_as(again.clone(), at(0), &mut Vec::new()));
-    let later = SyncableState { version: version + 1, ..again };
+    let later = SyncableState {
+        version: version + 1,
+        ..again
+    };
     assert!(a.put_as(later, at(0), &mut Vec::new()));
     spread(&mut a);
     // The first expires before the second arrives.

@@ -11,26 +11,45 @@ use crate::{
 
 /// A batch from one of two liars, and the stores that receive it.
 fn lie() -> impl Strategy<Value = (RecordBatch, u8)> {
-    let fate =
-        prop::sample::select(vec![(false, None), (false, None), (false, Some(u64::MAX)), (true, None)]);
+    let fate = prop::sample::select(vec![
+        (false, None),
+        (false, None),
+        (false, Some(u64::MAX)),
+        (true, None),
+    ]);
     let record = (1..4_u64, 0..3_u8, 1..4_u64, fate, 0..3_u64);
-    let record = record.prop_map(|(seq, key, version, (deleted, ttl_ms), number)| WireRecord {
-        seq,
-        key: key.to_string().into(),
-        version,
-        timestamp_ms: 0,
-        deleted,
-        ttl_ms,
-        value: if deleted { Bytes::new() } else { value(number) },
-        proof: Bytes::new(),
-    });
-    let source = prop::sample::select(vec!["x", "y"]);
-    (any::<bool>(), source, prop::collection::vec(record, 1..4), any::<u8>()).prop_map(
-        |(per_node, source, records, to)| {
-            let state_type = TypeName::from(&if per_node { owned() } else { shared() });
-            (RecordBatch { state_type, source: id(source), epoch: 1, records, carried: Vec::new() }, to)
+    let record = record.prop_map(
+        |(seq, key, version, (deleted, ttl_ms), number)| WireRecord {
+            seq,
+            key: key.to_string().into(),
+            version,
+            timestamp_ms: 0,
+            deleted,
+            ttl_ms,
+            value: if deleted { Bytes::new() } else { value(number) },
+            proof: Bytes::new(),
         },
+    );
+    let source = prop::sample::select(vec!["x", "y"]);
+    (
+        any::<bool>(),
+        source,
+        prop::collection::vec(record, 1..4),
+        any::<u8>(),
     )
+        .prop_map(|(per_node, source, records, to)| {
+            let state_type = TypeName::from(&if per_node { owned() } else { shared() });
+            (
+                RecordBatch {
+                    state_type,
+                    source: id(source),
+                    epoch: 1,
+                    records,
+                    carried: Vec::new(),
+                },
+                to,
+            )
+        })
 }
 
 #[test]
@@ -72,7 +91,9 @@ fn a_duplicate_dot_resends_one_block_and_not_the_whole_store() {
         state_type: TypeName::from(&shared()),
         source: id("x"),
         epoch: 1,
-        records: (1..=10_000).map(|seq| record(seq, if seq == 5_000 { number } else { 0 })).collect(),
+        records: (1..=10_000)
+            .map(|seq| record(seq, if seq == 5_000 { number } else { 0 }))
+            .collect(),
         carried: Vec::new(),
     };
     a.merge(&batch(1), at(0), &mut Vec::new());
@@ -80,8 +101,19 @@ fn a_duplicate_dot_resends_one_block_and_not_the_whole_store() {
     let (theirs, held) = (a.vector(&shared()), a.holdings(&shared()));
     let (mut first, mut told) = (Some(0), 0);
     while let Some(from) = first {
-        let unheld = b.unheld(&shared(), (&theirs, &held, (&id("a"), 1)), None, from, usize::MAX, at(0));
-        told += unheld.batches.iter().map(|batch| batch.records.len()).sum::<usize>();
+        let unheld = b.unheld(
+            &shared(),
+            (&theirs, &held, (&id("a"), 1)),
+            None,
+            from,
+            usize::MAX,
+            at(0),
+        );
+        told += unheld
+            .batches
+            .iter()
+            .map(|batch| batch.records.len())
+            .sum::<usize>();
         for batch in unheld.batches {
             a.heal(&batch, at(0), &mut Vec::new());
         }
@@ -110,7 +142,11 @@ fn a_record_and_a_tombstone_under_one_dot_differ_unless_it_expires() {
         records: vec![record],
         carried: Vec::new(),
     };
-    let (stays, ends, gone) = (record(None, false), record(Some(1_000), false), record(None, true));
+    let (stays, ends, gone) = (
+        record(None, false),
+        record(Some(1_000), false),
+        record(None, true),
+    );
     for (held, told, doubled) in [
         (&stays, &stays, false),
         (&stays, &gone, true),
@@ -122,7 +158,11 @@ fn a_record_and_a_tombstone_under_one_dot_differ_unless_it_expires() {
         let mut a = store("a");
         a.merge(&batch(held.clone()), at(0), &mut Vec::new());
         let told = batch(told.clone());
-        assert_eq!(a.is_doubled_by(&owned(), &told, &told.records[0]), doubled, "{held:?}, {told:?}");
+        assert_eq!(
+            a.is_doubled_by(&owned(), &told, &told.records[0]),
+            doubled,
+            "{held:?}, {told:?}"
+        );
     }
 }
 
@@ -147,7 +187,12 @@ fn an_expiring_record_is_resent_to_a_peer_that_stores_its_predecessor() {
         carried: Vec::new(),
     };
     // `b` knows the dot from a liar, or stores another record under it.
-    let other = |ttl_ms| Some(WireRecord { key: "other".into(), ..record(2, ttl_ms) });
+    let other = |ttl_ms| {
+        Some(WireRecord {
+            key: "other".into(),
+            ..record(2, ttl_ms)
+        })
+    };
     for other in [None, other(None), other(Some(60_000))] {
         let (mut a, mut b) = (store("a"), store("b"));
         for store in [&mut a, &mut b] {
@@ -159,12 +204,22 @@ fn an_expiring_record_is_resent_to_a_peer_that_stores_its_predecessor() {
         }
         b.cover(&shared(), &a.vector(&shared()), at(0));
         let tell = |from: &Store, to: &mut Store| {
-            let theirs = (&to.vector(&shared()), &to.holdings(&shared()), (&id("m"), 1));
+            let theirs = (
+                &to.vector(&shared()),
+                &to.holdings(&shared()),
+                (&id("m"), 1),
+            );
             let unheld = from.unheld(&shared(), theirs, None, 0, usize::MAX, at(0));
-            unheld.batches.iter().for_each(|batch| _ = to.heal(batch, at(0), &mut Vec::new()));
+            unheld
+                .batches
+                .iter()
+                .for_each(|batch| _ = to.heal(batch, at(0), &mut Vec::new()));
         };
         tell(&a, &mut b);
         tell(&b, &mut a);
-        assert_eq!((view_of(&b), b.digest(&shared())), (view_of(&a), a.digest(&shared())));
+        assert_eq!(
+            (view_of(&b), b.digest(&shared())),
+            (view_of(&a), a.digest(&shared()))
+        );
     }
 }

@@ -21,7 +21,10 @@ const WALL_MS: u64 = 1_767_225_600_000;
 const EPOCH: u64 = WALL_MS;
 
 fn at(ms: u64) -> Now {
-    Now { time: Time::from_micros(ms * 1_000), wall_ms: WALL_MS + ms }
+    Now {
+        time: Time::from_micros(ms * 1_000),
+        wall_ms: WALL_MS + ms,
+    }
 }
 
 fn config(name: &str) -> StoreConfig {
@@ -47,11 +50,21 @@ fn value(number: u64) -> Bytes {
 }
 
 fn put(store: &mut Store, of: &StateType, key: &str, number: u64) -> SyncableState {
-    store.put(of, key, value(number), Options::default(), at(0), &mut Vec::new())
+    store.put(
+        of,
+        key,
+        value(number),
+        Options::default(),
+        at(0),
+        &mut Vec::new(),
+    )
 }
 
 fn take(store: &mut Store) -> RecordBatch {
-    store.take_unspread(usize::MAX, at(0)).expect("something waits").0
+    store
+        .take_unspread(usize::MAX, at(0))
+        .expect("something waits")
+        .0
 }
 
 fn merge(store: &mut Store, batch: &RecordBatch) -> BatchOutcome {
@@ -61,7 +74,9 @@ fn merge(store: &mut Store, batch: &RecordBatch) -> BatchOutcome {
 }
 
 fn number(store: &Store, of: &StateType, key: &str) -> Option<u64> {
-    store.held(of, key).map(|(.., state)| state.value.decode().unwrap())
+    store
+        .held(of, key)
+        .map(|(.., state)| state.value.decode().unwrap())
 }
 
 fn routes() -> StateType {
@@ -76,8 +91,13 @@ fn sync(from: &Store, to: &mut Store) {
             let (batches, more) = from.delta(&of, &theirs, 40, at(0));
             for batch in &batches {
                 merge(to, batch);
-                let known = theirs.entry((batch.source.clone(), batch.epoch)).or_default();
-                batch.records.iter().for_each(|record| _ = known.insert(record.seq));
+                let known = theirs
+                    .entry((batch.source.clone(), batch.epoch))
+                    .or_default();
+                batch
+                    .records
+                    .iter()
+                    .for_each(|record| _ = known.insert(record.seq));
             }
             if !more {
                 break;
@@ -108,7 +128,10 @@ fn a_key_written_twice_before_it_is_spread_costs_one_record_and_leaves_no_hole()
     (0..5).for_each(|number| _ = put(&mut a, &routes(), "x", number));
     put(&mut a, &routes(), "y", 7);
     let batch = take(&mut a);
-    assert_eq!((batch.records.len(), &batch.carried[..]), (2, &[(1, 4)][..]));
+    assert_eq!(
+        (batch.records.len(), &batch.carried[..]),
+        (2, &[(1, 4)][..])
+    );
     assert!(!a.has_unspread());
     let outcome = merge(&mut b, &batch);
     assert_eq!((outcome.accepted, outcome.new_dots), (2, true));
@@ -143,7 +166,17 @@ fn an_own_write_that_lost_before_it_was_spread_stays_a_gap_till_its_successor_co
 fn urgent_keys_go_first() {
     let mut a = store("a");
     put(&mut a, &routes(), "slow", 1);
-    a.put(&routes(), "fast", value(2), Options { ttl: None, urgent: true }, at(0), &mut Vec::new());
+    a.put(
+        &routes(),
+        "fast",
+        value(2),
+        Options {
+            ttl: None,
+            urgent: true,
+        },
+        at(0),
+        &mut Vec::new(),
+    );
     let (batch, urgent) = a.take_unspread(1, at(0)).unwrap();
     assert_eq!((&batch.records[0].key[..], urgent), ("fast", true));
     assert!(!a.take_unspread(1, at(0)).unwrap().1);
@@ -158,7 +191,10 @@ fn of_a_per_node_type_each_source_has_its_own_register() {
     assert_eq!(number(&b, &StateType::HEALTH, "x"), Some(2));
     assert_eq!(b.live(&StateType::HEALTH).count(), 2);
     assert_eq!(b.of_source(&StateType::HEALTH, &id("a")).len(), 1);
-    assert_eq!(b.register_epoch(&StateType::HEALTH, "x", &id("a")), Some(EPOCH));
+    assert_eq!(
+        b.register_epoch(&StateType::HEALTH, "x", &id("a")),
+        Some(EPOCH)
+    );
     assert_eq!(b.register_epoch(&StateType::HEALTH, "x", &id("c")), None);
 }
 
@@ -173,24 +209,51 @@ fn an_invalid_record_is_refused_and_its_dot_stays_unknown() {
         batch
     };
     for (what, bad) in [
-        ("a key that is empty", spoilt(|batch| batch.records[0].key = "".into())),
-        ("a key too long", spoilt(|batch| batch.records[0].key = "k".repeat(513).into())),
-        ("a value that is none", spoilt(|batch| batch.records[0].value = Bytes::from_static(b"\xc1"))),
-        ("a value cut short", spoilt(|batch| batch.records[0].value = Bytes::from_static(b"\xa5ab"))),
+        (
+            "a key that is empty",
+            spoilt(|batch| batch.records[0].key = "".into()),
+        ),
+        (
+            "a key too long",
+            spoilt(|batch| batch.records[0].key = "k".repeat(513).into()),
+        ),
+        (
+            "a value that is none",
+            spoilt(|batch| batch.records[0].value = Bytes::from_static(b"\xc1")),
+        ),
+        (
+            "a value cut short",
+            spoilt(|batch| batch.records[0].value = Bytes::from_static(b"\xa5ab")),
+        ),
         (
             "a version beyond the bound",
             spoilt(|batch| batch.records[0].version = lamport::bound(WALL_MS) + 1),
         ),
-        ("an epoch days ahead", spoilt(|batch| batch.epoch = WALL_MS + EPOCH_AHEAD_MS + 1)),
+        (
+            "an epoch days ahead",
+            spoilt(|batch| batch.epoch = WALL_MS + EPOCH_AHEAD_MS + 1),
+        ),
         ("the dot 0", spoilt(|batch| batch.records[0].seq = 0)),
-        ("a dot that could wrap", spoilt(|batch| batch.records[0].seq = u64::MAX)),
-        ("a type without a name", spoilt(|batch| batch.state_type.name.clear())),
-        ("a type with a control character", spoilt(|batch| batch.state_type.name = "a\nb".into())),
+        (
+            "a dot that could wrap",
+            spoilt(|batch| batch.records[0].seq = u64::MAX),
+        ),
+        (
+            "a type without a name",
+            spoilt(|batch| batch.state_type.name.clear()),
+        ),
+        (
+            "a type with a control character",
+            spoilt(|batch| batch.state_type.name = "a\nb".into()),
+        ),
     ] {
         let mut b = store("b");
         let outcome = merge(&mut b, &bad);
         assert_eq!((outcome.refused.len(), outcome.accepted), (1, 0), "{what}");
-        assert!(!b.holds(&routes(), &id("a"), EPOCH, bad.records[0].seq), "{what}");
+        assert!(
+            !b.holds(&routes(), &id("a"), EPOCH, bad.records[0].seq),
+            "{what}"
+        );
         assert_eq!(merge(&mut b, &good).accepted, 1, "{what}");
     }
 }
@@ -207,11 +270,21 @@ fn a_version_refused_now_is_accepted_later() {
 
 #[test]
 fn a_disabled_type_is_neither_stored_nor_covered() {
-    let mut other = Store::new(StoreConfig { disabled: BTreeSet::new(), ..config("b") });
+    let mut other = Store::new(StoreConfig {
+        disabled: BTreeSet::new(),
+        ..config("b")
+    });
     put(&mut other, &StateType::CONNTRACK, "flow", 1);
     let mut a = store("a");
     assert_eq!(merge(&mut a, &take(&mut other)), BatchOutcome::default());
-    assert_eq!(a.cover(&StateType::CONNTRACK, &other.vector(&StateType::CONNTRACK), at(0)), None);
+    assert_eq!(
+        a.cover(
+            &StateType::CONNTRACK,
+            &other.vector(&StateType::CONNTRACK),
+            at(0)
+        ),
+        None
+    );
     assert_eq!(a.types(), []);
 }
 
@@ -221,7 +294,10 @@ fn an_own_dot_that_this_node_did_not_write_is_an_impersonation() {
     put(&mut twin, &routes(), "x", 1);
     assert!(merge(&mut a, &take(&mut twin)).forged);
     assert_eq!(a.len(), 0);
-    assert_eq!(a.cover(&routes(), &twin.vector(&routes()), at(0)), Some(EPOCH));
+    assert_eq!(
+        a.cover(&routes(), &twin.vector(&routes()), at(0)),
+        Some(EPOCH)
+    );
     a.new_epoch(EPOCH + 1, at(0));
     // Under an earlier epoch it is an ordinary record.
     put(&mut twin, &routes(), "x", 1);
@@ -241,8 +317,14 @@ fn a_record_of_a_later_own_epoch_is_refused() {
     put(&mut a, &StateType::HEALTH, "x", 2);
     assert_eq!(number(&a, &StateType::HEALTH, "x"), Some(2));
     assert_eq!(take(&mut a).records.len(), 1);
-    let claim = Vector::from([((id("a"), batch.epoch), Ranges::from_wire(&[(1, 1)]).unwrap())]);
-    assert_eq!(a.cover(&StateType::HEALTH, &claim, at(0)), Some(batch.epoch));
+    let claim = Vector::from([(
+        (id("a"), batch.epoch),
+        Ranges::from_wire(&[(1, 1)]).unwrap(),
+    )]);
+    assert_eq!(
+        a.cover(&StateType::HEALTH, &claim, at(0)),
+        Some(batch.epoch)
+    );
 }
 
 #[test]
@@ -303,13 +385,19 @@ fn a_new_epoch_republishes_own_records() {
         merge(&mut b, &batch);
     }
     assert_eq!((number(&b, &routes(), "x"), b.len()), (Some(1), 2));
-    assert_eq!(b.register_epoch(&StateType::HEALTH, "y", &id("a")), Some(EPOCH + 5));
+    assert_eq!(
+        b.register_epoch(&StateType::HEALTH, "y", &id("a")),
+        Some(EPOCH + 5)
+    );
 }
 
 #[test]
 fn a_record_expires_everywhere_without_messages_and_never_returns() {
     let (mut a, mut b) = (store("a"), store("b"));
-    let lease = Options { ttl: Some(Duration::from_secs(5)), urgent: false };
+    let lease = Options {
+        ttl: Some(Duration::from_secs(5)),
+        urgent: false,
+    };
     a.put(&routes(), "x", value(1), lease, at(0), &mut Vec::new());
     let (batch, _) = a.take_unspread(usize::MAX, at(1_000)).unwrap();
     assert_eq!(batch.records[0].ttl_ms, Some(4_000));
@@ -319,11 +407,22 @@ fn a_record_expires_everywhere_without_messages_and_never_returns() {
         store.expire(at(4_999), &mut effects);
         assert!(effects.is_empty());
         store.expire(at(5_000), &mut effects);
-        let [Effect::Apply(gone), Effect::Change(StateChange::Expired { old })] = &effects[..] else {
+        let [
+            Effect::Apply(gone),
+            Effect::Change(StateChange::Expired { old }),
+        ] = &effects[..]
+        else {
             panic!("{effects:?}");
         };
         let gone: Vec<_> = gone.records().collect();
-        assert_eq!(gone, [SyncableState { value: Value::NIL, deleted: true, ..old.clone() }]);
+        assert_eq!(
+            gone,
+            [SyncableState {
+                value: Value::NIL,
+                deleted: true,
+                ..old.clone()
+            }]
+        );
         store.check();
     }
     assert_eq!(a.digest(&routes()), b.digest(&routes()));
@@ -335,7 +434,10 @@ fn a_record_expires_everywhere_without_messages_and_never_returns() {
 fn an_expired_record_does_not_return_under_a_new_dot() {
     for of in [StateType::HEALTH, routes()] {
         let (mut a, mut b) = (store("a"), store("b"));
-        let lease = Options { ttl: Some(Duration::from_secs(5)), urgent: false };
+        let lease = Options {
+            ttl: Some(Duration::from_secs(5)),
+            urgent: false,
+        };
         a.put(&of, "x", value(1), lease, at(0), &mut Vec::new());
         b.merge(&take(&mut a), at(0), &mut Vec::new());
         b.expire(at(5_000), &mut Vec::new());
@@ -384,8 +486,15 @@ fn pages_list_each_lasting_record_once_despite_concurrent_writes() {
         next = rest;
         pages += 1;
     }
-    assert!(pages > 4, "four for those that were there, and more for what came");
-    assert!((0..2_000).filter(|key| key % 3 > 0).all(|key| told.get(&format!("k{key}")) == Some(&1)));
+    assert!(
+        pages > 4,
+        "four for those that were there, and more for what came"
+    );
+    assert!(
+        (0..2_000)
+            .filter(|key| key % 3 > 0)
+            .all(|key| told.get(&format!("k{key}")) == Some(&1))
+    );
     assert!(told.values().all(|times| *times == 1));
 }
 
@@ -414,7 +523,14 @@ fn the_tombstone_of_an_expiring_record_is_collected_early() {
     }
     let ttl = Some(Duration::from_secs(120));
     for key in ["ends", "removed", "removed after its end"] {
-        a.put(&routes(), key, value(1), Options { ttl, urgent: false }, at(0), &mut Vec::new());
+        a.put(
+            &routes(),
+            key,
+            value(1),
+            Options { ttl, urgent: false },
+            at(0),
+            &mut Vec::new(),
+        );
     }
     put(&mut a, &routes(), "stays", 1);
     merge(&mut b, &take(&mut a));
@@ -428,14 +544,37 @@ fn the_tombstone_of_an_expiring_record_is_collected_early() {
     }
     let key = "removed after its end";
     let again = SyncableState::new(routes(), key, Value::NIL, a.clock() + 1, id("a"));
-    a.put_as(SyncableState { deleted: true, ..again }, minutes(11), &mut Vec::new());
-    b.merge(&a.take_unspread(usize::MAX, minutes(11)).unwrap().0, minutes(11), &mut Vec::new());
+    a.put_as(
+        SyncableState {
+            deleted: true,
+            ..again
+        },
+        minutes(11),
+        &mut Vec::new(),
+    );
+    b.merge(
+        &a.take_unspread(usize::MAX, minutes(11)).unwrap().0,
+        minutes(11),
+        &mut Vec::new(),
+    );
     for store in [&mut a, &mut b] {
-        assert_eq!(store.collect(minutes(12)), 2, "what ended or would have, ten minutes ago");
+        assert_eq!(
+            store.collect(minutes(12)),
+            2,
+            "what ended or would have, ten minutes ago"
+        );
         assert_eq!(store.collect(minutes(20)), 0);
-        assert_eq!(store.collect(minutes(21)), 1, "that of it which was heard of last");
+        assert_eq!(
+            store.collect(minutes(21)),
+            1,
+            "that of it which was heard of last"
+        );
         assert_eq!(store.collect(minutes(1_439)), 0);
-        assert_eq!(store.collect(minutes(1_440)), 1, "what had no end is remembered for a day");
+        assert_eq!(
+            store.collect(minutes(1_440)),
+            1,
+            "what had no end is remembered for a day"
+        );
         store.check();
     }
     assert_eq!(a.digest(&routes()), b.digest(&routes()));
@@ -452,7 +591,16 @@ fn records_are_found_by_dot_and_superseded_dots_are_reported() {
     let ask = |wanted: &[(u64, u64)]| {
         let wanted = Ranges::from_wire(wanted).unwrap();
         let (batch, gone) = a.records_at(&routes(), &id("a"), EPOCH, &wanted, usize::MAX, at(0));
-        (batch.map(|batch| batch.records.iter().map(|record| record.seq).collect::<Vec<_>>()), gone)
+        (
+            batch.map(|batch| {
+                batch
+                    .records
+                    .iter()
+                    .map(|record| record.seq)
+                    .collect::<Vec<_>>()
+            }),
+            gone,
+        )
     };
     assert_eq!(ask(&[(3, 4)]), (Some(vec![3, 4]), false));
     assert_eq!(ask(&[(1, 3)]), (Some(vec![3]), true));
@@ -463,7 +611,13 @@ fn records_are_found_by_dot_and_superseded_dots_are_reported() {
 fn put_as_takes_only_what_wins() {
     let mut a = store("a");
     let state = |version, number: u64| {
-        SyncableState::new(routes(), "x", Value::encode(&number).unwrap(), version, id("a"))
+        SyncableState::new(
+            routes(),
+            "x",
+            Value::encode(&number).unwrap(),
+            version,
+            id("a"),
+        )
     };
     let mut effects = Vec::new();
     assert!(a.put_as(state(5, 1), at(0), &mut effects));
@@ -477,8 +631,17 @@ fn put_as_takes_only_what_wins() {
 
 /// A record from a run that started the given number of minutes earlier.
 fn of_an_earlier_life(minutes: u64, version: u64, number: u64) -> RecordBatch {
-    let mut earlier = Store::new(StoreConfig { epoch: EPOCH - minutes * 60_000, ..config("a") });
-    let state = SyncableState::new(routes(), "x", Value::encode(&number).unwrap(), version, id("a"));
+    let mut earlier = Store::new(StoreConfig {
+        epoch: EPOCH - minutes * 60_000,
+        ..config("a")
+    });
+    let state = SyncableState::new(
+        routes(),
+        "x",
+        Value::encode(&number).unwrap(),
+        version,
+        id("a"),
+    );
     assert!(earlier.put_as(state, at(0), &mut Vec::new()));
     take(&mut earlier)
 }
@@ -492,18 +655,30 @@ fn the_last_write_wins_after_a_restart_although_earlier_versions_ran_ahead() {
     let outcome = merge(&mut a, &of_an_earlier_life(2, ahead, 1));
     assert!(outcome.rewritten && a.has_unspread());
     merge(&mut b, &take(&mut a));
-    assert_eq!([&a, &b].map(|store| number(store, &routes(), "x")), [Some(2); 2]);
+    assert_eq!(
+        [&a, &b].map(|store| number(store, &routes(), "x")),
+        [Some(2); 2]
+    );
     // A removal survives too.
     a.remove(&routes(), "x", at(0), &mut Vec::new()).unwrap();
     assert!(merge(&mut a, &of_an_earlier_life(1, ahead + 100, 1)).rewritten);
     merge(&mut b, &take(&mut a));
-    assert_eq!([&a, &b].map(|store| number(store, &routes(), "x")), [None; 2]);
+    assert_eq!(
+        [&a, &b].map(|store| number(store, &routes(), "x")),
+        [None; 2]
+    );
 }
 
 #[test]
 fn a_persisted_record_does_not_supersede_a_later_write() {
     let (mut a, later) = (store("a"), lamport::least(WALL_MS - 1_000));
-    let state = SyncableState::new(routes(), "x", Value::encode(&1).unwrap(), later - 9, id("a"));
+    let state = SyncableState::new(
+        routes(),
+        "x",
+        Value::encode(&1).unwrap(),
+        later - 9,
+        id("a"),
+    );
     assert!(a.put_as(state, at(0), &mut Vec::new()));
     assert!(!merge(&mut a, &of_an_earlier_life(1, later, 2)).rewritten);
     assert_eq!(number(&a, &routes(), "x"), Some(2));
@@ -511,12 +686,32 @@ fn a_persisted_record_does_not_supersede_a_later_write() {
 
 #[derive(Clone, Debug)]
 enum Step {
-    Put { node: usize, key: u8, per_node: bool, version: u64 },
-    Remove { node: usize, key: u8 },
-    Spread { node: usize, to: Vec<bool> },
-    Replay { batch: usize, to: usize },
-    CutSync { from: usize, to: usize },
-    Sync { from: usize, to: usize },
+    Put {
+        node: usize,
+        key: u8,
+        per_node: bool,
+        version: u64,
+    },
+    Remove {
+        node: usize,
+        key: u8,
+    },
+    Spread {
+        node: usize,
+        to: Vec<bool>,
+    },
+    Replay {
+        batch: usize,
+        to: usize,
+    },
+    CutSync {
+        from: usize,
+        to: usize,
+    },
+    Sync {
+        from: usize,
+        to: usize,
+    },
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -537,8 +732,17 @@ fn run(stores: &mut [Store], steps: Vec<Step>) {
     let mut sent = Vec::new();
     for step in steps {
         match step {
-            Step::Put { node, key, per_node, version } => {
-                let of = if per_node { StateType::per_node("own") } else { routes() };
+            Step::Put {
+                node,
+                key,
+                per_node,
+                version,
+            } => {
+                let of = if per_node {
+                    StateType::per_node("own")
+                } else {
+                    routes()
+                };
                 let source = id(["a", "b", "c", "d"][node]);
                 // Versions collide on purpose.
                 let value = Value::encode(&(version % 3)).unwrap();
@@ -559,7 +763,10 @@ fn run(stores: &mut [Store], steps: Vec<Step>) {
                 }
             }
             Step::Replay { batch, to } => {
-                if let Some(batch) = sent.get(batch).filter(|batch| batch.source != stores[to].config.me) {
+                if let Some(batch) = sent
+                    .get(batch)
+                    .filter(|batch| batch.source != stores[to].config.me)
+                {
                     merge(&mut stores[to], batch);
                 }
             }
@@ -667,7 +874,10 @@ mod slow {
             assert!(size <= SLICE + 256, "{size} bytes");
             for batch in batches {
                 told += batch.records.len();
-                theirs.entry((batch.source, batch.epoch)).or_default().insert(batch.records[0].seq);
+                theirs
+                    .entry((batch.source, batch.epoch))
+                    .or_default()
+                    .insert(batch.records[0].seq);
             }
             if !more {
                 break;
@@ -683,12 +893,17 @@ mod slow {
         let mut batch = take(&mut a);
         let one = batch.records[0].clone();
         batch.records = (1..=34_000)
-            .map(|seq| WireRecord { seq: seq * 2, key: seq.to_string().into(), ..one.clone() })
+            .map(|seq| WireRecord {
+                seq: seq * 2,
+                key: seq.to_string().into(),
+                ..one.clone()
+            })
             .collect();
         let mut b = store("b");
         let outcome = merge(&mut b, &batch);
         assert_eq!((outcome.accepted, outcome.refused.len()), (32_768, 1_232));
-        let gaps = Ranges::from_wire(&(1..70_000).map(|n| (n * 2, n * 2)).collect::<Vec<_>>()).unwrap();
+        let gaps =
+            Ranges::from_wire(&(1..70_000).map(|n| (n * 2, n * 2)).collect::<Vec<_>>()).unwrap();
         let claim = Vector::from([((id("a"), EPOCH), gaps)]);
         b.cover(&routes(), &claim, at(0));
         // One gap per stored record, plus as many as the bound allows.
@@ -702,21 +917,37 @@ mod slow {
         let count = 70_000;
         for number in (0..count).chain((0..count).step_by(2)) {
             let key = number.to_string();
-            a.put(&routes(), &key, value(1), Options::default(), at(0), &mut Vec::new());
+            a.put(
+                &routes(),
+                &key,
+                value(1),
+                Options::default(),
+                at(0),
+                &mut Vec::new(),
+            );
         }
         // Every other dot of the first writes has no record any more.
         let (batches, more) = a.delta(&routes(), &Vector::new(), usize::MAX, at(0));
         assert!(!more);
         for batch in &batches {
             for slice in batch.records.chunks(1_000) {
-                let slice = RecordBatch { records: slice.to_vec(), ..batch.clone() };
+                let slice = RecordBatch {
+                    records: slice.to_vec(),
+                    ..batch.clone()
+                };
                 let outcome = b.merge(&slice, at(0), &mut Vec::new());
-                assert_eq!((outcome.accepted, outcome.refused), (slice.records.len() as u64, Vec::new()));
+                assert_eq!(
+                    (outcome.accepted, outcome.refused),
+                    (slice.records.len() as u64, Vec::new())
+                );
             }
         }
         assert!(b.ranges(&routes(), &id("a"), EPOCH).len() > RANGES_MAX);
         b.cover(&routes(), &a.vector(&routes()), at(0));
-        assert_eq!((b.len(), b.digest(&routes())), (a.len(), a.digest(&routes())));
+        assert_eq!(
+            (b.len(), b.digest(&routes())),
+            (a.len(), a.digest(&routes()))
+        );
         b.check();
     }
 }

@@ -14,7 +14,10 @@ pub(super) const NAMES: [&str; 3] = ["a", "b", "c"];
 pub(super) const TOMBSTONE_MS: u64 = 60_000;
 
 pub(super) fn at(ms: u64) -> Now {
-    Now { time: Time::from_micros(ms * 1_000), wall_ms: WALL_MS + ms }
+    Now {
+        time: Time::from_micros(ms * 1_000),
+        wall_ms: WALL_MS + ms,
+    }
 }
 
 pub(super) fn store(name: &str) -> Store {
@@ -91,19 +94,41 @@ pub(super) fn winners<'a>(all: impl IntoIterator<Item = &'a ModelRecord>) -> Vec
 pub(super) type ModelView = BTreeSet<(&'static str, String, String, u64, u64, Bytes)>;
 
 pub(super) fn view<'a>(all: impl IntoIterator<Item = &'a ModelRecord>, ms: u64) -> ModelView {
-    let live = winners(all).into_iter().filter(|written| written.is_live(ms));
-    live.map(|w| (w.dot.0, w.key.clone(), w.dot.1.clone(), w.dot.2, w.version, w.value.clone())).collect()
+    let live = winners(all)
+        .into_iter()
+        .filter(|written| written.is_live(ms));
+    live.map(|w| {
+        (
+            w.dot.0,
+            w.key.clone(),
+            w.dot.1.clone(),
+            w.dot.2,
+            w.version,
+            w.value.clone(),
+        )
+    })
+    .collect()
 }
 
 pub(super) fn view_of(store: &Store) -> ModelView {
     let of = |name, of: &StateType| -> Vec<_> {
         let row = |(state, epoch): (SyncableState, u64)| {
             let source = state.source_node.to_string();
-            (name, state.key, source, epoch, state.version, state.value.into_bytes())
+            (
+                name,
+                state.key,
+                source,
+                epoch,
+                state.version,
+                state.value.into_bytes(),
+            )
         };
         store.live(of).map(row).collect()
     };
-    of("shared", &shared()).into_iter().chain(of("owned", &owned())).collect()
+    of("shared", &shared())
+        .into_iter()
+        .chain(of("owned", &owned()))
+        .collect()
 }
 
 pub(super) fn dots_of(store: &Store) -> BTreeSet<Dot> {
@@ -144,15 +169,21 @@ fn any_batch() -> impl Strategy<Value = RecordBatch> {
     let carried = prop_oneof![3 => Just(Vec::new()), 1 => (1..9_u64, 0..3_u64).prop_map(|(lo, len)| vec![(lo, lo + len)])];
     // Records of `a` itself are of its current, a later or an earlier epoch.
     let source = (prop::sample::select(vec!["a", "b", "c"]), 0..3_u64);
-    (any::<bool>(), source, prop::collection::vec(record, 0..5), carried).prop_map(
-        |(per_node, (source, epoch), records, carried)| RecordBatch {
-            state_type: TypeName::from(&if per_node { owned() } else { shared() }),
-            source: id(source),
-            epoch,
-            records,
-            carried,
-        },
+    (
+        any::<bool>(),
+        source,
+        prop::collection::vec(record, 0..5),
+        carried,
     )
+        .prop_map(
+            |(per_node, (source, epoch), records, carried)| RecordBatch {
+                state_type: TypeName::from(&if per_node { owned() } else { shared() }),
+                source: id(source),
+                epoch,
+                records,
+                carried,
+            },
+        )
 }
 
 #[test]

@@ -22,10 +22,7 @@ enum Step {
         key: u8,
     },
     /// Sends unsent writes to some stores only.
-    Spread {
-        node: usize,
-        to: u8,
-    },
+    Spread { node: usize, to: u8 },
     Exchange {
         from: usize,
         to: usize,
@@ -33,9 +30,7 @@ enum Step {
         slices: usize,
     },
     /// Collects all tombstones after syncing with their writers, which in practice happens long before.
-    Forget {
-        node: usize,
-    },
+    Forget { node: usize },
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -77,7 +72,11 @@ impl GcWorld {
             store.config.tombstone_ttl = Duration::ZERO;
             store
         });
-        Self { stores: stores.collect(), writes: Vec::new(), values: BTreeMap::new() }
+        Self {
+            stores: stores.collect(),
+            writes: Vec::new(),
+            values: BTreeMap::new(),
+        }
     }
 
     fn of(per_node: bool) -> StateType {
@@ -87,7 +86,10 @@ impl GcWorld {
     /// The values under a key that a node knows, visible or not.
     fn known(&self, node: usize, place: &Place) -> BTreeSet<Bytes> {
         let dots = dots_of(&self.stores[node]);
-        let known = self.values.iter().filter(|(dot, (of, _))| of == place && dots.contains(*dot));
+        let known = self
+            .values
+            .iter()
+            .filter(|(dot, (of, _))| of == place && dots.contains(*dot));
         known.map(|(_, (_, value))| value.clone()).collect()
     }
 
@@ -95,11 +97,17 @@ impl GcWorld {
     fn number(&mut self, node: usize) {
         for (per_node, of) in [(false, shared()), (true, owned())] {
             let (me, epoch) = (id(NAMES[node]), self.stores[node].config.epoch);
-            let Some(table) = self.stores[node].tables.get(&of) else { continue };
-            for held in table.at(&me, epoch, 0, u64::MAX).filter(|held| !held.is_deleted()) {
+            let Some(table) = self.stores[node].tables.get(&of) else {
+                continue;
+            };
+            for held in table
+                .at(&me, epoch, 0, u64::MAX)
+                .filter(|held| !held.is_deleted())
+            {
                 let place = (per_node, held.key().to_owned(), per_node.then_some(node));
                 let dot = (name_of(&of), NAMES[node].to_owned(), epoch, held.seq());
-                self.values.insert(dot, (place, Bytes::copy_from_slice(held.value())));
+                self.values
+                    .insert(dot, (place, Bytes::copy_from_slice(held.value())));
             }
         }
     }
@@ -112,14 +120,26 @@ impl GcWorld {
         let value = put.then(|| value(1_000 + self.writes.len() as u64));
         let done = match &value {
             Some(value) => {
-                store.put(&of, &key, value.clone(), Options::default(), at(0), &mut Vec::new());
+                store.put(
+                    &of,
+                    &key,
+                    value.clone(),
+                    Options::default(),
+                    at(0),
+                    &mut Vec::new(),
+                );
                 true
             }
             None => store.remove(&of, &key, at(0), &mut Vec::new()).is_some(),
         };
         if done {
             let rank = (store.clock(), NAMES[node].to_owned());
-            self.writes.push(Write { place, rank, value, seen });
+            self.writes.push(Write {
+                place,
+                rank,
+                value,
+                seen,
+            });
             self.number(node);
         }
     }
@@ -131,8 +151,13 @@ impl GcWorld {
         for _ in 0..slices {
             let (batches, more) = self.stores[from].delta(of, &theirs, 30, at(0));
             for batch in batches {
-                let known = theirs.entry((batch.source.clone(), batch.epoch)).or_default();
-                batch.records.iter().for_each(|record| _ = known.insert(record.seq));
+                let known = theirs
+                    .entry((batch.source.clone(), batch.epoch))
+                    .or_default();
+                batch
+                    .records
+                    .iter()
+                    .for_each(|record| _ = known.insert(record.seq));
                 self.stores[to].merge(&batch, at(0), &mut Vec::new());
             }
             if !more {
@@ -142,7 +167,14 @@ impl GcWorld {
         }
     }
 
-    fn conclude(&mut self, from: usize, to: usize, of: &StateType, first: &Vector, theirs: &Vector) {
+    fn conclude(
+        &mut self,
+        from: usize,
+        to: usize,
+        of: &StateType,
+        first: &Vector,
+        theirs: &Vector,
+    ) {
         let mut left = BTreeSet::new();
         if self.stores[from].is_below_floor(of, theirs) {
             let (dots, next) = self.stores[from].bygone(of, first, None);
@@ -175,7 +207,8 @@ impl GcWorld {
         {
             let held = self.stores[to].holdings(of);
             let they = (&id(NAMES[to]), self.stores[to].config.epoch);
-            let unheld = self.stores[from].unheld(of, (&theirs, &held, they), None, 0, usize::MAX, at(0));
+            let unheld =
+                self.stores[from].unheld(of, (&theirs, &held, they), None, 0, usize::MAX, at(0));
             assert_eq!(unheld.next, None);
             for range in unheld.gone.values().flat_map(Ranges::iter) {
                 self.stores[from].drop_bygone(of, they, range, true);
@@ -188,16 +221,31 @@ impl GcWorld {
 
     fn step(&mut self, step: &Step) {
         match *step {
-            Step::Put { node, per_node, key } => self.write(node, per_node, key, true),
-            Step::Remove { node, per_node, key } => self.write(node, per_node, key, false),
+            Step::Put {
+                node,
+                per_node,
+                key,
+            } => self.write(node, per_node, key, true),
+            Step::Remove {
+                node,
+                per_node,
+                key,
+            } => self.write(node, per_node, key, false),
             Step::Spread { node, to } => {
                 while let Some((batch, _)) = self.stores[node].take_unspread(40, at(0)) {
-                    for other in (0..NAMES.len()).filter(|other| *other != node && to >> other & 1 == 1) {
+                    for other in
+                        (0..NAMES.len()).filter(|other| *other != node && to >> other & 1 == 1)
+                    {
                         self.stores[other].merge(&batch, at(0), &mut Vec::new());
                     }
                 }
             }
-            Step::Exchange { from, to, per_node, slices } if from != to => {
+            Step::Exchange {
+                from,
+                to,
+                per_node,
+                slices,
+            } if from != to => {
                 self.exchange(from, to, &Self::of(per_node), slices);
             }
             Step::Exchange { .. } => {}
@@ -214,11 +262,18 @@ impl GcWorld {
     fn was_forgotten(&self, node: usize) -> BTreeSet<(usize, bool)> {
         let mut was_forgotten = BTreeSet::new();
         for per_node in [false, true] {
-            let Some(table) = self.stores[node].tables.get(&Self::of(per_node)) else { continue };
+            let Some(table) = self.stores[node].tables.get(&Self::of(per_node)) else {
+                continue;
+            };
             for (_, held) in table.from(0).filter(|(_, held)| held.is_deleted()) {
-                let writer = NAMES.iter().position(|name| *name == held.source().as_str());
-                was_forgotten
-                    .extend(writer.filter(|writer| *writer != node).map(|writer| (writer, per_node)));
+                let writer = NAMES
+                    .iter()
+                    .position(|name| *name == held.source().as_str());
+                was_forgotten.extend(
+                    writer
+                        .filter(|writer| *writer != node)
+                        .map(|writer| (writer, per_node)),
+                );
             }
         }
         was_forgotten

@@ -50,7 +50,12 @@ mod slow {
         for rate in rates {
             assert_eq!(fleet.clients(20, 1, rate).await, [12; 12], "{rate}");
         }
-        let share = (0..100).filter(|_| fleet.at(0).check("ann", Rate::per_day(90).strict()).is_allowed());
+        let share = (0..100).filter(|_| {
+            fleet
+                .at(0)
+                .check("ann", Rate::per_day(90).strict())
+                .is_allowed()
+        });
         assert_eq!(share.count(), 30);
     }
 
@@ -80,9 +85,17 @@ mod slow {
         assert_eq!(flood(quota).await, [72; 12]);
         assert_eq!(flood(quota.strict()).await, [28; 12]);
         fleet.network.heal();
-        fleet.network.until("all see all", |nodes| nodes.iter().all(|node| node.cluster_size() == 4)).await;
+        fleet
+            .network
+            .until("all see all", |nodes| {
+                nodes.iter().all(|node| node.cluster_size() == 4)
+            })
+            .await;
         pause(2_000).await;
-        assert_eq!([flood(quota).await, flood(quota.strict()).await], [[0; 12]; 2]);
+        assert_eq!(
+            [flood(quota).await, flood(quota.strict()).await],
+            [[0; 12]; 2]
+        );
     }
 
     #[tokio::test(start_paused = true)]

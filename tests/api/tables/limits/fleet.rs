@@ -51,10 +51,23 @@ impl Balancers {
             config
         };
         let network = TestCluster::start_with(count, configure).await.unwrap();
-        let members: Vec<Vec<_>> = (0..zones).map(|zone| (zone..count).step_by(zones).collect()).collect();
-        network.delay(&members.iter().map(Vec::as_slice).collect::<Vec<_>>(), Duration::from_millis(one_way));
-        let nodes = network.iter().map(|node| Some((node.clone(), Limits::attach(node).unwrap()))).collect();
-        let fleet = Self { network, authority, nodes, wait: None };
+        let members: Vec<Vec<_>> = (0..zones)
+            .map(|zone| (zone..count).step_by(zones).collect())
+            .collect();
+        network.delay(
+            &members.iter().map(Vec::as_slice).collect::<Vec<_>>(),
+            Duration::from_millis(one_way),
+        );
+        let nodes = network
+            .iter()
+            .map(|node| Some((node.clone(), Limits::attach(node).unwrap())))
+            .collect();
+        let fleet = Self {
+            network,
+            authority,
+            nodes,
+            wait: None,
+        };
         for limits in fleet.all() {
             assert!(limits.wait_ready(Duration::from_secs(60)).await);
         }
@@ -70,21 +83,35 @@ impl Balancers {
         let mut nodes = Vec::new();
         for place in 1..=count {
             let seeds = vec!["10.0.0.2:7946".into()];
-            let node = Cluster::new(config(&authority, place, &format!("n{place}"), seeds)).unwrap();
+            let node =
+                Cluster::new(config(&authority, place, &format!("n{place}"), seeds)).unwrap();
             let limits = Limits::attach(&node).unwrap();
             node.start().await.unwrap();
             nodes.push(Some((node, limits)));
         }
-        Self { network, authority, nodes, wait: None }
+        Self {
+            network,
+            authority,
+            nodes,
+            wait: None,
+        }
     }
 
     pub(super) async fn is_any_synced(&self) -> bool {
-        let waits = self.nodes.iter().flatten().map(|(node, _)| node.wait_synced(Duration::from_millis(1)));
+        let waits = self
+            .nodes
+            .iter()
+            .flatten()
+            .map(|(node, _)| node.wait_synced(Duration::from_millis(1)));
         join_all(waits).await.iter().any(Result::is_ok)
     }
 
     pub(super) fn all(&self) -> Vec<&Limits> {
-        self.nodes.iter().flatten().map(|(_, limits)| limits).collect()
+        self.nodes
+            .iter()
+            .flatten()
+            .map(|(_, limits)| limits)
+            .collect()
     }
 
     /// The running nodes in turn.
@@ -95,8 +122,14 @@ impl Balancers {
 
     /// The place of a key's keeper, among the first nodes.
     pub(super) async fn keeper(&self, key: &str, rate: Rate) -> usize {
-        let keeper = Limits::usage(&self.network[0], &Charge::new(key, rate)).await.unwrap().keeper;
-        self.network.iter().position(|node| node.node_id() == keeper).unwrap()
+        let keeper = Limits::usage(&self.network[0], &Charge::new(key, rate))
+            .await
+            .unwrap()
+            .keeper;
+        self.network
+            .iter()
+            .position(|node| node.node_id() == keeper)
+            .unwrap()
     }
 
     pub(super) async fn stop(&mut self, place: usize) {
@@ -113,7 +146,10 @@ impl Balancers {
     /// Creates a node that has running ones as its seeds.
     pub(super) fn newcomer(&self, place: usize, name: &str, zone: Option<String>) -> Cluster {
         let running = (0..self.nodes.len()).filter(|place| self.nodes[*place].is_some());
-        let seeds = running.take(2).map(|place| format!("10.0.0.{}:7946", place + 1)).collect();
+        let seeds = running
+            .take(2)
+            .map(|place| format!("10.0.0.{}:7946", place + 1))
+            .collect();
         let mut config = config(&self.authority, place, name, seeds);
         config.zone = zone;
         Cluster::new(config).unwrap()
@@ -121,22 +157,38 @@ impl Balancers {
 
     /// Starts a node, and waits until it is synced.
     pub(super) async fn add(&mut self, place: usize, name: &str) {
-        let node = self.newcomer(place, name, self.network.get(place).and_then(|node| node.config().zone));
+        let node = self.newcomer(
+            place,
+            name,
+            self.network.get(place).and_then(|node| node.config().zone),
+        );
         let limits = Limits::attach(&node).unwrap();
         node.start().await.unwrap();
         node.wait_synced(Duration::from_secs(60)).await.unwrap();
-        self.nodes.resize_with(self.nodes.len().max(place + 1), || None);
+        self.nodes
+            .resize_with(self.nodes.len().max(place + 1), || None);
         self.nodes[place] = Some((node, limits));
     }
 
-    pub(super) fn ask(&self, turn: usize, key: &str, rate: Rate) -> impl Future<Output = Decision> + use<> {
+    pub(super) fn ask(
+        &self,
+        turn: usize,
+        key: &str,
+        rate: Rate,
+    ) -> impl Future<Output = Decision> + use<> {
         let (limits, key) = (self.at(turn).clone(), key.to_owned());
         let wait = self.wait.unwrap_or_else(|| limits.usual_wait());
         async move { limits.check_within(key, rate, 1, wait).await }
     }
 
     /// Makes requests one after another, 20 ms apart, each `stride` nodes further. Returns how many passed.
-    pub(super) async fn in_turn(&self, count: usize, stride: usize, key: &str, rate: Rate) -> usize {
+    pub(super) async fn in_turn(
+        &self,
+        count: usize,
+        stride: usize,
+        key: &str,
+        rate: Rate,
+    ) -> usize {
         let mut passed = 0;
         for request in 0..count {
             passed += usize::from(self.ask(request * stride, key, rate).await.is_allowed());
@@ -146,18 +198,34 @@ impl Balancers {
     }
 
     /// Makes requests all at once, each `stride` nodes further. Returns how many passed.
-    pub(super) async fn at_once(&self, count: usize, stride: usize, key: &str, rate: Rate) -> usize {
-        let decisions = join_all((0..count).map(|request| self.ask(request * stride, key, rate))).await;
-        decisions.iter().filter(|decision| decision.is_allowed()).count()
+    pub(super) async fn at_once(
+        &self,
+        count: usize,
+        stride: usize,
+        key: &str,
+        rate: Rate,
+    ) -> usize {
+        let decisions =
+            join_all((0..count).map(|request| self.ask(request * stride, key, rate))).await;
+        decisions
+            .iter()
+            .filter(|decision| decision.is_allowed())
+            .count()
     }
 
     /// Has 12 clients each make `count` requests, `stride` nodes apart, and returns how many passed for each.
     pub(super) async fn clients(&self, count: usize, stride: usize, rate: Rate) -> Vec<usize> {
-        let client = async |client| self.in_turn(count, stride, &format!("client-{client}"), rate).await;
+        let client = async |client| {
+            self.in_turn(count, stride, &format!("client-{client}"), rate)
+                .await
+        };
         join_all((0..12).map(client)).await
     }
 
     pub(super) fn messages(&self) -> u64 {
-        self.all().iter().map(|limits| limits.stats().messages).sum()
+        self.all()
+            .iter()
+            .map(|limits| limits.stats().messages)
+            .sum()
     }
 }

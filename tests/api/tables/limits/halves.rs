@@ -34,13 +34,16 @@ mod slow {
         fleet.network.heal();
         pause(DETECTION).await;
         for (key, (here, there)) in keys() {
-            let usage = Limits::usage(&fleet.network[0], &Charge::new(&key, QUOTA)).await.unwrap();
+            let usage = Limits::usage(&fleet.network[0], &Charge::new(&key, QUOTA))
+                .await
+                .unwrap();
             assert_eq!(usage.used, 8 + here + there, "{key}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_strict_key_that_has_lost_its_keeper_and_its_deputy_is_denied_until_they_are_forgotten() {
+    async fn a_strict_key_that_has_lost_its_keeper_and_its_deputy_is_denied_until_they_are_forgotten()
+     {
         let mut fleet = Balancers::start(5).await;
         for place in [3, 4] {
             fleet.kill(place);
@@ -49,12 +52,20 @@ mod slow {
         let keys: Vec<_> = (0..60).map(|key| format!("client-{key}")).collect();
         let denied = async |rate| {
             let decisions = join_all(keys.iter().map(|key| fleet.ask(0, key, rate))).await;
-            decisions.iter().filter(|decision| !decision.is_allowed()).count()
+            decisions
+                .iter()
+                .filter(|decision| !decision.is_allowed())
+                .count()
         };
         assert_eq!(denied(QUOTA.fair()).await, 0);
-        assert!((1..=12).contains(&denied(QUOTA).await), "a tenth of the keys have both");
+        assert!(
+            (1..=12).contains(&denied(QUOTA).await),
+            "a tenth of the keys have both"
+        );
         for place in [3, 4] {
-            fleet.network[0].forget(&fleet.network[place].node_id()).unwrap();
+            fleet.network[0]
+                .forget(&fleet.network[place].node_id())
+                .unwrap();
         }
         pause(1_000).await;
         assert_eq!(denied(QUOTA).await, 0);
@@ -66,12 +77,21 @@ mod slow {
         fleet.kill(0);
         pause(DETECTION).await;
         let before = fleet.clients(30, 1, QUOTA).await;
-        assert!(before.contains(&20) && before.iter().all(|passed| [20, 30].contains(passed)), "{before:?}");
+        assert!(
+            before.contains(&20) && before.iter().all(|passed| [20, 30].contains(passed)),
+            "{before:?}"
+        );
         fleet.stop(1).await;
         fleet.add(1, "n1").await;
         pause(1_000).await;
         let after = fleet.clients(30, 1, QUOTA).await;
-        assert!(before.iter().zip(&after).all(|(before, after)| *before == 30 || *after == 0), "{after:?}");
+        assert!(
+            before
+                .iter()
+                .zip(&after)
+                .all(|(before, after)| *before == 30 || *after == 0),
+            "{after:?}"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -82,7 +102,10 @@ mod slow {
             fleet.kill(place);
             pause(DETECTION).await;
             assert_eq!(fleet.clients(20, 1, QUOTA).await, [half; 12]);
-            assert!(fleet.at(0).stats().unanswered > 0, "the keys had tokens left");
+            assert!(
+                fleet.at(0).stats().unanswered > 0,
+                "the keys had tokens left"
+            );
             fleet.add(place, &format!("n{place}")).await;
             pause(10_000).await;
         }

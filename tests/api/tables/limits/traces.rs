@@ -51,14 +51,25 @@ type Request = (u64, usize, String, Rate, bool);
 
 fn trace(seed: u64) -> Vec<Request> {
     let (mut rng, mut requests) = (fastrand::Rng::with_seed(seed), Vec::new());
-    let clients = UNDER.iter().map(|client| (client, true)).chain(OVER.iter().map(|client| (client, false)));
+    let clients = UNDER
+        .iter()
+        .map(|client| (client, true))
+        .chain(OVER.iter().map(|client| (client, false)));
     for (number, (Client(rate, volley, interval), is_under)) in clients.enumerate() {
         for copy in 0..if is_under { 6 } else { 2 } {
-            let (rate, home, mut at) = (rate.parse().unwrap(), rng.usize(..1_000), rng.u64(..*interval));
+            let (rate, home, mut at) = (
+                rate.parse().unwrap(),
+                rng.usize(..1_000),
+                rng.u64(..*interval),
+            );
             let mut modesty = CentralBucket::default();
             while at < SPAN {
                 for _ in (0..*volley).filter(|_| !is_under || modesty.take(rate, 0.8, at)) {
-                    let node = if copy % 2 == 0 { home } else { rng.usize(..1_000) }; // sticky or sprayed
+                    let node = if copy % 2 == 0 {
+                        home
+                    } else {
+                        rng.usize(..1_000)
+                    }; // sticky or sprayed
                     requests.push((at, node, format!("{seed}.{number}.{copy}"), rate, is_under));
                 }
                 at += rng.u64(interval / 2..interval * 3 / 2);
@@ -98,23 +109,48 @@ async fn replay(fleet: &mut Balancers, name: &str, seed: u64, churn: bool) -> Sc
         sleep_until(begun + paused + Duration::from_millis(at)).await;
         let now = u64::try_from(begun.elapsed().as_millis()).unwrap();
         let is_due = central.entry(key.clone()).or_default().take(rate, 1.0, now);
-        answers.push((tokio::spawn(fleet.ask(node, &key, rate)), now, key, rate, is_under, is_due));
+        answers.push((
+            tokio::spawn(fleet.ask(node, &key, rate)),
+            now,
+            key,
+            rate,
+            is_under,
+            is_due,
+        ));
     }
     let (mut score, requests) = (Score::default(), answers.len() as u64);
     let mut bounds = BTreeMap::<_, CentralBucket>::new();
     for (answer, at, key, rate, is_under, is_due) in answers {
-        let (is_allowed, is_fair) = (answer.await.unwrap().is_allowed(), rate.mode() == LimitMode::Fair);
-        let bursts = if is_fair { u8::try_from(nodes).unwrap().into() } else { 1.0 };
-        score.beyond_bound += u64::from(is_allowed && !bounds.entry(key).or_default().take(rate, bursts, at));
+        let (is_allowed, is_fair) = (
+            answer.await.unwrap().is_allowed(),
+            rate.mode() == LimitMode::Fair,
+        );
+        let bursts = if is_fair {
+            u8::try_from(nodes).unwrap().into()
+        } else {
+            1.0
+        };
+        score.beyond_bound +=
+            u64::from(is_allowed && !bounds.entry(key).or_default().take(rate, bursts, at));
         score.fair_denied += u64::from(is_under && is_fair && !is_allowed);
         score.modest += u64::from(is_under);
         score.wrongly_denied += u64::from(is_under && !is_allowed);
         score.due += u64::from(!is_under && is_due);
         score.allowed += u64::from(!is_under && is_allowed);
     }
-    let Score { modest, wrongly_denied, due, allowed, .. } = score;
+    let Score {
+        modest,
+        wrongly_denied,
+        due,
+        allowed,
+        ..
+    } = score;
     let tenths = 10 * fleet.messages().saturating_sub(messages) / requests;
-    let cost = if churn { String::new() } else { format!("{}.{}", tenths / 10, tenths % 10) };
+    let cost = if churn {
+        String::new()
+    } else {
+        format!("{}.{}", tenths / 10, tenths % 10)
+    };
     println!("| {nodes} | {name} | {wrongly_denied} of {modest} | {allowed} for {due} | {cost} |");
     score
 }
@@ -141,10 +177,19 @@ async fn compare(nodes: usize) {
     for (zones, name) in [(1, "one rack"), (3, "three zones")] {
         let mut fleet = Balancers::in_zones(nodes, zones).await;
         let quiet = replay(&mut fleet, name, 1, false).await;
-        let churned = replay(&mut fleet, &format!("{name}, restarts and scaling"), 2, true).await;
+        let churned = replay(
+            &mut fleet,
+            &format!("{name}, restarts and scaling"),
+            2,
+            true,
+        )
+        .await;
         for (score, denied_max) in [(quiet, 0), (churned, 3)] {
             assert!(score.wrongly_denied <= denied_max, "{score:?}");
-            assert!(score.allowed.abs_diff(score.due) <= score.due / 50, "{score:?}");
+            assert!(
+                score.allowed.abs_diff(score.due) <= score.due / 50,
+                "{score:?}"
+            );
         }
     }
     let mut fleet = Balancers::in_zones(nodes, 3).await;
@@ -159,7 +204,10 @@ mod slow {
     /// `LIMIT_NODES=3,8,32,64` sets the sizes of the fleets.
     #[tokio::test(start_paused = true)]
     async fn fleets_decide_as_a_central_bucket() {
-        for nodes in std::env::var("LIMIT_NODES").unwrap_or_else(|_| "3".into()).split(',') {
+        for nodes in std::env::var("LIMIT_NODES")
+            .unwrap_or_else(|_| "3".into())
+            .split(',')
+        {
             compare(nodes.parse().unwrap()).await;
         }
     }

@@ -10,9 +10,12 @@ const SLOTS: &str = "server-template slot 1-4 unused.invalid:1 init-addr last,12
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn haproxy_with_zero_warning_reloads_and_starts_with_a_failure_a_drain_and_a_slot() {
     let servers = "default-server check inter 100ms\n server web-1 @0\n server web-2 @1";
-    let sections =
-        format!("backend web\n option httpchk\n {servers}\n {SLOTS}\nbackend other\n {SLOTS} disabled");
-    let Some(mut host) = configured(&sections).await else { return };
+    let sections = format!(
+        "backend web\n option httpchk\n {servers}\n {SLOTS}\nbackend other\n {SLOTS} disabled"
+    );
+    let Some(mut host) = configured(&sections).await else {
+        return;
+    };
     host.edit("haproxy.cfg", "nbthread 1", "nbthread 1\n zero-warning");
     host.write("haproxy.state", "1\n");
     host.start(2).await;
@@ -46,14 +49,22 @@ async fn haproxy_with_zero_warning_reloads_and_starts_with_a_failure_a_drain_and
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_server_that_leaves_maintenance_gets_no_request_before_its_next_good_check() {
     let servers = "server web-1 @0\n server web-2 @1 check inter 2s fall 1";
-    let Some(host) = started(&format!("backend web\n option httpchk\n {servers}")).await else { return };
+    let Some(host) = started(&format!("backend web\n option httpchk\n {servers}")).await else {
+        return;
+    };
     host.run(&["disable", "web-2"]);
-    until("it is in maintenance", || states(&host, "web-2") == ["MAINT"]).await;
+    until("it is in maintenance", || {
+        states(&host, "web-2") == ["MAINT"]
+    })
+    .await;
     host.backends[1].is_healthy.store(false, SeqCst); // it comes back as a replica
     let disabled = host.drain(&["web-2"], &[1]).await;
     host.run(&["undrain", "web-2"]);
     host.run(&["enable", "web-2"]);
-    until("its check has failed", || states(&host, "web-2") == ["DOWN"]).await;
+    until("its check has failed", || {
+        states(&host, "web-2") == ["DOWN"]
+    })
+    .await;
     host.spares(&disabled).await;
     host.backends[1].is_healthy.store(true, SeqCst);
     host.uses(1).await;
@@ -65,7 +76,9 @@ async fn no_order_cuts_a_request_of_a_server_that_tracks_the_backend() {
         backend web\n cookie server insert\n server web-1 @0 check cookie 1\n server web-2 @1 check cookie 2\n\
         backend sockets\n default-server on-marked-down shutdown-sessions\n\
         server socket-1 @0 track web/web-1\n server socket-2 @1 track web/web-2";
-    let Some(mut host) = configured(sections).await else { return };
+    let Some(mut host) = configured(sections).await else {
+        return;
+    };
     host.program.table += "sticky-timeout = '100ms'\n";
     start(&mut host).await;
     let request = host.open_request(0).await;
@@ -80,12 +93,22 @@ async fn no_order_cuts_a_request_of_a_server_that_tracks_the_backend() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_backend_in_a_slot_moves_to_another_address_without_a_failure_or_a_reused_connection() {
     let sections = format!("backend web\n http-reuse always\n {SLOTS} check inter 200ms disabled");
-    let Some(mut host) = configured(&sections).await else { return };
+    let Some(mut host) = configured(&sections).await else {
+        return;
+    };
     host.start(1).await;
     let request = host.open_request(0).await;
     host.load.as_ref().unwrap().faults();
-    host.run(&["backends", "add", "web-1", &host.backends[1].address.to_string()]);
-    until("the old slot is closed", || states(&host, "slot1") == ["MAINT"]).await;
+    host.run(&[
+        "backends",
+        "add",
+        "web-1",
+        &host.backends[1].address.to_string(),
+    ]);
+    until("the old slot is closed", || {
+        states(&host, "slot1") == ["MAINT"]
+    })
+    .await;
     let before = host.backends[0].requests();
     request.finish().await;
     until("it is back in its own slot", || {

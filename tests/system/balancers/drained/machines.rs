@@ -14,9 +14,19 @@ async fn started() -> Option<Host> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_second_entry_for_an_address_in_a_pool_follows_the_same_orders() {
     let Some(host) = started().await else { return };
-    host.run(&["backends", "add", "twin", &host.backends[0].address.to_string(), "--pool", "web"]);
+    host.run(&[
+        "backends",
+        "add",
+        "twin",
+        &host.backends[0].address.to_string(),
+        "--pool",
+        "web",
+    ]);
     host.drain(&["web-1"], &[0]).await;
-    assert!(host.run(&["undrain", "web-1"]).contains("twin takes requests again"));
+    assert!(
+        host.run(&["undrain", "web-1"])
+            .contains("twin takes requests again")
+    );
     host.uses(0).await;
 }
 
@@ -24,11 +34,25 @@ async fn a_second_entry_for_an_address_in_a_pool_follows_the_same_orders() {
 async fn a_drain_of_a_host_covers_a_backend_that_is_listed_there_while_it_waits() {
     let Some(host) = started().await else { return };
     let request = host.open_request(2).await;
-    let mut drain = host.desk.command(&["drain", "127.0.0.2", "--wait", "120", "--socket", "lb-1.sock"]);
+    let mut drain = host.desk.command(&[
+        "drain",
+        "127.0.0.2",
+        "--wait",
+        "120",
+        "--socket",
+        "lb-1.sock",
+    ]);
     let drain = tokio::task::spawn_blocking(move || drain.output().unwrap());
-    until("the drain waits", || host.run(&["backends", "show", "web-3"]).contains("is draining")).await;
+    until("the drain waits", || {
+        host.run(&["backends", "show", "web-3"])
+            .contains("is draining")
+    })
+    .await;
     host.run(&["backends", "add", "late", "127.0.0.2:1", "--pool", "web"]);
     request.finish().await;
     let said = String::from_utf8(drain.await.unwrap().stdout).unwrap();
-    assert!(said.contains("web-3 is drained") && said.contains("late is drained"), "{said}");
+    assert!(
+        said.contains("web-3 is drained") && said.contains("late is drained"),
+        "{said}"
+    );
 }

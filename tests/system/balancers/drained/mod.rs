@@ -23,7 +23,14 @@ use crate::support::balancers::host::Host;
 /// Moves web-1 to the third backend's address while a request is open at the first.
 async fn change_the_address_under_a_request(host: &Host) {
     let request = host.open_request(0).await;
-    host.run(&["backends", "add", "web-1", &host.backends[2].address.to_string(), "--pool", "web"]);
+    host.run(&[
+        "backends",
+        "add",
+        "web-1",
+        &host.backends[2].address.to_string(),
+        "--pool",
+        "web",
+    ]);
     host.uses(2).await;
     host.waits("web-1", &["1 open"]);
     request.finish().await;

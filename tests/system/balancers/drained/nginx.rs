@@ -29,12 +29,20 @@ async fn started() -> Option<Host> {
 async fn a_file_that_passes_the_check_and_that_the_master_rejects_is_unknown() {
     let Some(host) = started().await else { return };
     // `nginx -t` does not mind a port that is taken.
-    let correct =
-        host.edit("nginx.conf", "include upstream.conf;", "include upstream.conf; server { listen @2; }");
+    let correct = host.edit(
+        "nginx.conf",
+        "include upstream.conf;",
+        "include upstream.conf; server { listen @2; }",
+    );
     host.is_unknown("web-1", "the program has not loaded");
     host.uses(0).await;
     let shown = host.run(&["balancers"]);
-    assert!(shown.lines().any(|line| line.contains("lb-1/nginx") && line.contains("outdated")), "{shown}");
+    assert!(
+        shown
+            .lines()
+            .any(|line| line.contains("lb-1/nginx") && line.contains("outdated")),
+        "{shown}"
+    );
     host.write("nginx.conf", &correct);
     host.drain(&["web-1"], &[0]).await;
     host.settle().await;
@@ -54,7 +62,9 @@ async fn a_failed_check_is_unknown() {
 async fn an_old_worker_with_a_client_that_is_still_uploading_holds_a_drain() {
     let Some(host) = started().await else { return };
     // nginx reads the whole body before it chooses a backend.
-    let client = host.begin_request("POST / HTTP/1.1\r\nHost: test\r\nContent-Length: 2\r\n\r\na").await;
+    let client = host
+        .begin_request("POST / HTTP/1.1\r\nHost: test\r\nContent-Length: 2\r\n\r\na")
+        .await;
     host.is_unknown("web-1", "the old worker");
     assert!(end_request(client, "b").await.is_some());
     host.drain(&["web-1"], &[0]).await;
@@ -62,8 +72,14 @@ async fn an_old_worker_with_a_client_that_is_still_uploading_holds_a_drain() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn idle_connections_hold_no_drain_but_a_request_that_could_be_retried_there_does() {
-    let Some(mut host) = configured().await else { return };
-    host.edit(TEMPLATE, "upstream web {", "upstream web {\n    keepalive 8;");
+    let Some(mut host) = configured().await else {
+        return;
+    };
+    host.edit(
+        TEMPLATE,
+        "upstream web {",
+        "upstream web {\n    keepalive 8;",
+    );
     host.start(2).await;
     host.settle().await;
     host.uses(0).await;
@@ -87,9 +103,14 @@ async fn a_request_stays_counted_when_the_entry_is_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_backend_that_only_the_template_names_is_counted_at_the_address_written_there() {
-    let Some(mut host) = configured().await else { return };
+    let Some(mut host) = configured().await else {
+        return;
+    };
     let server = r#"server @0{% if backends["db"].down %} down{% endif %};"#;
-    host.write(TEMPLATE, &format!("upstream web {{\n{server}\nserver @1;\n}}\n"));
+    host.write(
+        TEMPLATE,
+        &format!("upstream web {{\n{server}\nserver @1;\n}}\n"),
+    );
     host.start(0).await;
     host.settle().await;
     let (request, other) = (host.open_request(0).await, host.open_request(1).await);
@@ -102,7 +123,9 @@ async fn a_backend_that_only_the_template_names_is_counted_at_the_address_writte
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_template_that_ignores_the_state_is_unknown() {
-    let Some(mut host) = configured().await else { return };
+    let Some(mut host) = configured().await else {
+        return;
+    };
     let correct = host.edit(TEMPLATE, "{% elif backend.down %} down", "");
     host.start(2).await;
     host.is_unknown("web-1", "let it test `.down`");
@@ -113,21 +136,32 @@ async fn a_template_that_ignores_the_state_is_unknown() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn the_agents_own_hanging_check_holds_no_drain() {
-    let Some(mut host) = configured().await else { return };
+    let Some(mut host) = configured().await else {
+        return;
+    };
     // A template without `process` counts the connections of the whole host.
     host.program.table += "[[template]]\nname = 'any'\nsource = 'upstream.conf.tmpl'\ntarget = 'copy'\n\
         [[check]]\npool = 'web'\nhttp = '/slow'\ninterval = '60s'\ntimeout = '60s'\n";
     host.start(2).await;
     let backend = &host.backends[2];
     let _gate = backend.gate.lock().await;
-    host.run(&["backends", "add", "web-3", &backend.address.to_string(), "--pool", "web"]);
+    host.run(&[
+        "backends",
+        "add",
+        "web-3",
+        &backend.address.to_string(),
+        "--pool",
+        "web",
+    ]);
     until("its first check hangs", || backend.slow_requests() > 0).await;
     host.drain(&["web-3"], &[2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn workers_whose_master_was_killed_hold_a_drain() {
-    let Some(mut host) = configured().await else { return };
+    let Some(mut host) = configured().await else {
+        return;
+    };
     // Its orphans must not share a process group with the nginx of other tests.
     host.program.wrapper = &["setsid"];
     host.start(2).await;
@@ -151,25 +185,38 @@ impl Drop for Orphans {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_nginx_that_does_not_include_the_file_is_unknown() {
-    let Some(mut host) = configured().await else { return };
+    let Some(mut host) = configured().await else {
+        return;
+    };
     let correct = host.edit("nginx.conf", "include upstream.conf;", WITHOUT_THE_FILE);
     host.start(2).await;
     host.is_unknown("web-1", "no process \"nginx\" that reads");
-    assert!(host.doctor().contains("no process \"nginx\" that reads the file"));
+    assert!(
+        host.doctor()
+            .contains("no process \"nginx\" that reads the file")
+    );
     std::fs::create_dir(host.desk.path("sites")).unwrap();
     std::os::unix::fs::symlink("../upstream.conf", host.desk.path("sites/web")).unwrap();
     host.write("sites.conf", "include sites/*;");
-    host.write("nginx.conf", &correct.replace("upstream.conf", "sites.conf"));
+    host.write(
+        "nginx.conf",
+        &correct.replace("upstream.conf", "sites.conf"),
+    );
     host.program.restart().await;
     host.drain(&["web-1"], &[0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_nginx_that_was_guessed_before_the_file_existed_has_not_stopped() {
-    let Some(mut host) = configured().await else { return };
+    let Some(mut host) = configured().await else {
+        return;
+    };
     host.edit("nginx.conf", "include upstream.conf;", WITHOUT_THE_FILE);
     // Under its other name, this nginx is the only one among those of all tests.
-    host.write("renamed", "ln -s \"$1\" openresty && shift && exec ./openresty \"$@\"");
+    host.write(
+        "renamed",
+        "ln -s \"$1\" openresty && shift && exec ./openresty \"$@\"",
+    );
     host.program.wrapper = &["sh", "renamed"];
     host.program.generated = None;
     host.program.table = format!(
@@ -186,7 +233,9 @@ async fn an_nginx_that_was_guessed_before_the_file_existed_has_not_stopped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_nginx_that_restarts_without_the_file_has_not_stopped() {
-    let Some(mut host) = configured().await else { return };
+    let Some(mut host) = configured().await else {
+        return;
+    };
     // In a shared process group, another nginx's workers could pass for its orphans.
     host.program.wrapper = &["setsid"];
     host.start(2).await;

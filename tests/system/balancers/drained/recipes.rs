@@ -26,21 +26,38 @@ async fn started(recipe: Recipe, listed: usize) -> Option<Host> {
 
 /// Each drain also has to outlast the idle connections that the traffic has left.
 async fn drain_one_after_the_other(recipe: Recipe) {
-    let Some(host) = started(recipe, 3).await else { return };
+    let Some(host) = started(recipe, 3).await else {
+        return;
+    };
     // Traefik applies at most one change in 2 s, so the second has to wait.
     host.run(&["drain", "web-2"]);
-    let (file, address) = (host.program.generated.as_ref().unwrap(), host.backends[1].address.to_string());
-    until("the file is written", || !std::fs::read_to_string(file).unwrap().contains(&address)).await;
+    let (file, address) = (
+        host.program.generated.as_ref().unwrap(),
+        host.backends[1].address.to_string(),
+    );
+    until("the file is written", || {
+        !std::fs::read_to_string(file).unwrap().contains(&address)
+    })
+    .await;
     let first = host.drain(&["web-1"], &[0, 1]).await;
 
     host.drain(&["web-3"], &[2]).await;
-    assert!(host.client().get("/").await.unwrap_err().to_string().contains("503"));
+    assert!(
+        host.client()
+            .get("/")
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("503")
+    );
     host.undrain("web-3", 2).await;
     host.spares(&first).await;
 }
 
 async fn follow_weights(recipe: Recipe) {
-    let Some(host) = started(recipe, 2).await else { return };
+    let Some(host) = started(recipe, 2).await else {
+        return;
+    };
     host.run(&["weight", "web-1", "9"]);
     let counts = || [0, 1].map(|backend| host.backends[backend].requests());
     let mut before = counts();
@@ -62,9 +79,13 @@ async fn echoes(stream: &mut BufReader<TcpStream>) {
 }
 
 async fn drain_beside_websockets(recipe: Recipe) {
-    let Some(host) = started(recipe, 2).await else { return };
-    let (mut own, mut other) =
-        (websocket(host.program.front, "web-1").await, websocket(host.program.front, "web-2").await);
+    let Some(host) = started(recipe, 2).await else {
+        return;
+    };
+    let (mut own, mut other) = (
+        websocket(host.program.front, "web-1").await,
+        websocket(host.program.front, "web-2").await,
+    );
     let silent = host.begin_request("").await;
     host.waits("web-1", &["1 open"]);
     echoes(&mut own).await;
@@ -105,7 +126,9 @@ async fn a_drain_through_caddy_waits_for_its_own_websocket_and_closes_no_other()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn traefik_without_loaded_is_unknown() {
-    let Some(mut host) = Host::new(|desk, _| Program::traefik(desk)).await else { return };
+    let Some(mut host) = Host::new(|desk, _| Program::traefik(desk)).await else {
+        return;
+    };
     let correct = host.program.table.clone();
     host.program.table = correct.replace("loaded =", "# loaded =");
     host.start(2).await;
@@ -117,7 +140,14 @@ async fn traefik_without_loaded_is_unknown() {
     host.desk.configure("lb-1", "bind-port = 0", &correct);
     host.agent = Some(host.desk.start_configured("lb-1").await);
     for backend in &host.backends[..2] {
-        host.run(&["backends", "add", backend.name, &backend.address.to_string(), "--pool", "web"]);
+        host.run(&[
+            "backends",
+            "add",
+            backend.name,
+            &backend.address.to_string(),
+            "--pool",
+            "web",
+        ]);
     }
     host.drain(&["web-1"], &[0]).await;
 }

@@ -17,7 +17,12 @@ async fn deploy(host: &Host, index: usize, options: &[&str]) -> String {
     let requests = backend.requests();
     let answered = load.answered();
     until("the traffic goes on", || load.answered() > answered + 30).await;
-    assert_eq!(backend.requests(), requests, "requests to {} after exit code 0", backend.name);
+    assert_eq!(
+        backend.requests(),
+        requests,
+        "requests to {} after exit code 0",
+        backend.name
+    );
     host.undrain(backend.name, index).await;
     said
 }
@@ -34,9 +39,15 @@ async fn roll(mut host: Host, front: SocketAddr, has_old_workers: bool) {
     }
     if has_old_workers {
         let said = host.run(&["drain", "web-1", "--wait", "120"]);
-        assert!(said.contains("the old worker") && said.contains("may still send it a request"), "{said}");
+        assert!(
+            said.contains("the old worker") && said.contains("may still send it a request"),
+            "{said}"
+        );
         let strict = || host.fails(&["drain", "web-1", "--wait", "2", "--strict"]);
-        until("a strict drain names it", || strict().contains("the old worker")).await;
+        until("a strict drain names it", || {
+            strict().contains("the old worker")
+        })
+        .await;
     }
     deploy(&host, 0, &[]).await;
     host.waits("web-3", &["2 open"]);
@@ -46,7 +57,11 @@ async fn roll(mut host: Host, front: SocketAddr, has_old_workers: bool) {
             host.program.reload_haproxy().await;
         }
         let said = deploy(&host, index, &["--strict"]).await;
-        assert!(said.trim_end().ends_with("no balancer has a connection left"), "{said}");
+        assert!(
+            said.trim_end()
+                .ends_with("no balancer has a connection left"),
+            "{said}"
+        );
     }
     let mut faults = host.load.as_ref().unwrap().faults();
     if host.program.name == "caddy" {
@@ -59,7 +74,8 @@ async fn roll(mut host: Host, front: SocketAddr, has_old_workers: bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn haproxy() {
     let servers = "server web-1 @0\n server web-2 @1\n server web-3 @2";
-    let Some(host) = configured(&format!("backend web\n default-server check\n {servers}")).await else {
+    let Some(host) = configured(&format!("backend web\n default-server check\n {servers}")).await
+    else {
         return;
     };
     let front = host.program.front;
@@ -68,14 +84,18 @@ async fn haproxy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn envoy() {
-    let Some(host) = Host::new(|desk, _| Program::envoy(desk)).await else { return };
+    let Some(host) = Host::new(|desk, _| Program::envoy(desk)).await else {
+        return;
+    };
     let front = host.program.front;
     roll(host, front, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn nginx() {
-    let Some(host) = Host::new(|desk, _| Program::nginx(desk)).await else { return };
+    let Some(host) = Host::new(|desk, _| Program::nginx(desk)).await else {
+        return;
+    };
     let front = reserved_port();
     host.edit(
         "nginx.conf",
@@ -87,15 +107,23 @@ async fn nginx() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn traefik() {
-    let Some(host) = Host::new(|desk, _| Program::traefik(desk)).await else { return };
+    let Some(host) = Host::new(|desk, _| Program::traefik(desk)).await else {
+        return;
+    };
     let front = host.program.front;
     roll(host, front, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn caddy() {
-    let Some(host) = Host::new(|desk, _| Program::caddy(desk)).await else { return };
-    host.edit("Caddyfile.tmpl", "\tadmin", "\tservers {\n\t\tprotocols h1 h2c\n\t}\n\tadmin");
+    let Some(host) = Host::new(|desk, _| Program::caddy(desk)).await else {
+        return;
+    };
+    host.edit(
+        "Caddyfile.tmpl",
+        "\tadmin",
+        "\tservers {\n\t\tprotocols h1 h2c\n\t}\n\tadmin",
+    );
     let front = host.program.front;
     roll(host, front, false).await;
 }

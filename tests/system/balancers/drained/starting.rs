@@ -27,8 +27,14 @@ const WITHOUT_MASTER: &str = "-f haproxy.cfg";
 /// `strace` logs this once a process is paused.
 const PAUSED: &str = "stopped by SIGSTOP";
 /// nginx listens after it has read its files. With `-D`, nginx is the child of the test.
-const PAUSED_AT_LISTEN: [&str; 6] =
-    ["strace", "-D", "-o", "strace.log", "-e", "inject=listen:signal=STOP:when=1"];
+const PAUSED_AT_LISTEN: [&str; 6] = [
+    "strace",
+    "-D",
+    "-o",
+    "strace.log",
+    "-e",
+    "inject=listen:signal=STOP:when=1",
+];
 
 /// An HAProxy that forks into the background. It is killed when dropped.
 struct Daemon<'a> {
@@ -38,19 +44,28 @@ struct Daemon<'a> {
 
 impl<'a> Daemon<'a> {
     fn spawn(host: &'a Host, arguments: &[&str]) -> Self {
-        Self { host, parent: host.program.spawn(&[&["-D", "-p", "daemon.pid"], arguments].concat()) }
+        Self {
+            host,
+            parent: host
+                .program
+                .spawn(&[&["-D", "-p", "daemon.pid"], arguments].concat()),
+        }
     }
 }
 
 impl Drop for Daemon<'_> {
     fn drop(&mut self) {
-        let _ = Command::new("kill").arg(self.host.read("daemon.pid").trim()).output(); // it may not have started
+        let _ = Command::new("kill")
+            .arg(self.host.read("daemon.pid").trim())
+            .output(); // it may not have started
     }
 }
 
 /// Starts an HAProxy without a master socket. Its next start is slow.
 async fn haproxy(arguments: &str) -> Option<Host> {
-    let mut host = configured(PLAIN).await.filter(|_| require("strace", "-V"))?;
+    let mut host = configured(PLAIN)
+        .await
+        .filter(|_| require("strace", "-V"))?;
     allow_slow_starts(&host);
     without_master(&mut host);
     host.program.arguments = arguments.into();
@@ -80,12 +95,30 @@ async fn drain_across_the_fork(host: &Host) {
 /// Starts a drain of web-1, and pauses the agent between opening `file` and reading it. Returns the waiting command.
 async fn drain_and_pause_at(host: &Host, file: &str) -> Process {
     let agent = host.agent.as_ref().unwrap().process.id().to_string();
-    let arguments = ["-f", "-p", &agent, "-P", file, "-e", "inject=openat:signal=STOP:when=1"];
-    let _tracer = host.desk.logged("strace", &mut host.desk.command_of("strace", &arguments));
-    until("the agent is traced", || host.read("strace.log").contains("attached")).await;
-    let mut command = host.desk.command(&["--socket", "lb-1.sock", "drain", "web-1", "--wait", "120"]);
+    let arguments = [
+        "-f",
+        "-p",
+        &agent,
+        "-P",
+        file,
+        "-e",
+        "inject=openat:signal=STOP:when=1",
+    ];
+    let _tracer = host
+        .desk
+        .logged("strace", &mut host.desk.command_of("strace", &arguments));
+    until("the agent is traced", || {
+        host.read("strace.log").contains("attached")
+    })
+    .await;
+    let mut command =
+        host.desk
+            .command(&["--socket", "lb-1.sock", "drain", "web-1", "--wait", "120"]);
     let drain = host.desk.logged("drain", command.stdout(Stdio::null()));
-    until("the agent is paused", || host.read("strace.log").contains(PAUSED)).await;
+    until("the agent is paused", || {
+        host.read("strace.log").contains(PAUSED)
+    })
+    .await;
     drain
 }
 
@@ -95,7 +128,9 @@ async fn finish_start(host: &Host, starting: &str) {
     end_slow_start(host);
     until("the new worker runs", || {
         // From HAProxy 3.1 on, the worker itself reads the files.
-        host.program.haproxy_worker().is_some_and(|it| it == starting || command_line(starting) != before)
+        host.program
+            .haproxy_worker()
+            .is_some_and(|it| it == starting || command_line(starting) != before)
     })
     .await;
 }
@@ -109,7 +144,10 @@ async fn resume_and_check(host: &Host, mut drain: Process) {
     host.agent.as_ref().unwrap().signal("CONT");
     host.uses(0).await;
     host.is_unknown("web-1", "HAProxy does not answer");
-    assert!(!drain.has_ended(), "the drain has ended while web-1 gets requests");
+    assert!(
+        !drain.has_ended(),
+        "the drain has ended while web-1 gets requests"
+    );
 
     fs::rename(&hidden, &socket).unwrap();
     assert_eq!(drain.ended().await, Some(0));
@@ -118,10 +156,14 @@ async fn resume_and_check(host: &Host, mut drain: Process) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_drain_waits_for_a_worker_that_its_master_forks_while_the_agent_reads_the_processes() {
-    let Some(host) = haproxy(WITH_MASTER).await else { return };
+    let Some(host) = haproxy(WITH_MASTER).await else {
+        return;
+    };
     let request = host.open_request(1).await; // keeps the old worker alive
     host.program
-        .reload_haproxy_until("the reload is under way", || host.desk.path("starting").exists())
+        .reload_haproxy_until("the reload is under way", || {
+            host.desk.path("starting").exists()
+        })
         .await;
     drain_across_the_fork(&host).await;
     request.finish().await;
@@ -129,7 +171,9 @@ async fn a_drain_waits_for_a_worker_that_its_master_forks_while_the_agent_reads_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_drain_waits_for_a_daemon_that_replaces_the_worker_while_the_agent_reads_the_processes() {
-    let Some(host) = haproxy(WITHOUT_MASTER).await else { return };
+    let Some(host) = haproxy(WITHOUT_MASTER).await else {
+        return;
+    };
     let old = host.program.haproxy_worker().unwrap();
     let request = host.open_request(1).await; // keeps the old worker alive
     let _daemon = Daemon::spawn(&host, &["-sf", &old]);
@@ -139,21 +183,31 @@ async fn a_drain_waits_for_a_daemon_that_replaces_the_worker_while_the_agent_rea
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_worker_that_exits_after_its_answer_confirms_no_drain() {
-    let Some(host) = haproxy(WITHOUT_MASTER).await else { return };
+    let Some(host) = haproxy(WITHOUT_MASTER).await else {
+        return;
+    };
     let old = host.program.haproxy_worker().unwrap();
     let _daemon = Daemon::spawn(&host, &["-sf", &old]);
     let starting = starting_process(&host).await;
     let drain = drain_and_pause_at(&host, &format!("/proc/{old}/stat")).await;
     finish_start(&host, &starting).await;
-    until("the old worker has exited", || command_line(&old).is_empty()).await;
+    until("the old worker has exited", || {
+        command_line(&old).is_empty()
+    })
+    .await;
     resume_and_check(&host, drain).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_haproxy_that_forks_into_the_background_does_not_count_as_stopped() {
-    let Some(mut host) = haproxy(WITHOUT_MASTER).await else { return };
+    let Some(mut host) = haproxy(WITHOUT_MASTER).await else {
+        return;
+    };
     host.program.stop().await;
-    until("the agent has seen the stop", || host.desk.log("lb-1").contains("HAProxy does not run")).await;
+    until("the agent has seen the stop", || {
+        host.desk.log("lb-1").contains("HAProxy does not run")
+    })
+    .await;
     let daemon = Daemon::spawn(&host, &[]);
     let starting = starting_process(&host).await;
     // A newer HAProxy forks before it reads its files, and the agent looks no further than the waiting parent.
@@ -165,7 +219,9 @@ async fn an_haproxy_that_forks_into_the_background_does_not_count_as_stopped() {
 /// Drains while nginx starts. `table` edits the agent's settings for it.
 async fn drain_across_a_start_of_nginx(table: fn(&str) -> String) {
     let host = Host::new(|desk, _| Program::nginx(desk)).await;
-    let Some(mut host) = host.filter(|_| require("strace", "-V")) else { return };
+    let Some(mut host) = host.filter(|_| require("strace", "-V")) else {
+        return;
+    };
     host.program.table = table(&host.program.table);
     host.start(2).await;
     host.settle().await;
@@ -173,7 +229,10 @@ async fn drain_across_a_start_of_nginx(table: fn(&str) -> String) {
 
     host.program.wrapper = &PAUSED_AT_LISTEN;
     host.program.start().await;
-    until("nginx is paused", || host.read("strace.log").contains(PAUSED)).await;
+    until("nginx is paused", || {
+        host.read("strace.log").contains(PAUSED)
+    })
+    .await;
     host.is_unknown("web-1", "nginx is starting");
 
     host.program.wrapper = &[]; // the master must now end by a signal that lets it stop its workers
@@ -194,13 +253,21 @@ async fn a_reload_command_that_succeeds_while_nginx_is_starting_is_repeated() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_reload_that_meets_the_first_start_of_nginx_is_repeated() {
     let host = Host::new(|desk, _| Program::nginx(desk)).await;
-    let Some(mut host) = host.filter(|_| require("strace", "-V")) else { return };
-    host.program.table = host.program.table.replace("-s reload", "-s reload; cp upstream.conf reloaded");
+    let Some(mut host) = host.filter(|_| require("strace", "-V")) else {
+        return;
+    };
+    host.program.table = host
+        .program
+        .table
+        .replace("-s reload", "-s reload; cp upstream.conf reloaded");
     host.start_agent("").await;
     add_and_await_reload(&host, 0).await;
     host.program.wrapper = &PAUSED_AT_LISTEN;
     host.program.start().await;
-    until("nginx is paused", || host.read("strace.log").contains(PAUSED)).await;
+    until("nginx is paused", || {
+        host.read("strace.log").contains(PAUSED)
+    })
+    .await;
     add_and_await_reload(&host, 1).await;
     host.program.wrapper = &[];
     host.program.signal("CONT");
@@ -212,15 +279,22 @@ async fn add_and_await_reload(host: &Host, backend: usize) {
     let backend = &host.backends[backend];
     let address = backend.address.to_string();
     host.run(&["backends", "add", backend.name, &address, "--pool", "web"]);
-    until("the command has run", || host.read("reloaded").contains(&address)).await;
+    until("the command has run", || {
+        host.read("reloaded").contains(&address)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_program_that_has_yet_to_write_its_pid_file_does_not_count_as_stopped() {
-    let Some(mut host) = Host::new(|desk, _| Program::caddy(desk)).await else { return };
+    let Some(mut host) = Host::new(|desk, _| Program::caddy(desk)).await else {
+        return;
+    };
     host.program.rename("late-pid");
-    host.program.table =
-        host.program.table.replace("process = 'caddy'", "process = 'late-pid'\npid-file = 'pid'");
+    host.program.table = host.program.table.replace(
+        "process = 'caddy'",
+        "process = 'late-pid'\npid-file = 'pid'",
+    );
     let without_pid_file = host.program.arguments.clone();
     host.program.arguments += " --pidfile pid";
     host.start(2).await;

@@ -28,7 +28,11 @@ struct Daemons<'a>(&'a Desk);
 
 impl Daemons<'_> {
     fn ids(&self) -> Vec<String> {
-        std::fs::read_to_string(self.0.path("daemons")).unwrap_or_default().lines().map(Into::into).collect()
+        std::fs::read_to_string(self.0.path("daemons"))
+            .unwrap_or_default()
+            .lines()
+            .map(Into::into)
+            .collect()
     }
 }
 
@@ -40,7 +44,9 @@ impl Drop for Daemons<'_> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_half_closed_stream_holds_a_drain() {
-    let Some(mut host) = Host::new(|desk, _| Program::new("relay", "haproxy", desk.dir.path())).await else {
+    let Some(mut host) =
+        Host::new(|desk, _| Program::new("relay", "haproxy", desk.dir.path())).await
+    else {
         return;
     };
     let loaded = reserved_port();
@@ -57,7 +63,9 @@ async fn a_half_closed_stream_holds_a_drain() {
     host.start(2).await;
     host.settle().await;
     // To a TCP relay, a client with keep-alive is one more open stream.
-    host.load = Some(Load::paced(REST, || host.client().with_header("Connection: close")));
+    host.load = Some(Load::paced(REST, || {
+        host.client().with_header("Connection: close")
+    }));
 
     let backend = &host.backends[0];
     let gate = backend.gate.lock().await;
@@ -79,12 +87,20 @@ async fn a_half_closed_stream_holds_a_drain() {
 async fn a_command_that_starts_a_daemon_is_done_at_once_and_runs_once() {
     let desk = Desk::new();
     let daemons = Daemons(&desk);
-    std::fs::write(desk.path("in"), "db: {% if not backends[\"db\"].down %}up{% endif %}\n").unwrap();
-    let table = "[[template]]\nsource = 'in'\ntarget = 'out'\ncommand = 'sleep 100 & echo $! >>daemons'";
+    std::fs::write(
+        desk.path("in"),
+        "db: {% if not backends[\"db\"].down %}up{% endif %}\n",
+    )
+    .unwrap();
+    let table =
+        "[[template]]\nsource = 'in'\ntarget = 'out'\ncommand = 'sleep 100 & echo $! >>daemons'";
     desk.configure("lb-1", "bind-port = 0", table);
     let agent = desk.start_configured("lb-1").await;
     until("the command has run", || daemons.ids().len() == 1).await;
-    until("the agent reports", || desk.ok(&agent, &["balancers"]).contains("all answer, obey")).await;
+    until("the agent reports", || {
+        desk.ok(&agent, &["balancers"]).contains("all answer, obey")
+    })
+    .await;
     desk.ok(&agent, &["drain", "db", "--wait", "20"]); // below a command's time limit
     let ids = daemons.ids();
     assert_eq!(ids.len(), 2, "one run for each file");

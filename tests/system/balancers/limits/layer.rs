@@ -29,7 +29,10 @@ impl<B> tower_service::Service<hyper::Request<B>> for Hello {
     type Error = Infallible;
     type Future = std::future::Ready<Result<Response<String>, Infallible>>;
 
-    fn poll_ready(&mut self, _: &mut std::task::Context<'_>) -> std::task::Poll<Result<(), Infallible>> {
+    fn poll_ready(
+        &mut self,
+        _: &mut std::task::Context<'_>,
+    ) -> std::task::Poll<Result<(), Infallible>> {
         Ok(()).into()
     }
 
@@ -40,11 +43,15 @@ impl<B> tower_service::Service<hyper::Request<B>> for Hello {
 
 async fn serve() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, service) =
-        (listener.local_addr().unwrap(), TowerToHyperService::new(two_a_day().layer(Hello)));
+    let (address, service) = (
+        listener.local_addr().unwrap(),
+        TowerToHyperService::new(two_a_day().layer(Hello)),
+    );
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service.clone()));
+            tokio::spawn(
+                http1::Builder::new().serve_connection(TokioIo::new(stream), service.clone()),
+            );
         }
     });
     address
@@ -52,7 +59,9 @@ async fn serve() -> SocketAddr {
 
 #[tokio::test]
 async fn a_hyper_server_answers_429_to_a_key_over_its_limit() {
-    let (server, user) = (serve().await, |name| Request::get("/").header("x-user", name));
+    let (server, user) = (serve().await, |name| {
+        Request::get("/").header("x-user", name)
+    });
     for (request, expected) in [
         (user("ann"), (200, "hello", Some("1"))),
         (user("ann"), (200, "hello", Some("0"))),
@@ -61,7 +70,14 @@ async fn a_hyper_server_answers_429_to_a_key_over_its_limit() {
         (Request::get("/"), (200, "hello", None)),
     ] {
         let reply = request.send(server).await;
-        assert_eq!((reply.status, &*reply.body, reply.header("x-ratelimit-remaining")), expected);
+        assert_eq!(
+            (
+                reply.status,
+                &*reply.body,
+                reply.header("x-ratelimit-remaining")
+            ),
+            expected
+        );
         assert_eq!(reply.header("retry-after").is_some(), reply.status == 429);
     }
 }

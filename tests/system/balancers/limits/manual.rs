@@ -24,7 +24,12 @@ impl Pair {
     /// Like `documented`, but `edit` gets each complete configuration.
     pub(super) async fn edited(kind: Kind, edit: impl Fn(String) -> String) -> Option<Self> {
         let pair = Self::start(|desk, node, backend| {
-            program(kind, &desk.path(&format!("{node}-balancer")), backend.address, &edit)
+            program(
+                kind,
+                &desk.path(&format!("{node}-balancer")),
+                backend.address,
+                &edit,
+            )
         })
         .await?;
         for front in pair.fronts() {
@@ -35,7 +40,12 @@ impl Pair {
 }
 
 /// Configures a balancer in `dir` that asks its agent.
-fn program(kind: Kind, dir: &Path, backend: SocketAddr, edit: impl Fn(String) -> String) -> Option<Program> {
+fn program(
+    kind: Kind,
+    dir: &Path,
+    backend: SocketAddr,
+    edit: impl Fn(String) -> String,
+) -> Option<Program> {
     let (name, file, arguments) = match kind {
         Kind::Nginx => ("nginx", "nginx.conf", "-p . -c nginx.conf -e nginx.log"),
         Kind::Traefik => (
@@ -46,17 +56,24 @@ fn program(kind: Kind, dir: &Path, backend: SocketAddr, edit: impl Fn(String) ->
              --entryPoints.web.forwardedHeaders.trustedIPs=127.0.0.7",
         ),
         Kind::Caddy => ("caddy", "Caddyfile", "run --config Caddyfile"),
-        Kind::Envoy => {
-            ("envoy", "envoy.yaml", "-c envoy.yaml --disable-hot-restart --concurrency 1 --log-level warn")
-        }
+        Kind::Envoy => (
+            "envoy",
+            "envoy.yaml",
+            "-c envoy.yaml --disable-hot-restart --concurrency 1 --log-level warn",
+        ),
     };
     let mut program = Program::new(name, name, dir)?;
     program.arguments = arguments.replace("@FRONT", &program.front.to_string());
     let agent = reserved_port();
-    let setting = if kind == Kind::Envoy { "limits-envoy" } else { "limits-http" };
+    let setting = if kind == Kind::Envoy {
+        "limits-envoy"
+    } else {
+        "limits-http"
+    };
     // An agent whose keeper does not answer within the wait allows its own share, beyond the fleet's count.
-    program.table =
-        format!("{setting} = '{agent}'\nlimits-wait = '5s'\nlimits-trusted-proxies = ['127.0.0.7']");
+    program.table = format!(
+        "{setting} = '{agent}'\nlimits-wait = '5s'\nlimits-trusted-proxies = ['127.0.0.7']"
+    );
     let text = match kind {
         Kind::Nginx => nginx(program.front, backend),
         Kind::Traefik => traefik(backend),
@@ -76,8 +93,16 @@ fn program(kind: Kind, dir: &Path, backend: SocketAddr, edit: impl Fn(String) ->
 
 /// The code block that contains `mark`.
 pub(super) fn excerpt(mark: &str) -> &'static str {
-    let mut blocks = include_str!("../../../../docs/limits.md").split("```").skip(1).step_by(2);
-    blocks.find(|block| block.contains(mark)).expect(mark).split_once('\n').unwrap().1
+    let mut blocks = include_str!("../../../../docs/limits.md")
+        .split("```")
+        .skip(1)
+        .step_by(2);
+    blocks
+        .find(|block| block.contains(mark))
+        .expect(mark)
+        .split_once('\n')
+        .unwrap()
+        .1
 }
 
 fn nginx(front: SocketAddr, backend: SocketAddr) -> String {
@@ -112,12 +137,17 @@ fn caddy(front: SocketAddr, backend: SocketAddr) -> String {
         .replace(":8080", &format!(":{}", front.port()))
         .replace(":8948", &format!(":{}", reserved_port().port()))
         .replace("10.0.0.4:80", &backend.to_string());
-    format!("{{\nadmin off\nauto_https off\npersist_config off\ndefault_bind 127.0.0.1\n}}\n{sites}")
+    format!(
+        "{{\nadmin off\nauto_https off\npersist_config off\ndefault_bind 127.0.0.1\n}}\n{sites}"
+    )
 }
 
 fn envoy(front: SocketAddr, backend: SocketAddr) -> String {
     let [front, backend] = [front, backend].map(|address| {
-        format!("{{ socket_address: {{ address: 127.0.0.1, port_value: {} }} }}", address.port())
+        format!(
+            "{{ socket_address: {{ address: 127.0.0.1, port_value: {} }} }}",
+            address.port()
+        )
     });
     let manager = excerpt("http_filters").replace('\n', "\n          ");
     let cluster = excerpt("load_assignment").replace('\n', "\n  ");

@@ -28,8 +28,12 @@ impl Pair {
         })
         .await?;
         for agent in &pair.agents {
-            until("HAProxy has resynced", || pair.desk.log(&agent.name).contains("a stick table is summed"))
-                .await;
+            until("HAProxy has resynced", || {
+                pair.desk
+                    .log(&agent.name)
+                    .contains("a stick table is summed")
+            })
+            .await;
         }
         Some(pair)
     }
@@ -54,12 +58,17 @@ impl Pair {
 
     pub(super) fn field(&self, index: usize, table: &str, name: &str) -> Option<String> {
         let shown = self.programs[index].ask_haproxy(&format!("show table {table}"));
-        let field = shown.split_whitespace().find(|field| field.split(['(', '=']).next() == Some(name))?;
+        let field = shown
+            .split_whitespace()
+            .find(|field| field.split(['(', '=']).next() == Some(name))?;
         Some(field.split_once('=')?.1.into())
     }
 
     pub(crate) async fn both_show(&self, table: &str, data_type: &str, value: u64) {
         let shows = |index| self.value(index, table, data_type) == Some(value);
-        until(&format!("{data_type} of {table} is {value}"), || shows(0) && shows(1)).await;
+        until(&format!("{data_type} of {table} is {value}"), || {
+            shows(0) && shows(1)
+        })
+        .await;
     }
 }

@@ -13,8 +13,18 @@ use crate::support::{
 
 /// The name of the twin without an agent.
 pub(super) const ALONE: &str = "alone";
-const HAPROXY_FRONTS: [&str; 10] =
-    ["writes", "reads", "services", "mail", "backup", "sticky", "tracking", "dns", "slots", "unchecked"];
+const HAPROXY_FRONTS: [&str; 10] = [
+    "writes",
+    "reads",
+    "services",
+    "mail",
+    "backup",
+    "sticky",
+    "tracking",
+    "dns",
+    "slots",
+    "unchecked",
+];
 
 pub(super) struct Host {
     /// HAProxy first, and nginx third.
@@ -26,8 +36,17 @@ pub(super) struct Host {
 
 impl Host {
     /// `names` are those of its HAProxy, Envoy and nginx. `None` if a program is not installed.
-    pub(super) fn new(desk: &Desk, backends: &Backends, node: &str, names: &[&'static str]) -> Option<Self> {
-        let mut host = Self { programs: Vec::new(), fronts: BTreeMap::new(), tables: String::new() };
+    pub(super) fn new(
+        desk: &Desk,
+        backends: &Backends,
+        node: &str,
+        names: &[&'static str],
+    ) -> Option<Self> {
+        let mut host = Self {
+            programs: Vec::new(),
+            fronts: BTreeMap::new(),
+            tables: String::new(),
+        };
         for pool in ["unchecked", "plain", "web"] {
             let check = format!(
                 "[[check]]\npool = '{pool}'\nhttp = '/health/{node}/agent'\ninterval = 0.3\nfall = 2"
@@ -58,9 +77,14 @@ impl Host {
                 "none",
             )
         } else {
-            ("server-template slot 1-4 unused.invalid:80 init-addr last,127.0.0.1 check disabled", "global")
+            (
+                "server-template slot 1-4 unused.invalid:80 init-addr last,127.0.0.1 check disabled",
+                "global",
+            )
         };
-        let mut text = include_str!("haproxy.cfg").replace("@SLOTS", slots).replace("@LOAD", load);
+        let mut text = include_str!("haproxy.cfg")
+            .replace("@SLOTS", slots)
+            .replace("@LOAD", load);
         text = text
             .replace("@NAME", name)
             .replace("@NODE", node)
@@ -71,14 +95,27 @@ impl Host {
         }
         fs::write(desk.path(&format!("{name}.cfg")), backends.fill(&text)).unwrap();
         program.arguments = format!("-W -f {name}.cfg");
-        writeln!(self.tables, "[haproxy]\nsocket = '{name}.sock'\nstate-file = '{name}.state'").unwrap();
+        writeln!(
+            self.tables,
+            "[haproxy]\nsocket = '{name}.sock'\nstate-file = '{name}.state'"
+        )
+        .unwrap();
         self.programs.push(program);
         Some(())
     }
 
     /// The cluster `checked` has Envoy's own checks, and `plain` has none. Both keep Envoy's panic threshold.
-    fn add_envoy(&mut self, desk: &Desk, backends: &Backends, node: &str, name: &'static str) -> Option<()> {
-        let (mut program, admin) = (Program::new(name, "envoy", desk.dir.path())?, reserved_port());
+    fn add_envoy(
+        &mut self,
+        desk: &Desk,
+        backends: &Backends,
+        node: &str,
+        name: &'static str,
+    ) -> Option<()> {
+        let (mut program, admin) = (
+            Program::new(name, "envoy", desk.dir.path())?,
+            reserved_port(),
+        );
         let socket = |at: &SocketAddr| json!({ "socket_address": { "address": "127.0.0.1", "port_value": at.port() } });
         let (mut listeners, mut clusters) = (Vec::new(), Vec::new());
         for pool in ["checked", "plain"] {
@@ -94,10 +131,11 @@ impl Host {
                 cluster["load_assignment"] =
                     json!({ "cluster_name": pool, "endpoints": [{ "lb_endpoints": endpoints }] });
             } else {
-                let source =
-                    json!({ "path": format!("eds/{pool}.json"), "watched_directory": { "path": "eds" } });
-                (cluster["type"], cluster["ignore_health_on_host_removal"]) = ("EDS".into(), true.into());
-                cluster["eds_cluster_config"] = json!({ "eds_config": { "path_config_source": source } });
+                let source = json!({ "path": format!("eds/{pool}.json"), "watched_directory": { "path": "eds" } });
+                (cluster["type"], cluster["ignore_health_on_host_removal"]) =
+                    ("EDS".into(), true.into());
+                cluster["eds_cluster_config"] =
+                    json!({ "eds_config": { "path_config_source": source } });
                 program.generated = Some(desk.path("eds/plain.json"));
             }
             if pool == "checked" {
@@ -114,17 +152,28 @@ impl Host {
             "static_resources": { "listeners": listeners, "clusters": clusters },
         });
         fs::write(desk.path(&format!("{name}.json")), config.to_string()).unwrap();
-        program.arguments = format!("-c {name}.json --disable-hot-restart --concurrency 1 --log-level warn");
-        writeln!(self.tables, "[envoy]\nendpoints = 'eds'\npools = ['checked', 'plain']\nadmin = '{admin}'")
-            .unwrap();
+        program.arguments =
+            format!("-c {name}.json --disable-hot-restart --concurrency 1 --log-level warn");
+        writeln!(
+            self.tables,
+            "[envoy]\nendpoints = 'eds'\npools = ['checked', 'plain']\nadmin = '{admin}'"
+        )
+        .unwrap();
         self.programs.push(program);
         Some(())
     }
 
-    fn add_nginx(&mut self, desk: &Desk, backends: &Backends, node: &str, name: &'static str) -> Option<()> {
+    fn add_nginx(
+        &mut self,
+        desk: &Desk,
+        backends: &Backends,
+        node: &str,
+        name: &'static str,
+    ) -> Option<()> {
         let mut program = Program::nginx(desk)?;
         if node == ALONE {
-            let upstream = "upstream web { server @AT(web,0); server @AT(web,1); server @AT(web,2); }";
+            let upstream =
+                "upstream web { server @AT(web,0); server @AT(web,1); server @AT(web,2); }";
             let text = NGINX_CONF.replace("include upstream.conf;", &backends.fill(upstream));
             let text = text
                 .replace("nginx.pid", &format!("{name}.pid"))
@@ -143,13 +192,26 @@ impl Host {
     /// Alone, the program has its recipe's file with all backends of the pool `web`, under another name.
     fn add_recipe(&mut self, desk: &Desk, backends: &Backends, node: &str, mut program: Program) {
         if node == ALONE {
-            let file = program.generated.take().unwrap().file_name().unwrap().to_str().unwrap().to_owned();
+            let file = program
+                .generated
+                .take()
+                .unwrap()
+                .file_name()
+                .unwrap()
+                .to_str()
+                .unwrap()
+                .to_owned();
             let (text, own) = if program.name == "caddy" {
                 let site = format!(":{} {{\nbind 127.0.0.1", program.front.port());
-                let proxy = "reverse_proxy @AT(web,0) @AT(web,1) @AT(web,2) {\nlb_policy round_robin\n}";
-                (format!("{{\nadmin off\n}}\n{site}\n{proxy}\n}}\n"), "alone.caddyfile")
+                let proxy =
+                    "reverse_proxy @AT(web,0) @AT(web,1) @AT(web,2) {\nlb_policy round_robin\n}";
+                (
+                    format!("{{\nadmin off\n}}\n{site}\n{proxy}\n}}\n"),
+                    "alone.caddyfile",
+                )
             } else {
-                let servers = [0, 1, 2].map(|index| json!({ "url": format!("http://@AT(web,{index})") }));
+                let servers =
+                    [0, 1, 2].map(|index| json!({ "url": format!("http://@AT(web,{index})") }));
                 let http = json!({
                     "routers": { "web": { "rule": "PathPrefix(`/`)", "service": "web" } },
                     "services": { "web": { "loadBalancer": { "servers": servers } } },
@@ -166,7 +228,8 @@ impl Host {
 }
 
 fn proxy_to(cluster: &str) -> Value {
-    let route = json!({ "match": { "prefix": "/" }, "route": { "cluster": cluster, "timeout": "0s" } });
+    let route =
+        json!({ "match": { "prefix": "/" }, "route": { "cluster": cluster, "timeout": "0s" } });
     json!({ "name": "http", "typed_config": {
         "@type": "type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager",
         "stat_prefix": cluster,

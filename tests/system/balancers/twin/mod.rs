@@ -32,8 +32,16 @@ enum Judge {
 const CONFIGURATIONS: [(&str, &str, Judge); 15] = [
     ("writes", "HAProxy, role checks: writes", Judge::Balancer),
     ("reads", "HAProxy, role checks: reads", Judge::Balancer),
-    ("mail", "HAProxy, many services on a machine: checked", Judge::Balancer),
-    ("services", "HAProxy, many services on a machine: unchecked", Judge::Nobody),
+    (
+        "mail",
+        "HAProxy, many services on a machine: checked",
+        Judge::Balancer,
+    ),
+    (
+        "services",
+        "HAProxy, many services on a machine: unchecked",
+        Judge::Nobody,
+    ),
     ("backup", "HAProxy, TCP with `backup`", Judge::Balancer),
     ("sticky", "HAProxy, sticky", Judge::Balancer),
     ("tracking", "HAProxy, `track`", Judge::Balancer),
@@ -78,21 +86,38 @@ impl Twins {
             (NODES[1], &["haproxy-2"]),
             (NODES[2], &["haproxy-3"]),
         ];
-        let hosts = hosts.into_iter().map(|(node, names)| Host::new(&desk, &backends, node, names));
+        let hosts = hosts
+            .into_iter()
+            .map(|(node, names)| Host::new(&desk, &backends, node, names));
         let (hosts, mut agents) = (hosts.collect::<Option<Vec<_>>>()?, Vec::<Agent>::new());
         // `lb-1` comes last, so that it has seeds to return to.
         for (node, host) in NODES.iter().zip(&hosts[1..]).rev() {
             let seeds: Vec<_> = agents.iter().map(|agent| &agent.address).collect();
-            desk.configure(node, &format!("bind-port = 0\nseeds = {seeds:?}"), &host.tables);
+            desk.configure(
+                node,
+                &format!("bind-port = 0\nseeds = {seeds:?}"),
+                &host.tables,
+            );
             agents.insert(0, desk.start_configured(node).await);
         }
         let (settled, settling) = Default::default();
-        let mut twins = Self { hosts, agents, backends, desk, rounds: 0, settled, settling };
+        let mut twins = Self {
+            hosts,
+            agents,
+            backends,
+            desk,
+            rounds: 0,
+            settled,
+            settling,
+        };
         twins.synced().await;
         for pool in ["slots", "unchecked", "checked", "plain", "web"] {
             for (index, address) in twins.backends.of(pool).iter().enumerate() {
                 let (name, address) = (format!("{pool}-{index}"), address.to_string());
-                twins.desk.ok(&twins.agents[0], &["backends", "add", &name, &address, "--pool", pool]);
+                twins.desk.ok(
+                    &twins.agents[0],
+                    &["backends", "add", &name, &address, "--pool", pool],
+                );
             }
         }
         for program in twins.hosts.iter_mut().flat_map(|host| &mut host.programs) {
@@ -106,8 +131,10 @@ impl Twins {
     async fn synced(&self) {
         for agent in &self.agents {
             let is_synced = || self.desk.json(agent, &["backends"])["current"] == true;
-            until("the fleet is whole", || self.desk.status(agent, &NODES) == ["alive"; 3] && is_synced())
-                .await;
+            until("the fleet is whole", || {
+                self.desk.status(agent, &NODES) == ["alive"; 3] && is_synced()
+            })
+            .await;
         }
     }
 
@@ -121,21 +148,30 @@ impl Twins {
 
     /// Runs a command at `lb-1`. Spaces separate its arguments.
     fn order(&self, line: &str) {
-        self.desk.ok(&self.agents[0], &line.split(' ').collect::<Vec<_>>());
+        self.desk
+            .ok(&self.agents[0], &line.split(' ').collect::<Vec<_>>());
     }
 
     /// Gives orders that the twin without agents does not need.
     async fn deploy(&mut self) {
         self.order("disable db-2");
         self.order("drain chat-1");
-        self.order(&format!("backends add slots-0 {}", self.backends.of("shop")[0]));
-        self.measure("a replica is disabled, a tracked server drained, and a slot's backend moved").await;
+        self.order(&format!(
+            "backends add slots-0 {}",
+            self.backends.of("shop")[0]
+        ));
+        self.measure("a replica is disabled, a tracked server drained, and a slot's backend moved")
+            .await;
         self.order("enable db-2");
         self.order("undrain chat-1");
         for number in 0..4 {
-            self.order(&format!("backends add new-{number} {} --pool plain", reserved_port()));
+            self.order(&format!(
+                "backends add new-{number} {} --pool plain",
+                reserved_port()
+            ));
         }
-        self.measure("both return, and a pool gets backends that are still starting").await;
+        self.measure("both return, and a pool gets backends that are still starting")
+            .await;
         for number in 0..4 {
             self.order(&format!("backends remove new-{number} --below-floor"));
         }
@@ -151,10 +187,22 @@ impl Twins {
     /// Sends requests until both twins have checked often enough, and those configurations with agents that `must_serve`
     /// have served for a while.
     async fn settle(&mut self, must_serve: fn(Judge) -> bool) {
-        const CHECKS: [&str; 4] = ["alone/reference", "alone/envoy", "lb-1/reference", "lb-1/envoy"];
-        let (begun, before, mut good) = (Instant::now(), CHECKS.map(|path| self.backends.checks(path)), 0);
+        const CHECKS: [&str; 4] = [
+            "alone/reference",
+            "alone/envoy",
+            "lb-1/reference",
+            "lb-1/envoy",
+        ];
+        let (begun, before, mut good) = (
+            Instant::now(),
+            CHECKS.map(|path| self.backends.checks(path)),
+            0,
+        );
         while good < 12
-            || CHECKS.iter().zip(before).any(|(path, before)| self.backends.checks(path) < before + NOTICED)
+            || CHECKS
+                .iter()
+                .zip(before)
+                .any(|(path, before)| self.backends.checks(path) < before + NOTICED)
         {
             let failed = self.round().await;
             add(&mut self.settling, &failed);
@@ -191,7 +239,11 @@ impl Twins {
         let mut failed = Failed::default();
         for ((front, ..), failed) in CONFIGURATIONS.iter().zip(&mut failed) {
             for (host, failed) in self.hosts.iter().zip(failed) {
-                *failed = Client::new(front, host.fronts[front]).get("/").await.is_err().into();
+                *failed = Client::new(front, host.fronts[front])
+                    .get("/")
+                    .await
+                    .is_err()
+                    .into();
             }
         }
         self.rounds += 1;
@@ -200,12 +252,20 @@ impl Twins {
     }
 
     fn report(&self) {
-        println!("\ntwin: failed requests, of {} to each configuration", self.rounds);
-        println!("twin: | configuration | alone | with agents | while checks settle: alone | with agents |");
+        println!(
+            "\ntwin: failed requests, of {} to each configuration",
+            self.rounds
+        );
+        println!(
+            "twin: | configuration | alone | with agents | while checks settle: alone | with agents |"
+        );
         for (((_, name, judge), [alone, with]), settling) in
             CONFIGURATIONS.iter().zip(self.settled).zip(self.settling)
         {
-            println!("twin: | {name} | {alone} | {with} | {} | {} |", settling[0], settling[1]);
+            println!(
+                "twin: | {name} | {alone} | {with} | {} | {} |",
+                settling[0], settling[1]
+            );
             assert!(
                 *judge != Judge::Agents || with + settling[1] < alone + settling[0],
                 "{name} gains nothing"
@@ -223,7 +283,9 @@ fn add(total: &mut Failed, more: &Failed) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn balancers_with_agents_fail_no_more_requests_than_alone() {
     let _turn = TURN.lock().await;
-    let Some(mut twins) = Twins::start().await else { return };
+    let Some(mut twins) = Twins::start().await else {
+        return;
+    };
     twins.measure("nothing is wrong").await;
     twins.deploy().await;
 
@@ -240,7 +302,13 @@ async fn balancers_with_agents_fail_no_more_requests_than_alone() {
     twins.measure("a reload").await;
     twins.desk.write("haproxy-0.state", "1\n");
     for name in ["haproxy-0.cfg", "haproxy-1.cfg"] {
-        twins.desk.write(name, twins.desk.read(name).replace("nbthread 1", "nbthread 1\n    zero-warning"));
+        twins.desk.write(
+            name,
+            twins
+                .desk
+                .read(name)
+                .replace("nbthread 1", "nbthread 1\n    zero-warning"),
+        );
     }
     until("the agent has removed the rows of failed checks", || {
         !twins.desk.read("haproxy-1.state").contains(" db-1 ")
@@ -266,16 +334,22 @@ async fn balancers_with_agents_fail_no_more_requests_than_alone() {
     twins.backends.faults().are_most_sick = true;
     twins.change(None, &[]).await;
     twins.backends.faults().dead = Some(PRIMARY);
-    twins.measure("two of three backends fail their checks but serve, and the third dies").await;
+    twins
+        .measure("two of three backends fail their checks but serve, and the third dies")
+        .await;
     twins.backends.faults().are_most_sick = false;
     twins.change(Some(0), &[]).await;
 
     twins.agents.truncate(1);
     twins.hosts.truncate(2);
     twins.measure("most of the fleet dies").await;
-    until("the survivor knows it", || twins.desk.json(&twins.agents[0], &["backends"])["current"] == false)
-        .await;
+    until("the survivor knows it", || {
+        twins.desk.json(&twins.agents[0], &["backends"])["current"] == false
+    })
+    .await;
     twins.change(Some(1), &[]).await;
-    twins.measure("the dead backend recovers, and another dies").await;
+    twins
+        .measure("the dead backend recovers, and another dies")
+        .await;
     twins.report();
 }

@@ -1,7 +1,11 @@
 //! Floods one node of a writing cluster with handshakes: with a valid certificate from one address and from many, and
 //! from addresses that never answer. Measures CPU, memory, false deaths, update latency and the time to join.
 
-#![expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "figures are round numbers")]
+#![expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "figures are round numbers"
+)]
 #![expect(clippy::unwrap_used, reason = "it may fail")]
 
 use std::{
@@ -32,7 +36,10 @@ const PLACES: u8 = 250;
 const INITIALS: usize = 100_000;
 const SOURCES: u16 = 10_000;
 /// A light load, which leaves CPU for the floods and does not grow the store.
-const WRITES: Writes = Writes { every: Duration::from_millis(100), keys: 100 };
+const WRITES: Writes = Writes {
+    every: Duration::from_millis(100),
+    keys: 100,
+};
 /// The flooded node, which is also the newcomers' seed.
 const ATTACKED: &str = "n00";
 
@@ -63,13 +70,19 @@ struct Told {
 pub(crate) fn node(role: &Role) -> Fallible<()> {
     let doubts = [(); 2].map(|()| Arc::new(AtomicU64::new(0)));
     let times = Arc::new(Mutex::new(Vec::<u64>::new()));
-    let ([suspicions, deaths], heard, me) = (doubts.clone(), Arc::clone(&times), role.name().to_owned());
+    let ([suspicions, deaths], heard, me) =
+        (doubts.clone(), Arc::clone(&times), role.name().to_owned());
     let hear = move |event: &ClusterEvent| match (event.kind, &event.data) {
         (EventKind::NodeSuspect, _) => _ = suspicions.fetch_add(1, SeqCst),
         (EventKind::NodeDead, _) => _ = deaths.fetch_add(1, SeqCst),
-        (EventKind::StateChanged, EventData::State { record, .. }) if record.source_node.as_str() != me => {
+        (EventKind::StateChanged, EventData::State { record, .. })
+            if record.source_node.as_str() != me =>
+        {
             let written: u64 = record.value.decode().unwrap();
-            heard.lock().unwrap().push(wall_us().saturating_sub(written));
+            heard
+                .lock()
+                .unwrap()
+                .push(wall_us().saturating_sub(written));
         }
         _ => {}
     };
@@ -82,22 +95,53 @@ pub(crate) fn node(role: &Role) -> Fallible<()> {
         }
         let mut at = |part: f64| {
             let place = (times.len() as f64 * part) as usize;
-            if place < times.len() { *times.select_nth_unstable(place).1 } else { 0 }
+            if place < times.len() {
+                *times.select_nth_unstable(place).1
+            } else {
+                0
+            }
         };
         let (median_us, p99_us) = (at(0.5), at(0.99));
         let net = cluster.stats().net;
         let [suspicions, deaths] = doubts.each_ref().map(|doubts| doubts.load(SeqCst));
-        let handshakes = [net.handshakes_seen, net.handshakes_retried, net.handshakes_ignored];
+        let handshakes = [
+            net.handshakes_seen,
+            net.handshakes_retried,
+            net.handshakes_ignored,
+        ];
         let alive = cluster.cluster_size() as u64;
-        Ok([&[phase, alive, suspicions, deaths][..], &handshakes, &[median_us, p99_us]].concat())
+        Ok([
+            &[phase, alive, suspicions, deaths][..],
+            &handshakes,
+            &[median_us, p99_us],
+        ]
+        .concat())
     })
 }
 
 fn told(fleet: &Fleet, name: &str) -> Told {
     match fleet.told(name)[..] {
-        [phase, alive, suspicions, deaths, seen, retried, ignored, median_us, p99_us] => {
-            Told { phase, alive, suspicions, deaths, seen, retried, ignored, median_us, p99_us }
-        }
+        [
+            phase,
+            alive,
+            suspicions,
+            deaths,
+            seen,
+            retried,
+            ignored,
+            median_us,
+            p99_us,
+        ] => Told {
+            phase,
+            alive,
+            suspicions,
+            deaths,
+            seen,
+            retried,
+            ignored,
+            median_us,
+            p99_us,
+        },
         _ => Told::default(),
     }
 }
@@ -107,15 +151,26 @@ fn told(fleet: &Fleet, name: &str) -> Told {
 /// Processor time, in hundredths of a second.
 fn ticks(pid: u32) -> Fallible<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let fields: Vec<_> = stat.rsplit_once(')').ok_or("it has a name")?.1.split_whitespace().collect();
+    let fields: Vec<_> = stat
+        .rsplit_once(')')
+        .ok_or("it has a name")?
+        .1
+        .split_whitespace()
+        .collect();
     Ok(fields[11].parse::<u64>()? + fields[12].parse::<u64>()?)
 }
 
 /// A memory figure in MB: `VmRSS` is the current size, `VmHWM` the peak since `forget_peak`.
 fn memory(pid: u32, line: &str) -> Fallible<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let found = status.lines().find_map(|text| text.strip_prefix(line)?.strip_prefix(':'));
-    let kb: f64 = found.ok_or("there is no such line")?.trim().trim_end_matches(" kB").parse()?;
+    let found = status
+        .lines()
+        .find_map(|text| text.strip_prefix(line)?.strip_prefix(':'));
+    let kb: f64 = found
+        .ok_or("there is no such line")?
+        .trim()
+        .trim_end_matches(" kB")
+        .parse()?;
     Ok(kb / 1_024.0)
 }
 
@@ -123,17 +178,27 @@ fn memory(pid: u32, line: &str) -> Fallible<f64> {
 fn dropped(port: u16) -> Fallible<u64> {
     let table = fs::read_to_string("/proc/net/udp")?;
     let port = format!(":{port:04X}");
-    let line =
-        table.lines().find(|line| line.split_whitespace().nth(1).is_some_and(|local| local.ends_with(&port)));
-    Ok(line.and_then(|line| line.split_whitespace().last()).ok_or("nobody serves there")?.parse()?)
+    let line = table.lines().find(|line| {
+        line.split_whitespace()
+            .nth(1)
+            .is_some_and(|local| local.ends_with(&port))
+    });
+    Ok(line
+        .and_then(|line| line.split_whitespace().last())
+        .ok_or("nobody serves there")?
+        .parse()?)
 }
 
 /// The machine's busy and total CPU time.
 fn busy() -> Fallible<(f64, f64)> {
     let stat = fs::read_to_string("/proc/stat")?;
     let line = stat.lines().next().ok_or("it is empty")?;
-    let times: Vec<f64> =
-        line.split_whitespace().skip(1).take(8).filter_map(|time| time.parse().ok()).collect();
+    let times: Vec<f64> = line
+        .split_whitespace()
+        .skip(1)
+        .take(8)
+        .filter_map(|time| time.parse().ok())
+        .collect();
     let all = times.iter().sum::<f64>();
     Ok((all - times[3] - times[4], all))
 }
@@ -141,8 +206,18 @@ fn busy() -> Fallible<(f64, f64)> {
 /// Pins a process to these CPUs, and returns whether that worked.
 fn pin(pid: u32, cores: &str) -> bool {
     let mut taskset = Command::new("taskset");
-    taskset.args(["--all-tasks", "--cpu-list", "--pid", cores, &pid.to_string()]);
-    taskset.stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
+    taskset.args([
+        "--all-tasks",
+        "--cpu-list",
+        "--pid",
+        cores,
+        &pid.to_string(),
+    ]);
+    taskset
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status()
+        .is_ok_and(|status| status.success())
 }
 
 fn forget_peak(pid: u32) -> Fallible<()> {
@@ -167,7 +242,9 @@ async fn shake(
         let due = (begun.elapsed().as_secs_f64() * RATE as f64) as u64;
         for number in tried..due {
             let place = &places[number as usize % places.len()];
-            let connecting = place.connect_with(config.clone(), door, "phalanx.cluster").unwrap();
+            let connecting = place
+                .connect_with(config.clone(), door, "phalanx.cluster")
+                .unwrap();
             let done = Arc::clone(&done);
             tokio::spawn(async move {
                 let patience = Duration::from_millis(500);
@@ -188,7 +265,10 @@ async fn spoof(packets: Vec<Vec<u8>>, door: SocketAddr, time: Duration) -> Tries
     let (begun, mut sent) = (Instant::now(), 0);
     for (number, few) in (0..SOURCES).zip(packets.chunks(packets.len().div_ceil(SOURCES.into()))) {
         let from = flood::socket(number);
-        sent += few.iter().filter(|packet| from.send_to(packet, door).is_ok()).count() as u64;
+        sent += few
+            .iter()
+            .filter(|packet| from.send_to(packet, door).is_ok())
+            .count() as u64;
         let due = time * u32::from(number) / u32::from(SOURCES);
         tokio::time::sleep(due.saturating_sub(begun.elapsed())).await;
     }
@@ -252,15 +332,25 @@ impl Moment {
 
     fn tell_costs(&self, before: &Self) {
         let seconds = (self.at - before.at).as_secs_f64();
-        let shares = self.ticks.iter().zip(&before.ticks).map(|(now, then)| (now - then) as f64 / seconds);
+        let shares = self
+            .ticks
+            .iter()
+            .zip(&before.ticks)
+            .map(|(now, then)| (now - then) as f64 / seconds);
         let shares: Vec<_> = shares.collect();
         let (mean, most) = (
             shares[1..].iter().sum::<f64>() / (shares.len() - 1) as f64,
             shares[1..].iter().copied().fold(0.0, f64::max),
         );
-        println!("  of a core: the node {:.0} %, the others {mean:.0} %, {most:.0} % at most", shares[0]);
+        println!(
+            "  of a core: the node {:.0} %, the others {mean:.0} %, {most:.0} % at most",
+            shares[0]
+        );
         let (now, peak) = (self.memory, self.peak);
-        println!("  its memory: {:.1} MB before, {peak:.1} at the peak, {now:.1} after", before.memory);
+        println!(
+            "  its memory: {:.1} MB before, {peak:.1} at the peak, {now:.1} after",
+            before.memory
+        );
         let slowest = |of: fn(&Told) -> u64| self.nodes[1..].iter().map(of).max().unwrap_or(0);
         let ms = |us: u64| us as f64 / 1_000.0;
         let first = &self.nodes[0];
@@ -294,32 +384,55 @@ impl Watch {
             let address = fleet.start(&mint.identity(&spiffe(name)), name, &seed)?;
             seed = if name == ATTACKED { address } else { seed };
         }
-        let took =
-            fleet.until("all see all", |fleet| names.iter().all(|name| told(fleet, name).alive == nodes))?;
-        println!("{nodes} processes see one another after {took:.1?}; each writes ten records a second");
+        let took = fleet.until("all see all", |fleet| {
+            names.iter().all(|name| told(fleet, name).alive == nodes)
+        })?;
+        println!(
+            "{nodes} processes see one another after {took:.1?}; each writes ten records a second"
+        );
         let last = std::thread::available_parallelism()?.get() - 1;
         let cores = format!("0-{}", last.max(1) - 1);
         // As if the attacker had a machine of its own.
         let apart = last > 0
             && names.iter().all(|name| pin(fleet.pid(name), &cores))
             && pin(std::process::id(), &last.to_string());
-        let whose =
-            if apart { "the attacker has one, the nodes the rest" } else { "the attacker shares them" };
+        let whose = if apart {
+            "the attacker has one, the nodes the rest"
+        } else {
+            "the attacker shares them"
+        };
         println!("{} processors: {whose}", last + 1);
         let runtime = Runtime::new()?;
-        Ok(Self { fleet, runtime, mint, names, door: seed.parse()?, cores, phase: 0 })
+        Ok(Self {
+            fleet,
+            runtime,
+            mint,
+            names,
+            door: seed.parse()?,
+            cores,
+            phase: 0,
+        })
     }
 
     fn pause(&self, time: Duration) {
-        self.runtime.block_on(async { tokio::time::sleep(time).await });
+        self.runtime
+            .block_on(async { tokio::time::sleep(time).await });
     }
 
     fn moment(&self) -> Fallible<Moment> {
         let attacked = self.fleet.pid(ATTACKED);
         Ok(Moment {
             at: Instant::now(),
-            nodes: self.names.iter().map(|name| told(&self.fleet, name)).collect(),
-            ticks: self.names.iter().map(|name| ticks(self.fleet.pid(name))).collect::<Fallible<_>>()?,
+            nodes: self
+                .names
+                .iter()
+                .map(|name| told(&self.fleet, name))
+                .collect(),
+            ticks: self
+                .names
+                .iter()
+                .map(|name| ticks(self.fleet.pid(name)))
+                .collect::<Fallible<_>>()?,
             memory: memory(attacked, "VmRSS")?,
             peak: memory(attacked, "VmHWM")?,
             dropped: dropped(self.door.port())?,
@@ -338,7 +451,9 @@ impl Watch {
         let (phase, newcomer) = (self.phase, format!("late-{}", self.phase));
         self.fleet.order(&phase.to_string())?;
         self.fleet.until("all have heard", |fleet| {
-            self.names.iter().all(|name| told(fleet, name).phase == phase)
+            self.names
+                .iter()
+                .all(|name| told(fleet, name).phase == phase)
         })?;
         forget_peak(self.fleet.pid(ATTACKED))?;
         let before = self.moment()?;
@@ -360,10 +475,16 @@ impl Watch {
     /// How long one more process takes from its start until it sees all.
     fn join(&mut self, name: &str) -> Fallible<Duration> {
         let begun = Instant::now();
-        self.fleet.start(&self.mint.identity(&spiffe(name)), name, &self.door.to_string())?;
+        self.fleet.start(
+            &self.mint.identity(&spiffe(name)),
+            name,
+            &self.door.to_string(),
+        )?;
         pin(self.fleet.pid(name), &self.cores);
         let all = self.names.len() as u64 + 1;
-        self.fleet.until("a newcomer sees all", |fleet| told(fleet, name).alive == all)?;
+        self.fleet.until("a newcomer sees all", |fleet| {
+            told(fleet, name).alive == all
+        })?;
         Ok(begun.elapsed())
     }
 }
@@ -381,7 +502,9 @@ fn attack(nodes: u64, time: Duration) -> Fallible<()> {
     let packets = initials(&config);
     let door = watch.door;
     let place = |number: u8| quinn::Endpoint::client((Ipv4Addr::new(127, 8, 0, number), 0).into());
-    let places = watch.runtime.block_on(async { (1..=PLACES).map(place).collect::<Result<Vec<_>, _>>() })?;
+    let places = watch
+        .runtime
+        .block_on(async { (1..=PLACES).map(place).collect::<Result<Vec<_>, _>>() })?;
     let calm = || async { (0, 0) };
     watch.measure("calm", time / 2, calm())?;
     let one = vec![places[0].clone()];

@@ -40,7 +40,9 @@ struct Samples {
 
 pub(crate) fn run(records: usize, signed: usize) -> Fallible<()> {
     phalanx::bench::probe_holds(begin_hold, end_hold);
-    println!("| case | thread | took, s | held, s | 99 % | longest | over 2 ms | longest, wall | gap |");
+    println!(
+        "| case | thread | took, s | held, s | 99 % | longest | over 2 ms | longest, wall | gap |"
+    );
     println!("|---|---|--:|--:|--:|--:|--:|--:|--:|");
     let authority = Authority::generate("bench")?;
     let writer = replicate(&authority, Sign::Claims, records)?;
@@ -54,16 +56,22 @@ fn replicate(authority: &Authority, sign: Sign, records: usize) -> Fallible<Node
     let prefix = if sign == Sign::All { "signed " } else { "" };
     let writer = Node::new(authority, "writer", None, |config| config.sign = sign)?;
     writer.start()?;
-    let peer = Node::new(authority, "peer", Some(&writer), |config| config.sign = sign)?;
+    let peer = Node::new(authority, "peer", Some(&writer), |config| {
+        config.sign = sign
+    })?;
     peer.start()?;
-    let batch = (0..records).map(|number| record(&writer.cluster, number)).collect::<Fallible<_>>()?;
+    let batch = (0..records)
+        .map(|number| record(&writer.cluster, number))
+        .collect::<Fallible<_>>()?;
     measure(&format!("{prefix}write"), || {
         writer.cluster.broadcast_many(batch)?;
         peer.await_records(records)
     })?;
     peer.stop()?;
     for (case, is_watched) in [("sync", false), ("sync, watched", true)] {
-        let joiner = Node::new(authority, "joiner", Some(&writer), |config| config.sign = sign)?;
+        let joiner = Node::new(authority, "joiner", Some(&writer), |config| {
+            config.sign = sign
+        })?;
         if is_watched {
             joiner.watch();
         }
@@ -99,25 +107,39 @@ fn persist(authority: &Authority, writer: Node, records: usize) -> Fallible<()> 
 /// Lets records expire at one moment, and waits until their tombstones are collected.
 fn expire(authority: &Authority, records: usize) -> Fallible<()> {
     let kept = Duration::from_secs(2);
-    let node = Node::new(authority, "node", None, |config| config.tombstone_ttl = kept)?;
+    let node = Node::new(authority, "node", None, |config| {
+        config.tombstone_ttl = kept
+    })?;
     node.start()?;
     let end = Instant::now() + Duration::from_secs(3);
     for number in 0..records {
         let ttl = Some(end.saturating_duration_since(Instant::now()));
         let options = Options { ttl, urgent: false };
-        node.cluster.broadcast_with(OF, format!("{number:016x}"), &format!("{number:031x}"), options)?;
+        node.cluster.broadcast_with(
+            OF,
+            format!("{number:016x}"),
+            &format!("{number:031x}"),
+            options,
+        )?;
     }
     node.watch();
     measure("expiry, watched", || node.await_records(0))?;
     measure("tombstone collection", || {
-        node.runtime.block_on(async { tokio::time::sleep(2 * kept).await });
+        node.runtime
+            .block_on(async { tokio::time::sleep(2 * kept).await });
         Ok(())
     })
 }
 
 fn record(writer: &Cluster, number: usize) -> Fallible<SyncableState> {
     let value = Value::encode(&format!("{number:031x}"))?; // 32 bytes with its header
-    Ok(SyncableState::new(OF, format!("{number:016x}"), value, writer.next_version(), writer.node_id()))
+    Ok(SyncableState::new(
+        OF,
+        format!("{number:016x}"),
+        value,
+        writer.next_version(),
+        writer.node_id(),
+    ))
 }
 
 /// A node on a runtime of its own, whose threads have the node's name.
@@ -133,11 +155,21 @@ impl Node {
         seed: Option<&Self>,
         change: impl FnOnce(&mut Config),
     ) -> Fallible<Self> {
-        let runtime = Builder::new_multi_thread().worker_threads(1).thread_name(name).enable_all().build()?;
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name(name)
+            .enable_all()
+            .build()?;
         runtime.spawn(measure_gaps());
-        let mut config = config(authority.issue(&NodeId::new(name)?)?, seed.map(|seed| &seed.cluster));
+        let mut config = config(
+            authority.issue(&NodeId::new(name)?)?,
+            seed.map(|seed| &seed.cluster),
+        );
         change(&mut config);
-        Ok(Self { cluster: Cluster::new(config)?, runtime })
+        Ok(Self {
+            cluster: Cluster::new(config)?,
+            runtime,
+        })
     }
 
     fn start(&self) -> Fallible<()> {
@@ -152,7 +184,10 @@ impl Node {
 
     fn await_records(&self, records: usize) -> Fallible<()> {
         let stored = || self.cluster.stats().gossip.counters.records_held;
-        until("the node has the expected records", || stored() == records as u64).map(drop)
+        until("the node has the expected records", || {
+            stored() == records as u64
+        })
+        .map(drop)
     }
 
     fn stop(self) -> Fallible<()> {
@@ -167,7 +202,15 @@ fn measure(case: &str, work: impl FnOnce() -> Fallible<()>) -> Fallible<()> {
     let begun = Instant::now();
     work()?;
     let took = begun.elapsed().as_secs_f64();
-    for (thread, Samples { mut holds, longest_wall, longest_gap }) in take_samples() {
+    for (
+        thread,
+        Samples {
+            mut holds,
+            longest_wall,
+            longest_gap,
+        },
+    ) in take_samples()
+    {
         let held: Duration = holds.iter().sum();
         if held <= GOAL {
             continue;
@@ -175,9 +218,17 @@ fn measure(case: &str, work: impl FnOnce() -> Fallible<()>) -> Fallible<()> {
         holds.sort_unstable();
         let count = holds.len();
         let over = holds.iter().filter(|hold| **hold > GOAL).count();
-        let times = [holds[count * 99 / 100], holds[count - 1], longest_wall, longest_gap];
+        let times = [
+            holds[count * 99 / 100],
+            holds[count - 1],
+            longest_wall,
+            longest_gap,
+        ];
         let [most, longest, wall, gap] = times.map(|time| time.as_secs_f64() * 1e3);
-        print!("| {case} | {thread} | {took:.2} | {:.2} ", held.as_secs_f64());
+        print!(
+            "| {case} | {thread} | {took:.2} | {:.2} ",
+            held.as_secs_f64()
+        );
         println!("| {most:.1} | {longest:.1} | {over} of {count} | {wall:.1} | {gap:.1} |");
     }
     Ok(())
@@ -198,7 +249,9 @@ fn begin_hold() {
 }
 
 fn end_hold() {
-    let Some((wall, cpu)) = LOCKED.take() else { return };
+    let Some((wall, cpu)) = LOCKED.take() else {
+        return;
+    };
     let wall = wall.elapsed();
     if wall < SHORT {
         return;
@@ -211,12 +264,20 @@ fn end_hold() {
 }
 
 fn cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+    clock_gettime(ClockId::ThreadCPUTime)
+        .try_into()
+        .unwrap_or_default()
 }
 
 fn note(change: impl FnOnce(&mut Samples)) {
     let name = thread::current().name().unwrap_or_default().to_owned();
-    change(SAMPLES.lock().unwrap_or_else(PoisonError::into_inner).entry(name).or_default());
+    change(
+        SAMPLES
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(name)
+            .or_default(),
+    );
 }
 
 fn take_samples() -> BTreeMap<String, Samples> {

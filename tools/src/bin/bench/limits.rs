@@ -41,7 +41,10 @@ pub(crate) fn run(only: Option<&str>) -> Fallible<()> {
     if only != Some("faults") {
         let counters = Counters::attach(&fleet.nodes[0].cluster)?;
         time("Counters add + sum, 10000 keys", 10_000, |key| {
-            black_box((counters.add(key, 1, Duration::from_secs(10)).is_ok(), counters.sum(key)));
+            black_box((
+                counters.add(key, 1, Duration::from_secs(10)).is_ok(),
+                counters.sum(key),
+            ));
         });
     }
     Ok(())
@@ -59,17 +62,29 @@ fn checks(fleet: &Fleet) -> Fallible<()> {
     let before = (resident()?, limits.stats());
     (0..1_000_000).for_each(|number| _ = limits.check(key(number), cold));
     let (bytes, after) = (resident()?.saturating_sub(before.0), limits.stats());
-    let (keys, messages) = (after.cold_keys - before.1.cold_keys, after.messages - before.1.messages);
-    println!("{keys} more cold keys: {} bytes each, {messages} messages", bytes / keys);
+    let (keys, messages) = (
+        after.cold_keys - before.1.cold_keys,
+        after.messages - before.1.messages,
+    );
+    println!(
+        "{keys} more cold keys: {} bytes each, {messages} messages",
+        bytes / keys
+    );
     compare(limits, "cold", 1_000_000, cold)
 }
 
 /// Times `check` and `governor`'s keyed limiter in turn, with the same keys.
 fn compare(limits: &Limits, what: &str, keys: u32, rate: Rate) -> Fallible<()> {
     // Governor counts a burst in nanoseconds, of which 2^30 hours are too many.
-    let burst = NonZeroU32::new(u32::try_from(rate.burst_size().min(1 << 21))?).ok_or("no burst")?;
-    let quota = Quota::with_period(rate.period()).ok_or("no period")?.allow_burst(burst);
-    let (yardstick, keys) = (RateLimiter::dashmap(quota), (0..keys).map(key).collect::<Vec<_>>());
+    let burst =
+        NonZeroU32::new(u32::try_from(rate.burst_size().min(1 << 21))?).ok_or("no burst")?;
+    let quota = Quota::with_period(rate.period())
+        .ok_or("no period")?
+        .allow_burst(burst);
+    let (yardstick, keys) = (
+        RateLimiter::dashmap(quota),
+        (0..keys).map(key).collect::<Vec<_>>(),
+    );
     for key in &keys {
         _ = (limits.check(key, rate), yardstick.check_key(key));
     }
@@ -110,7 +125,11 @@ fn time(what: &str, keys: u32, call: impl Fn(&str) + Sync) {
         [run(2), other.join().expect("the call does not panic")].concat()
     });
     times.sort_unstable();
-    println!("{what}: median {:?}, p99 {:?}", times[times.len() / 2], times[times.len() * 99 / 100]);
+    println!(
+        "{what}: median {:?}, p99 {:?}",
+        times[times.len() / 2],
+        times[times.len() * 99 / 100]
+    );
 }
 
 fn key(number: u32) -> String {
@@ -119,8 +138,14 @@ fn key(number: u32) -> String {
 
 fn resident() -> Fallible<u64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
-    let kilobytes = status.split_whitespace().skip_while(|word| *word != "VmRSS:").nth(1);
-    Ok(kilobytes.ok_or("the system does not state the resident memory")?.parse::<u64>()? * 1_024)
+    let kilobytes = status
+        .split_whitespace()
+        .skip_while(|word| *word != "VmRSS:")
+        .nth(1);
+    Ok(kilobytes
+        .ok_or("the system does not state the resident memory")?
+        .parse::<u64>()?
+        * 1_024)
 }
 
 fn faults(fleet: &mut Fleet) -> Fallible<()> {
@@ -162,7 +187,8 @@ impl Meter {
     fn check(&mut self, limits: &Limits) {
         let before = Instant::now();
         if limits.check("client", self.rate).is_allowed() {
-            self.excess = (self.excess - (before - self.at).as_secs_f64() * LIMIT as f64).max(0.0) + 1.0;
+            self.excess =
+                (self.excess - (before - self.at).as_secs_f64() * LIMIT as f64).max(0.0) + 1.0;
             self.allowed += 1;
             self.peak = self.peak.max(self.excess);
             self.at = before;
@@ -177,16 +203,31 @@ struct Load {
 
 impl Load {
     fn new() -> Self {
-        let meter = |rate| Meter { rate, allowed: 0, excess: 0.0, peak: 0.0, at: Instant::now() };
-        Self { meters: [RATE.strict(), RATE].map(meter), rng: fastrand::Rng::with_seed(1) }
+        let meter = |rate| Meter {
+            rate,
+            allowed: 0,
+            excess: 0.0,
+            peak: 0.0,
+            at: Instant::now(),
+        };
+        Self {
+            meters: [RATE.strict(), RATE].map(meter),
+            rng: fastrand::Rng::with_seed(1),
+        }
     }
 
     fn run(&mut self, fleet: &Fleet, what: &str, favourite: usize, ms: u64) {
         let (begun, nodes, mut sent) = (Instant::now(), fleet.nodes.len(), 0.0);
         while begun.elapsed() < Duration::from_millis(ms) {
-            fleet.network.block_on(async { tokio::time::sleep(Duration::from_micros(500)).await });
+            fleet
+                .network
+                .block_on(async { tokio::time::sleep(Duration::from_micros(500)).await });
             while sent < begun.elapsed().as_secs_f64() * DEMAND {
-                let offset = if self.rng.u8(..10) > 0 { 0 } else { self.rng.usize(1..nodes) };
+                let offset = if self.rng.u8(..10) > 0 {
+                    0
+                } else {
+                    self.rng.usize(1..nodes)
+                };
                 let limits = &fleet.nodes[(favourite + offset) % nodes].limits;
                 self.meters.iter_mut().for_each(|meter| meter.check(limits));
                 sent += 1.0;
@@ -227,16 +268,30 @@ impl Fleet {
     fn start() -> Fallible<Self> {
         let (network, cut) = (runtime()?, Arc::<AtomicU16>::default());
         let bind = |_| network.block_on(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)));
-        let relays = (0..=NODES).map(bind).map(|socket| Ok(Relay { socket: socket?, port: 0.into() }));
+        let relays = (0..=NODES).map(bind).map(|socket| {
+            Ok(Relay {
+                socket: socket?,
+                port: 0.into(),
+            })
+        });
         let relays = relays.collect::<Fallible<Arc<[_]>>>()?;
         for to in 0..=NODES {
             network.spawn(relay(Arc::clone(&relays), to, Arc::clone(&cut)));
         }
-        let mut fleet =
-            Self { nodes: Vec::new(), authority: Authority::generate("bench")?, relays, cut, network };
+        let mut fleet = Self {
+            nodes: Vec::new(),
+            authority: Authority::generate("bench")?,
+            relays,
+            cut,
+            network,
+        };
         (0..NODES).try_for_each(|_| fleet.add())?;
         let (waiter, limit) = (runtime()?, Duration::from_secs(30));
-        if !fleet.nodes.iter().all(|node| waiter.block_on(node.limits.wait_ready(limit))) {
+        if !fleet
+            .nodes
+            .iter()
+            .all(|node| waiter.block_on(node.limits.wait_ready(limit)))
+        {
             return Err("the nodes did not agree on their shares".into());
         }
         Ok(fleet)
@@ -244,9 +299,15 @@ impl Fleet {
 
     fn add(&mut self) -> Fallible<()> {
         let (number, runtime) = (self.nodes.len(), runtime()?);
-        let port = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
+        let port = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?
+            .local_addr()?
+            .port();
         self.relays[number].port.store(port, Relaxed);
-        let mut config = config(self.authority.issue(&NodeId::new(format!("lb-{number}"))?)?, None);
+        let mut config = config(
+            self.authority
+                .issue(&NodeId::new(format!("lb-{number}"))?)?,
+            None,
+        );
         config.bind_port = port;
         config.advertise_address = Some(self.relays[number].socket.local_addr()?.to_string());
         if number > 0 {
@@ -256,7 +317,11 @@ impl Fleet {
         let limits = Limits::attach(&cluster)?;
         runtime.block_on(cluster.start())?;
         runtime.block_on(cluster.wait_synced(Duration::from_secs(30)))?;
-        self.nodes.push(Node { _runtime: runtime, limits, cluster });
+        self.nodes.push(Node {
+            _runtime: runtime,
+            limits,
+            cluster,
+        });
         Ok(())
     }
 
@@ -271,7 +336,9 @@ async fn relay(relays: Arc<[Relay]>, to: usize, cut: Arc<AtomicU16>) {
     let mut packet = vec![0; 65_536];
     while let Ok((len, sender)) = relays[to].socket.recv_from(&mut packet).await {
         let side = |node: usize| (cut.load(Relaxed) >> node) & 1;
-        let from = relays.iter().position(|relay| relay.port.load(Relaxed) == sender.port());
+        let from = relays
+            .iter()
+            .position(|relay| relay.port.load(Relaxed) == sender.port());
         let target = SocketAddr::from((Ipv4Addr::LOCALHOST, relays[to].port.load(Relaxed)));
         if let Some(from) = from.filter(|from| side(*from) == side(to) && target.port() > 0) {
             _ = relays[from].socket.send_to(&packet[..len], target).await;
@@ -280,5 +347,8 @@ async fn relay(relays: Arc<[Relay]>, to: usize, cut: Arc<AtomicU16>) {
 }
 
 fn runtime() -> std::io::Result<Runtime> {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
 }

@@ -1,7 +1,10 @@
 //! Runs one of the benchmarks that the manual quotes. All their traffic stays on loopback.
 
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
-#![expect(clippy::cast_precision_loss, reason = "figures are printed in round numbers")]
+#![expect(
+    clippy::cast_precision_loss,
+    reason = "figures are printed in round numbers"
+)]
 
 #[path = "../../../../tests/support/flood.rs"]
 #[expect(clippy::unwrap_used, reason = "this is a part of the tests' harness")]
@@ -11,7 +14,11 @@ mod holds;
 mod limits;
 mod map;
 #[path = "../../../../tests/support/mint.rs"]
-#[expect(dead_code, clippy::unwrap_used, reason = "this is a part of the tests' harness")]
+#[expect(
+    dead_code,
+    clippy::unwrap_used,
+    reason = "this is a part of the tests' harness"
+)]
 mod mint;
 mod processes;
 mod profile;
@@ -52,13 +59,19 @@ fn main() -> Fallible<()> {
     match words[..] {
         ["floods", ref rest @ ..] => floods::run(number(rest, 0, 16)?, number(rest, 1, 20)?),
         ["flooded-node", dir, name, seed] => floods::node(&processes::Role::new(dir, name, seed)),
-        ["holds", ref rest @ ..] => holds::run(number(rest, 0, 1_000_000)?, number(rest, 1, 50_000)?),
+        ["holds", ref rest @ ..] => {
+            holds::run(number(rest, 0, 1_000_000)?, number(rest, 1, 50_000)?)
+        }
         ["limits"] => limits::run(None),
         ["limits", part @ ("checks" | "faults")] => limits::run(Some(part)),
         ["map", ref rest @ ..] => map::run(number(rest, 0, 1_000_000)?),
-        ["profile", role, ref rest @ ..] => profile::run(role, Duration::from_secs(number(rest, 0, 10)?)),
+        ["profile", role, ref rest @ ..] => {
+            profile::run(role, Duration::from_secs(number(rest, 0, 10)?))
+        }
         ["proxy", ref rest @ ..] => proxy::run(number(rest, 0, 5)?, number(rest, 1, 30)?),
-        ["signatures", ref rest @ ..] => signatures::run(number(rest, 0, 100_000)?, number(rest, 1, 500)?),
+        ["signatures", ref rest @ ..] => {
+            signatures::run(number(rest, 0, 100_000)?, number(rest, 1, 500)?)
+        }
         ["slow-key", ref rest @ ..] => slow_key::run(number(rest, 0, 7)?, number(rest, 1, 500)?),
         ["usable", ref rest @ ..] => usable::run(number(rest, 0, 10_000)?),
         _ => {
@@ -70,8 +83,11 @@ fn main() -> Fallible<()> {
 
 /// Reads the argument at `place`, or returns `default` if there are fewer.
 fn number<T: FromStr>(words: &[&str], place: usize, default: T) -> Fallible<T> {
-    let Some(word) = words.get(place) else { return Ok(default) };
-    word.parse().map_err(|_| format!("{word} is not a whole number").into())
+    let Some(word) = words.get(place) else {
+        return Ok(default);
+    };
+    word.parse()
+        .map_err(|_| format!("{word} is not a whole number").into())
 }
 
 /// The default configuration, on a free port of loopback.
@@ -80,7 +96,10 @@ fn config(identity: Identity, seed: Option<&Cluster>) -> Config {
     config.enabled = true;
     config.bind_address = Ipv4Addr::LOCALHOST.into();
     config.bind_port = 0;
-    config.seeds = seed.iter().map(|seed| seed.local_node().address.to_string()).collect();
+    config.seeds = seed
+        .iter()
+        .map(|seed| seed.local_node().address.to_string())
+        .collect();
     config.identity = Some(identity);
     config
 }

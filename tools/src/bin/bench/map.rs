@@ -34,25 +34,39 @@ struct Rivals {
 }
 
 pub(crate) fn run(keys: usize) -> Fallible<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
     let authority = Authority::generate("bench")?;
     let writer = Cluster::new(config(authority.issue(&NodeId::new("writer")?)?, None))?;
     runtime.block_on(writer.start())?;
     runtime.block_on(writer.wait_synced(LIMIT))?;
     // Drawn beforehand and read in order, so that only the maps miss the cache.
     let mut random = fastrand::Rng::with_seed(1);
-    let asked: Vec<_> = (0..keys.max(100_000)).map(|_| key(random.usize(..keys))).collect();
+    let asked: Vec<_> = (0..keys.max(100_000))
+        .map(|_| key(random.usize(..keys)))
+        .collect();
     fill(&writer, keys, &asked)?;
 
-    let reader = Cluster::new(config(authority.issue(&NodeId::new("reader")?)?, Some(&writer)))?;
+    let reader = Cluster::new(config(
+        authority.issue(&NodeId::new("reader")?)?,
+        Some(&writer),
+    ))?;
     let map: Map<u64> = reader.map("bench")?;
     let begun = Instant::now();
     runtime.block_on(reader.start())?;
     runtime.block_on(reader.wait_synced(LIMIT))?;
-    println!("a joiner's map has {} entries after {:.2?}", map.len(), begun.elapsed());
+    println!(
+        "a joiner's map has {} entries after {:.2?}",
+        map.len(),
+        begun.elapsed()
+    );
     let rivals = Arc::new(Rivals::default());
     runtime.spawn(mirror(map.changes(), Arc::clone(&rivals)));
-    until("the rivals have all keys", || rivals.changes.load(Relaxed) >= keys as u64)?;
+    until("the rivals have all keys", || {
+        rivals.changes.load(Relaxed) >= keys as u64
+    })?;
 
     println!(
         "| keys | threads | changes/s | `Map`, ns | `DashMap` | `RwLock<HashMap>` | `Map` to the faster |"
@@ -78,8 +92,11 @@ fn fill(node: &Cluster, keys: usize, asked: &[String]) -> Fallible<()> {
     }
     let stored = resident()?;
     let map: Map<u64> = node.map("bench")?;
-    let [of_store, of_map] = [stored - empty, resident()? - stored].map(|bytes| bytes / keys as f64);
-    println!("resident bytes for each entry: {of_store:.0} in the store, and {of_map:.0} in the map");
+    let [of_store, of_map] =
+        [stored - empty, resident()? - stored].map(|bytes| bytes / keys as f64);
+    println!(
+        "resident bytes for each entry: {of_store:.0} in the store, and {of_map:.0} in the map"
+    );
     let mut times = Vec::new();
     for key in asked.iter().take(50_000) {
         let begun = Instant::now();
@@ -92,8 +109,10 @@ fn fill(node: &Cluster, keys: usize, asked: &[String]) -> Fallible<()> {
 
 fn resident() -> Fallible<f64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
-    let line =
-        status.lines().find_map(|line| line.strip_prefix("RssAnon:")).ok_or("no RssAnon in the status")?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"))
+        .ok_or("no RssAnon in the status")?;
     Ok(line.trim_end_matches("kB").trim().parse::<f64>()? * 1024.0)
 }
 
@@ -101,7 +120,11 @@ async fn mirror(mut changes: MapChanges<u64>, rivals: Arc<Rivals>) {
     while let Some((key, Some(value))) = changes.next().await {
         rivals.dash.insert(key.clone(), Arc::new(*value));
         let (key, value) = (key.clone(), Arc::new(*value)); // neighbours in memory, as in the other maps
-        rivals.locked.write().unwrap_or_else(PoisonError::into_inner).insert(key, value);
+        rivals
+            .locked
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(key, value);
         rivals.changes.fetch_add(1, Relaxed);
         tokio::task::coop::consume_budget().await;
     }
@@ -127,8 +150,12 @@ fn compare(map: &Map<u64>, rivals: &Rivals, asked: &[String]) {
         let mut times = [Vec::new(), Vec::new(), Vec::new()];
         for _ in 0..ROUNDS {
             times[0].push(turn(threads, asked, &|key| map.get(key)));
-            times[1].push(turn(threads, asked, &|key| rivals.dash.get(key).map(|value| Arc::clone(&value))));
-            times[2].push(turn(threads, asked, &|key| rivals.locked.read().ok()?.get(key).cloned()));
+            times[1].push(turn(threads, asked, &|key| {
+                rivals.dash.get(key).map(|value| Arc::clone(&value))
+            }));
+            times[2].push(turn(threads, asked, &|key| {
+                rivals.locked.read().ok()?.get(key).cloned()
+            }));
         }
         let rate = rivals.changes.load(Relaxed) as f64 / begun.elapsed().as_secs_f64();
         let [ours, dash, locked] = times.map(median);

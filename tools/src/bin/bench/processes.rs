@@ -23,7 +23,9 @@ const TELLS_EVERY: Duration = Duration::from_millis(50);
 
 /// Microseconds since 1970, comparable between the processes of one machine.
 pub(crate) fn wall_us() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }
 
@@ -47,7 +49,11 @@ pub(crate) struct Role {
 
 impl Role {
     pub(crate) fn new(dir: &str, name: &str, seed: &str) -> Self {
-        Self { dir: dir.into(), name: name.into(), seed: seed.into() }
+        Self {
+            dir: dir.into(),
+            name: name.into(),
+            seed: seed.into(),
+        }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -59,7 +65,10 @@ impl Role {
         config.enabled = true;
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
-        config.seeds = (self.seed != "-").then(|| self.seed.clone()).into_iter().collect();
+        config.seeds = (self.seed != "-")
+            .then(|| self.seed.clone())
+            .into_iter()
+            .collect();
         config.tls.ca = Some(self.dir.join("ca.pem"));
         config.tls.cert = Some(self.dir.join("cert.pem"));
         config.tls.key = Some(self.dir.join("key.pem"));
@@ -75,7 +84,9 @@ impl Role {
         hear: impl Fn(&ClusterEvent) + Send + Sync + 'static,
         tell: impl FnMut(&Cluster, &str, u64) -> Fallible<Vec<u64>>,
     ) -> Fallible<()> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         runtime.block_on(self.run(config, writes, hear, tell))
     }
 
@@ -94,7 +105,10 @@ impl Role {
         let ordered = Arc::clone(&order);
         std::thread::spawn(move || {
             for line in std::io::stdin().lines().map_while(Result::ok) {
-                ordered.lock().map(|mut order| *order = line).unwrap_or_default();
+                ordered
+                    .lock()
+                    .map(|mut order| *order = line)
+                    .unwrap_or_default();
             }
             std::process::exit(0); // the parent is gone
         });
@@ -106,12 +120,19 @@ impl Role {
                 return Ok(cluster.stop().await?);
             }
             if order != "rest" {
-                cluster.broadcast(OF, format!("{}-{}", self.name, written % writes.keys), &wall_us())?;
+                cluster.broadcast(
+                    OF,
+                    format!("{}-{}", self.name, written % writes.keys),
+                    &wall_us(),
+                )?;
                 written += 1;
             }
             if told.elapsed() >= TELLS_EVERY {
                 told = Instant::now();
-                let numbers: Vec<_> = tell(&cluster, &order, written)?.iter().map(u64::to_string).collect();
+                let numbers: Vec<_> = tell(&cluster, &order, written)?
+                    .iter()
+                    .map(u64::to_string)
+                    .collect();
                 println!("{}", numbers.join(" "));
             }
         }
@@ -141,33 +162,61 @@ pub(crate) struct Fleet {
 
 impl Fleet {
     pub(crate) fn new() -> Fallible<Self> {
-        Ok(Self { processes: BTreeMap::new(), dir: tempfile::tempdir()? })
+        Ok(Self {
+            processes: BTreeMap::new(),
+            dir: tempfile::tempdir()?,
+        })
     }
 
     /// Starts a node with this seed (`-` for none), and returns its address.
-    pub(crate) fn start(&mut self, identity: &Identity, name: &str, seed: &str) -> Fallible<String> {
+    pub(crate) fn start(
+        &mut self,
+        identity: &Identity,
+        name: &str,
+        seed: &str,
+    ) -> Fallible<String> {
         let dir = self.dir_of(name);
         fs::create_dir(&dir)?;
         identity.write_to(&dir)?;
         let mut child = Command::new(std::env::current_exe()?)
-            .args(["flooded-node".as_ref(), dir.as_os_str(), name.as_ref(), seed.as_ref()])
+            .args([
+                "flooded-node".as_ref(),
+                dir.as_os_str(),
+                name.as_ref(),
+                seed.as_ref(),
+            ])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
         let orders = child.stdin.take().ok_or("its input is a pipe")?;
         let mut lines = BufReader::new(child.stdout.take().ok_or("its output is a pipe")?).lines();
         let first = lines.next().ok_or("it ended at once")??;
-        let address =
-            first.strip_prefix("address ").ok_or_else(|| format!("not an address: {first}"))?.to_owned();
+        let address = first
+            .strip_prefix("address ")
+            .ok_or_else(|| format!("not an address: {first}"))?
+            .to_owned();
         let told = Arc::new(Mutex::new(Vec::new()));
         let heard = Arc::clone(&told);
         std::thread::spawn(move || {
             for line in lines.map_while(Result::ok) {
-                let numbers = line.split(' ').filter_map(|number| number.parse().ok()).collect();
-                heard.lock().map(|mut told| *told = numbers).unwrap_or_default();
+                let numbers = line
+                    .split(' ')
+                    .filter_map(|number| number.parse().ok())
+                    .collect();
+                heard
+                    .lock()
+                    .map(|mut told| *told = numbers)
+                    .unwrap_or_default();
             }
         });
-        self.processes.insert(name.into(), Process { child, orders, told });
+        self.processes.insert(
+            name.into(),
+            Process {
+                child,
+                orders,
+                told,
+            },
+        );
         Ok(address)
     }
 
@@ -182,7 +231,11 @@ impl Fleet {
 
     /// A node's latest status; empty before its first report.
     pub(crate) fn told(&self, name: &str) -> Vec<u64> {
-        self.processes[name].told.lock().map(|told| told.clone()).unwrap_or_default()
+        self.processes[name]
+            .told
+            .lock()
+            .map(|told| told.clone())
+            .unwrap_or_default()
     }
 
     /// Waits for a condition, and returns the time taken.

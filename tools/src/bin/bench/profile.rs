@@ -35,7 +35,10 @@ pub(crate) fn run(name: &str, span: Duration) -> Fallible<()> {
                 role.block_on(joiner.wait_synced(LIMIT))?;
                 role.block_on(joiner.stop())?;
                 if begun.elapsed() > span {
-                    println!("{:.2} s a joiner", begun.elapsed().as_secs_f64() / f64::from(number));
+                    println!(
+                        "{:.2} s a joiner",
+                        begun.elapsed().as_secs_f64() / f64::from(number)
+                    );
                     break;
                 }
             }
@@ -73,14 +76,22 @@ fn start(
 fn batch(cluster: &Cluster, first: usize, count: usize) -> Fallible<Vec<SyncableState>> {
     let record = |number: usize| {
         let value = Value::encode(&format!("{number:031x}"))?;
-        Ok(SyncableState::new(OF, format!("{number:016x}"), value, cluster.next_version(), cluster.node_id()))
+        Ok(SyncableState::new(
+            OF,
+            format!("{number:016x}"),
+            value,
+            cluster.next_version(),
+            cluster.node_id(),
+        ))
     };
     (first..first + count).map(record).collect()
 }
 
 async fn fill(cluster: &Cluster, records: usize) -> Fallible<()> {
     for first in (0..records).step_by(BATCH) {
-        cluster.broadcast_many_flushed(batch(cluster, first, BATCH)?, LIMIT).await?;
+        cluster
+            .broadcast_many_flushed(batch(cluster, first, BATCH)?, LIMIT)
+            .await?;
     }
     Ok(())
 }
@@ -93,7 +104,9 @@ async fn publish(cluster: &Cluster, span: Duration, rate: usize) -> Fallible<()>
             break;
         }
         // Reuse the keys, so that the store does not grow.
-        cluster.broadcast_many_flushed(batch(cluster, number % 100 * size, size)?, LIMIT).await?;
+        cluster
+            .broadcast_many_flushed(batch(cluster, number % 100 * size, size)?, LIMIT)
+            .await?;
         if rate < usize::MAX {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

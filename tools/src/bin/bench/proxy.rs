@@ -34,14 +34,19 @@ pub(crate) fn run(runs: usize, seconds: u64) -> Fallible<()> {
         SERVED.fetch_add(1, Relaxed);
         Ok::<_, Infallible>(Response::new("hello".to_owned()))
     });
-    let backends = (0..3).map(|_| of_backends.block_on(serve(hello))).collect::<Fallible<Vec<_>>>()?;
+    let backends = (0..3)
+        .map(|_| of_backends.block_on(serve(hello)))
+        .collect::<Fallible<Vec<_>>>()?;
     let (_cluster, pool) = of_proxies.block_on(pool(&backends))?;
     let with_pool = of_proxies.block_on(serve(pool.client(|_| client())))?;
     let with_list = of_proxies.block_on(serve_fixed_list(&backends))?;
 
     let mut ratios = Vec::new();
     for _ in 0..runs.max(1) {
-        let mut loads = [Load::begin(with_pool, seconds)?, Load::begin(with_list, seconds)?];
+        let mut loads = [
+            Load::begin(with_pool, seconds)?,
+            Load::begin(with_list, seconds)?,
+        ];
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_secs(seconds) {
             loads.iter_mut().try_for_each(Load::take_turn)?;
@@ -57,7 +62,11 @@ pub(crate) fn run(runs: usize, seconds: u64) -> Fallible<()> {
         ratios.push(pool / list);
     }
     ratios.sort_by(f64::total_cmp);
-    println!("median ratio of {} runs: {:.3}", ratios.len(), ratios[ratios.len() / 2]);
+    println!(
+        "median ratio of {} runs: {:.3}",
+        ratios.len(),
+        ratios[ratios.len() / 2]
+    );
     Ok(())
 }
 
@@ -67,11 +76,16 @@ fn runtime() -> Fallible<Runtime> {
 
 /// A running node whose pool has these backends, and checks them as the example does.
 async fn pool(backends: &[SocketAddr]) -> Fallible<(Cluster, Pool)> {
-    let cluster = Cluster::new(config(Authority::generate("bench")?.issue(&NodeId::new("lb-1")?)?, None))?;
+    let cluster = Cluster::new(config(
+        Authority::generate("bench")?.issue(&NodeId::new("lb-1")?)?,
+        None,
+    ))?;
     let fleet = Fleet::attach(&cluster)?;
     cluster.start().await?;
     for (number, address) in backends.iter().enumerate() {
-        fleet.backends().set(format!("web-{number}"), Backend::at(address.to_string()))?;
+        fleet
+            .backends()
+            .set(format!("web-{number}"), Backend::at(address.to_string()))?;
     }
     let pool = fleet.pool("");
     tokio::spawn(pool.check_every(Duration::from_secs(2), TcpStream::connect));
@@ -87,8 +101,10 @@ fn client<B: Body<Data = Bytes> + Send>() -> Client<HttpConnector, B> {
 
 /// Serves the least that a proxy can do: it takes the backends in turn, and neither counts nor repeats a request.
 async fn serve_fixed_list(backends: &[SocketAddr]) -> Fallible<SocketAddr> {
-    let list: Arc<[UriAuthority]> =
-        backends.iter().map(|at| at.to_string().parse()).collect::<Result<_, _>>()?;
+    let list: Arc<[UriAuthority]> = backends
+        .iter()
+        .map(|at| at.to_string().parse())
+        .collect::<Result<_, _>>()?;
     let turn = Arc::new(AtomicUsize::new(0));
     let to_next = move |mut request: Request<Incoming>| {
         let mut uri = std::mem::take(request.uri_mut()).into_parts();
@@ -129,10 +145,21 @@ struct Load {
 impl Load {
     fn begin(front: SocketAddr, seconds: u64) -> Fallible<Self> {
         let mut command = Command::new("wrk");
-        command.args(["-t1", "-c32", &format!("-d{}s", seconds + 60), &format!("http://{front}/")]);
-        let wrk =
-            command.stdout(Stdio::null()).spawn().map_err(|error| format!("wrk: {error}; install it"))?;
-        let load = Self { wrk, has_run: Duration::ZERO, requests: 0 };
+        command.args([
+            "-t1",
+            "-c32",
+            &format!("-d{}s", seconds + 60),
+            &format!("http://{front}/"),
+        ]);
+        let wrk = command
+            .stdout(Stdio::null())
+            .spawn()
+            .map_err(|error| format!("wrk: {error}; install it"))?;
+        let load = Self {
+            wrk,
+            has_run: Duration::ZERO,
+            requests: 0,
+        };
         load.signal(Signal::STOP)?;
         Ok(load)
     }

@@ -33,12 +33,18 @@ fn primitives() -> Fallible<()> {
     let der = rustls::pki_types::PrivateKeyDer::try_from(key.serialize_der())?;
     let signing = provider.key_provider.load_private_key(der)?;
     let scheme = rustls::SignatureScheme::ECDSA_NISTP256_SHA256;
-    let signer = signing.choose_scheme(&[scheme]).ok_or("the curve is P-256")?;
+    let signer = signing
+        .choose_scheme(&[scheme])
+        .ok_or("the curve is P-256")?;
     let message = [7_u8; 160];
     let certificate = rcgen::CertificateParams::new(vec!["bench".into()])?.self_signed(&key)?;
     let leaf = webpki::EndEntityCert::try_from(certificate.der())?;
     let mapping = provider.signature_verification_algorithms.mapping;
-    let algorithm = mapping.iter().find(|(of, _)| *of == scheme).ok_or("the curve is P-256")?.1[0];
+    let algorithm = mapping
+        .iter()
+        .find(|(of, _)| *of == scheme)
+        .ok_or("the curve is P-256")?
+        .1[0];
     let signature = signer.sign(&message)?;
     let rate = |what: &str, mut work: Box<dyn FnMut() + '_>| {
         let mut best = 0.0_f64;
@@ -53,7 +59,10 @@ fn primitives() -> Fallible<()> {
         println!("{what}: {best:.0} a second on one core");
     };
     rate("signatures made", Box::new(|| drop(signer.sign(&message))));
-    rate("signatures checked", Box::new(|| drop(leaf.verify_signature(algorithm, &message, &signature))));
+    rate(
+        "signatures checked",
+        Box::new(|| drop(leaf.verify_signature(algorithm, &message, &signature))),
+    );
     println!("a signature has {} bytes", signature.len());
     Ok(())
 }
@@ -66,8 +75,15 @@ fn node(
     seed: Option<&Cluster>,
     (sign, roles): (Sign, Roles),
 ) -> Fallible<Node> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let grants = if seed.is_none() { Grants::operator() } else { Grants::default() };
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
+    let grants = if seed.is_none() {
+        Grants::operator()
+    } else {
+        Grants::default()
+    };
     let mut config = config(authority.issue_granted(&NodeId::new(name)?, &grants)?, seed);
     config.sign = sign;
     config.roles = roles;
@@ -81,12 +97,25 @@ fn fleet(authority: &Authority, settings: (Sign, Roles)) -> Fallible<Vec<Node>> 
     let mut fleet = vec![node(authority, "n0", None, settings)?];
     for number in 1..NODES {
         let seed = fleet[0].1.clone();
-        fleet.push(node(authority, &format!("n{number}"), Some(&seed), settings)?);
+        fleet.push(node(
+            authority,
+            &format!("n{number}"),
+            Some(&seed),
+            settings,
+        )?);
     }
-    until("all see all", || fleet.iter().all(|(_, node)| node.cluster_size() == NODES))?;
+    until("all see all", || {
+        fleet.iter().all(|(_, node)| node.cluster_size() == NODES)
+    })?;
     let linked = |(_, node): &Node| {
-        let peers = fleet.iter().map(|(_, peer)| peer.node_id()).filter(|peer| *peer != node.node_id());
-        peers.into_iter().all(|peer| node.explain(&peer).is_some_and(|why| why.connection.is_some()))
+        let peers = fleet
+            .iter()
+            .map(|(_, peer)| peer.node_id())
+            .filter(|peer| *peer != node.node_id());
+        peers.into_iter().all(|peer| {
+            node.explain(&peer)
+                .is_some_and(|why| why.connection.is_some())
+        })
     };
     until("all are connected", || fleet.iter().all(linked))?;
     Ok(fleet)
@@ -97,7 +126,10 @@ fn drain(drains: usize) -> Fallible<()> {
     let mut clusters = Vec::new();
     for roles in [Roles::Off, Roles::Enforce] {
         let fleet = fleet(&Authority::generate("bench")?, (Sign::Claims, roles))?;
-        let tables = fleet.iter().map(|(_, node)| Drains::attach(node)).collect::<Result<Vec<_>, _>>()?;
+        let tables = fleet
+            .iter()
+            .map(|(_, node)| Drains::attach(node))
+            .collect::<Result<Vec<_>, _>>()?;
         for ((runtime, node), table) in fleet.iter().zip(&tables) {
             runtime.block_on(node.wait_synced(LIMIT))?;
             let own = table.clone();
@@ -136,13 +168,20 @@ fn drain(drains: usize) -> Fallible<()> {
 fn spread(authority: &Authority, sign: Sign, updates: usize) -> Fallible<()> {
     let fleet = fleet(authority, (sign, Roles::Off))?;
     let of = StateType::from(OF);
-    let bytes = || fleet.iter().map(|(_, node)| node.stats().gossip.counters.bytes_sent).sum::<u64>();
+    let bytes = || {
+        fleet
+            .iter()
+            .map(|(_, node)| node.stats().gossip.counters.bytes_sent)
+            .sum::<u64>()
+    };
     let before = bytes();
     let mut times = Vec::with_capacity(updates);
     for number in 0..updates {
         let key = format!("{number:016x}");
         let begun = Instant::now();
-        fleet[number % NODES].1.broadcast(of.clone(), key.as_str(), &format!("{number:031x}"))?;
+        fleet[number % NODES]
+            .1
+            .broadcast(of.clone(), key.as_str(), &format!("{number:031x}"))?;
         while fleet.iter().any(|(_, node)| node.get(&of, &key).is_none()) {
             if begun.elapsed() > LIMIT {
                 return Err(format!("update {number} did not arrive").into());
@@ -151,7 +190,9 @@ fn spread(authority: &Authority, sign: Sign, updates: usize) -> Fallible<()> {
         }
         times.push(begun.elapsed());
         // Let this update's traffic end before the next.
-        fleet[0].0.block_on(async { tokio::time::sleep(Duration::from_millis(5)).await });
+        fleet[0]
+            .0
+            .block_on(async { tokio::time::sleep(Duration::from_millis(5)).await });
     }
     times.sort_unstable();
     let at = |percent: usize| times[(times.len() - 1) * percent / 100];
@@ -172,16 +213,27 @@ fn join(authority: &Authority, sign: Sign, records: usize) -> Fallible<()> {
     for first in (0..records).step_by(BATCH) {
         let record = |number: usize| {
             let value = Value::encode(&format!("{number:031x}"))?; // 32 bytes with its header
-            Ok(SyncableState::new(OF, format!("{number:016x}"), value, seed.next_version(), id.clone()))
+            Ok(SyncableState::new(
+                OF,
+                format!("{number:016x}"),
+                value,
+                seed.next_version(),
+                id.clone(),
+            ))
         };
-        let batch =
-            (first..records.min(first + BATCH)).map(record).collect::<Result<Vec<_>, phalanx::Error>>()?;
+        let batch = (first..records.min(first + BATCH))
+            .map(record)
+            .collect::<Result<Vec<_>, phalanx::Error>>()?;
         runtime.block_on(seed.broadcast_many_flushed(batch, LIMIT))?;
     }
-    until("the records are spread", || seed.stats().gossip.counters.records_spread >= records as u64)?;
+    until("the records are spread", || {
+        seed.stats().gossip.counters.records_spread >= records as u64
+    })?;
     let begun = Instant::now();
     let (_kept, joiner) = node(authority, "joiner", Some(&seed), (sign, Roles::Off))?;
-    until("the joiner has the records", || joiner.stats().gossip.counters.records_held >= records as u64)?;
+    until("the joiner has the records", || {
+        joiner.stats().gossip.counters.records_held >= records as u64
+    })?;
     let took = begun.elapsed();
     let bytes = seed.stats().gossip.counters.sync_bytes_sent;
     println!(

@@ -37,10 +37,16 @@ pub(crate) fn run(count: u64, delay: u64) -> Fallible<()> {
     }
     for delay in [None, Some(Duration::from_millis(delay))] {
         let authority = Authority::generate("bench")?;
-        let others = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let others = Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?;
         let mut peers = Vec::new();
         for number in 0..count {
-            let peer = node(authority.issue(&NodeId::new(format!("n{number}"))?)?, peers.first())?;
+            let peer = node(
+                authority.issue(&NodeId::new(format!("n{number}"))?)?,
+                peers.first(),
+            )?;
             others.block_on(peer.start())?;
             peers.push(peer);
         }
@@ -63,8 +69,15 @@ pub(crate) fn run(count: u64, delay: u64) -> Fallible<()> {
 fn slowed(identity: &Identity, delay: Duration) -> Fallible<Identity> {
     let dir = tempfile::tempdir()?;
     let files = identity.write_to(dir.path())?;
-    let key = SlowKey(rcgen::KeyPair::from_pem(&std::fs::read_to_string(files.key)?)?, delay);
-    Ok(Identity::from_signing_key(&std::fs::read(files.ca)?, &std::fs::read(files.cert)?, Arc::new(key))?)
+    let key = SlowKey(
+        rcgen::KeyPair::from_pem(&std::fs::read_to_string(files.key)?)?,
+        delay,
+    );
+    Ok(Identity::from_signing_key(
+        &std::fs::read(files.ca)?,
+        &std::fs::read(files.cert)?,
+        Arc::new(key),
+    )?)
 }
 
 fn node(identity: Identity, seed: Option<&Cluster>) -> Fallible<Cluster> {
@@ -79,13 +92,22 @@ async fn measure(node: &Cluster, peers: &[Cluster]) -> Fallible<()> {
     for key in 0..1_000 {
         node.broadcast("signed", key.to_string(), &key)?;
     }
-    let is_connected =
-        |peer: &Cluster| peer.explain(&node.node_id()).is_some_and(|it| it.connection.is_some());
+    let is_connected = |peer: &Cluster| {
+        peer.explain(&node.node_id())
+            .is_some_and(|it| it.connection.is_some())
+    };
     while !peers.iter().all(is_connected) {
         sleep(Duration::from_millis(10)).await;
     }
-    println!("  connected to {} peers after {:.1?}", peers.len(), begun.elapsed());
-    let mut watches: Vec<_> = peers.iter().map(|peer| peer.watch(&"plain".into())).collect();
+    println!(
+        "  connected to {} peers after {:.1?}",
+        peers.len(),
+        begun.elapsed()
+    );
+    let mut watches: Vec<_> = peers
+        .iter()
+        .map(|peer| peer.watch(&"plain".into()))
+        .collect();
     let mut times = Vec::new();
     for update in 0..UPDATES {
         let begun = Instant::now();
@@ -98,8 +120,14 @@ async fn measure(node: &Cluster, peers: &[Cluster]) -> Fallible<()> {
     }
     times.sort_unstable();
     let [median, high, longest] = [50, 99, 100].map(|percent| times[(UPDATES - 1) * percent / 100]);
-    println!("  an unsigned update to all: median {median:.2?}, 99 % {high:.2?}, longest {longest:.2?}");
-    let deaths: u64 = peers.iter().chain([node]).map(|node| node.stats().gossip.counters.deaths).sum();
+    println!(
+        "  an unsigned update to all: median {median:.2?}, 99 % {high:.2?}, longest {longest:.2?}"
+    );
+    let deaths: u64 = peers
+        .iter()
+        .chain([node])
+        .map(|node| node.stats().gossip.counters.deaths)
+        .sum();
     let own = node.stats().gossip.counters;
     println!(
         "  {} records signed, {} suspicions refuted, {deaths} deaths",

@@ -23,7 +23,10 @@ const STAY: Duration = Duration::from_millis(200);
 const PAUSE: Duration = Duration::from_micros(50);
 
 pub(crate) fn run(backends: usize) -> Fallible<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
     let authority = Authority::generate("bench")?;
     let one = node(&authority, "lb-1", None)?;
     runtime.block_on(one.start())?;
@@ -31,10 +34,16 @@ pub(crate) fn run(backends: usize) -> Fallible<()> {
     runtime.block_on(two.start())?;
     let tables = [HealthTable::attach(&one)?, HealthTable::attach(&two)?];
     for backend in 0..backends {
-        tables.iter().try_for_each(|table| table.report(format!("web-{backend}"), Health::healthy()))?;
+        tables
+            .iter()
+            .try_for_each(|table| table.report(format!("web-{backend}"), Health::healthy()))?;
     }
     let last = format!("web-{}", backends.saturating_sub(1));
-    until("both have both opinions", || tables.iter().all(|table| table.status(&last).opinions.len() == 2))?;
+    until("both have both opinions", || {
+        tables
+            .iter()
+            .all(|table| table.status(&last).opinions.len() == 2)
+    })?;
 
     let quiet = || {
         thread::park_timeout(2 * STAY);
@@ -56,13 +65,22 @@ pub(crate) fn run(backends: usize) -> Fallible<()> {
     );
     let ask = || tables[0].is_usable("web-7");
     print("is_usable, nobody comes or goes", &watched(&ask, &quiet)?);
-    print("is_usable, a balancer joins and leaves", &watched(&ask, &coming_and_going)?);
-    print("nothing, a balancer joins and leaves", &watched(&|| true, &coming_and_going)?);
+    print(
+        "is_usable, a balancer joins and leaves",
+        &watched(&ask, &coming_and_going)?,
+    );
+    print(
+        "nothing, a balancer joins and leaves",
+        &watched(&|| true, &coming_and_going)?,
+    );
     Ok(())
 }
 
 /// The slowest request of each round, in order.
-fn watched(request: &(impl Fn() -> bool + Sync), act: &impl Fn() -> Fallible<()>) -> Fallible<Vec<Duration>> {
+fn watched(
+    request: &(impl Fn() -> bool + Sync),
+    act: &impl Fn() -> Fallible<()>,
+) -> Fallible<Vec<Duration>> {
     let mut slowest = Vec::new();
     for _ in 0..ROUNDS {
         let is_over = AtomicBool::new(false);
@@ -89,9 +107,16 @@ fn watched(request: &(impl Fn() -> bool + Sync), act: &impl Fn() -> Fallible<()>
 }
 
 fn print(what: &str, slowest: &[Duration]) {
-    println!("{what}: {:.1?}, {:.1?}", slowest[slowest.len() / 2], slowest[slowest.len() - 1]);
+    println!(
+        "{what}: {:.1?}, {:.1?}",
+        slowest[slowest.len() / 2],
+        slowest[slowest.len() - 1]
+    );
 }
 
 fn node(authority: &Authority, name: &str, seed: Option<&Cluster>) -> Fallible<Cluster> {
-    Ok(Cluster::new(config(authority.issue(&NodeId::new(name)?)?, seed))?)
+    Ok(Cluster::new(config(
+        authority.issue(&NodeId::new(name)?)?,
+        seed,
+    ))?)
 }

@@ -50,7 +50,11 @@ impl Soak {
     /// which follows a node's longest outage. A renewal empties the cache of session tickets, so the restarts come after it.
     pub(crate) fn warm_up(&mut self) -> Result {
         (0..LONG_LIVED).try_for_each(|host| self.renew(host))?;
-        for (host, lasting) in (LONG_LIVED..HOSTS).cycle().zip((0..LONG_LIVED).cycle()).take(100) {
+        for (host, lasting) in (LONG_LIVED..HOSTS)
+            .cycle()
+            .zip((0..LONG_LIVED).cycle())
+            .take(100)
+        {
             self.write_everywhere(lasting)?; // their flows outlive the restarts
             self.write_everywhere(host)?;
             self.restart(host, Duration::ZERO)?;
@@ -66,7 +70,10 @@ impl Soak {
     }
 
     pub(crate) fn inject(&mut self, fault: Fault) -> Result {
-        let (any, restartable) = (self.fault_rng.usize(..HOSTS), self.fault_rng.usize(LONG_LIVED..HOSTS));
+        let (any, restartable) = (
+            self.fault_rng.usize(..HOSTS),
+            self.fault_rng.usize(LONG_LIVED..HOSTS),
+        );
         let length = Duration::from_secs(self.fault_rng.u64(..=15));
         match fault {
             Fault::Restart => self.restart(restartable, length / 4),
@@ -85,7 +92,8 @@ impl Soak {
 
     fn restart(&mut self, host: usize, down: Duration) -> Result {
         let name = self.nodes[host].name.clone();
-        self.report.fault("graceful restarts", &format!("{name} for {down:?}"))?;
+        self.report
+            .fault("graceful restarts", &format!("{name} for {down:?}"))?;
         self.write_record(host)?; // the write that a stop is most likely to lose
         self.nodes[host].takes_writes = false;
         self.nodes[host].ask::<()>(&Request::Stop)?;
@@ -96,10 +104,13 @@ impl Soak {
 
     fn kill(&mut self, host: usize, down: Duration) -> Result {
         let (name, from) = (self.nodes[host].name.clone(), SystemTime::now());
-        self.report.fault("kills", &format!("{name} for {down:?}"))?;
+        self.report
+            .fault("kills", &format!("{name} for {down:?}"))?;
         self.nodes[host].takes_writes = false;
         self.nodes[host].kill()?;
-        self.report.in_flight += self.ledger.writer_killed(&name, &self.nodes[0].ask(&Request::Records)?);
+        self.report.in_flight += self
+            .ledger
+            .writer_killed(&name, &self.nodes[0].ask(&Request::Records)?);
         self.work_for(down)?;
         self.start(host)?;
         // A pod's old name never returns, and its death may be declared later.
@@ -120,12 +131,18 @@ impl Soak {
     fn pause_until_dead(&mut self, host: usize, length: Duration) -> Result {
         let from = SystemTime::now();
         self.pause(host, length)?;
-        self.outages.push(Outage::Down(self.nodes[host].name.clone(), from..SystemTime::now()));
+        self.outages.push(Outage::Down(
+            self.nodes[host].name.clone(),
+            from..SystemTime::now(),
+        ));
         Ok(())
     }
 
     fn pause(&mut self, host: usize, length: Duration) -> Result {
-        self.report.fault("pauses", &format!("{} for {length:?}", self.nodes[host].name))?;
+        self.report.fault(
+            "pauses",
+            &format!("{} for {length:?}", self.nodes[host].name),
+        )?;
         self.nodes[host].takes_writes = false;
         let _paused = sandbox::pause(self.nodes[host].id())?;
         self.work_for(length)?;
@@ -139,25 +156,37 @@ impl Soak {
         let before: u64 = node.ask(&Request::Renewals)?;
         node.renew(&self.authority)?;
         let goal = format!("{} uses its new certificate", node.name);
-        self.work_until(&goal, |nodes| Ok(nodes[host].ask::<u64>(&Request::Renewals)? > before))
+        self.work_until(&goal, |nodes| {
+            Ok(nodes[host].ask::<u64>(&Request::Renewals)? > before)
+        })
     }
 
     fn cut(&mut self, hosts: &[usize], length: Duration) -> Result {
-        let names = hosts.iter().map(|host| self.nodes[*host].name.clone()).collect();
-        self.report.fault("cuts", &format!("{names:?} for {length:?}"))?;
+        let names = hosts
+            .iter()
+            .map(|host| self.nodes[*host].name.clone())
+            .collect();
+        self.report
+            .fault("cuts", &format!("{names:?} for {length:?}"))?;
         let from = SystemTime::now();
         let cut = sandbox::cut(hosts)?;
         self.work_for(length)?;
         drop(cut);
-        self.outages.push(Outage::Cut(names, from..SystemTime::now()));
+        self.outages
+            .push(Outage::Cut(names, from..SystemTime::now()));
         Ok(())
     }
 
     fn stall_disk(&mut self) -> Result {
-        self.report.fault("disk stalls", &format!("for {STALL:?}"))?;
+        self.report
+            .fault("disk stalls", &format!("for {STALL:?}"))?;
         let _stalled = sandbox::stall_disk()?;
         self.work_for(STALL)?;
-        self.report.stalled_writes += self.nodes.iter().filter(|node| node.waits_for_disk()).count();
+        self.report.stalled_writes += self
+            .nodes
+            .iter()
+            .filter(|node| node.waits_for_disk())
+            .count();
         Ok(())
     }
 }

@@ -31,12 +31,16 @@ mod workload;
 
 use std::{process::ExitCode, time::Duration};
 
-const USAGE: &str = "usage: soak [--hours HOURS] [--seed NUMBER]; 2 hours by default, fractions are allowed";
+const USAGE: &str =
+    "usage: soak [--hours HOURS] [--seed NUMBER]; 2 hours by default, fractions are allowed";
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 fn main() -> ExitCode {
-    let args: Vec<_> = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
+    let args: Vec<_> = std::env::args_os()
+        .skip(1)
+        .map(|arg| arg.to_string_lossy().into_owned())
+        .collect();
     run(&args.iter().map(String::as_str).collect::<Vec<_>>()).unwrap_or_else(|error| {
         eprintln!("soak: {error}");
         ExitCode::from(2)
@@ -64,12 +68,20 @@ fn parse(args: &[&str]) -> Result<(Duration, u64)> {
                 length = (hours.parse::<f64>().ok())
                     .and_then(|hours| Duration::try_from_secs_f64(hours * 3_600.0).ok())
                     .filter(|length| !length.is_zero())
-                    .ok_or(format!("--hours {hours:?} is not a positive number of hours"))?;
+                    .ok_or(format!(
+                        "--hours {hours:?} is not a positive number of hours"
+                    ))?;
             }
             ["--seed", number] => {
-                seed = number.parse().map_err(|error| format!("--seed {number:?}: {error}"))?;
+                seed = number
+                    .parse()
+                    .map_err(|error| format!("--seed {number:?}: {error}"))?;
             }
-            _ => return Err(format!("{:?} is not an option with its value", option.join(" ")).into()),
+            _ => {
+                return Err(
+                    format!("{:?} is not an option with its value", option.join(" ")).into(),
+                );
+            }
         }
     }
     Ok((length, seed))

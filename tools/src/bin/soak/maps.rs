@@ -36,8 +36,10 @@ impl Maps {
         for _ in 0..SESSIONS {
             let key = format!("{:032x}", fastrand::u128(..));
             let cart = "x".repeat(fastrand::usize(..200));
-            self.sessions.insert_with(&key, &cart, WriteOptions::new().with_ttl(LIFETIME))?;
-            self.online.insert_with(&key, &true, WriteOptions::new().with_ttl(LIFETIME))?;
+            self.sessions
+                .insert_with(&key, &cart, WriteOptions::new().with_ttl(LIFETIME))?;
+            self.online
+                .insert_with(&key, &true, WriteOptions::new().with_ttl(LIFETIME))?;
             self.latest.push(key);
         }
         Ok(())
@@ -57,6 +59,8 @@ impl Maps {
     /// The rows on which all nodes must agree. Sessions never rest, so they cannot be compared.
     pub(crate) fn rows(&self) -> BTreeMap<String, String> {
         let entries = self.settings.entries().into_iter();
-        entries.map(|(key, value)| (format!("setting {key}"), value.to_string())).collect()
+        entries
+            .map(|(key, value)| (format!("setting {key}"), value.to_string()))
+            .collect()
     }
 }

@@ -51,7 +51,11 @@ pub(crate) enum Request {
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn serve(config: &str) -> Result {
     let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| "phalanx=info".into());
-    tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(io::stderr).init();
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_ansi(false)
+        .with_writer(io::stderr)
+        .init();
     let cluster = Cluster::new(Config::load(config)?)?;
     record_deaths(&cluster)?;
     let mut tables = Tables::attach(&cluster)?;
@@ -79,10 +83,17 @@ pub(crate) async fn serve(config: &str) -> Result {
 }
 
 fn record_deaths(cluster: &Cluster) -> Result {
-    let (file, observer) = (File::options().append(true).open(DEATHS)?, cluster.node_id());
+    let (file, observer) = (
+        File::options().append(true).open(DEATHS)?,
+        cluster.node_id(),
+    );
     cluster.subscribe(move |event| match (event.kind, &event.node_id) {
         (EventKind::NodeDead, Some(node)) => {
-            let death = Death { observer: observer.to_string(), node: node.to_string(), at: event.timestamp };
+            let death = Death {
+                observer: observer.to_string(),
+                node: node.to_string(),
+                at: event.timestamp,
+            };
             let line = json(&death).expect("the clock is past 1970") + "\n";
             if let Err(error) = (&file).write_all(line.as_bytes()) {
                 give_up(&error);
@@ -102,19 +113,33 @@ fn give_up(reason: &dyn std::fmt::Display) -> ! {
 
 async fn answer(cluster: &Cluster, tables: &Tables, request: &Request) -> Result<String> {
     match *request {
-        Request::Write(key, Some(value)) => _ = cluster.broadcast(ROUTES, key.to_string(), &value)?,
+        Request::Write(key, Some(value)) => {
+            _ = cluster.broadcast(ROUTES, key.to_string(), &value)?
+        }
         Request::Write(key, None) => _ = cluster.remove(ROUTES, key.to_string())?,
         Request::Lease(key) => {
-            let options = Options { ttl: Some(Duration::from_secs(20)), ..Options::default() };
+            let options = Options {
+                ttl: Some(Duration::from_secs(20)),
+                ..Options::default()
+            };
             cluster.broadcast_with(LEASES, key.to_string(), &true, options)?;
         }
         Request::ChangeTable(seed) => tables.change(seed)?,
-        Request::IsSynced => return Ok(json(&cluster.wait_synced(Duration::from_millis(1)).await.is_ok())?),
+        Request::IsSynced => {
+            return Ok(json(
+                &cluster.wait_synced(Duration::from_millis(1)).await.is_ok(),
+            )?);
+        }
         Request::Alive => return Ok(json(&cluster.alive_nodes())?),
         Request::Renewals => return Ok(json(&cluster.stats().identity.renewals)?),
         Request::HeapKib => {
             let stats = HEAP.stats();
-            return Ok(json(&(stats.bytes_allocated.saturating_sub(stats.bytes_deallocated) / 1_024))?);
+            return Ok(json(
+                &(stats
+                    .bytes_allocated
+                    .saturating_sub(stats.bytes_deallocated)
+                    / 1_024),
+            )?);
         }
         Request::Records => return Ok(json(&records(cluster)?)?),
         Request::View => return Ok(json(&view(cluster, tables))?),
@@ -125,12 +150,18 @@ async fn answer(cluster: &Cluster, tables: &Tables, request: &Request) -> Result
 
 fn records(cluster: &Cluster) -> Result<Records> {
     let records = cluster.states(&ROUTES.into()).into_iter();
-    records.map(|record| Ok((record.key.parse()?, record.value.decode()?))).collect()
+    records
+        .map(|record| Ok((record.key.parse()?, record.value.decode()?)))
+        .collect()
 }
 
 fn view(cluster: &Cluster, tables: &Tables) -> View {
     View {
-        alive: cluster.alive_nodes().iter().map(ToString::to_string).collect(),
+        alive: cluster
+            .alive_nodes()
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
         leases: cluster.states(&LEASES.into()).len(),
         tables: tables.rows(),
     }

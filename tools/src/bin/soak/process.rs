@@ -33,24 +33,40 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(crate) fn start(host: usize, name: String, authority: &Authority, logs: &Path) -> Result<Self> {
+    pub(crate) fn start(
+        host: usize,
+        name: String,
+        authority: &Authority,
+        logs: &Path,
+    ) -> Result<Self> {
         let dir = format!("{FILES}/{name}");
         let config = format!("{dir}/node.toml");
         if !Path::new(&config).exists() {
             authority.issue(&NodeId::new(&name)?)?.write_to(&dir)?;
             fs::write(&config, settings(host))?;
         }
-        let log = File::options().create(true).append(true).open(logs.join(format!("{name}.log")))?;
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(logs.join(format!("{name}.log")))?;
         let (ours, theirs) = UnixStream::pair()?;
         ours.set_read_timeout(Some(LIMIT))?;
         let child = sandbox::command(host)
             .args(["node", &config])
             // glibc's arenas for the threads of the blocking pool would vary by more than the allowed growth.
-            .env("MALLOC_ARENA_MAX", std::env::var_os("MALLOC_ARENA_MAX").unwrap_or_else(|| "1".into()))
+            .env(
+                "MALLOC_ARENA_MAX",
+                std::env::var_os("MALLOC_ARENA_MAX").unwrap_or_else(|| "1".into()),
+            )
             .stdin(OwnedFd::from(theirs))
             .stderr(log)
             .spawn()?;
-        Ok(Self { name, takes_writes: false, child, socket: BufReader::new(ours) })
+        Ok(Self {
+            name,
+            takes_writes: false,
+            child,
+            socket: BufReader::new(ours),
+        })
     }
 
     pub(crate) fn id(&self) -> u32 {
@@ -71,13 +87,17 @@ impl Process {
 
     /// Replaces the key and certificate in the files that the node watches.
     pub(crate) fn renew(&self, authority: &Authority) -> Result {
-        authority.renew(&NodeId::new(&self.name)?)?.write_to(format!("{FILES}/{}", self.name))?;
+        authority
+            .renew(&NodeId::new(&self.name)?)?
+            .write_to(format!("{FILES}/{}", self.name))?;
         Ok(())
     }
 
     pub(crate) fn has_stopped(&mut self) -> Result<bool> {
         match self.child.try_wait()? {
-            Some(status) if !status.success() => Err(format!("{} ended with {status}", self.name).into()),
+            Some(status) if !status.success() => {
+                Err(format!("{} ended with {status}", self.name).into())
+            }
             status => Ok(status.is_some()),
         }
     }
@@ -91,9 +111,14 @@ impl Process {
     pub(crate) fn usage(&mut self) -> Result<Usage> {
         // The figure in `status` is approximate, by more than the slope that is looked for.
         let memory = fs::read_to_string(format!("/proc/{}/smaps_rollup", self.id()))?;
-        let resident = memory.split_whitespace().skip_while(|word| *word != "Rss:").nth(1);
+        let resident = memory
+            .split_whitespace()
+            .skip_while(|word| *word != "Rss:")
+            .nth(1);
         Ok(Usage {
-            resident_kib: resident.ok_or("the kernel reports no resident memory")?.parse()?,
+            resident_kib: resident
+                .ok_or("the kernel reports no resident memory")?
+                .parse()?,
             heap_kib: self.ask(&Request::HeapKib)?,
             descriptors: fs::read_dir(format!("/proc/{}/fd", self.id()))?.count(),
         })
@@ -101,7 +126,10 @@ impl Process {
 
     /// Whether one of its threads is in uninterruptible sleep.
     pub(crate) fn waits_for_disk(&self) -> bool {
-        let threads = fs::read_dir(format!("/proc/{}/task", self.id())).into_iter().flatten().flatten();
+        let threads = fs::read_dir(format!("/proc/{}/task", self.id()))
+            .into_iter()
+            .flatten()
+            .flatten();
         threads
             .flat_map(|thread| fs::read_to_string(thread.path().join("stat")))
             .any(|stat| stat.contains(") D "))

@@ -37,7 +37,10 @@ pub(crate) struct Report {
 
 impl Report {
     pub(crate) fn new(seed: u64) -> Result<Self> {
-        let logs = tempfile::Builder::new().prefix("phalanx-soak-").tempdir()?.keep();
+        let logs = tempfile::Builder::new()
+            .prefix("phalanx-soak-")
+            .tempdir()?
+            .keep();
         println!("{HOSTS} processes, seed {seed}, logs in {}", logs.display());
         println!("{:>88}{:>37}", "nodes never restarted", "other nodes");
         println!(
@@ -66,8 +69,15 @@ impl Report {
 
     pub(crate) fn fault(&mut self, kind: &'static str, details: &str) -> Result {
         *self.faults.entry(kind).or_default() += 1;
-        let mut log = File::options().create(true).append(true).open(self.logs.join("faults.log"))?;
-        Ok(writeln!(log, "{} {kind}: {details}", time_of_day(SystemTime::now()))?)
+        let mut log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.logs.join("faults.log"))?;
+        Ok(writeln!(
+            log,
+            "{} {kind}: {details}",
+            time_of_day(SystemTime::now())
+        )?)
     }
 
     /// Fails the soak if there are failures, and returns their number.
@@ -82,9 +92,20 @@ impl Report {
     pub(crate) fn row(&mut self, long_lived: Usage, others: Usage) {
         self.trend.add(self.elapsed(), long_lived);
         let minute = self.elapsed().as_secs_f64() / 60.0;
-        let Self { writes, lost, deaths, false_deaths, disagreements, .. } = self;
-        let usage = [long_lived, others]
-            .map(|usage| format!("{:14}{:10}{:13}", usage.resident_kib, usage.heap_kib, usage.descriptors));
+        let Self {
+            writes,
+            lost,
+            deaths,
+            false_deaths,
+            disagreements,
+            ..
+        } = self;
+        let usage = [long_lived, others].map(|usage| {
+            format!(
+                "{:14}{:10}{:13}",
+                usage.resident_kib, usage.heap_kib, usage.descriptors
+            )
+        });
         println!(
             "{minute:6.1}{writes:8}{lost:6}{deaths:8}{false_deaths:7}{disagreements:15} {}",
             usage.concat()
@@ -92,22 +113,37 @@ impl Report {
     }
 
     pub(crate) fn finish(mut self) -> ExitCode {
-        let faults: Vec<_> = self.faults.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
-        println!("faults: {}; {} state file writes stalled", faults.join(", "), self.stalled_writes);
+        let faults: Vec<_> = self
+            .faults
+            .iter()
+            .map(|(kind, count)| format!("{count} {kind}"))
+            .collect();
+        println!(
+            "faults: {}; {} state file writes stalled",
+            faults.join(", "),
+            self.stalled_writes
+        );
         println!(
             "lost writes: {} of {} ({} in flight at a kill may go either way)",
             self.lost, self.writes, self.in_flight
         );
-        println!("false deaths: {} of {} declared", self.false_deaths, self.deaths);
+        println!(
+            "false deaths: {} of {} declared",
+            self.false_deaths, self.deaths
+        );
         println!("disagreements: {}", self.disagreements);
         match self.trend.memory_slope() {
             Some(slope) => {
-                println!("memory slope after the first half hour: {slope:+.3} % an hour (limit {SLOPE_MAX})");
+                println!(
+                    "memory slope after the first half hour: {slope:+.3} % an hour (limit {SLOPE_MAX})"
+                );
             }
             None => println!("memory slope: not judged, which takes a run of an hour"),
         }
         if let Some((slope, error)) = self.trend.heap_slope() {
-            println!("slope of the heap in use: {slope:+.3} ± {error:.3} % an hour (limit {HEAP_SLOPE_MAX})");
+            println!(
+                "slope of the heap in use: {slope:+.3} ± {error:.3} % an hour (limit {HEAP_SLOPE_MAX})"
+            );
         }
         self.fail(&self.trend.leaks());
         if self.has_failed {

@@ -46,21 +46,30 @@ impl Soak {
     }
 
     fn check(&mut self) -> Result {
-        let usage: Vec<Usage> = self.nodes.iter_mut().map(Process::usage).collect::<Result<_>>()?;
+        let usage: Vec<Usage> = self
+            .nodes
+            .iter_mut()
+            .map(Process::usage)
+            .collect::<Result<_>>()?;
         let (mut records, mut views) = (Vec::new(), Vec::new());
         for node in &mut self.nodes {
             records.push((node.name.clone(), node.ask(&Request::Records)?));
             views.push((node.name.clone(), node.ask(&Request::View)?));
         }
         let deaths = io::read_to_string(&self.deaths)?;
-        let deaths: Vec<Death> =
-            deaths.lines().map(serde_json::from_str).collect::<serde_json::Result<_>>()?;
+        let deaths: Vec<Death> = deaths
+            .lines()
+            .map(serde_json::from_str)
+            .collect::<serde_json::Result<_>>()?;
         let report = &mut self.report;
         report.deaths += deaths.len();
         report.lost += report.fail(&self.ledger.lost_writes(&records));
         report.false_deaths += report.fail(&checks::false_deaths(&deaths, &self.outages));
         report.disagreements += report.fail(&checks::disagreements(&views));
-        report.row(Usage::sum(&usage[..LONG_LIVED]), Usage::sum(&usage[LONG_LIVED..]));
+        report.row(
+            Usage::sum(&usage[..LONG_LIVED]),
+            Usage::sum(&usage[LONG_LIVED..]),
+        );
         Ok(())
     }
 }

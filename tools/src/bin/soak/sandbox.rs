@@ -18,19 +18,20 @@ pub(crate) const FILES: &str = "/run/phalanx-soak";
 pub(crate) const SLOW_DISK: &str = "/run/phalanx-soak/disk";
 /// The variable that is set inside the sandbox.
 const INSIDE: &str = "SOAK_IN_SANDBOX";
-const NEEDS: &str =
-    "run it on Linux as root (in a container: --privileged), with iproute2, util-linux and e2fsprogs";
+const NEEDS: &str = "run it on Linux as root (in a container: --privileged), with iproute2, util-linux and e2fsprogs";
 
 /// Executes this program again in new namespaces. There it builds the hosts, and returns.
 pub(crate) fn enter() -> Result {
     if env::var_os(INSIDE).is_some() && Path::new(FILES).exists() {
-        return build().map_err(|error| format!("cannot set up hosts and disk: {error}; {NEEDS}").into());
+        return build()
+            .map_err(|error| format!("cannot set up hosts and disk: {error}; {NEEDS}").into());
     }
     shell("unshare --net --mount true")
         .map_err(|error| format!("cannot create namespaces: {error}; {NEEDS}"))?;
     // A private `/run` also keeps the names of `ip netns` private.
-    let script =
-        format!("mount -n -t tmpfs -o mode=755 soak /run && mkdir {FILES} || exit 2; exec \"$0\" \"$@\"");
+    let script = format!(
+        "mount -n -t tmpfs -o mode=755 soak /run && mkdir {FILES} || exit 2; exec \"$0\" \"$@\""
+    );
     let error = Command::new("unshare")
         .args(["--net", "--mount", "sh", "-c", &script])
         .arg(env::current_exe()?)
@@ -72,26 +73,40 @@ pub(crate) fn address(host: usize) -> String {
 /// A command that runs this program on a host.
 pub(crate) fn command(host: usize) -> Command {
     let mut command = Command::new("ip");
-    command.args(["netns", "exec", &format!("host{host}"), &format!("{FILES}/soak")]);
+    command.args([
+        "netns",
+        "exec",
+        &format!("host{host}"),
+        &format!("{FILES}/soak"),
+    ]);
     command
 }
 
 /// Moves hosts to a switch of their own.
 pub(crate) fn cut(hosts: &[usize]) -> Result<FaultGuard> {
     let plug = |switch| {
-        let lines: Vec<_> = hosts.iter().map(|host| format!("link set port{host} master {switch}")).collect();
+        let lines: Vec<_> = hosts
+            .iter()
+            .map(|host| format!("link set port{host} master {switch}"))
+            .collect();
         format!("echo '{}' | ip -batch -", lines.join("\n"))
     };
     FaultGuard::new(&plug("island"), &plug("lan"))
 }
 
 pub(crate) fn pause(process: u32) -> Result<FaultGuard> {
-    FaultGuard::new(&format!("kill -STOP {process}"), &format!("kill -CONT {process}"))
+    FaultGuard::new(
+        &format!("kill -STOP {process}"),
+        &format!("kill -CONT {process}"),
+    )
 }
 
 /// Blocks every write to the slow disk, in the kernel.
 pub(crate) fn stall_disk() -> Result<FaultGuard> {
-    FaultGuard::new(&format!("fsfreeze --freeze {SLOW_DISK}"), &format!("fsfreeze --unfreeze {SLOW_DISK}"))
+    FaultGuard::new(
+        &format!("fsfreeze --freeze {SLOW_DISK}"),
+        &format!("fsfreeze --unfreeze {SLOW_DISK}"),
+    )
 }
 
 /// A fault that lasts until it is dropped. A shell undoes it when its input closes, so a soak that is killed leaves no
@@ -102,10 +117,17 @@ impl FaultGuard {
     fn new(begin: &str, undo: &str) -> Result<Self> {
         let script = format!("trap '' HUP INT TERM PIPE; {begin} || exit; echo; read -r _; {undo}");
         let mut command = Command::new("sh");
-        command.args(["-c", &script]).stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
+        command
+            .args(["-c", &script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .process_group(0);
         let mut guard = Self(command.spawn()?);
         let output = guard.0.stdout.take().expect("it is piped");
-        BufReader::new(output).lines().next().ok_or(format!("`{begin}` failed"))??;
+        BufReader::new(output)
+            .lines()
+            .next()
+            .ok_or(format!("`{begin}` failed"))??;
         Ok(guard)
     }
 }
@@ -118,5 +140,9 @@ impl Drop for FaultGuard {
 
 fn shell(script: &str) -> Result {
     let output = Command::new("sh").args(["-ec", script]).output()?;
-    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).trim().into()) }
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&output.stderr).trim().into())
+    }
 }

@@ -27,16 +27,29 @@ pub(crate) struct Tables {
 impl Tables {
     pub(crate) fn attach(cluster: &Cluster) -> Result<Self> {
         let (fleet, flows) = (Fleet::attach(cluster)?, Conntrack::attach(cluster)?);
-        Ok(Self { fleet, flows, counters: Counters::attach(cluster)?, maps: Maps::attach(cluster)? })
+        Ok(Self {
+            fleet,
+            flows,
+            counters: Counters::attach(cluster)?,
+            maps: Maps::attach(cluster)?,
+        })
     }
 
     /// Checks backends and keeps this node's flows alive, in quiet minutes too.
     pub(crate) fn tick(&mut self) -> Result {
         for name in (0..BACKENDS).map(backend) {
-            drop(self.fleet.takes_requests(&name).then(|| self.fleet.opened(&name)));
+            drop(
+                self.fleet
+                    .takes_requests(&name)
+                    .then(|| self.fleet.opened(&name)),
+            );
             if self.fleet.health().should_check(&name) {
                 let is_broken = self.fleet.backends().get(&name) == Some(Backend::at(BROKEN));
-                let health = if is_broken { Health::unhealthy("refused") } else { Health::healthy() };
+                let health = if is_broken {
+                    Health::unhealthy("refused")
+                } else {
+                    Health::healthy()
+                };
                 self.fleet.health().report(&name, health)?;
             }
         }
@@ -50,9 +63,17 @@ impl Tables {
         let mut rng = fastrand::Rng::with_seed(seed);
         let name = backend(rng.u8(..BACKENDS));
         match rng.u8(..12) {
-            0 => self.fleet.backends().set(name, Backend::at(if rng.bool() { BROKEN } else { WORKING }))?,
+            0 => self
+                .fleet
+                .backends()
+                .set(name, Backend::at(if rng.bool() { BROKEN } else { WORKING }))?,
             1 => _ = self.fleet.backends().remove(name)?,
-            2 => _ = self.fleet.drains().start(name, Drain::new("web", "soak", "maintenance"))?,
+            2 => {
+                _ = self
+                    .fleet
+                    .drains()
+                    .start(name, Drain::new("web", "soak", "maintenance"))?
+            }
             3 | 4 => _ = self.fleet.drains().cancel(name)?,
             5 => self.fleet.circuits().open(name, 0.6, PERIOD)?,
             6 => self.counters.set("connections", rng.u64(..1_000))?,
@@ -67,16 +88,28 @@ impl Tables {
     pub(crate) fn rows(&self) -> BTreeMap<String, String> {
         let mut rows = self.maps.rows();
         for name in (0..BACKENDS).map(backend) {
-            rows.insert(format!("entry of {name}"), format!("{:?}", self.fleet.backends().get(&name)));
+            rows.insert(
+                format!("entry of {name}"),
+                format!("{:?}", self.fleet.backends().get(&name)),
+            );
             rows.insert(
                 format!("health of {name}"),
                 format!("{:?}", self.fleet.health().status(&name).status),
             );
-            rows.insert(format!("circuit of {name}"), format!("{:?}", self.fleet.circuits().state(&name)));
-            rows.insert(format!("drain of {name}"), format!("{:?}", self.fleet.drains().status(&name).state));
+            rows.insert(
+                format!("circuit of {name}"),
+                format!("{:?}", self.fleet.circuits().state(&name)),
+            );
+            rows.insert(
+                format!("drain of {name}"),
+                format!("{:?}", self.fleet.drains().status(&name).state),
+            );
         }
         for name in ["connections", "requests"] {
-            rows.insert(format!("sum of {name}"), self.counters.sum(name).to_string());
+            rows.insert(
+                format!("sum of {name}"),
+                self.counters.sum(name).to_string(),
+            );
         }
         for (key, view) in self.flows.all() {
             rows.insert(format!("owner of {key}"), view.owner.to_string());
@@ -90,5 +123,8 @@ fn backend(number: u8) -> String {
 }
 
 fn flow(number: u16) -> FlowKey {
-    FlowKey::tcp(SocketAddr::from(([192, 0, 2, 7], 40_000 + number)), SocketAddr::from(([192, 0, 2, 2], 443)))
+    FlowKey::tcp(
+        SocketAddr::from(([192, 0, 2, 7], 40_000 + number)),
+        SocketAddr::from(([192, 0, 2, 2], 443)),
+    )
 }

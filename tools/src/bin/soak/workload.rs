@@ -91,8 +91,14 @@ impl Soak {
     pub(crate) fn work_until_whole(&mut self) -> Result {
         let names: BTreeSet<_> = self.nodes.iter().map(|node| node.name.clone()).collect();
         (0..HOSTS).try_for_each(|host| {
-            let goal = format!("{} sees exactly the running nodes alive", self.nodes[host].name);
-            self.work_until(&goal, |nodes| Ok(names == nodes[host].ask(&Request::Alive)?))
+            let goal = format!(
+                "{} sees exactly the running nodes alive",
+                self.nodes[host].name
+            );
+            self.work_until(
+                &goal,
+                |nodes| Ok(names == nodes[host].ask(&Request::Alive)?),
+            )
         })
     }
 
@@ -120,7 +126,9 @@ impl Soak {
     pub(crate) fn write_record(&mut self, host: usize) -> Result {
         let value = (self.work_rng.u8(..4) > 0).then(|| self.work_rng.u64(..));
         let node = &mut self.nodes[host];
-        let Some(key) = self.ledger.write(&node.name, value) else { return Ok(()) };
+        let Some(key) = self.ledger.write(&node.name, value) else {
+            return Ok(());
+        };
         self.report.writes += 1;
         node.ask(&Request::Write(key, value))
     }

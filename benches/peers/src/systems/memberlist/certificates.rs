@@ -23,7 +23,9 @@ const SERVER: &str = "peers.example";
 pub(crate) fn prepare(home: &Path, nodes: usize) -> Result<(), Failure> {
     let mut authority = CertificateParams::new(Vec::new())?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    authority.distinguished_name.push(DnType::CommonName, "peers");
+    authority
+        .distinguished_name
+        .push(DnType::CommonName, "peers");
     let key = KeyPair::generate()?;
     let root = authority.self_signed(&key)?;
     let issuer = Issuer::new(authority, key);
@@ -48,7 +50,8 @@ pub(super) fn quinn(dir: &Path) -> Result<Options, Failure> {
     let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(fs::read(dir.join("key"))?));
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier =
-        WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
+        WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+            .build()?;
     let server = rustls::ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(verifier)

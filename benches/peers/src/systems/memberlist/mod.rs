@@ -24,9 +24,13 @@ use super::{Node, Observer, Setup};
 use crate::Failure;
 
 type Void = VoidDelegate<SmolStr, SocketAddr>;
-type Delegates = CompositeDelegate<SmolStr, SocketAddr, Void, Void, Arc<Table>, Void, Arc<Table>, Void>;
+type Delegates =
+    CompositeDelegate<SmolStr, SocketAddr, Void, Void, Arc<Table>, Void, Arc<Table>, Void>;
 
-pub(super) async fn start_over_tcp(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
+pub(super) async fn start_over_tcp(
+    setup: &Setup,
+    observer: Observer,
+) -> Result<Box<dyn Node>, Failure> {
     let mut transport =
         NetTransportOptions::<SmolStr, TokioSocketAddrResolver, TokioTcp>::new(setup.name().into());
     transport.add_bind_address(setup.address());
@@ -36,7 +40,10 @@ pub(super) async fn start_over_tcp(setup: &Setup, observer: Observer) -> Result<
     start::<TokioNetTransport<_, _, _>>(setup, observer, transport, options).await
 }
 
-pub(super) async fn start_over_quic(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
+pub(super) async fn start_over_quic(
+    setup: &Setup,
+    observer: Observer,
+) -> Result<Box<dyn Node>, Failure> {
     let quinn = certificates::quinn(&setup.home.join(setup.name()))?;
     let mut transport =
         QuicTransportOptions::<SmolStr, TokioSocketAddrResolver, TokioQuinn>::with_stream_layer_options(
@@ -85,9 +92,16 @@ where
         .await
         .map_err(|error| error.to_string())?;
     if let Some(seed) = setup.seed() {
-        member.join(MaybeResolvedAddress::Resolved(seed)).await.map_err(|error| error.to_string())?;
+        member
+            .join(MaybeResolvedAddress::Resolved(seed))
+            .await
+            .map_err(|error| error.to_string())?;
     }
-    Ok(Box::new(Started { member, table, runtime: Handle::current() }))
+    Ok(Box::new(Started {
+        member,
+        table,
+        runtime: Handle::current(),
+    }))
 }
 
 struct Started<T: Transport<Id = SmolStr, ResolvedAddress = SocketAddr>> {

@@ -41,7 +41,12 @@ impl Table {
     pub(super) fn new(observer: Observer, retransmit_mult: usize) -> Self {
         let members = Arc::new(AtomicUsize::new(0));
         let queue = TransmitLimitedQueue::new(retransmit_mult, Arc::clone(&members));
-        Self { observer, held: Mutex::default(), queue, members }
+        Self {
+            observer,
+            held: Mutex::default(),
+            queue,
+            members,
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -81,9 +86,15 @@ fn entry(key: &str, version: u64, value: &str) -> Bytes {
 }
 
 fn take(held: &mut Held, entry: &[u8]) -> bool {
-    let Some((key, rest)) = entry.split_first_chunk::<KEY_LEN>() else { return false };
-    let Some((version, rest)) = rest.split_first_chunk() else { return false };
-    let (Ok(key), Ok(value)) = (str::from_utf8(key), str::from_utf8(rest)) else { return false };
+    let Some((key, rest)) = entry.split_first_chunk::<KEY_LEN>() else {
+        return false;
+    };
+    let Some((version, rest)) = rest.split_first_chunk() else {
+        return false;
+    };
+    let (Ok(key), Ok(value)) = (str::from_utf8(key), str::from_utf8(rest)) else {
+        return false;
+    };
     let version = u64::from_be_bytes(*version);
     let is_new = held.get(key).is_none_or(|(held, _)| *held < version);
     if is_new {
@@ -95,8 +106,11 @@ fn take(held: &mut Held, entry: &[u8]) -> bool {
 impl NodeDelegate for Table {
     async fn notify_message(&self, message: Cow<'_, [u8]>) {
         if self.take(&message) {
-            self.observer.update(&String::from_utf8_lossy(&message[..KEY_LEN]));
-            self.queue.queue_broadcast(Update(Bytes::copy_from_slice(&message))).await;
+            self.observer
+                .update(&String::from_utf8_lossy(&message[..KEY_LEN]));
+            self.queue
+                .queue_broadcast(Update(Bytes::copy_from_slice(&message)))
+                .await;
         }
     }
 
@@ -125,7 +139,8 @@ impl NodeDelegate for Table {
         }
         for entry in state.chunks_exact(ENTRY_LEN) {
             if take(&mut held, entry) {
-                self.observer.update(&String::from_utf8_lossy(&entry[..KEY_LEN]));
+                self.observer
+                    .update(&String::from_utf8_lossy(&entry[..KEY_LEN]));
             }
         }
     }

@@ -36,7 +36,10 @@ impl AddressLedger {
     /// Reads the addresses that an earlier run of the agent has saved.
     pub(super) fn restored(saved: &[u8]) -> Self {
         match serde_json::from_slice(saved) {
-            Ok((FORMAT, known)) => Self { known, ..Self::default() },
+            Ok((FORMAT, known)) => Self {
+                known,
+                ..Self::default()
+            },
             _ => Self::default(),
         }
     }
@@ -63,7 +66,9 @@ impl AddressLedger {
         let mut before = std::mem::take(&mut self.owners);
         self.open.clear();
         for upstream in open {
-            let names = before.remove(&upstream).unwrap_or_else(|| self.names_at(upstream.remote));
+            let names = before
+                .remove(&upstream)
+                .unwrap_or_else(|| self.names_at(upstream.remote));
             for name in &names {
                 *self.open.entry(name.clone()).or_default() += 1;
             }
@@ -74,9 +79,15 @@ impl AddressLedger {
     }
 
     fn names_at(&self, remote: SocketAddr) -> BTreeSet<String> {
-        let at =
-            |address| self.known.range((address, String::new())..).take_while(move |(at, _)| *at == address);
-        at(remote).chain(at((remote.ip(), 0).into())).map(|(_, name)| name.clone()).collect()
+        let at = |address| {
+            self.known
+                .range((address, String::new())..)
+                .take_while(move |(at, _)| *at == address)
+        };
+        at(remote)
+            .chain(at((remote.ip(), 0).into()))
+            .map(|(_, name)| name.clone())
+            .collect()
     }
 
     /// Whether a census could let the ledger forget something.
@@ -92,19 +103,30 @@ impl AddressLedger {
     /// Whether a process may have a backend of this name or at this address.
     pub(super) fn knows(&self, target: &str) -> bool {
         let address = target.parse().ok();
-        self.known.iter().any(|(at, name)| name == target || Some(*at) == address) || self.open(target) > 0
+        self.known
+            .iter()
+            .any(|(at, name)| name == target || Some(*at) == address)
+            || self.open(target) > 0
     }
 
     /// The connections of a backend or a scope. A connection does not show its pool, so `pool/name` has all of that name.
     pub(super) fn open(&self, target: &str) -> u64 {
-        let by_name = self.open.get(target).or_else(|| self.open.get(target.split_once('/')?.1));
+        let by_name = self
+            .open
+            .get(target)
+            .or_else(|| self.open.get(target.split_once('/')?.1));
         let by_address = target.parse().map_or(0, |remote| self.open_at(remote));
         by_name.copied().unwrap_or_default().max(by_address)
     }
 
     fn open_at(&self, remote: SocketAddr) -> u64 {
         self.owners
-            .range(UpstreamConnection { remote, id: 0 }..=UpstreamConnection { remote, id: u64::MAX })
+            .range(
+                UpstreamConnection { remote, id: 0 }..=UpstreamConnection {
+                    remote,
+                    id: u64::MAX,
+                },
+            )
             .count() as u64
     }
 }
@@ -115,12 +137,18 @@ mod tests {
 
     #[test]
     fn the_file_of_0_1_2_is_read_and_written_alike() {
-        let released = br#"[1,[["10.0.0.1:80","web-1"],["10.0.0.2:0","web-2"],["[fd00::3]:80","web-3"]]]"#;
+        let released =
+            br#"[1,[["10.0.0.1:80","web-1"],["10.0.0.2:0","web-2"],["[fd00::3]:80","web-3"]]]"#;
         let mut ledger = AddressLedger::restored(released);
         assert_eq!(ledger.saved(), released);
         let remotes = ["10.0.0.1:80", "10.0.0.2:443", "[fd00::3]:80"];
         ledger.assign(
-            remotes.map(|remote| UpstreamConnection { remote: remote.parse().unwrap(), id: 1 }).into(),
+            remotes
+                .map(|remote| UpstreamConnection {
+                    remote: remote.parse().unwrap(),
+                    id: 1,
+                })
+                .into(),
         );
         assert!(ledger.users().eq(["web-1", "web-2", "web-3"]));
     }

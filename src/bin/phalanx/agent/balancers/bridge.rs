@@ -9,8 +9,8 @@ use std::{
 
 use phalanx::for_command::files::{self, beside, replace};
 use phalanx::lb::{
-    Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, LoadQueries, LoadQuery, PoolMember,
-    PoolServer, external::Unused,
+    Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, LoadQueries, LoadQuery,
+    PoolMember, PoolServer, external::Unused,
 };
 use tokio::time::Instant;
 
@@ -97,9 +97,16 @@ impl Bridge {
     ) -> Self {
         let inbox = Arc::default();
         lock(&node.inboxes).push(Arc::clone(&inbox));
-        let file = if node.fleet.is_observing() { None } else { file };
+        let file = if node.fleet.is_observing() {
+            None
+        } else {
+            file
+        };
         let ledger_file = file.map(|file| beside(file, "addresses"));
-        let saved = ledger_file.as_ref().and_then(|path| files::read(path).ok()).unwrap_or_default();
+        let saved = ledger_file
+            .as_ref()
+            .and_then(|path| files::read(path).ok())
+            .unwrap_or_default();
         let mut witness = Witness::default();
         witness.ledger = AddressLedger::restored(&saved);
         let bridge = Self {
@@ -170,10 +177,15 @@ impl Bridge {
             return None;
         }
         for name in self.desired.take_stale(&self.node.fleet) {
-            self.desired.update(&self.node.fleet.view(&name), &self.node);
+            self.desired
+                .update(&self.node.fleet.view(&name), &self.node);
         }
-        self.witness.keep_drains(|target| self.desired.is_ordered(target));
-        let has_orders = self.targets().values().any(|it| it.has_drain || (it.is_listed && !it.is_leaving));
+        self.witness
+            .keep_drains(|target| self.desired.is_ordered(target));
+        let has_orders = self
+            .targets()
+            .values()
+            .any(|it| it.has_drain || (it.is_listed && !it.is_leaving));
         let is_intact = match &mut self.continuity {
             Some(continuity) if !self.node.fleet.is_frozen() => {
                 continuity.admit(&self.node.cluster, has_orders)
@@ -202,13 +214,23 @@ impl Bridge {
         &mut self,
         has: impl Fn(&DesiredBackend) -> bool,
     ) -> Vec<Arc<DesiredBackend>> {
-        let mut targets: Vec<_> = self.targets().values().flat_map(DesiredBackend::in_each_pool).collect();
-        let servers: Vec<_> = targets.iter().filter(|it| has(it)).map(|it| it.server()).collect();
+        let mut targets: Vec<_> = self
+            .targets()
+            .values()
+            .flat_map(DesiredBackend::in_each_pool)
+            .collect();
+        let servers: Vec<_> = targets
+            .iter()
+            .filter(|it| has(it))
+            .map(|it| it.server())
+            .collect();
         self.follow_scopes(&servers);
         for target in &mut targets {
             if let Some(scoped) = self.scopes.applied(&target.in_pool(), Some(target)) {
-                *target =
-                    Arc::new(DesiredBackend { weight: scoped.scope_weight.or(scoped.weight), ..scoped });
+                *target = Arc::new(DesiredBackend {
+                    weight: scoped.scope_weight.or(scoped.weight),
+                    ..scoped
+                });
             }
         }
         targets
@@ -217,7 +239,8 @@ impl Bridge {
     /// Decides on the orders for the scopes of the balancer's servers.
     pub(super) fn follow_scopes(&mut self, servers: &[PoolServer]) {
         let before = self.scopes.obeyed.clone();
-        self.scopes.follow(&self.node.fleet, servers, &self.desired.all);
+        self.scopes
+            .follow(&self.node.fleet, servers, &self.desired.all);
         self.size = servers.len();
         if self.scopes.obeyed != before {
             self.send_pools();
@@ -241,13 +264,22 @@ impl Bridge {
     fn send_pools(&self) {
         let mut pools = self.pools.clone();
         for (pool, name) in self.scopes.obeyed.iter().cloned() {
-            pools.entry(pool).or_default().insert(name, PoolMember::Ordered);
+            pools
+                .entry(pool)
+                .or_default()
+                .insert(name, PoolMember::Ordered);
         }
         self.tell_fleet(|balancer| balancer.report_pools(pools));
     }
 
     /// Counts a server for its backend, and for each of its scopes that has an order.
-    pub(super) fn count(&self, report: &mut BalancerReport, server: &InPool, open: u64, gate: &Gate) {
+    pub(super) fn count(
+        &self,
+        report: &mut BalancerReport,
+        server: &InPool,
+        open: u64,
+        gate: &Gate,
+    ) {
         for target in std::iter::once(server.1.as_str()).chain(self.scopes.of(server)) {
             report.count(target, open, gate);
         }
@@ -255,8 +287,11 @@ impl Bridge {
 
     /// Notes that the balancer's file differs from the fleet at a backend. An observer says what it would write.
     pub(super) fn differ(&self, report: &mut BalancerReport, target: &DesiredBackend, text: &str) {
-        let text =
-            if self.is_observing() { format!("{text}, with it {}", target.state) } else { text.into() };
+        let text = if self.is_observing() {
+            format!("{text}, with it {}", target.state)
+        } else {
+            text.into()
+        };
         report.view.differs.insert(target.name.clone(), text);
     }
 
@@ -267,10 +302,19 @@ impl Bridge {
     /// The time after the last report at which a drain wants the next; `None` if no drain waits for this balancer.
     pub(super) fn awaited_after(&self) -> Option<Duration> {
         self.balancer.as_ref()?;
-        if self.desired.draining.values().any(|order| !self.reported_orders.contains(order)) {
+        if self
+            .desired
+            .draining
+            .values()
+            .any(|order| !self.reported_orders.contains(order))
+        {
             return Some(Duration::ZERO);
         }
-        Some(AWAITED_MAX.min(self.pending_since?.elapsed() / 4).max(self.took?))
+        Some(
+            AWAITED_MAX
+                .min(self.pending_since?.elapsed() / 4)
+                .max(self.took?),
+        )
     }
 
     /// Returns the queries for the balancer's load. The driver drops them once it has reported a fresh count.
@@ -280,14 +324,31 @@ impl Bridge {
 
     /// Replaces the balancer's connection counts, check results and differences from the fleet.
     pub(super) fn report(&mut self, report: BalancerReport) {
-        let BalancerReport { mut view, mut facts, former, findings, can_close } = report;
+        let BalancerReport {
+            mut view,
+            mut facts,
+            former,
+            findings,
+            can_close,
+        } = report;
         // Notes are shown for each reported backend, so one that the serving process lacks is reported too.
         let ledger = &self.witness.ledger;
-        let remembered =
-            self.desired.draining.keys().filter(|name| !facts.contains_key(*name) && ledger.knows(name));
-        let others = view.differs.keys().chain(view.unusable.keys()).chain(ledger.users()).chain(remembered);
+        let remembered = self
+            .desired
+            .draining
+            .keys()
+            .filter(|name| !facts.contains_key(*name) && ledger.knows(name));
+        let others = view
+            .differs
+            .keys()
+            .chain(view.unusable.keys())
+            .chain(ledger.users())
+            .chain(remembered);
         for name in others.cloned().collect::<Vec<_>>() {
-            facts.entry(name).or_insert_with(|| DrainFacts { gate: former.clone(), ..DrainFacts::default() });
+            facts.entry(name).or_insert_with(|| DrainFacts {
+                gate: former.clone(),
+                ..DrainFacts::default()
+            });
         }
         let since = self.pending_since.take().unwrap_or_else(clock::now);
         for (name, facts) in facts {
@@ -303,8 +364,17 @@ impl Bridge {
         }
         view.lingering.extend(self.scopes.held.clone());
         for name in self.desired.closing.keys() {
-            if !can_close && view.carried.get(name).is_some_and(|carried| carried.open > 0) {
-                note(&mut view.lingering, name, "this balancer cannot be told to close them");
+            if !can_close
+                && view
+                    .carried
+                    .get(name)
+                    .is_some_and(|carried| carried.open > 0)
+            {
+                note(
+                    &mut view.lingering,
+                    name,
+                    "this balancer cannot be told to close them",
+                );
             }
         }
         mark_partly_used(&mut view);
@@ -315,7 +385,9 @@ impl Bridge {
         self.usable_pools.clone_from(&view.pools);
         // An observer's findings would steer the balancers of other nodes.
         if !self.is_observing() {
-            self.node.findings.report(&self.node.fleet, &self.name, findings);
+            self.node
+                .findings
+                .report(&self.node.fleet, &self.name, findings);
         }
         self.tell_fleet(|balancer| balancer.report_all(view));
         self.save_ledger();
@@ -328,7 +400,13 @@ impl Bridge {
         // A server may be closed for another reason than an order, and open again at any time.
         let is_ordered = self.desired.is_ordered(&name);
         let obeys = is_ordered && facts.gate.is_closed();
-        view.carried.insert(name.clone(), Carried { open: facts.open, obeys });
+        view.carried.insert(
+            name.clone(),
+            Carried {
+                open: facts.open,
+                obeys,
+            },
+        );
         if is_ordered && !obeys {
             view.unused.insert(name.clone(), vec![Unused::by_order()]);
         }
@@ -361,7 +439,9 @@ impl Bridge {
     }
 
     fn save_ledger(&mut self) {
-        let Some((path, written)) = &mut self.ledger_file else { return };
+        let Some((path, written)) = &mut self.ledger_file else {
+            return;
+        };
         let saved = self.witness.ledger.saved();
         if saved == *written {
             return;
@@ -394,7 +474,10 @@ impl Bridge {
                 "its agent does not have the fleet's state; see its log",
             );
         } else {
-            self.report_silence(BalancerCondition::Starting, "its agent does not have the fleet's state yet");
+            self.report_silence(
+                BalancerCondition::Starting,
+                "its agent does not have the fleet's state yet",
+            );
         }
     }
 

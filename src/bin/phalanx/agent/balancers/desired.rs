@@ -71,7 +71,8 @@ impl DesiredState {
         let (address, is_pending) = node.names.of(view);
         let mut new = DesiredBackend::new(view, address, &node.cluster.node_id(), &node.checks);
         self.follow_closing(view, &mut new);
-        let is_volatile = new.host.is_some() || new.verdict.fails_for_fleet || view.health.fails_open;
+        let is_volatile =
+            new.host.is_some() || new.verdict.fails_for_fleet || view.health.fails_open;
         set_member(&mut self.volatile, name, is_volatile);
         set_member(&mut self.unresolved, name, is_pending);
         self.draining.remove(name);
@@ -108,7 +109,9 @@ impl DesiredState {
     fn follow_closing(&mut self, view: &BackendView, desired: &mut DesiredBackend) {
         let known = self.closing.remove(&view.name);
         let orders = view.drain.iter().flat_map(|drain| &drain.orders);
-        let Some(after) = orders.filter_map(|order| order.drain.close_after).min() else { return };
+        let Some(after) = orders.filter_map(|order| order.drain.close_after).min() else {
+            return;
+        };
         let since = match known {
             Some((known_after, since)) if known_after == after => since,
             _ => clock::now(),
@@ -148,7 +151,10 @@ mod tests {
         let mut state = DesiredState::default();
         let mut seconds = String::new();
         for _ in 0..9 {
-            let mut desired = DesiredBackend { state: BackendState::Draining, ..DesiredBackend::default() };
+            let mut desired = DesiredBackend {
+                state: BackendState::Draining,
+                ..DesiredBackend::default()
+            };
             state.follow_closing(&view, &mut desired);
             seconds.push(match (desired.is_sealed, desired.is_closing) {
                 (_, true) => 'c',

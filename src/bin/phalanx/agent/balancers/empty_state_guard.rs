@@ -34,7 +34,12 @@ pub(super) struct Continuity {
 impl Continuity {
     pub(super) fn new(file: &Path) -> Self {
         let marker = beside(file, "in-use");
-        Self { is_inherited: marker.exists(), marker, was_empty: false, merging_since: None }
+        Self {
+            is_inherited: marker.exists(),
+            marker,
+            was_empty: false,
+            merging_since: None,
+        }
     }
 
     /// Updates the markers, and returns whether the state of the synced `cluster` may be applied.

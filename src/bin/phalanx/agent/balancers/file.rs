@@ -100,7 +100,9 @@ impl GeneratedFile {
     /// Whether the file has contents from before phalanx managed it.
     pub(super) fn is_foreign(&self) -> bool {
         self.written.is_none()
-            && self.read().is_ok_and(|found| found.is_some_and(|it| !it.trim_ascii().is_empty()))
+            && self
+                .read()
+                .is_ok_and(|found| found.is_some_and(|it| !it.trim_ascii().is_empty()))
     }
 
     /// Keeps the contents that the file would have without health verdicts; `None` if it has none. A verdict is a lease:
@@ -119,16 +121,23 @@ impl GeneratedFile {
     /// The contents without verdicts, unless the file has no verdict or was edited by hand.
     pub(super) fn neutral(&self) -> Option<Vec<u8>> {
         let neutral = self.neutral.as_ref()?;
-        let is_unedited = self.written.is_none() || self.read().is_ok_and(|found| found == self.written);
+        let is_unedited =
+            self.written.is_none() || self.read().is_ok_and(|found| found == self.written);
         is_unedited.then(|| neutral.clone())
     }
 
     pub(super) fn snapshot(&self) -> io::Result<FileSnapshot> {
-        Ok(FileSnapshot { found: self.read()?, written: self.written.clone() })
+        Ok(FileSnapshot {
+            found: self.read()?,
+            written: self.written.clone(),
+        })
     }
 
     /// Restores the file after a failed check, and the knowledge of who wrote it.
-    pub(super) fn put_back(&mut self, FileSnapshot { found, written }: FileSnapshot) -> io::Result<()> {
+    pub(super) fn put_back(
+        &mut self,
+        FileSnapshot { found, written }: FileSnapshot,
+    ) -> io::Result<()> {
         self.forget();
         match found {
             Some(found) => _ = replace(&self.path, &found)?,
@@ -178,7 +187,10 @@ impl GeneratedFile {
 
 /// Says why the agent could not make a file in the directory of `path`, if it could not.
 pub(super) fn unwritable(path: &Path) -> Option<String> {
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = path
+        .parent()
+        .filter(|dir| !dir.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
     let Err(error) = rustix::fs::access(dir, Access::WRITE_OK | Access::EXEC_OK) else {
         let error = files::check_links(path).err()?;
         return Some(format!("{} cannot be written: {error}", path.display()));
@@ -208,7 +220,10 @@ mod tests {
         let mut file = GeneratedFile::new(file.path); // the agent restarts
         assert!(!file.is_foreign());
         file.settle(b"2").unwrap();
-        assert_eq!(fs::read_to_string(dir.path().join(".f.phalanx-old")).unwrap(), "by hand");
+        assert_eq!(
+            fs::read_to_string(dir.path().join(".f.phalanx-old")).unwrap(),
+            "by hand"
+        );
     }
 
     #[test]
@@ -220,7 +235,10 @@ mod tests {
             file.settle(generated.as_bytes()).unwrap();
         }
         let backup = |suffix| fs::read_to_string(beside(file.path(), suffix)).unwrap_or_default();
-        assert_eq!(["old", "old-1", "old-2"].map(backup), ["edit", "original", ""]);
+        assert_eq!(
+            ["old", "old-1", "old-2"].map(backup),
+            ["edit", "original", ""]
+        );
     }
 
     #[test]
@@ -232,10 +250,19 @@ mod tests {
         assert_eq!(file.settle(b"1").unwrap(), FileStatus::Same);
         fs::write(file.path(), "mine").unwrap();
         let mut file = GeneratedFile::new(file.path); // the agent restarts
-        assert_eq!((file.settle(b"1").unwrap(), read("f")), (FileStatus::ByHand, "mine".into()));
-        assert_eq!((file.settle(b"2").unwrap(), read("f")), (FileStatus::Written, "2".into()));
+        assert_eq!(
+            (file.settle(b"1").unwrap(), read("f")),
+            (FileStatus::ByHand, "mine".into())
+        );
+        assert_eq!(
+            (file.settle(b"2").unwrap(), read("f")),
+            (FileStatus::Written, "2".into())
+        );
         assert_eq!(read(".f.phalanx-old"), "mine");
         fs::remove_file(file.path()).unwrap();
-        assert_eq!((file.settle(b"2").unwrap(), read("f")), (FileStatus::Written, "2".into()));
+        assert_eq!(
+            (file.settle(b"2").unwrap(), read("f")),
+            (FileStatus::Written, "2".into())
+        );
     }
 }

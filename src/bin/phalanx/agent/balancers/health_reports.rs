@@ -37,7 +37,11 @@ enum ReportOrigin {
 impl ReportOrigin {
     /// Reads the reason, since a report that an earlier process has left has no other sign of its origin.
     fn of(health: &Health) -> Self {
-        if health.reason.starts_with(MARK) { Self::Balancer } else { Self::Agent }
+        if health.reason.starts_with(MARK) {
+            Self::Balancer
+        } else {
+            Self::Agent
+        }
     }
 }
 
@@ -51,9 +55,13 @@ impl Findings {
         let mut all = lock(&self.0);
         let before = all.insert(balancer.into(), found).unwrap_or_default();
         let found = &all[balancer];
-        for name in found.keys().chain(before.keys().filter(|name| !found.contains_key(*name))) {
-            let findings =
-                all.iter().filter_map(|(balancer, found)| Some((balancer.as_str(), found.get(name)?)));
+        for name in found
+            .keys()
+            .chain(before.keys().filter(|name| !found.contains_key(*name)))
+        {
+            let findings = all
+                .iter()
+                .filter_map(|(balancer, found)| Some((balancer.as_str(), found.get(name)?)));
             report(fleet, name, opinion(&findings.collect::<Vec<_>>()));
         }
     }
@@ -61,15 +69,29 @@ impl Findings {
 
 /// The majority of the local balancers. A tie counts as healthy, as it does among nodes.
 fn opinion(findings: &[(&str, &Finding)]) -> Option<Health> {
-    let down = findings.iter().filter(|(_, finding)| !finding.is_up).count();
+    let down = findings
+        .iter()
+        .filter(|(_, finding)| !finding.is_up)
+        .count();
     let is_up = down * 2 <= findings.len();
-    let (balancer, finding) = findings.iter().find(|(_, finding)| finding.is_up == is_up)?;
-    if findings.iter().any(|(_, other)| (&other.pool, other.address) != (&finding.pool, finding.address)) {
+    let (balancer, finding) = findings
+        .iter()
+        .find(|(_, finding)| finding.is_up == is_up)?;
+    if findings
+        .iter()
+        .any(|(_, other)| (&other.pool, other.address) != (&finding.pool, finding.address))
+    {
         return None; // the balancers use the name for different services
     }
-    let status = if is_up { HealthStatus::Healthy } else { HealthStatus::Unhealthy };
+    let status = if is_up {
+        HealthStatus::Healthy
+    } else {
+        HealthStatus::Unhealthy
+    };
     let mut reason = format!("{MARK}{balancer}: {}", finding.reason);
-    let end = (0..=REASON_MAX.min(reason.len())).rev().find(|end| reason.is_char_boundary(*end));
+    let end = (0..=REASON_MAX.min(reason.len()))
+        .rev()
+        .find(|end| reason.is_char_boundary(*end));
     reason.truncate(end.unwrap_or_default());
     let mut health = Health::new(status, reason);
     health.pool.clone_from(&finding.pool);
@@ -86,7 +108,9 @@ fn report(fleet: &Fleet, name: &str, opinion: Option<Health>) {
     }
     if let Some(new) = opinion {
         // A repeated report is written only if it must answer another node's. HAProxy's wording alone is no news.
-        let report = reported.filter(|old| is_same_result(old, &new)).unwrap_or(new);
+        let report = reported
+            .filter(|old| is_same_result(old, &new))
+            .unwrap_or(new);
         let _ = table.report(name, report); // a name that is too long has no record
     } else if reported.is_some() {
         let _ = table.withdraw(name);
@@ -108,19 +132,28 @@ mod tests {
     #[test]
     fn the_balancers_of_a_host_have_one_opinion() {
         let of = |found: &[(&str, bool)]| {
-            let both =
-                [false, true]
-                    .map(|is_up| Finding { is_up, reason: "é".repeat(2_000), ..Finding::default() });
-            let findings: Vec<_> =
-                found.iter().map(|(balancer, is_up)| (*balancer, &both[usize::from(*is_up)])).collect();
+            let both = [false, true].map(|is_up| Finding {
+                is_up,
+                reason: "é".repeat(2_000),
+                ..Finding::default()
+            });
+            let findings: Vec<_> = found
+                .iter()
+                .map(|(balancer, is_up)| (*balancer, &both[usize::from(*is_up)]))
+                .collect();
             opinion(&findings).map(|health| (health.status, health.reason))
         };
         assert_eq!(of(&[]), None);
         let (status, reason) = of(&[("a", false)]).unwrap();
         assert!(
-            status == HealthStatus::Unhealthy && reason.starts_with("found by a: é") && reason.len() <= 1_024
+            status == HealthStatus::Unhealthy
+                && reason.starts_with("found by a: é")
+                && reason.len() <= 1_024
         );
-        assert_eq!(of(&[("a", false), ("b", true)]).unwrap().0, HealthStatus::Healthy);
+        assert_eq!(
+            of(&[("a", false), ("b", true)]).unwrap().0,
+            HealthStatus::Healthy
+        );
         let (status, reason) = of(&[("a", true), ("b", false), ("c", false)]).unwrap();
         assert!(status == HealthStatus::Unhealthy && reason.starts_with("found by b: "));
     }

@@ -19,34 +19,57 @@ const BODY_LEN_MAX: usize = 256 << 20;
 
 /// Returns the body of a complete response with status 200.
 pub(super) async fn get(server: &str, path: &str) -> io::Result<Vec<u8>> {
-    within(TIME_MAX, ask(server, path)).await.map_err(|error| match error.kind() {
-        io::ErrorKind::InvalidData => invalid(&format!("unexpected response to {path}: {error}")),
-        _ => error,
-    })
+    within(TIME_MAX, ask(server, path))
+        .await
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => {
+                invalid(&format!("unexpected response to {path}: {error}"))
+            }
+            _ => error,
+        })
 }
 
 async fn ask(server: &str, path: &str) -> io::Result<Vec<u8>> {
-    let request = Request::get(http_client::target(path)?).header(HOST, server).header(CONNECTION, "close");
+    let request = Request::get(http_client::target(path)?)
+        .header(HOST, server)
+        .header(CONNECTION, "close");
     let request = request.body(Bytes::new()).map_err(io::Error::other)?;
     let head = async {
-        http_client::send(Box::new(TcpStream::connect(server).await?), HttpMode::Http1, request).await
+        http_client::send(
+            Box::new(TcpStream::connect(server).await?),
+            HttpMode::Http1,
+            request,
+        )
+        .await
     };
     let mut reply = within(SILENCE_MAX, head).await?;
     let mut body = Vec::new();
     if reply.response.status() != StatusCode::OK {
-        return Err(invalid(&format!("\"{:?} {}\"", reply.response.version(), reply.response.status())));
+        return Err(invalid(&format!(
+            "\"{:?} {}\"",
+            reply.response.version(),
+            reply.response.status()
+        )));
     }
     while let Some(frame) = within(SILENCE_MAX, reply.frame()).await? {
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
         if body.len() > BODY_LEN_MAX {
-            return Err(invalid(&format!("it has more than {} MiB", BODY_LEN_MAX >> 20)));
+            return Err(invalid(&format!(
+                "it has more than {} MiB",
+                BODY_LEN_MAX >> 20
+            )));
         }
     }
     Ok(body)
 }
 
-pub(super) async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+pub(super) async fn within<T>(
+    limit: Duration,
+    work: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    timeout(limit, work)
+        .await
+        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 #[cfg(test)]
@@ -76,19 +99,30 @@ mod tests {
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2;x\r\nde\r\n0\r\n\r\n";
         assert_eq!(body(answer).await.unwrap(), b"abcde");
         for end in 0..answer.len() - 4 {
-            assert_eq!(body(&answer[..end]).await.unwrap_err().kind(), io::ErrorKind::InvalidData, "{end}");
+            assert_eq!(
+                body(&answer[..end]).await.unwrap_err().kind(),
+                io::ErrorKind::InvalidData,
+                "{end}"
+            );
         }
         let large = [b"HTTP/1.0 200 OK\r\n\r\n".to_vec(), vec![0; 40 << 20]].concat();
         assert_eq!(body(&large).await.unwrap().len(), 40 << 20);
-        let missing = body(b"HTTP/1.1 404 Not Found\r\n\r\nabc").await.unwrap_err();
-        assert_eq!(missing.to_string(), "unexpected response to /a: \"HTTP/1.1 404 Not Found\"");
+        let missing = body(b"HTTP/1.1 404 Not Found\r\n\r\nabc")
+            .await
+            .unwrap_err();
+        assert_eq!(
+            missing.to_string(),
+            "unexpected response to /a: \"HTTP/1.1 404 Not Found\""
+        );
     }
 
     #[tokio::test]
     async fn a_closed_port_is_a_refused_connection() {
         let closed = TcpSocket::new_v4().unwrap();
         closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let refused = get(&closed.local_addr().unwrap().to_string(), "/").await.unwrap_err();
+        let refused = get(&closed.local_addr().unwrap().to_string(), "/")
+            .await
+            .unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     }
 }

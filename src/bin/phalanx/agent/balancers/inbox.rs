@@ -60,7 +60,10 @@ impl ChangeInbox {
             self.add(None, true);
             return;
         };
-        self.add(Some(key), order_of(old.as_deref()) != order_of(new.as_deref()));
+        self.add(
+            Some(key),
+            order_of(old.as_deref()) != order_of(new.as_deref()),
+        );
     }
 
     pub(super) fn note_lookup(&self) {
@@ -110,7 +113,9 @@ impl ChangeInbox {
 
 /// Whether an order excludes a backend, and the id of its latest drain.
 fn order_of(view: Option<&BackendView>) -> (bool, Option<&String>) {
-    let Some(view) = view else { return (false, None) };
+    let Some(view) = view else {
+        return (false, None);
+    };
     (is_order(view.state), order_id(view))
 }
 
@@ -129,7 +134,10 @@ mod tests {
         let (inbox, mut looks) = (ChangeInbox::default(), 0);
         for _ in 0..3_500 {
             inbox.note_lookup();
-            if timeout(Duration::from_millis(1), inbox.due(0)).await.is_ok() {
+            if timeout(Duration::from_millis(1), inbox.due(0))
+                .await
+                .is_ok()
+            {
                 inbox.empty_into(&mut StaleBackends::default());
                 looks += 1;
             }

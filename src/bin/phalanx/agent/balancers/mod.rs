@@ -33,7 +33,9 @@ use phalanx::for_command::follow;
 use phalanx::{Cluster, Subscription, lb::Fleet};
 use tokio::{sync::watch, task::JoinSet};
 
-use self::{bridge::Bridge, health_reports::Findings, shared_handles::LocalNode, thread::DriverThread};
+use self::{
+    bridge::Bridge, health_reports::Findings, shared_handles::LocalNode, thread::DriverThread,
+};
 pub(super) use self::{
     envoy::EnvoySettings as Envoy, haproxy::HaProxySettings as HaProxy,
     template::TemplateSettings as Template,
@@ -52,8 +54,14 @@ impl BalancerSettings {
     /// Resolves relative paths against `dir`, the directory of the configuration file.
     pub(super) fn below(mut self, dir: &Path) -> Self {
         let haproxy = self.haproxy.iter_mut().flat_map(HaProxy::paths);
-        let envoy = self.envoy.iter_mut().map(|settings| &mut settings.endpoints);
-        for path in haproxy.chain(envoy).chain(self.template.iter_mut().flat_map(Template::paths)) {
+        let envoy = self
+            .envoy
+            .iter_mut()
+            .map(|settings| &mut settings.endpoints);
+        for path in haproxy
+            .chain(envoy)
+            .chain(self.template.iter_mut().flat_map(Template::paths))
+        {
             *path = path_below(dir, path);
         }
         for settings in &mut self.template {
@@ -79,12 +87,18 @@ impl BalancerSettings {
         for settings in &self.template {
             found.add(&settings.name, &settings.examine().await);
         }
-        let state_files = self.haproxy.iter().filter_map(|settings| settings.state_file.as_ref());
+        let state_files = self
+            .haproxy
+            .iter()
+            .filter_map(|settings| settings.state_file.as_ref());
         let targets = self.template.iter().map(|settings| &settings.target);
         let mut seen = BTreeSet::new();
         for path in state_files.chain(targets) {
             if !seen.insert(path) {
-                let shared = format!("{}: two tables write this file; give each its own", path.display());
+                let shared = format!(
+                    "{}: two tables write this file; give each its own",
+                    path.display()
+                );
                 found.warnings.push(shared);
             }
         }
@@ -93,13 +107,19 @@ impl BalancerSettings {
 
     /// A file that the agent writes for one of the balancers.
     pub(super) fn first_file(&self) -> Option<PathBuf> {
-        if let Some(state_file) = self.haproxy.iter().find_map(|settings| settings.state_file.clone()) {
+        if let Some(state_file) = self
+            .haproxy
+            .iter()
+            .find_map(|settings| settings.state_file.clone())
+        {
             return Some(state_file);
         }
         if let Some(settings) = self.envoy.first() {
             return Some(settings.endpoints.join("endpoints"));
         }
-        self.template.first().map(|settings| settings.target.clone())
+        self.template
+            .first()
+            .map(|settings| settings.target.clone())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -178,7 +198,11 @@ impl Balancers {
                 health_changes.fetch_add(1, SeqCst);
             }),
         ];
-        let mut all = Self { node: node.clone(), drivers: Vec::new(), following };
+        let mut all = Self {
+            node: node.clone(),
+            drivers: Vec::new(),
+            following,
+        };
         for (number, settings) in settings.haproxy.iter().cloned().enumerate() {
             let bridge = Bridge::new(&node, &settings.name, settings.state_file.as_deref());
             let notes = match &settings.state_file {
@@ -186,25 +210,37 @@ impl Balancers {
                 None => format!("{}-haproxy-{}", setup.memory_file.display(), number + 1).into(),
             };
             let new = haproxy::HaProxy::new(bridge, settings, notes);
-            all.drivers.push(DriverThread::prepare(new, haproxy::HaProxy::run).await);
+            all.drivers
+                .push(DriverThread::prepare(new, haproxy::HaProxy::run).await);
         }
         for settings in settings.envoy.iter().cloned() {
-            let bridge = Bridge::new(&node, &settings.name, Some(&settings.endpoints.join("endpoints")));
-            let driver = DriverThread::prepare(ready(bridge), |bridge| envoy::run(bridge, settings)).await;
+            let bridge = Bridge::new(
+                &node,
+                &settings.name,
+                Some(&settings.endpoints.join("endpoints")),
+            );
+            let driver =
+                DriverThread::prepare(ready(bridge), |bridge| envoy::run(bridge, settings)).await;
             all.drivers.push(driver);
         }
         for settings in settings.template.iter().cloned() {
             let balancer = settings.balancer.then(|| fleet.balancer(&settings.name));
             let bridge = Bridge::with(&node, balancer, &settings.name, Some(&settings.target));
             let new = ready(template::Program::new(bridge, settings));
-            all.drivers.push(DriverThread::prepare(new, template::Program::run).await);
+            all.drivers
+                .push(DriverThread::prepare(new, template::Program::run).await);
         }
         all
     }
 
     /// Returns a future that lets each driver report once more. A node that leaves is lost unless its balancers have stopped.
     pub(super) fn last_look(&self) -> impl Future<Output = ()> + use<> {
-        let LocalNode { cluster, fleet, leaving, .. } = self.node.clone();
+        let LocalNode {
+            cluster,
+            fleet,
+            leaving,
+            ..
+        } = self.node.clone();
         async move {
             leaving.send_replace(());
             let _ = tokio::time::timeout(LAST_LOOK_MAX, leaving.closed()).await; // a busy driver's last report stands

@@ -44,10 +44,16 @@ pub(super) fn remedy(file: &Path) -> String {
 }
 
 fn find(table: &str, own_table: &str, file: &Path) -> Option<MountedFile> {
-    let above = own_table.lines().filter_map(parse).filter(|mount| file.starts_with(&mount.point));
+    let above = own_table
+        .lines()
+        .filter_map(parse)
+        .filter(|mount| file.starts_with(&mount.point));
     let home = above.max_by_key(|mount| mount.point.components().count())?;
     let source = Path::new(&home.source).join(file.strip_prefix(&home.point).ok()?);
-    let mut same_device = table.lines().filter_map(parse).filter(|mount| mount.device == home.device);
+    let mut same_device = table
+        .lines()
+        .filter_map(parse)
+        .filter(|mount| mount.device == home.device);
     same_device.find_map(|mount| match mount.source.strip_suffix(REPLACED) {
         Some(former) => (Path::new(former) == source).then_some(MountedFile::Replaced),
         None => (Path::new(&mount.source) == source).then_some(MountedFile::Current),
@@ -58,12 +64,20 @@ fn parse(line: &str) -> Option<Mount<'_>> {
     let mut fields = line.split(' ').skip(2);
     let device = fields.next()?;
     let source = unescape(fields.next()?);
-    Some(Mount { device, source, point: unescape(fields.next()?).into() })
+    Some(Mount {
+        device,
+        source,
+        point: unescape(fields.next()?).into(),
+    })
 }
 
 /// The kernel writes these four characters of a path in octal.
 fn unescape(field: &str) -> String {
-    field.replace(r"\040", " ").replace(r"\011", "\t").replace(r"\012", "\n").replace(r"\134", r"\")
+    field
+        .replace(r"\040", " ")
+        .replace(r"\011", "\t")
+        .replace(r"\012", "\n")
+        .replace(r"\134", r"\")
 }
 
 #[cfg(test)]
@@ -74,7 +88,10 @@ mod tests {
     fn only_a_mount_of_the_file_itself_counts_wherever_the_agent_has_its_directory() {
         let own_table = "1 0 0:9 / / rw\n2 1 8:1 /volumes/my\\040site /conf rw";
         let mount = |line: &str| find(line, own_table, Path::new("/conf/web.conf"));
-        assert_eq!(mount(r"5 4 8:1 /volumes/my\040site/web.conf /a rw"), Some(MountedFile::Current));
+        assert_eq!(
+            mount(r"5 4 8:1 /volumes/my\040site/web.conf /a rw"),
+            Some(MountedFile::Current)
+        );
         assert_eq!(
             mount(r"5 4 8:1 /volumes/my\040site/web.conf//deleted /a rw"),
             Some(MountedFile::Replaced)

@@ -58,20 +58,27 @@ fn field<T: std::str::FromStr>(id: u32, at: usize) -> Option<T> {
 }
 
 fn name_of(id: u32) -> String {
-    String::from_utf8_lossy(&fs::read(format!("/proc/{id}/comm")).unwrap_or_default()).trim_end().into()
+    String::from_utf8_lossy(&fs::read(format!("/proc/{id}/comm")).unwrap_or_default())
+        .trim_end()
+        .into()
 }
 
 impl HostProcess {
     /// `None` if the process has ended or is hidden from the agent.
     pub(super) fn of(id: u32) -> Option<Self> {
-        Some(Self { id, started: field(id, STARTED)? })
+        Some(Self {
+            id,
+            started: field(id, STARTED)?,
+        })
     }
 
     /// All processes with a name that `is_wanted`. Linux keeps 15 bytes of a name.
     pub(super) fn named(is_wanted: impl Fn(&str) -> bool) -> Vec<Self> {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        ids.filter(|id| is_wanted(&name_of(*id))).filter_map(Self::of).collect()
+        ids.filter(|id| is_wanted(&name_of(*id)))
+            .filter_map(Self::of)
+            .collect()
     }
 
     pub(super) fn name(self) -> String {
@@ -95,12 +102,14 @@ impl HostProcess {
     pub(super) fn own_id(self) -> u32 {
         let status = fs::read_to_string(self.path("status")).unwrap_or_default();
         let ids = status.lines().find(|line| line.starts_with("NSpid:"));
-        ids.and_then(|ids| ids.split_whitespace().last()?.parse().ok()).unwrap_or(self.id)
+        ids.and_then(|ids| ids.split_whitespace().last()?.parse().ok())
+            .unwrap_or(self.id)
     }
 
     /// The control group of a process that has ids of its own. Unlike its namespaces, any user can read that.
     pub(super) fn container(self) -> Option<String> {
-        (self.own_id() != self.id).then(|| fs::read_to_string(self.path("cgroup")).unwrap_or_default())
+        (self.own_id() != self.id)
+            .then(|| fs::read_to_string(self.path("cgroup")).unwrap_or_default())
     }
 
     /// Whether a file's mode lets the process read it.
@@ -108,7 +117,10 @@ impl HostProcess {
         let file = fs::metadata(file).ok()?;
         let status = fs::read_to_string(self.path("status")).ok()?;
         let has = |field: &str, id: u32| {
-            let ids = status.lines().find_map(|line| line.strip_prefix(field)).unwrap_or_default();
+            let ids = status
+                .lines()
+                .find_map(|line| line.strip_prefix(field))
+                .unwrap_or_default();
             ids.split_whitespace().any(|own| own.parse() == Ok(id))
         };
         let right = if has("Uid:", file.uid()) {

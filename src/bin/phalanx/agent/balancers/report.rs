@@ -38,7 +38,11 @@ impl BalancerReport {
 
     /// Notes that a backend gets no requests in a pool, although no order says so.
     pub(super) fn add_unused(&mut self, name: &str, unused: Unused) {
-        self.view.unused.entry(name.into()).or_default().push(unused);
+        self.view
+            .unused
+            .entry(name.into())
+            .or_default()
+            .push(unused);
     }
 
     /// Notes why a listed backend is missing from what the balancer has loaded, unless an order says so.
@@ -85,7 +89,9 @@ pub(super) fn note(notes: &mut BTreeMap<String, String>, backend: &str, text: &s
 pub(super) fn mark_partly_used(view: &mut BalancerView) {
     for server in &view.servers {
         if let Some(all) = view.unused.get_mut(&server.name)
-            && all.iter().all(|unused| unused.pool != server.pool && unused.cause != UnusedCause::Pending)
+            && all
+                .iter()
+                .all(|unused| unused.pool != server.pool && unused.cause != UnusedCause::Pending)
         {
             for unused in all {
                 unused.is_used_elsewhere = true;

@@ -14,15 +14,21 @@ pub(super) type InPool = (String, String);
 
 /// Whether a target is named like a scope, and has an order or a weight.
 fn is_scope_with_order(target: &DesiredBackend) -> bool {
-    target.name.contains(['/', ':']) && (target.has_drain || target.is_ordered() || target.weight.is_some())
+    target.name.contains(['/', ':'])
+        && (target.has_drain || target.is_ordered() || target.weight.is_some())
 }
 
 /// Whether the server's pool would cross its floor without the server and those that are `taken_out` already.
 fn crosses_floor(fleet: &Fleet, taken_out: &[&PoolServer], server: &PoolServer) -> bool {
-    let mut all: Vec<_> = taken_out.iter().map(|out| (out.name.clone(), Some(out.pool.clone()))).collect();
+    let mut all: Vec<_> = taken_out
+        .iter()
+        .map(|out| (out.name.clone(), Some(out.pool.clone())))
+        .collect();
     all.push((server.name.clone(), Some(server.pool.clone())));
     let margins = fleet.margins_of(&all, &[]);
-    margins.iter().any(|margin| margin.pool == server.pool && margin.crosses_floor)
+    margins
+        .iter()
+        .any(|margin| margin.pool == server.pool && margin.crosses_floor)
 }
 
 #[derive(Default)]
@@ -38,8 +44,15 @@ pub(super) struct Scopes {
 }
 
 impl Scopes {
-    pub(super) fn follow(&mut self, fleet: &Fleet, servers: &[PoolServer], targets: &DesiredBackends) {
-        let ordered = targets.values().filter(|target| is_scope_with_order(target));
+    pub(super) fn follow(
+        &mut self,
+        fleet: &Fleet,
+        servers: &[PoolServer],
+        targets: &DesiredBackends,
+    ) {
+        let ordered = targets
+            .values()
+            .filter(|target| is_scope_with_order(target));
         let scopes: BTreeMap<&String, &DesiredBackend> =
             ordered.map(|target| (&target.name, &**target)).collect();
         let before = std::mem::take(self);
@@ -50,7 +63,9 @@ impl Scopes {
         let mut taken_out = Vec::new();
         for server in servers {
             let own = server.scopes().filter(|scope| *scope != server.name);
-            let orders: Vec<_> = own.filter_map(|scope| scopes.get(&scope).copied().cloned()).collect();
+            let orders: Vec<_> = own
+                .filter_map(|scope| scopes.get(&scope).copied().cloned())
+                .collect();
             if orders.is_empty() {
                 continue;
             }
@@ -60,8 +75,15 @@ impl Scopes {
                 let is_new = before.has_begun && !before.obeyed.contains(&place);
                 let is_forced = excluding.iter().any(|order| order.below_floor);
                 if is_new && !is_forced && crosses_floor(fleet, &taken_out, server) {
-                    let why = format!("the order is held, because pool {} is at its floor", server.pool);
-                    self.held.extend(excluding.iter().map(|order| (order.name.clone(), why.clone())));
+                    let why = format!(
+                        "the order is held, because pool {} is at its floor",
+                        server.pool
+                    );
+                    self.held.extend(
+                        excluding
+                            .iter()
+                            .map(|order| (order.name.clone(), why.clone())),
+                    );
                 } else {
                     if is_new {
                         taken_out.push(server);
@@ -75,13 +97,23 @@ impl Scopes {
 
     /// The scopes of a server that have an order.
     pub(super) fn of(&self, place: &InPool) -> impl Iterator<Item = &str> {
-        self.orders.get(place).into_iter().flatten().map(|order| order.name.as_str())
+        self.orders
+            .get(place)
+            .into_iter()
+            .flatten()
+            .map(|order| order.name.as_str())
     }
 
     /// The server's backend as the orders on its scopes leave it; `None` if there are none.
-    pub(super) fn applied(&self, place: &InPool, backend: Option<&DesiredBackend>) -> Option<DesiredBackend> {
+    pub(super) fn applied(
+        &self,
+        place: &InPool,
+        backend: Option<&DesiredBackend>,
+    ) -> Option<DesiredBackend> {
         let orders = self.orders.get(place)?;
-        let mut backend = backend.cloned().unwrap_or_else(|| DesiredBackend::named(&place.1));
+        let mut backend = backend
+            .cloned()
+            .unwrap_or_else(|| DesiredBackend::named(&place.1));
         for order in orders {
             // An entry with an address is a backend of its own that is named like a scope, and keeps its weight to itself.
             if order.address.is_none() && order.weight.is_some_and(|weight| weight > 0) {

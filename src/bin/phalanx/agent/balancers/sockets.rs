@@ -15,7 +15,9 @@ use super::{address_ledger::UpstreamConnection, process::HostProcess};
 const FULL_READ_MIN: usize = 3_500;
 
 /// The connections of these processes. Fails unless the agent runs as root or as their user.
-pub(super) fn connections_of(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnection>> {
+pub(super) fn connections_of(
+    processes: &[HostProcess],
+) -> io::Result<BTreeSet<UpstreamConnection>> {
     let mut open = tables(processes)?;
     let mut own = BTreeSet::new();
     for process in processes {
@@ -27,9 +29,15 @@ pub(super) fn connections_of(processes: &[HostProcess]) -> io::Result<BTreeSet<U
 
 /// All connections in the network namespaces of these processes, or else in the agent's. The agent's own are left out,
 /// because its checks must not hold a drain.
-pub(super) fn connections_beside(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnection>> {
+pub(super) fn connections_beside(
+    processes: &[HostProcess],
+) -> io::Result<BTreeSet<UpstreamConnection>> {
     let own = HostProcess::of(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
-    let mut open = if processes.is_empty() { tables(&[own])? } else { tables(processes)? };
+    let mut open = if processes.is_empty() {
+        tables(&[own])?
+    } else {
+        tables(processes)?
+    };
     let agent = inodes(own)?;
     open.retain(|upstream| !agent.contains(&upstream.id));
     Ok(open)
@@ -60,7 +68,12 @@ fn read_namespace(process: HostProcess, open: &mut BTreeSet<UpstreamConnection>)
     // A table is not a snapshot: while other sockets open and close, a read can repeat a row or miss one.
     for _ in 0..2 {
         // A system may lack IPv6. Read first, because the second read shows that the process has not ended instead.
-        open.extend(rows(&process.path("net/tcp6")).unwrap_or_default().lines().filter_map(upstream));
+        open.extend(
+            rows(&process.path("net/tcp6"))
+                .unwrap_or_default()
+                .lines()
+                .filter_map(upstream),
+        );
         open.extend(rows(&process.path("net/tcp"))?.lines().filter_map(upstream));
     }
     Ok(())
@@ -76,7 +89,10 @@ fn upstream(line: &str) -> Option<UpstreamConnection> {
         return None;
     }
     let id = fields.nth(5)?.parse().ok().filter(|inode| *inode != 0)?; // a closed socket has none
-    Some(UpstreamConnection { remote: address(remote)?, id })
+    Some(UpstreamConnection {
+        remote: address(remote)?,
+        id,
+    })
 }
 
 /// Reads a table up to the first short read.
@@ -98,7 +114,12 @@ fn rows(path: &Path) -> io::Result<String> {
 
 /// The inode numbers of a process's sockets.
 fn inodes(process: HostProcess) -> io::Result<BTreeSet<u64>> {
-    let inode = |(_, link): &(_, String)| link.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok();
+    let inode = |(_, link): &(_, String)| {
+        link.strip_prefix("socket:[")?
+            .strip_suffix(']')?
+            .parse()
+            .ok()
+    };
     Ok(descriptors(process)?.iter().filter_map(inode).collect())
 }
 
@@ -123,8 +144,16 @@ pub(super) fn descriptors(process: HostProcess) -> io::Result<Vec<(OsString, Str
 fn address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let port = u16::from_str_radix(port, 16).ok()?;
-    let word = |at: usize| u32::from_str_radix(words.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
-    let bytes = (0..words.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
+    let word = |at: usize| {
+        u32::from_str_radix(words.get(at..at + 8)?, 16)
+            .ok()
+            .map(u32::to_ne_bytes)
+    };
+    let bytes = (0..words.len())
+        .step_by(8)
+        .map(word)
+        .collect::<Option<Vec<_>>>()?
+        .concat();
     let ip = match <[u8; 16]>::try_from(bytes) {
         Ok(six) => IpAddr::from(six).to_canonical(), // dual-stack sockets show IPv4-mapped addresses
         Err(four) => <[u8; 4]>::try_from(four).ok()?.into(),
@@ -141,7 +170,9 @@ mod tests {
 
     fn count(address: SocketAddr) -> usize {
         let open = connections_of(&[HostProcess::of(std::process::id()).unwrap()]).unwrap();
-        open.iter().filter(|upstream| upstream.remote == address).count()
+        open.iter()
+            .filter(|upstream| upstream.remote == address)
+            .count()
     }
 
     #[test]
@@ -151,7 +182,9 @@ mod tests {
                 return crate::skip::skip(&format!("this host cannot bind {host}"));
             };
             let address = listener.local_addr().unwrap();
-            let streams: Vec<_> = (0..3).map(|_| TcpStream::connect(address).unwrap()).collect();
+            let streams: Vec<_> = (0..3)
+                .map(|_| TcpStream::connect(address).unwrap())
+                .collect();
             drop(listener.accept().unwrap());
             streams[1].shutdown(Shutdown::Write).unwrap();
             assert_eq!(count(address), 3, "{host}");
@@ -164,14 +197,18 @@ mod tests {
     fn a_table_of_many_pages_is_read_to_its_end() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let _streams: Vec<_> = (0..100).map(|_| (TcpStream::connect(address), listener.accept())).collect();
+        let _streams: Vec<_> = (0..100)
+            .map(|_| (TcpStream::connect(address), listener.accept()))
+            .collect();
         assert_eq!(count(address), 100);
     }
 
     #[test]
     fn a_process_that_has_ended_is_skipped() {
-        let mut child =
-            std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let mut child = std::process::Command::new("cat")
+            .stdin(std::process::Stdio::piped())
+            .spawn()
+            .unwrap();
         let ended = HostProcess::of(child.id()).unwrap();
         child.wait().unwrap();
         assert_eq!(connections_of(&[ended]).unwrap(), BTreeSet::new());
@@ -183,6 +220,13 @@ mod tests {
             1: 0000000000000000FFFF00000100007F:A411 0000000000000000FFFF00000100007F:A412 01 0:0 0:0 0 0 0 7";
         let cuts = (0..=text.len()).flat_map(|end| text[..end].lines());
         let open: BTreeSet<_> = cuts.filter_map(upstream).collect();
-        assert_eq!(open, [UpstreamConnection { remote: "127.0.0.1:42002".parse().unwrap(), id: 7 }].into());
+        assert_eq!(
+            open,
+            [UpstreamConnection {
+                remote: "127.0.0.1:42002".parse().unwrap(),
+                id: 7
+            }]
+            .into()
+        );
     }
 }

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 use phalanx::{
     NodeId,
     lb::{
-        Backend, BackendLabels, BackendState, BackendView, CircuitState, Health, HealthStatus, HoldCause,
-        PoolServer,
+        Backend, BackendLabels, BackendState, BackendView, CircuitState, Health, HealthStatus,
+        HoldCause, PoolServer,
     },
 };
 
@@ -16,7 +16,10 @@ use crate::agent::checks::CheckSettings;
 pub(super) type DesiredBackends = BTreeMap<String, Arc<DesiredBackend>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "independent facts of the list and of the orders")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "independent facts of the list and of the orders"
+)]
 pub(super) struct DesiredBackend {
     pub(super) name: String,
     /// Whether the shared list has the backend. Others are known only from a check, a drain or a balancer.
@@ -66,15 +69,25 @@ pub(super) struct Verdict {
 
 impl Verdict {
     fn new(view: &BackendView, me: &NodeId, checks: &[CheckSettings]) -> Self {
-        let against = || view.health.opinions.iter().filter(|it| it.health.status == HealthStatus::Unhealthy);
-        let is_broken = view.circuit.state != CircuitState::Closed && !view.circuit.probers.contains(me);
+        let against = || {
+            view.health
+                .opinions
+                .iter()
+                .filter(|it| it.health.status == HealthStatus::Unhealthy)
+        };
+        let is_broken =
+            view.circuit.state != CircuitState::Closed && !view.circuit.probers.contains(me);
         let first: Option<&Health> = against().map(|opinion| &opinion.health).next();
         let own = against().find(|opinion| opinion.node == *me && !opinion.is_past);
         Self {
-            fails_for_fleet: view.health.status == HealthStatus::Unhealthy || is_broken || view.awaits_check,
+            fails_for_fleet: view.health.status == HealthStatus::Unhealthy
+                || is_broken
+                || view.awaits_check,
             fails_here: own.is_some() || view.awaits_check,
             is_unreachable: own.is_some_and(|own| own.health.is_unreachable) || view.awaits_check,
-            is_selected: checks.iter().any(|check| check.selects(&view.name, &view.entry)),
+            is_selected: checks
+                .iter()
+                .any(|check| check.selects(&view.name, &view.entry)),
             pool: first.and_then(|health| health.pool.clone()),
             address: first.and_then(|health| health.address),
         }
@@ -89,11 +102,17 @@ impl DesiredBackend {
         checks: &[CheckSettings],
     ) -> Self {
         let entry = &view.entry;
-        let named = entry.address.as_ref().filter(|text| text.parse::<SocketAddr>().is_err());
+        let named = entry
+            .address
+            .as_ref()
+            .filter(|text| text.parse::<SocketAddr>().is_err());
         Self {
             name: view.name.clone(),
             is_listed: *entry != Backend::default(),
-            is_leaving: view.held.as_ref().is_some_and(|held| held.cause == HoldCause::Removal),
+            is_leaving: view
+                .held
+                .as_ref()
+                .is_some_and(|held| held.cause == HoldCause::Removal),
             address,
             host: named.and_then(|text| Some(text.rsplit_once(':')?.0.into())),
             weight: entry.weight,
@@ -102,7 +121,11 @@ impl DesiredBackend {
             is_sealed: false,
             is_closing: false,
             below_floor: entry.below_floor
-                || view.drain.iter().flat_map(|it| &it.orders).any(|order| order.drain.below_floor),
+                || view
+                    .drain
+                    .iter()
+                    .flat_map(|it| &it.orders)
+                    .any(|order| order.drain.below_floor),
             awaits_check: view.awaits_check,
             zone: entry.zone.clone(),
             pool: entry.pool.clone(),
@@ -117,11 +140,17 @@ impl DesiredBackend {
 
     /// A backend without an entry, an order or a verdict.
     pub(super) fn named(name: &str) -> Self {
-        Self { name: name.into(), ..Self::default() }
+        Self {
+            name: name.into(),
+            ..Self::default()
+        }
     }
 
     pub(super) fn pools(&self) -> impl Iterator<Item = &str> {
-        self.pool.iter().chain(&self.other_pools).map(String::as_str)
+        self.pool
+            .iter()
+            .chain(&self.other_pools)
+            .map(String::as_str)
     }
 
     /// Whether the backend's entry applies in a pool: it names that one, or none.
@@ -134,12 +163,22 @@ impl DesiredBackend {
         if self.other_pools.is_empty() {
             return vec![Arc::clone(self)];
         }
-        self.pools().map(|pool| Arc::new(self.seen_from(pool))).collect()
+        self.pools()
+            .map(|pool| Arc::new(self.seen_from(pool)))
+            .collect()
     }
 
     fn seen_from(&self, pool: &str) -> Self {
-        let other_pools = self.pools().filter(|other| *other != pool).map(Into::into).collect();
-        let mut own = Self { pool: Some(pool.into()), other_pools, ..self.clone() };
+        let other_pools = self
+            .pools()
+            .filter(|other| *other != pool)
+            .map(Into::into)
+            .collect();
+        let mut own = Self {
+            pool: Some(pool.into()),
+            other_pools,
+            ..self.clone()
+        };
         if self.is_ready() && self.down_in.iter().any(|down| down == pool) {
             own.state = BackendState::Down;
             own.why = "it fails, and only another pool needs it".into();
@@ -175,7 +214,11 @@ impl DesiredBackend {
     /// The backend as the orders alone leave it.
     pub(super) fn without_verdict(&self) -> Self {
         if self.is_unhealthy() {
-            Self { state: BackendState::Ready, why: String::new(), ..self.clone() }
+            Self {
+                state: BackendState::Ready,
+                why: String::new(),
+                ..self.clone()
+            }
         } else {
             self.clone()
         }
@@ -188,7 +231,10 @@ impl DesiredBackend {
 
 /// Whether a state is the result of an order.
 pub(super) const fn is_order(state: BackendState) -> bool {
-    !matches!(state, BackendState::Ready | BackendState::Down | BackendState::Broken)
+    !matches!(
+        state,
+        BackendState::Ready | BackendState::Down | BackendState::Broken
+    )
 }
 
 /// The id of the backend's latest drain.
@@ -213,7 +259,10 @@ mod tests {
     fn weights_above_a_balancers_limit_keep_their_proportion() {
         let of = |weights: &[u32]| {
             let scaled = weights_up_to(256, weights.iter().copied());
-            weights.iter().map(|weight| scaled(*weight)).collect::<Vec<_>>()
+            weights
+                .iter()
+                .map(|weight| scaled(*weight))
+                .collect::<Vec<_>>()
         };
         assert_eq!(of(&[0, 1, 100, 256]), [0, 1, 100, 256]);
         assert_eq!(of(&[0, 1, 1_000, 2_000, u32::MAX]), [0, 1, 1, 1, 256]);

@@ -93,7 +93,11 @@ pub(super) fn decide(facts: DrainFacts) -> Testimony {
         Gate::Closed => None,
     };
     let Some((worker, quiet)) = facts.old_worker else {
-        return if facts.open > 0 { Testimony::Open { why: None } } else { Testimony::Drained { caveat } };
+        return if facts.open > 0 {
+            Testimony::Open { why: None }
+        } else {
+            Testimony::Drained { caveat }
+        };
     };
     let text = untold(worker);
     if facts.open > 0 {
@@ -164,11 +168,18 @@ impl Witness {
     /// Completes the facts that a driver has read from the serving process with those of the last census.
     pub(super) fn complete(&mut self, target: &str, facts: &mut DrainFacts) {
         let Some(now) = self.counted_at else { return };
-        let Census { current, old, fault, .. } = &self.census;
+        let Census {
+            current,
+            old,
+            fault,
+            ..
+        } = &self.census;
         let workers = self.drains.entry(target.into()).or_default();
         let is_closed = facts.gate.is_closed();
         // A census with a fault may lack a process that has the order.
-        workers.told.retain(|id| !current.contains(id) && (fault.is_some() || old.contains(id)));
+        workers
+            .told
+            .retain(|id| !current.contains(id) && (fault.is_some() || old.contains(id)));
         if is_closed {
             workers.told.extend(current);
         }
@@ -177,7 +188,9 @@ impl Witness {
             before.clear();
         }
         for id in old.difference(&workers.told) {
-            workers.quiet_since.insert(*id, before.remove(id).unwrap_or(now));
+            workers
+                .quiet_since
+                .insert(*id, before.remove(id).unwrap_or(now));
         }
         let latest = workers.quiet_since.iter().max_by_key(|(_, since)| **since);
         facts.old_worker = latest.map(|(id, since)| (*id, now - *since));

@@ -30,7 +30,10 @@ pub(super) fn request(service: &str) -> Bytes {
 /// Succeeds if the call succeeds and answers `SERVING`. The server's own message is left out: it may quote a header.
 pub(super) async fn judge(mut reply: HttpReply) -> io::Result<()> {
     if reply.response.status() != StatusCode::OK {
-        return Err(invalid(&format!("HTTP status {}", reply.response.status().as_u16())));
+        return Err(invalid(&format!(
+            "HTTP status {}",
+            reply.response.status().as_u16()
+        )));
     }
     // A call that fails at once has its trailers in the head.
     let mut code = code_in(reply.response.headers());
@@ -89,7 +92,12 @@ fn serving_status(body: &[u8]) -> Option<u64> {
 fn varint(rest: &mut &[u8]) -> Option<u64> {
     let last = rest.iter().take(10).position(|byte| *byte < 0x80)?;
     let bytes = rest.split_off(..=last)?;
-    Some(bytes.iter().rev().fold(0, |value, byte| (value << 7) | u64::from(byte & 0x7f)))
+    Some(
+        bytes
+            .iter()
+            .rev()
+            .fold(0, |value, byte| (value << 7) | u64::from(byte & 0x7f)),
+    )
 }
 
 #[cfg(test)]
@@ -108,6 +116,9 @@ mod tests {
 
     #[test]
     fn a_long_name_has_a_length_of_two_bytes() {
-        assert_eq!(request(&"a".repeat(200))[..9], *b"\0\0\0\0\xcb\x0a\xc8\x01a");
+        assert_eq!(
+            request(&"a".repeat(200))[..9],
+            *b"\0\0\0\0\xcb\x0a\xc8\x01a"
+        );
     }
 }

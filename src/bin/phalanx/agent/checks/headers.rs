@@ -17,19 +17,25 @@ pub(super) fn read(given: Option<toml::Value>, host: Option<String>) -> Result<H
         None => toml::Table::new(),
         Some(toml::Value::Table(given)) if given.len() <= HEADERS_MAX => given,
         Some(_) => {
-            return Err(format!("headers are a table such as {{ X-Token = \"…\" }}, of up to {HEADERS_MAX}"));
+            return Err(format!(
+                "headers are a table such as {{ X-Token = \"…\" }}, of up to {HEADERS_MAX}"
+            ));
         }
     };
     let mut headers = HeaderMap::new();
     let host = host.map(|host| (HOST.to_string(), toml::Value::from(host)));
     for (name, value) in host.into_iter().chain(given) {
-        let name =
-            HeaderName::try_from(name).map_err(|_| "a header's name has only letters, digits and dashes")?;
+        let name = HeaderName::try_from(name)
+            .map_err(|_| "a header's name has only letters, digits and dashes")?;
         if FRAMING.contains(&name.as_str()) {
-            return Err(format!("header {name}: the check frames its request itself; take it out"));
+            return Err(format!(
+                "header {name}: the check frames its request itself; take it out"
+            ));
         }
         let Some(mut value) = value_of(&name, &value) else {
-            return Err(format!("header {name}: use a valid text of one line, in quotes"));
+            return Err(format!(
+                "header {name}: use a valid text of one line, in quotes"
+            ));
         };
         value.set_sensitive(true);
         if headers.insert(&name, value).is_some() {

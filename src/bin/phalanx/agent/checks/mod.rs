@@ -49,7 +49,11 @@ pub(super) async fn run(
     mut ended: watch::Receiver<bool>,
 ) {
     let has_checks = !checks.is_empty();
-    let plan = AgentChecks { tables: checks, reach: Reach::default(), unknown: Mutex::default() };
+    let plan = AgentChecks {
+        tables: checks,
+        reach: Reach::default(),
+        unknown: Mutex::default(),
+    };
     let sweeping = async {
         loop {
             tokio::time::sleep(SWEEP).await;
@@ -67,8 +71,13 @@ pub(super) async fn run(
 pub(super) fn pools(checks: &[CheckSettings]) -> Vec<(String, Vec<String>)> {
     let mut pools = Vec::new();
     for (index, settings) in checks.iter().enumerate() {
-        let Selection::These(names) = &settings.of else { continue };
-        let addressed = names.iter().filter(|(_, address)| address.is_some()).map(|(name, _)| name.clone());
+        let Selection::These(names) = &settings.of else {
+            continue;
+        };
+        let addressed = names
+            .iter()
+            .filter(|(_, address)| address.is_some())
+            .map(|(name, _)| name.clone());
         pools.push((format!("check-{}", index + 1), addressed.collect()));
     }
     pools
@@ -76,38 +85,60 @@ pub(super) fn pools(checks: &[CheckSettings]) -> Vec<(String, Vec<String>)> {
 
 impl CheckPlan for AgentChecks {
     fn named(&self) -> Vec<String> {
-        let named = self.tables.iter().filter_map(|settings| match &settings.of {
-            Selection::These(names) => Some(names.keys()),
-            Selection::All | Selection::Pool(_) => None,
-        });
+        let named = self
+            .tables
+            .iter()
+            .filter_map(|settings| match &settings.of {
+                Selection::These(names) => Some(names.keys()),
+                Selection::All | Selection::Pool(_) => None,
+            });
         named.flatten().cloned().collect()
     }
 
     /// The first table that selects a backend and knows its address wins.
     fn check_of(&self, name: &str, entry: &Backend) -> Option<BackendCheck> {
-        let mut selecting =
-            self.tables.iter().enumerate().filter(|(_, settings)| settings.selects(name, entry)).peekable();
+        let mut selecting = self
+            .tables
+            .iter()
+            .enumerate()
+            .filter(|(_, settings)| settings.selects(name, entry))
+            .peekable();
         let is_selected = selecting.peek().is_some();
         let check = selecting.find_map(|(table, settings)| check_by(table, settings, name, entry));
         if is_selected && check.is_none() && lock(&self.unknown).insert(name.into()) {
-            tracing::info!(backend = name, "not checked: no address in [[check]] or in the shared list");
+            tracing::info!(
+                backend = name,
+                "not checked: no address in [[check]] or in the shared list"
+            );
         }
-        self.reach.set_backend(name, check.as_ref().map(|check| check.address.as_str()));
+        self.reach
+            .set_backend(name, check.as_ref().map(|check| check.address.as_str()));
         check
     }
 
     /// A quarter of the file descriptors is shared out, because the pools that were there earlier keep their larger shares.
     fn places(&self, pools: usize) -> usize {
-        let descriptors = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
+        let descriptors = getrlimit(Resource::Nofile)
+            .current
+            .and_then(|limit| usize::try_from(limit).ok());
         (descriptors.unwrap_or(usize::MAX) / 4 / pools.max(1)).clamp(AT_ONCE_MIN, AT_ONCE_MAX)
     }
 
-    fn probe<'a>(&'a self, name: &'a str, check: &'a BackendCheck, address: SocketAddr) -> Probing<'a> {
+    fn probe<'a>(
+        &'a self,
+        name: &'a str,
+        check: &'a BackendCheck,
+        address: SocketAddr,
+    ) -> Probing<'a> {
         let settings = &self.tables[check.group.0];
         Box::pin(async move {
-            let mut health = self.reach.check(name, split(&check.address).0, address, settings).await;
+            let mut health = self
+                .reach
+                .check(name, split(&check.address).0, address, settings)
+                .await;
             // The port of the check need not be that of the service.
-            let knows_port = given_address(settings, name).is_none_or(|text| split(text).1.is_some());
+            let knows_port =
+                given_address(settings, name).is_none_or(|text| split(text).1.is_some());
             health.address = knows_port.then_some(address);
             health
         })
@@ -116,18 +147,34 @@ impl CheckPlan for AgentChecks {
 
 /// A backend's address in a `[[check]]` table. It may lack the port.
 fn given_address<'a>(settings: &'a CheckSettings, name: &str) -> Option<&'a String> {
-    let Selection::These(names) = &settings.of else { return None };
+    let Selection::These(names) = &settings.of else {
+        return None;
+    };
     names.get(name)?.as_ref()
 }
 
-fn check_by(table: usize, settings: &CheckSettings, name: &str, entry: &Backend) -> Option<BackendCheck> {
+fn check_by(
+    table: usize,
+    settings: &CheckSettings,
+    name: &str,
+    entry: &Backend,
+) -> Option<BackendCheck> {
     let given = given_address(settings, name);
     let address = match given.map(|text| split(text)) {
         Some((host, port)) => format!("{host}:{}", port.or(settings.port).unwrap_or_default()),
         None => entry.address.clone()?,
     };
-    let pool = if let Selection::Pool(pool) = &settings.of { Some(pool) } else { entry.pool.as_ref() };
-    let CheckSettings { interval: every, rise, fall, .. } = *settings;
+    let pool = if let Selection::Pool(pool) = &settings.of {
+        Some(pool)
+    } else {
+        entry.pool.as_ref()
+    };
+    let CheckSettings {
+        interval: every,
+        rise,
+        fall,
+        ..
+    } = *settings;
     Some(BackendCheck {
         address,
         is_listed: given.is_none(),
@@ -145,5 +192,6 @@ fn phase(name: &str, every: Duration) -> Duration {
     let mut hasher = DefaultHasher::new();
     name.hash(&mut hasher);
     std::process::id().hash(&mut hasher);
-    every.mul_f64(f64::from(u32::try_from(hasher.finish() >> 32).unwrap_or(0)) / f64::from(u32::MAX))
+    every
+        .mul_f64(f64::from(u32::try_from(hasher.finish() >> 32).unwrap_or(0)) / f64::from(u32::MAX))
 }

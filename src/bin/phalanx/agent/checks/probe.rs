@@ -50,7 +50,8 @@ pub(super) async fn check(
     settings: &CheckSettings,
 ) -> Result<(), CheckFailure> {
     let secure = secure(host, settings).map_err(CheckFailure::Own)?;
-    let request = request(address, host, settings).map_err(|error| CheckFailure::Own(error.to_string()))?;
+    let request =
+        request(address, host, settings).map_err(|error| CheckFailure::Own(error.to_string()))?;
     let deadline = clock::now() + settings.timeout;
     let stream = connect(address, settings.timeout).await?;
     match timeout_at(deadline, ask(stream, secure, request, &settings.how)).await {
@@ -63,12 +64,18 @@ fn secure(
     host: &str,
     settings: &CheckSettings,
 ) -> Result<Option<(TlsConnector, ServerName<'static>)>, String> {
-    let Some(tls) = &settings.tls else { return Ok(None) };
+    let Some(tls) = &settings.tls else {
+        return Ok(None);
+    };
     let name = tls::server_name(settings.server_name().unwrap_or_else(|| split(host).0))?;
     Ok(Some((tls.config()?.into(), name)))
 }
 
-fn request(address: SocketAddr, host: &str, settings: &CheckSettings) -> hyper::http::Result<Request<Bytes>> {
+fn request(
+    address: SocketAddr,
+    host: &str,
+    settings: &CheckSettings,
+) -> hyper::http::Result<Request<Bytes>> {
     // Servers refuse a `Host` that differs from the name in the handshake.
     let name = settings.server_name().filter(|name| !name.contains(':'));
     let named = name.map(|name| format!("{name}:{}", address.port()));
@@ -82,7 +89,11 @@ fn request(address: SocketAddr, host: &str, settings: &CheckSettings) -> hyper::
             .header(CONNECTION, "close")
             .body(Bytes::new())?,
         CheckProtocol::Grpc { service } => {
-            let scheme = if settings.tls.is_some() { "https" } else { "http" };
+            let scheme = if settings.tls.is_some() {
+                "https"
+            } else {
+                "http"
+            };
             Request::post(format!("{scheme}://{host}{}", grpc::PATH))
                 .header(USER_AGENT, "phalanx-check")
                 .header(CONTENT_TYPE, "application/grpc")
@@ -96,7 +107,10 @@ fn request(address: SocketAddr, host: &str, settings: &CheckSettings) -> hyper::
     Ok(request)
 }
 
-pub(super) async fn connect(address: SocketAddr, limit: Duration) -> Result<TcpStream, CheckFailure> {
+pub(super) async fn connect(
+    address: SocketAddr,
+    limit: Duration,
+) -> Result<TcpStream, CheckFailure> {
     match timeout(limit, TcpStream::connect(address)).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => Err(failure(&error)),
@@ -108,7 +122,9 @@ fn failure(error: &io::Error) -> CheckFailure {
     match Errno::from_io_error(error) {
         Some(Errno::CONNREFUSED | Errno::CONNRESET) => CheckFailure::Refused(describe(error)),
         Some(Errno::NETUNREACH) => CheckFailure::NoRoute(error.to_string()),
-        Some(Errno::HOSTUNREACH | Errno::HOSTDOWN | Errno::TIMEDOUT) => CheckFailure::Silent(describe(error)),
+        Some(Errno::HOSTUNREACH | Errno::HOSTDOWN | Errno::TIMEDOUT) => {
+            CheckFailure::Silent(describe(error))
+        }
         _ => CheckFailure::Own(error.to_string()),
     }
 }
@@ -138,7 +154,11 @@ async fn ask(
             grpc::judge(reply).await
         }
         CheckProtocol::Http { expected, body, .. } => {
-            let mode = if body.is_some() { HttpMode::Http1 } else { HttpMode::StatusOnly };
+            let mode = if body.is_some() {
+                HttpMode::Http1
+            } else {
+                HttpMode::StatusOnly
+            };
             let reply = http_client::send(stream, mode, request).await?;
             judge(reply, expected, body.as_deref()).await
         }
@@ -155,13 +175,18 @@ async fn judge(
     if !expected.iter().any(|range| range.contains(&status)) {
         return Err(invalid(&format!("HTTP status {status}")));
     }
-    let Some(wanted) = wanted.map(str::as_bytes) else { return Ok(()) };
+    let Some(wanted) = wanted.map(str::as_bytes) else {
+        return Ok(());
+    };
     let mut body = Vec::new();
     while let Some(frame) = reply.frame().await? {
         let searched = body.len().saturating_sub(wanted.len());
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
         body.truncate(BODY_LEN_MAX);
-        if body[searched..].windows(wanted.len()).any(|part| part == wanted) {
+        if body[searched..]
+            .windows(wanted.len())
+            .any(|part| part == wanted)
+        {
             return Ok(());
         }
         if body.len() == BODY_LEN_MAX {
@@ -179,7 +204,11 @@ fn describe(error: &io::Error) -> String {
         return verifier::describe(error);
     }
     // "connection refused", without the error number.
-    if error.raw_os_error().is_some() { error.kind().to_string() } else { error.to_string() }
+    if error.raw_os_error().is_some() {
+        error.kind().to_string()
+    } else {
+        error.to_string()
+    }
 }
 
 #[cfg(test)]
@@ -194,11 +223,18 @@ mod tests {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let serve = async {
             let (mut stream, mut request) = (server.accept().await.unwrap().0, Vec::new());
-            _ = if answer.is_empty() { stream.shutdown().await } else { stream.write_all(answer).await };
+            _ = if answer.is_empty() {
+                stream.shutdown().await
+            } else {
+                stream.write_all(answer).await
+            };
             _ = stream.read_to_end(&mut request).await;
             String::from_utf8_lossy(&request).into()
         };
-        match tokio::join!(check(server.local_addr().unwrap(), "shop.example", &settings), serve) {
+        match tokio::join!(
+            check(server.local_addr().unwrap(), "shop.example", &settings),
+            serve
+        ) {
             (Ok(()), request) => (Ok(()), request),
             (Err(CheckFailure::Backend(reason)), request) => (Err(reason), request),
             (Err(other), _) => panic!("{other:?}"),
@@ -207,8 +243,12 @@ mod tests {
 
     async fn found(answer: &[u8]) -> Result<(), String> {
         let (found, request) = exchange("http = '/health'", answer).await;
-        let headers = "Host: shop.example\r\nUser-Agent: phalanx-check\r\nAccept: */*\r\nConnection: close";
-        assert_eq!(request, format!("GET /health HTTP/1.1\r\n{headers}\r\n\r\n"));
+        let headers =
+            "Host: shop.example\r\nUser-Agent: phalanx-check\r\nAccept: */*\r\nConnection: close";
+        assert_eq!(
+            request,
+            format!("GET /health HTTP/1.1\r\n{headers}\r\n\r\n")
+        );
         found
     }
 
@@ -228,31 +268,52 @@ mod tests {
     async fn given_headers_replace_the_default_ones() {
         let table = "http = '/<a>?{b}'\nheaders = { host = 'h', User-Agent = 'u', X-Token = 't' }";
         let headers = "Host: h\r\nUser-Agent: u\r\nAccept: */*\r\nConnection: close\r\nX-Token: t";
-        assert_eq!(exchange(table, b"").await.1, format!("GET /%3Ca%3E?{{b}} HTTP/1.1\r\n{headers}\r\n\r\n"));
+        assert_eq!(
+            exchange(table, b"").await.1,
+            format!("GET /%3Ca%3E?{{b}} HTTP/1.1\r\n{headers}\r\n\r\n")
+        );
     }
 
     #[tokio::test]
     async fn the_expected_text_is_sought_in_the_beginning_of_the_body() {
         let after = |length| format!("200 OK\n\n{}well", "a".repeat(length));
         for (answer, fault) in [
-            ("200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nwe\r\n2\r\nll\r\n", None),
+            (
+                "200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nwe\r\n2\r\nll\r\n",
+                None,
+            ),
             ("200 OK\nodd header\nA : b\n\nwell", None),
-            ("200 well\r\nContent-Length: 3\r\n\r\nill", Some("the body lacks the expected text")),
+            (
+                "200 well\r\nContent-Length: 3\r\n\r\nill",
+                Some("the body lacks the expected text"),
+            ),
             ("500 Error\r\n\r\nwell", Some("HTTP status 500")),
             (&after(BODY_LEN_MAX - 4), None),
-            (&after(BODY_LEN_MAX - 3), Some("the first 64 KiB of the body lack the expected text")),
+            (
+                &after(BODY_LEN_MAX - 3),
+                Some("the first 64 KiB of the body lack the expected text"),
+            ),
         ] {
-            let (found, _) =
-                exchange("http = '/'\nbody = 'well'", format!("HTTP/1.1 {answer}").as_bytes()).await;
+            let (found, _) = exchange(
+                "http = '/'\nbody = 'well'",
+                format!("HTTP/1.1 {answer}").as_bytes(),
+            )
+            .await;
             assert_eq!(found.err().as_deref(), fault, "{answer:.80}");
         }
     }
 
     #[tokio::test]
     async fn an_unreadable_file_is_no_verdict_on_the_backend() {
-        let (dir, server) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
-        let settings =
-            toml::from_str(&format!("https = '/'\ntls.ca = '{}/none'", dir.path().display())).unwrap();
+        let (dir, server) = (
+            tempfile::tempdir().unwrap(),
+            TcpListener::bind("127.0.0.1:0").await.unwrap(),
+        );
+        let settings = toml::from_str(&format!(
+            "https = '/'\ntls.ca = '{}/none'",
+            dir.path().display()
+        ))
+        .unwrap();
         assert!(matches!(
             check(server.local_addr().unwrap(), "a", &settings).await,
             Err(CheckFailure::Own(_))
@@ -261,22 +322,52 @@ mod tests {
 
     #[tokio::test]
     async fn a_backend_is_well_if_it_answers_with_an_expected_status() {
-        assert_eq!(found(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await, Ok(()));
-        assert_eq!(found(b"HTTP/1.1 503 Service Unavailable\r\n\r\n").await, Err("HTTP status 503".into()));
-        assert_eq!(found(b"hello\n").await, Err("the response is not HTTP".into()));
-        assert_eq!(found(b"").await, Err("connection closed without a response".into()));
+        assert_eq!(
+            found(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await,
+            Ok(())
+        );
+        assert_eq!(
+            found(b"HTTP/1.1 503 Service Unavailable\r\n\r\n").await,
+            Err("HTTP status 503".into())
+        );
+        assert_eq!(
+            found(b"hello\n").await,
+            Err("the response is not HTTP".into())
+        );
+        assert_eq!(
+            found(b"").await,
+            Err("connection closed without a response".into())
+        );
         let closed = tokio::net::TcpSocket::new_v4().unwrap(); // keeps the port from other tests
         closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let refused = connect(closed.local_addr().unwrap(), Duration::from_secs(60)).await;
-        assert_eq!(refused.err(), Some(CheckFailure::Refused("connection refused".into())));
+        assert_eq!(
+            refused.err(),
+            Some(CheckFailure::Refused("connection refused".into()))
+        );
     }
 
     #[test]
     fn trouble_of_this_host_is_not_the_backends() {
-        for errno in [Errno::MFILE, Errno::NFILE, Errno::ADDRNOTAVAIL, Errno::NOBUFS, Errno::PERM] {
-            assert!(matches!(failure(&errno.into()), CheckFailure::Own(_)), "{errno}");
+        for errno in [
+            Errno::MFILE,
+            Errno::NFILE,
+            Errno::ADDRNOTAVAIL,
+            Errno::NOBUFS,
+            Errno::PERM,
+        ] {
+            assert!(
+                matches!(failure(&errno.into()), CheckFailure::Own(_)),
+                "{errno}"
+            );
         }
-        assert!(matches!(failure(&Errno::NETUNREACH.into()), CheckFailure::NoRoute(_)));
-        assert!(matches!(failure(&Errno::HOSTUNREACH.into()), CheckFailure::Silent(_)));
+        assert!(matches!(
+            failure(&Errno::NETUNREACH.into()),
+            CheckFailure::NoRoute(_)
+        ));
+        assert!(matches!(
+            failure(&Errno::HOSTUNREACH.into()),
+            CheckFailure::Silent(_)
+        ));
     }
 }

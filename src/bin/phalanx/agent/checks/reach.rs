@@ -39,11 +39,15 @@ impl Reached {
     /// Addresses spread over all backends, of two hosts or more if there are so many.
     fn sample(&mut self) -> &[SocketAddr] {
         if self.addresses.len() <= SAMPLE_LEN
-            || self.sampled_at.is_none_or(|at| at.elapsed() >= SAMPLE_AGE_MAX)
+            || self
+                .sampled_at
+                .is_none_or(|at| at.elapsed() >= SAMPLE_AGE_MAX)
         {
             let known: Vec<SocketAddr> = self.addresses.values().flatten().copied().collect();
             let mut sample = spread(&known, SAMPLE_LEN);
-            let of_new_host = known.iter().find(|other| sample.iter().all(|taken| taken.ip() != other.ip()));
+            let of_new_host = known
+                .iter()
+                .find(|other| sample.iter().all(|taken| taken.ip() != other.ip()));
             sample.extend(of_new_host.copied());
             self.sample = sample;
             self.sampled_at = Some(clock::now());
@@ -88,8 +92,10 @@ impl Reach {
             }
             reached.controls(silent)
         };
-        let mut answers: JoinSet<_> =
-            controls.iter().map(|at| probe::connect(*at, settings.timeout)).collect();
+        let mut answers: JoinSet<_> = controls
+            .iter()
+            .map(|at| probe::connect(*at, settings.timeout))
+            .collect();
         while let Some(answer) = answers.join_next().await {
             if matches!(answer, Ok(Ok(_) | Err(CheckFailure::Refused(_)))) {
                 lock(&self.0).at = Some(clock::now());
@@ -114,7 +120,10 @@ impl Reach {
             if let Some(known) = reached.addresses.get_mut(name) {
                 *known = Some(address);
             }
-            if matches!(found, Ok(()) | Err(CheckFailure::Backend(_) | CheckFailure::Refused(_))) {
+            if matches!(
+                found,
+                Ok(()) | Err(CheckFailure::Backend(_) | CheckFailure::Refused(_))
+            ) {
                 reached.at = Some(clock::now());
             }
         }

@@ -98,14 +98,20 @@ struct Table {
 }
 
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "backends are a list of names, or a table of names and addresses")]
+#[serde(
+    untagged,
+    expecting = "backends are a list of names, or a table of names and addresses"
+)]
 enum Names {
     Listed(Vec<String>),
     Addressed(BTreeMap<String, String>),
 }
 
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "a status is a number, or a text such as \"200-299,401\"")]
+#[serde(
+    untagged,
+    expecting = "a status is a number, or a text such as \"200-299,401\""
+)]
 enum Status {
     One(u16),
     Some(String),
@@ -150,7 +156,11 @@ impl Table {
         let is_https = self.https.is_some();
         let given = self.tls.take().unwrap_or(toml::Value::Boolean(is_https));
         let Some(mut tls) = CheckTls::from_value(given)? else {
-            return if is_https { Err("https contradicts tls = false; use http".into()) } else { Ok(None) };
+            return if is_https {
+                Err("https contradicts tls = false; use http".into())
+            } else {
+                Ok(None)
+            };
         };
         tls.alpn = match how {
             CheckProtocol::Tcp => None,
@@ -184,8 +194,15 @@ impl TryFrom<Table> for CheckSettings {
         };
         let headers = headers::read(table.headers, table.host.map(host_of).transpose()?)?;
         let interval = span("interval", table.interval, Duration::from_secs(2))?;
-        let timeout = span("timeout", table.timeout, Duration::from_secs(1).min(interval))?;
-        let warnings = warnings(&of, [("interval", table.interval), ("timeout", table.timeout)]);
+        let timeout = span(
+            "timeout",
+            table.timeout,
+            Duration::from_secs(1).min(interval),
+        )?;
+        let warnings = warnings(
+            &of,
+            [("interval", table.interval), ("timeout", table.timeout)],
+        );
         if timeout > interval {
             return Err(format!(
                 "a timeout of {timeout:?} is longer than the interval of {interval:?}: a check would not end before the next"
@@ -197,12 +214,25 @@ impl TryFrom<Table> for CheckSettings {
         if port == Some(0) {
             return Err("port 0 cannot be reached".into());
         }
-        let settings = Self { of, how, tls, headers, port, interval, timeout, rise, fall, warnings };
+        let settings = Self {
+            of,
+            how,
+            tls,
+            headers,
+            port,
+            interval,
+            timeout,
+            rise,
+            fall,
+            warnings,
+        };
         if let Some(name) = settings.server_name() {
             tls::server_name(name)?;
         }
         if matches!(settings.how, CheckProtocol::Grpc { .. })
-            && settings.host().is_some_and(|host| Authority::try_from(host).is_err())
+            && settings
+                .host()
+                .is_some_and(|host| Authority::try_from(host).is_err())
         {
             return Err("the host of a gRPC check is NAME or NAME:PORT".into());
         }
@@ -213,8 +243,11 @@ impl TryFrom<Table> for CheckSettings {
 impl CheckSettings {
     /// Reads the files of TLS, whose paths are relative to `dir`.
     pub(in crate::agent) fn load_files(&mut self, dir: &Path) -> Result<(), String> {
-        let Some(tls) = &mut self.tls else { return Ok(()) };
-        tls.load_files(dir).map_err(|fault| format!("[[check]] {fault}"))
+        let Some(tls) = &mut self.tls else {
+            return Ok(());
+        };
+        tls.load_files(dir)
+            .map_err(|fault| format!("[[check]] {fault}"))
     }
 
     /// The given `Host` header.
@@ -224,14 +257,20 @@ impl CheckSettings {
 
     /// The name that each backend's certificate must have; `None` if that is the backend's own, or without TLS.
     pub(super) fn server_name(&self) -> Option<&str> {
-        self.tls.as_ref()?.server_name.as_deref().or_else(|| Some(split(self.host()?).0))
+        self.tls
+            .as_ref()?
+            .server_name
+            .as_deref()
+            .or_else(|| Some(split(self.host()?).0))
     }
 
     /// Whether this table checks the backend with this entry of the shared list.
     pub(in crate::agent) fn selects(&self, name: &str, entry: &Backend) -> bool {
         match &self.of {
             Selection::All => entry.address.is_some(),
-            Selection::Pool(pool) => entry.address.is_some() && entry.pools().any(|own| own == pool),
+            Selection::Pool(pool) => {
+                entry.address.is_some() && entry.pools().any(|own| own == pool)
+            }
             Selection::These(names) => names.contains_key(name),
         }
     }
@@ -239,7 +278,9 @@ impl CheckSettings {
 
 /// Splits an address into its host, which keeps the brackets of IPv6, and its port if it has one.
 pub(super) fn split(address: &str) -> (&str, Option<u16>) {
-    let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, Some(port.parse().ok()?))));
+    let parts = address
+        .rsplit_once(':')
+        .and_then(|(host, port)| Some((host, Some(port.parse().ok()?))));
     parts.unwrap_or((address, None))
 }
 
@@ -248,7 +289,10 @@ pub(super) fn split(address: &str) -> (&str, Option<u16>) {
 fn address_of(text: &str, port: Option<u16>) -> Result<String, String> {
     let (host, own_port) = split(text);
     if text.contains('/') || own_port.or(port).is_none() {
-        return Err(format!("address {}: use HOST:PORT or [IPV6]:PORT", shown::quoted(text)));
+        return Err(format!(
+            "address {}: use HOST:PORT or [IPV6]:PORT",
+            shown::quoted(text)
+        ));
     }
     let is_ipv6 = |host: &str| host.parse::<Ipv6Addr>().is_ok();
     Ok(match (own_port, text.rsplit_once(':')) {
@@ -276,14 +320,19 @@ fn body_of(text: String) -> Result<String, String> {
     if (1..=BODY_LEN_MAX).contains(&text.len()) {
         return Ok(text);
     }
-    Err(format!("body: use a text of 1 to {BODY_LEN_MAX} bytes that a healthy response contains"))
+    Err(format!(
+        "body: use a text of 1 to {BODY_LEN_MAX} bytes that a healthy response contains"
+    ))
 }
 
 fn host_of(host: String) -> Result<String, String> {
     if is_word(&host) {
         return Ok(host);
     }
-    Err(format!("host = {}: use a name as browsers send it", shown::quoted(&host)))
+    Err(format!(
+        "host = {}: use a name as browsers send it",
+        shown::quoted(&host)
+    ))
 }
 
 fn expected(status: Option<Status>) -> Result<Vec<RangeInclusive<u16>>, String> {
@@ -294,7 +343,10 @@ fn expected(status: Option<Status>) -> Result<Vec<RangeInclusive<u16>>, String> 
     };
     let ranges: Option<Vec<_>> = text.split(',').map(status_range).collect();
     ranges.ok_or_else(|| {
-        format!("status = {}: use codes such as 200, or \"200-299,401\"", shown::quoted(&text))
+        format!(
+            "status = {}: use codes such as 200, or \"200-299,401\"",
+            shown::quoted(&text)
+        )
     })
 }
 
@@ -308,8 +360,16 @@ fn status_range(text: &str) -> Option<RangeInclusive<u16>> {
 }
 
 fn span(name: &str, given: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
-    within(Duration::from_millis(50)..=Duration::from_secs(3_600), given, default).map_err(|span| {
-        format!("{name} = {}: use seconds from 0.05 to 3600, or a unit as in \"500ms\"", span.as_secs_f64())
+    within(
+        Duration::from_millis(50)..=Duration::from_secs(3_600),
+        given,
+        default,
+    )
+    .map_err(|span| {
+        format!(
+            "{name} = {}: use seconds from 0.05 to 3600, or a unit as in \"500ms\"",
+            span.as_secs_f64()
+        )
     })
 }
 
@@ -327,11 +387,15 @@ fn warnings(of: &Selection, spans: [(&str, Option<GivenDuration>); 2]) -> Vec<St
             ));
         }
     }
-    let Selection::These(names) = of else { return warnings };
+    let Selection::These(names) = of else {
+        return warnings;
+    };
     for address in names.values().flatten() {
         if is_mistyped_ip(address) {
             let address = shown::quoted(address);
-            warnings.push(format!("[[check]] has {address}, which is no IPv4 address, and is not checked"));
+            warnings.push(format!(
+                "[[check]] has {address}, which is no IPv4 address, and is not checked"
+            ));
         }
     }
     warnings
@@ -352,13 +416,31 @@ mod tests {
     #[test]
     fn what_is_left_out_is_as_in_other_balancers() {
         let settings = read("http = \"/health\"").unwrap();
-        assert_eq!((settings.of, settings.rise, settings.fall), (Selection::All, 2, 3));
-        assert_eq!((settings.interval, settings.timeout), (Duration::from_secs(2), Duration::from_secs(1)));
-        let CheckProtocol::Http { expected, .. } = settings.how else { panic!("it is one over HTTP") };
+        assert_eq!(
+            (settings.of, settings.rise, settings.fall),
+            (Selection::All, 2, 3)
+        );
+        assert_eq!(
+            (settings.interval, settings.timeout),
+            (Duration::from_secs(2), Duration::from_secs(1))
+        );
+        let CheckProtocol::Http { expected, .. } = settings.how else {
+            panic!("it is one over HTTP")
+        };
         assert_eq!(expected, [200..=399]);
-        let quick = read("tcp = true\ninterval = 0.2\nbackends = { db = \"10.0.0.7:5432\" }").unwrap();
-        assert_eq!((quick.how, quick.timeout), (CheckProtocol::Tcp, Duration::from_millis(200)));
-        assert_eq!(quick.of, Selection::These(BTreeMap::from([("db".into(), Some("10.0.0.7:5432".into()))])));
+        let quick =
+            read("tcp = true\ninterval = 0.2\nbackends = { db = \"10.0.0.7:5432\" }").unwrap();
+        assert_eq!(
+            (quick.how, quick.timeout),
+            (CheckProtocol::Tcp, Duration::from_millis(200))
+        );
+        assert_eq!(
+            quick.of,
+            Selection::These(BTreeMap::from([(
+                "db".into(),
+                Some("10.0.0.7:5432".into())
+            )]))
+        );
         let CheckProtocol::Http { expected, .. } =
             read("http = \"/\"\nstatus = \"200-299, 401\"").unwrap().how
         else {
@@ -390,14 +472,21 @@ mod tests {
         entry.address = Some("10.0.0.1:80".into());
         entry.pool = Some("web".into());
         entry.other_pools = vec!["api".into()];
-        let selects = |pool| read(&format!("tcp = true\npool = '{pool}'")).unwrap().selects("a", &entry);
+        let selects = |pool| {
+            read(&format!("tcp = true\npool = '{pool}'"))
+                .unwrap()
+                .selects("a", &entry)
+        };
         assert_eq!(["web", "api", "db"].map(selects), [true, true, false]);
     }
 
     #[test]
     fn an_ipv6_address_without_a_port_is_not_cut() {
         assert!(read("tcp = true\nport = 80\nbackends = { db = \"[::1]\" }").is_ok());
-        assert_eq!([split("[::1]"), split("[::1]:80")], [("[::1]", None), ("[::1]", Some(80))]);
+        assert_eq!(
+            [split("[::1]"), split("[::1]:80")],
+            [("[::1]", None), ("[::1]", Some(80))]
+        );
     }
 
     #[test]
@@ -420,7 +509,10 @@ mod tests {
             ("pool = \"web\"", "either http"),
             ("http = \"/\"\ntcp = true", "either http"),
             ("tcp = true\nstatus = 200", "belong to checks with http"),
-            ("tcp = true\npool = \"web\"\nbackends = [\"web-1\"]", "not both"),
+            (
+                "tcp = true\npool = \"web\"\nbackends = [\"web-1\"]",
+                "not both",
+            ),
             ("tcp = true\nbackends = 7", "a list of names"),
             ("tcp = true\nbackends = { db = \"10.0.0.7\" }", "HOST:PORT"),
             ("http = \"health\"", "begins with /"),
@@ -432,7 +524,10 @@ mod tests {
             ("tcp = true\ninterval = 0", "0.05 to 3600"),
             ("tcp = true\ninterval = nan", "use seconds"),
             ("tcp = true\ninterval = '2 weeks'", "use seconds"),
-            ("tcp = true\ninterval = 1\ntimeout = 2", "longer than the interval"),
+            (
+                "tcp = true\ninterval = 1\ntimeout = 2",
+                "longer than the interval",
+            ),
             ("http = '/'\nhttps = '/'", "either http"),
             ("grpc = false", "either http"),
             ("grpc = 1", "name of a service"),
@@ -444,9 +539,15 @@ mod tests {
             ("http = '/'\nheaders.Content-Length = '1'", "take it out"),
             ("https = '/'\ntls = false", "contradicts"),
             ("https = '/'\ntls.cert = 'a'", "both"),
-            ("https = '/'\ntls.ca = 'a'\ntls.skip-verify = true", "contradicts tls.ca"),
+            (
+                "https = '/'\ntls.ca = 'a'\ntls.skip-verify = true",
+                "contradicts tls.ca",
+            ),
             ("https = '/'\ntls.roots = 'a'", "unknown field"),
-            ("https = '/'\ntls.ca = '-----BEGIN CERTIFICATE-----'", "path of its file"),
+            (
+                "https = '/'\ntls.ca = '-----BEGIN CERTIFICATE-----'",
+                "path of its file",
+            ),
             ("https = '/'\ntls.server-name = 'a b'", "a DNS name"),
             ("tcp = true\nfall = 0", "1 to 100"),
             ("tcp = true\nport = 0", "port 0"),

@@ -101,14 +101,20 @@ impl CheckTls {
             toml::Value::Table(keys) if keys.values().any(is_pem) => {
                 return Err("tls has a key or certificate in it; give the path of its file".into());
             }
-            toml::Value::Table(keys) => {
-                keys.try_into().map_err(|error| format!("tls: {}", error.message()))?
+            toml::Value::Table(keys) => keys
+                .try_into()
+                .map_err(|error| format!("tls: {}", error.message()))?,
+            _ => {
+                return Err(
+                    "tls is true, or has the keys ca, cert, key, server-name and skip-verify"
+                        .into(),
+                );
             }
-            _ => return Err("tls is true, or has the keys ca, cert, key, server-name and skip-verify".into()),
         };
         if tls.cert.is_some() != tls.key.is_some() {
             return Err(
-                "a client certificate needs both tls.cert and tls.key, which may name one file".into()
+                "a client certificate needs both tls.cert and tls.key, which may name one file"
+                    .into(),
             );
         }
         if tls.skip_verify && tls.ca.is_some() {
@@ -177,7 +183,11 @@ impl CheckTls {
             None => BackendVerifier::new(rustls_native_certs::load_native_certs().certs, &provider)
                 .ok_or("this system has no root certificates; install them, or set tls.ca")?,
         };
-        let client = if self.cert.is_some() { Some(self.identity(cert, key, &provider)?) } else { None };
+        let client = if self.cert.is_some() {
+            Some(self.identity(cert, key, &provider)?)
+        } else {
+            None
+        };
         let (identity, validity) = client.unzip();
         self.check_validity(validity.as_ref())?;
         let builder = ClientConfig::builder_with_provider(provider)
@@ -186,13 +196,22 @@ impl CheckTls {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match identity {
-            Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
+            Some(identity) => {
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
+            }
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols.extend(self.alpn.map(Vec::from));
         config.resumption = Resumption::disabled(); // a resumed session would hide a certificate that has expired
         let at = clock::now();
-        Ok(Loaded { config: config.into(), validity, contents, at, looked_at: at, logged: None })
+        Ok(Loaded {
+            config: config.into(),
+            validity,
+            contents,
+            at,
+            looked_at: at,
+            logged: None,
+        })
     }
 
     fn identity(
@@ -209,9 +228,16 @@ impl CheckTls {
             .ok()
             .and_then(|key| provider.key_provider.load_private_key(key).ok());
         let key = key.ok_or_else(|| {
-            fault("key", self.key.as_deref(), "it has no usable private key; use PEM without a passphrase")
+            fault(
+                "key",
+                self.key.as_deref(),
+                "it has no usable private key; use PEM without a passphrase",
+            )
         })?;
-        if key.public_key().is_some_and(|public| *public != *own.public_key().raw) {
+        if key
+            .public_key()
+            .is_some_and(|public| *public != *own.public_key().raw)
+        {
             return Err(fault(
                 "key",
                 self.key.as_deref(),
@@ -224,11 +250,16 @@ impl CheckTls {
 
     /// Every backend would refuse a client certificate that has expired, and none of them would be to blame.
     fn check_validity(&self, validity: Option<&Validity>) -> Result<(), String> {
-        let Some(validity) = validity else { return Ok(()) };
+        let Some(validity) = validity else {
+            return Ok(());
+        };
         if covers(validity, UnixTime::now()) {
             return Ok(());
         }
-        let Validity { not_before, not_after } = validity;
+        let Validity {
+            not_before,
+            not_after,
+        } = validity;
         Err(fault(
             "cert",
             self.cert.as_deref(),
@@ -250,12 +281,24 @@ pub(super) fn server_name(host: &str) -> Result<ServerName<'static>, String> {
 }
 
 fn read(key: &str, path: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, String> {
-    let Some(file) = path else { return Ok(Zeroizing::default()) };
+    let Some(file) = path else {
+        return Ok(Zeroizing::default());
+    };
     // Opening a FIFO would block.
     if fs::metadata(file).is_ok_and(|it| !it.is_file() || it.len() > FILE_LEN_MAX) {
-        return Err(fault(key, path, &format!("it is no regular file of up to {} MiB", FILE_LEN_MAX >> 20)));
+        return Err(fault(
+            key,
+            path,
+            &format!("it is no regular file of up to {} MiB", FILE_LEN_MAX >> 20),
+        ));
     }
-    let unreadable = |error| fault(key, path, &format!("it cannot be read ({error}); check path and rights"));
+    let unreadable = |error| {
+        fault(
+            key,
+            path,
+            &format!("it cannot be read ({error}); check path and rights"),
+        )
+    };
     let mut bytes = Zeroizing::new(fs::read(file).map_err(unreadable)?);
     // PEM is ASCII, so this undoes byte order marks and UTF-16.
     bytes.retain(|byte| (1..0x80).contains(byte));
@@ -271,10 +314,16 @@ fn certificates(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
         all.push(der);
     }
     // The parser passes over a block that is indented, or that begins on the last line of another.
-    let begun = pem.split(|byte| *byte == b'-').filter(|label| *label == b"BEGIN CERTIFICATE").count();
+    let begun = pem
+        .split(|byte| *byte == b'-')
+        .filter(|label| *label == b"BEGIN CERTIFICATE")
+        .count();
     (begun > 0 && all.len() == begun).then_some(all)
 }
 
 fn fault(key: &str, path: Option<&Path>, what: &str) -> String {
-    format!("tls.{key} {}: {what}", path.map(shown::path).unwrap_or_default())
+    format!(
+        "tls.{key} {}: {what}",
+        path.map(shown::path).unwrap_or_default()
+    )
 }

@@ -28,17 +28,27 @@ pub(super) struct BackendVerifier {
 
 impl BackendVerifier {
     /// Returns `None` if no root is usable.
-    pub(super) fn new(roots: Vec<CertificateDer<'static>>, provider: &Arc<CryptoProvider>) -> Option<Self> {
+    pub(super) fn new(
+        roots: Vec<CertificateDer<'static>>,
+        provider: &Arc<CryptoProvider>,
+    ) -> Option<Self> {
         let mut store = RootCertStore::empty();
         store.add_parsable_certificates(roots.iter().cloned());
-        let usual = WebPkiServerVerifier::builder_with_provider(store.into(), Arc::clone(provider)).build();
-        Some(Self { usual: Some(usual.ok()?), roots, ..Self::accepting_all(provider) })
+        let usual =
+            WebPkiServerVerifier::builder_with_provider(store.into(), Arc::clone(provider)).build();
+        Some(Self {
+            usual: Some(usual.ok()?),
+            roots,
+            ..Self::accepting_all(provider)
+        })
     }
 
     pub(super) fn accepting_all(provider: &CryptoProvider) -> Self {
         Self {
             usual: None,
-            schemes: provider.signature_verification_algorithms.supported_schemes(),
+            schemes: provider
+                .signature_verification_algorithms
+                .supported_schemes(),
             roots: Vec::new(),
         }
     }
@@ -53,7 +63,9 @@ impl ServerCertVerifier for BackendVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(usual) = &self.usual else { return Ok(ServerCertVerified::assertion()) };
+        let Some(usual) = &self.usual else {
+            return Ok(ServerCertVerified::assertion());
+        };
         if self.roots.contains(shown)
             && parse_x509_certificate(shown).is_ok_and(|(_, it)| covers(it.validity(), now))
         {
@@ -69,7 +81,9 @@ impl ServerCertVerifier for BackendVerifier {
         shown: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(usual) = &self.usual else { return Ok(HandshakeSignatureValid::assertion()) };
+        let Some(usual) = &self.usual else {
+            return Ok(HandshakeSignatureValid::assertion());
+        };
         usual.verify_tls12_signature(message, shown, signature)
     }
 
@@ -79,7 +93,9 @@ impl ServerCertVerifier for BackendVerifier {
         shown: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(usual) = &self.usual else { return Ok(HandshakeSignatureValid::assertion()) };
+        let Some(usual) = &self.usual else {
+            return Ok(HandshakeSignatureValid::assertion());
+        };
         usual.verify_tls13_signature(message, shown, signature)
     }
 
@@ -89,7 +105,8 @@ impl ServerCertVerifier for BackendVerifier {
 }
 
 pub(super) fn covers(validity: &Validity, now: UnixTime) -> bool {
-    (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&now.as_secs().cast_signed())
+    (validity.not_before.timestamp()..=validity.not_after.timestamp())
+        .contains(&now.as_secs().cast_signed())
 }
 
 /// Describes a failure without the current time, which rustls would put in.
@@ -106,7 +123,10 @@ pub(super) fn describe(error: &Error) -> String {
         }
         CertificateError::NotValidYetContext { .. } => "its certificate is not valid yet".into(),
         CertificateError::NotValidForNameContext { expected, .. } => {
-            format!("its certificate lacks the alternative name {}; see tls.server-name", expected.to_str())
+            format!(
+                "its certificate lacks the alternative name {}; see tls.server-name",
+                expected.to_str()
+            )
         }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => UNTRUSTED.into(),
         CertificateError::Other(other) => match other.0.downcast_ref() {

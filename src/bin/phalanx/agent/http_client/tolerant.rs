@@ -32,8 +32,16 @@ enum Reading {
 
 impl<S> TolerantStream<S> {
     pub(super) fn new(stream: S, is_status_enough: bool) -> Self {
-        let reading = if is_status_enough { Reading::Status(Vec::new()) } else { Reading::Everything };
-        Self { stream, early_reader: Some(Waker::noop().clone()), reading }
+        let reading = if is_status_enough {
+            Reading::Status(Vec::new())
+        } else {
+            Reading::Everything
+        };
+        Self {
+            stream,
+            early_reader: Some(Waker::noop().clone()),
+            reading,
+        }
     }
 }
 
@@ -43,7 +51,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
         context: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, early_reader, reading } = self.get_mut();
+        let Self {
+            stream,
+            early_reader,
+            reading,
+        } = self.get_mut();
         if let Some(reader) = early_reader {
             reader.clone_from(context.waker());
             return Poll::Pending;
@@ -62,7 +74,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
                     head.extend(more.filled());
                     match status(head) {
                         Ok(Some(code)) => {
-                            *reading = Reading::Substitute(format!("HTTP/1.1 {code} \r\n\r\n").into());
+                            *reading =
+                                Reading::Substitute(format!("HTTP/1.1 {code} \r\n\r\n").into());
                         }
                         Ok(None) if more.filled().is_empty() => return Poll::Ready(Ok(())),
                         Ok(None) if head.len() < HEAD_LEN_MAX => {}
@@ -119,14 +132,20 @@ fn status(head: &[u8]) -> Result<Option<u16>, ()> {
         if rest[..begins] != b"HTTP/1."[..begins] {
             return Err(());
         }
-        let Some(end) = rest.iter().position(|byte| *byte == b'\n') else { return Ok(None) };
-        let code = rest[..end].get(9..12).and_then(|code| std::str::from_utf8(code).ok()?.parse().ok());
+        let Some(end) = rest.iter().position(|byte| *byte == b'\n') else {
+            return Ok(None);
+        };
+        let code = rest[..end]
+            .get(9..12)
+            .and_then(|code| std::str::from_utf8(code).ok()?.parse().ok());
         match code.ok_or(())? {
             // An interim response precedes the final one.
             100..=199 => {}
             code => return Ok(Some(code)),
         }
-        let Some(end) = rest.windows(4).position(|four| four == b"\r\n\r\n") else { return Ok(None) };
+        let Some(end) = rest.windows(4).position(|four| four == b"\r\n\r\n") else {
+            return Ok(None);
+        };
         rest = &rest[end + 4..];
     }
 }

@@ -28,15 +28,21 @@ const REQUEST_LEN_MAX: usize = 64 * 1024;
 const USAGE: &str = "use /check/DOMAIN, then any of /header=NAME, /cost=NUMBER and /status=403";
 
 /// Serves one connection of a balancer.
-pub(super) async fn serve(stream: TcpStream, limiter: &Limiter, proxies: &[IpNetwork]) -> hyper::Result<()> {
+pub(super) async fn serve(
+    stream: TcpStream,
+    limiter: &Limiter,
+    proxies: &[IpNetwork],
+) -> hyper::Result<()> {
     let handler = service_fn(|request: Request<_>| async move {
-        Ok::<_, Infallible>(match parse(request.uri().path(), request.headers(), proxies) {
-            Ok((charge, denial)) => {
-                let mut rulings = limiter.check(&[charge], None).await;
-                answer(rulings.pop().flatten(), denial)
-            }
-            Err(fault) => bad_request(fault),
-        })
+        Ok::<_, Infallible>(
+            match parse(request.uri().path(), request.headers(), proxies) {
+                Ok((charge, denial)) => {
+                    let mut rulings = limiter.check(&[charge], None).await;
+                    answer(rulings.pop().flatten(), denial)
+                }
+                Err(fault) => bad_request(fault),
+            },
+        )
     });
     http1::Builder::new()
         .timer(TokioTimer::new())
@@ -47,9 +53,18 @@ pub(super) async fn serve(stream: TcpStream, limiter: &Limiter, proxies: &[IpNet
 }
 
 /// Reads the charge, and the status of a denial.
-fn parse(path: &str, headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<(KeyCheck, StatusCode), String> {
-    let mut segments = path.strip_prefix("/check/").unwrap_or_default().split_terminator('/');
-    let domain = segments.next().filter(|domain| !domain.is_empty() && !domain.contains('='));
+fn parse(
+    path: &str,
+    headers: &HeaderMap,
+    proxies: &[IpNetwork],
+) -> Result<(KeyCheck, StatusCode), String> {
+    let mut segments = path
+        .strip_prefix("/check/")
+        .unwrap_or_default()
+        .split_terminator('/');
+    let domain = segments
+        .next()
+        .filter(|domain| !domain.is_empty() && !domain.contains('='));
     let domain = domain.ok_or_else(|| format!("path {}: {USAGE}", shown::quoted(path)))?;
     let mut entries = Vec::new();
     let mut cost = 1;
@@ -64,18 +79,34 @@ fn parse(path: &str, headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<(KeyC
             }
             ("cost", number) => cost = number.parse().map_err(|_| invalid())?,
             ("status", code) => {
-                let code = code.parse().ok().filter(|code| (400..600).contains(&StatusCode::as_u16(code)));
+                let code = code
+                    .parse()
+                    .ok()
+                    .filter(|code| (400..600).contains(&StatusCode::as_u16(code)));
                 denial = code.ok_or_else(invalid)?;
             }
             _ => return Err(invalid()),
         }
     }
     let key = if entries.is_empty() {
-        key::of(domain, [(key::CLIENT, client(headers, proxies)?.to_string())])
+        key::of(
+            domain,
+            [(key::CLIENT, client(headers, proxies)?.to_string())],
+        )
     } else {
-        key::of(domain, entries.iter().map(|(name, value)| (name.as_str(), value)))
+        key::of(
+            domain,
+            entries.iter().map(|(name, value)| (name.as_str(), value)),
+        )
     };
-    Ok((KeyCheck { key, cost, rate: None }, denial))
+    Ok((
+        KeyCheck {
+            key,
+            cost,
+            rate: None,
+        },
+        denial,
+    ))
 }
 
 /// A header's value, empty if it is missing. Two are refused, because the backend might read the other one.
@@ -99,13 +130,17 @@ fn client(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, &'static
             break;
         }
     }
-    client.ok_or("X-Forwarded-For does not end with an IP address; let the balancer set it to the client's")
+    client.ok_or(
+        "X-Forwarded-For does not end with an IP address; let the balancer set it to the client's",
+    )
 }
 
 /// The answer has no body: nginx does not read one, and would close the connection instead of reusing it.
 fn answer(ruling: Option<Ruling>, denial: StatusCode) -> Response<String> {
     let mut response = Response::default();
-    let Some(ruling) = ruling else { return response };
+    let Some(ruling) = ruling else {
+        return response;
+    };
     let headers = response.headers_mut();
     headers.insert("x-ratelimit-limit", ruling.rate.count().into());
     headers.insert("x-ratelimit-remaining", ruling.remaining().into());
@@ -123,8 +158,14 @@ fn bad_request(fault: String) -> Response<String> {
     let mut response = Response::new(fault + "\n");
     *response.status_mut() = StatusCode::BAD_REQUEST;
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
+    headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static("text/plain; charset=utf-8"),
+    );
+    headers.insert(
+        "x-content-type-options",
+        HeaderValue::from_static("nosniff"),
+    );
     response
 }
 
@@ -150,13 +191,19 @@ mod tests {
             ("é, 198.51.100.1, 192.0.2.7", "192.0.2.7"),
             ("::ffff:192.0.2.7", "192.0.2.7"),
             ("2001:DB8:0:1:2:3:4:5", "2001:db8:0:1::/64"),
-            ("198.51.100.1, 192.0.2.7:4711, 10.0.0.2, ::ffff:10.0.0.1", "192.0.2.7"),
+            (
+                "198.51.100.1, 192.0.2.7:4711, 10.0.0.2, ::ffff:10.0.0.1",
+                "192.0.2.7",
+            ),
             ("10.0.0.1, 192.0.2.7", "192.0.2.7"),
             ("10.0.0.1", "203.0.113.9"),
             ("192.0.2.7, unknown, 10.0.0.1", "10.0.0.1"),
             ("fe80::1%eth0", "fe80::/64"),
         ] {
-            let headers = [("x-forwarded-for", "203.0.113.9"), ("x-forwarded-for", list)];
+            let headers = [
+                ("x-forwarded-for", "203.0.113.9"),
+                ("x-forwarded-for", list),
+            ];
             assert_eq!(
                 parsed("/check/edge/", &headers).unwrap().0.key,
                 format!("edge/remote_address={client}")
@@ -167,8 +214,15 @@ mod tests {
     #[test]
     fn options_choose_key_cost_and_status() {
         let path = "/check/api/header=X-User/cost=5/header=x-plan/status=403";
-        let charge = KeyCheck { key: "api/x-user=ann/x-plan=".into(), cost: 5, rate: None };
-        assert_eq!(parsed(path, &[("x-user", "ann")]), Ok((charge, StatusCode::FORBIDDEN)));
+        let charge = KeyCheck {
+            key: "api/x-user=ann/x-plan=".into(),
+            cost: 5,
+            rate: None,
+        };
+        assert_eq!(
+            parsed(path, &[("x-user", "ann")]),
+            Ok((charge, StatusCode::FORBIDDEN))
+        );
     }
 
     #[test]

@@ -13,7 +13,10 @@ use phalanx::lb::client_key;
 pub(super) const CLIENT: &str = "remote_address";
 
 /// Joins a domain and its entries. Values may come from clients, so `=` is escaped: no value can pose as an entry.
-pub(super) fn of<'a>(domain: &str, entries: impl IntoIterator<Item = (&'a str, impl AsRef<[u8]>)>) -> String {
+pub(super) fn of<'a>(
+    domain: &str,
+    entries: impl IntoIterator<Item = (&'a str, impl AsRef<[u8]>)>,
+) -> String {
     let mut key = domain.to_owned();
     for (name, value) in entries {
         key.extend(["/", name, "="]);
@@ -39,7 +42,10 @@ pub(super) fn of<'a>(domain: &str, entries: impl IntoIterator<Item = (&'a str, i
 pub(super) fn address(text: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(text).ok()?.trim();
     let without_zone = text.split('%').next()?.trim_matches(['[', ']']);
-    without_zone.parse().ok().or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))
+    without_zone
+        .parse()
+        .ok()
+        .or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))
 }
 
 #[cfg(test)]
@@ -48,15 +54,32 @@ mod tests {
 
     #[test]
     fn a_client_has_one_key_however_its_address_is_written() {
-        for address in ["2001:db8::1", "2001:DB8:0:0:1::", "[2001:db8::2]:443", "2001:db8::3%eth0"] {
-            assert_eq!(of("edge", [(CLIENT, address)]), "edge/remote_address=2001:db8::/64");
+        for address in [
+            "2001:db8::1",
+            "2001:DB8:0:0:1::",
+            "[2001:db8::2]:443",
+            "2001:db8::3%eth0",
+        ] {
+            assert_eq!(
+                of("edge", [(CLIENT, address)]),
+                "edge/remote_address=2001:db8::/64"
+            );
         }
     }
 
     #[test]
     fn a_value_cannot_pose_as_another_entry_or_value() {
-        assert_eq!(of("edge", [("user", "a"), ("plan", "gold")]), "edge/user=a/plan=gold");
-        assert_eq!(of("edge", [("user", "a/plan=gold")]), "edge/user=a/plan%3Dgold");
-        assert_eq!(of("edge", [("user", "a/plan%3Dgold")]), "edge/user=a/plan%253Dgold");
+        assert_eq!(
+            of("edge", [("user", "a"), ("plan", "gold")]),
+            "edge/user=a/plan=gold"
+        );
+        assert_eq!(
+            of("edge", [("user", "a/plan=gold")]),
+            "edge/user=a/plan%3Dgold"
+        );
+        assert_eq!(
+            of("edge", [("user", "a/plan%3Dgold")]),
+            "edge/user=a/plan%253Dgold"
+        );
     }
 }

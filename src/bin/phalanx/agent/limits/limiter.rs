@@ -38,7 +38,10 @@ pub(super) struct KeyCheck {
 
 /// The decision of the rule that denies a key for longest, or else of the rule with the fewest tokens left.
 pub(super) struct Ruling {
-    #[cfg_attr(not(feature = "envoy-limits"), expect(dead_code, reason = "only Envoy is told the rule"))]
+    #[cfg_attr(
+        not(feature = "envoy-limits"),
+        expect(dead_code, reason = "only Envoy is told the rule")
+    )]
     pub(super) rule: Arc<str>,
     pub(super) rate: Rate,
     pub(super) decision: Decision,
@@ -55,28 +58,52 @@ struct BucketDraw {
 }
 
 impl Limiter {
-    pub(super) fn new(limits: Limits, rules: LimitRules, meter: LimitMeter, wait: Option<Duration>) -> Self {
-        Self { limits, rules, meter, wait, warned: Mutex::default() }
+    pub(super) fn new(
+        limits: Limits,
+        rules: LimitRules,
+        meter: LimitMeter,
+        wait: Option<Duration>,
+    ) -> Self {
+        Self {
+            limits,
+            rules,
+            meter,
+            wait,
+            warned: Mutex::default(),
+        }
     }
 
     /// Decides a request whose balancer gives up after `timeout`. Returns a ruling for each key that has a limit.
-    pub(super) async fn check(&self, keys: &[KeyCheck], timeout: Option<Duration>) -> Vec<Option<Ruling>> {
+    pub(super) async fn check(
+        &self,
+        keys: &[KeyCheck],
+        timeout: Option<Duration>,
+    ) -> Vec<Option<Ruling>> {
         let arrived = clock::now();
         let wait = wait(self.wait, self.limits.usual_wait(), timeout);
         self.warn_if_short(wait, arrived);
         let draws = self.draws(keys, |key, unlimited| self.count_uncharged(key, unlimited));
-        let (dry_runs, enforced): (Vec<_>, Vec<_>) = draws.into_iter().partition(|draw| draw.is_dry_run);
+        let (dry_runs, enforced): (Vec<_>, Vec<_>) =
+            draws.into_iter().partition(|draw| draw.is_dry_run);
         let decisions = self.take(&enforced, wait).await;
         if decisions.iter().all(Decision::is_allowed) {
-            self.take(&dry_runs, wait.saturating_sub(clock::now() - arrived)).await;
+            self.take(&dry_runs, wait.saturating_sub(clock::now() - arrived))
+                .await;
         } else {
             self.charge_debts(&dry_runs);
         }
         let mut rulings: Vec<Option<Ruling>> = keys.iter().map(|_| None).collect();
         for (draw, decision) in enforced.iter().zip(decisions) {
             for key in &draw.keys {
-                let ruling = Ruling { rule: Arc::clone(&draw.rule), rate: draw.charge.rate, decision };
-                if rulings[*key].as_ref().is_none_or(|held| ruling.is_stricter_than(held)) {
+                let ruling = Ruling {
+                    rule: Arc::clone(&draw.rule),
+                    rate: draw.charge.rate,
+                    decision,
+                };
+                if rulings[*key]
+                    .as_ref()
+                    .is_none_or(|held| ruling.is_stricter_than(held))
+                {
                     rulings[*key] = Some(ruling);
                 }
             }
@@ -113,7 +140,10 @@ impl Limiter {
 
     /// Charges the costs of a denied request that may have been reported after its response.
     fn charge_debts(&self, draws: &[BucketDraw]) {
-        for draw in draws.iter().filter(|draw| draw.allows_debt && draw.charge.cost > 1) {
+        for draw in draws
+            .iter()
+            .filter(|draw| draw.allows_debt && draw.charge.cost > 1)
+        {
             self.limits.spend(&draw.charge);
         }
     }
@@ -149,13 +179,15 @@ impl Limiter {
                     OVERRIDE => Charge::new(rule.bucket(&name, key), rule.rate),
                     _ => rule.charge(&name, key),
                 };
-                let draw = draws.entry((charge.key.clone(), charge.rate)).or_insert_with(|| BucketDraw {
-                    rule: name,
-                    is_dry_run: rule.dry_run,
-                    allows_debt: rule.debt,
-                    charge: charge.cost(0),
-                    keys: Vec::new(),
-                });
+                let draw = draws
+                    .entry((charge.key.clone(), charge.rate))
+                    .or_insert_with(|| BucketDraw {
+                        rule: name,
+                        is_dry_run: rule.dry_run,
+                        allows_debt: rule.debt,
+                        charge: charge.cost(0),
+                        keys: Vec::new(),
+                    });
                 draw.charge.cost = draw.charge.cost.max(*cost);
                 draw.keys.push(at);
             }
@@ -169,16 +201,29 @@ impl Limiter {
             return Vec::new();
         }
         // A cost of 0 is denied if the bucket is empty, so it takes one token and puts it back.
-        let charges: Vec<_> =
-            draws.iter().map(|draw| draw.charge.clone().cost(draw.charge.cost.max(1))).collect();
+        let charges: Vec<_> = draws
+            .iter()
+            .map(|draw| draw.charge.clone().cost(draw.charge.cost.max(1)))
+            .collect();
         let mut decisions = self.limits.check_all(&charges, wait).await;
         let is_allowed = decisions.iter().all(Decision::is_allowed);
         if !is_allowed {
             self.charge_debts(draws);
         }
-        for (BucketDraw { rule, is_dry_run, charge, .. }, decision) in draws.iter().zip(&mut decisions) {
+        for (
+            BucketDraw {
+                rule,
+                is_dry_run,
+                charge,
+                ..
+            },
+            decision,
+        ) in draws.iter().zip(&mut decisions)
+        {
             match decision {
-                Decision::Denied { .. } if *is_dry_run => self.meter.count(rule, CheckOutcome::WouldDeny),
+                Decision::Denied { .. } if *is_dry_run => {
+                    self.meter.count(rule, CheckOutcome::WouldDeny)
+                }
                 Decision::Denied { .. } => self.meter.count(rule, CheckOutcome::Denied),
                 Decision::Allowed { remaining } if is_allowed => {
                     self.meter.count(rule, CheckOutcome::Allowed);
@@ -208,7 +253,8 @@ fn is_short(wait: Duration, round_trip: Duration) -> bool {
 impl Ruling {
     /// Whether this ruling denies for longer, or else leaves fewer tokens.
     fn is_stricter_than(&self, other: &Self) -> bool {
-        (Reverse(self.retry_after()), self.remaining()) < (Reverse(other.retry_after()), other.remaining())
+        (Reverse(self.retry_after()), self.remaining())
+            < (Reverse(other.retry_after()), other.remaining())
     }
 
     pub(super) fn remaining(&self) -> u64 {
@@ -220,18 +266,22 @@ impl Ruling {
 
     /// The `Retry-After` of a denial in seconds, rounded up so that a client that obeys is not early.
     pub(super) fn retry_after(&self) -> Option<u64> {
-        let Decision::Denied { retry_after } = self.decision else { return None };
+        let Decision::Denied { retry_after } = self.decision else {
+            return None;
+        };
         Some(whole_seconds(retry_after).max(1))
     }
 
     /// The `X-RateLimit-Reset` in seconds: until the bucket is full, or until a denied request would pass.
     pub(super) fn reset(&self) -> u64 {
-        self.retry_after().unwrap_or_else(|| whole_seconds(self.rate.time_to_fill(self.remaining())))
+        self.retry_after()
+            .unwrap_or_else(|| whole_seconds(self.rate.time_to_fill(self.remaining())))
     }
 }
 
 fn whole_seconds(span: Duration) -> u64 {
-    span.as_secs().saturating_add(u64::from(span.subsec_nanos() > 0))
+    span.as_secs()
+        .saturating_add(u64::from(span.subsec_nanos() > 0))
 }
 
 #[cfg(test)]
@@ -249,24 +299,42 @@ mod tests {
             (Some(500), 120, Some(400), 300),
             (Some(0), 120, None, 0),
         ] {
-            assert_eq!(wait(setting.map(ms), ms(usual), timeout.map(ms)), ms(expected));
+            assert_eq!(
+                wait(setting.map(ms), ms(usual), timeout.map(ms)),
+                ms(expected)
+            );
         }
     }
 
     #[test]
     fn a_wait_is_short_from_a_round_trip_of_three_quarters_on() {
-        for (wait, round_trip, expected) in
-            [(200, 140, false), (200, 160, true), (200, 240, true), (0, 240, false)]
-        {
-            assert_eq!(is_short(Duration::from_millis(wait), Duration::from_millis(round_trip)), expected);
+        for (wait, round_trip, expected) in [
+            (200, 140, false),
+            (200, 160, true),
+            (200, 240, true),
+            (0, 240, false),
+        ] {
+            assert_eq!(
+                is_short(
+                    Duration::from_millis(wait),
+                    Duration::from_millis(round_trip)
+                ),
+                expected
+            );
         }
     }
 
     #[test]
     fn retry_after_is_rounded_up_and_never_zero() {
         for (millis, seconds) in [(0, 1), (10, 1), (1_000, 1), (1_001, 2)] {
-            let decision = Decision::Denied { retry_after: Duration::from_millis(millis) };
-            let ruling = Ruling { rule: "a".into(), rate: Rate::per_second(1), decision };
+            let decision = Decision::Denied {
+                retry_after: Duration::from_millis(millis),
+            };
+            let ruling = Ruling {
+                rule: "a".into(),
+                rate: Rate::per_second(1),
+                decision,
+            };
             assert_eq!(ruling.retry_after(), Some(seconds));
         }
     }

@@ -49,7 +49,10 @@ impl Dialect {
     }
 
     fn cannot_listen(self, address: SocketAddr, error: &io::Error) -> String {
-        format!("{}: cannot listen on {address} ({error}); free the port, or choose another", self.setting())
+        format!(
+            "{}: cannot listen on {address} ({error}); free the port, or choose another",
+            self.setting()
+        )
     }
 
     pub(super) fn setting(self) -> &'static str {
@@ -75,7 +78,11 @@ impl Dialect {
 }
 
 fn bound_socket(address: SocketAddr) -> io::Result<TcpSocket> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     Ok(socket)
@@ -107,7 +114,13 @@ impl LimitPorts {
             return Ok(None);
         }
         let limits = Limits::attach(cluster).map_err(|error| error.to_string())?;
-        Ok(Some(Self { cluster: cluster.clone(), rules: rules.clone(), limits, settings, sockets }))
+        Ok(Some(Self {
+            cluster: cluster.clone(),
+            rules: rules.clone(),
+            limits,
+            settings,
+            sockets,
+        }))
     }
 
     pub(super) fn limits(&self) -> Limits {
@@ -116,14 +129,26 @@ impl LimitPorts {
 
     /// Listens on all ports. Shutting the returned tasks down closes the ports and their connections.
     pub(super) fn listen(self) -> Result<JoinSet<()>, String> {
-        let Self { cluster, rules, limits, settings, sockets } = self;
+        let Self {
+            cluster,
+            rules,
+            limits,
+            settings,
+            sockets,
+        } = self;
         let mut tasks = JoinSet::new();
         let meter = LimitMeter::new(&cluster.node_id());
         let limiter = Arc::new(Limiter::new(limits, rules, meter, settings.wait));
         let proxies: Arc<[IpNetwork]> = settings.trusted_proxies.into();
         for (dialect, address, socket) in sockets {
-            let listener = socket.listen(BACKLOG).map_err(|error| dialect.cannot_listen(address, &error))?;
-            tracing::info!("{} at {}", dialect.setting(), listener.local_addr().unwrap_or(address));
+            let listener = socket
+                .listen(BACKLOG)
+                .map_err(|error| dialect.cannot_listen(address, &error))?;
+            tracing::info!(
+                "{} at {}",
+                dialect.setting(),
+                listener.local_addr().unwrap_or(address)
+            );
             let cluster = cluster.clone();
             let limiter = Arc::clone(&limiter);
             let proxies = Arc::clone(&proxies);

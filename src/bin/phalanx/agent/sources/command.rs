@@ -26,7 +26,9 @@ const QUIET: Duration = Duration::from_secs(1);
 pub(super) async fn run(line: &str, dir: &Path, limit: Duration) -> Result<Vec<u8>, String> {
     match output_of(line, dir, limit).await {
         Ok(output) => Ok(output),
-        Err(ShellError::TimedOut(_)) => Err(format!("there was no answer within the timeout of {limit:?}")),
+        Err(ShellError::TimedOut(_)) => Err(format!(
+            "there was no answer within the timeout of {limit:?}"
+        )),
         Err(ShellError::Io(error)) => Err(format!("the command failed: {error}")),
     }
 }
@@ -34,17 +36,24 @@ pub(super) async fn run(line: &str, dir: &Path, limit: Duration) -> Result<Vec<u
 async fn output_of(line: &str, dir: &Path, limit: Duration) -> Result<Vec<u8>, ShellError> {
     let mut command = ShellCommand::start(line, dir, Stdio::piped(), Stdio::piped())?;
     let pipes = command.child.stdout.take().zip(command.child.stderr.take());
-    let Some((out, err)) = pipes else { return Err(ShellError::Io(io::ErrorKind::BrokenPipe.into())) };
+    let Some((out, err)) = pipes else {
+        return Err(ShellError::Io(io::ErrorKind::BrokenPipe.into()));
+    };
     let ended = command.ended();
     let reading = async { tokio::try_join!(bounded(out, &ended), last_line(err, &ended)) };
     let (status, (output, last_error)) = command.finish(limit, reading).await?;
     if !status.success() {
-        return Err(ShellError::Io(io::Error::other(format!("{status}{last_error}"))));
+        return Err(ShellError::Io(io::Error::other(format!(
+            "{status}{last_error}"
+        ))));
     }
     Ok(output)
 }
 
-async fn bounded(mut pipe: impl AsyncRead + Unpin, ended: &watch::Receiver<bool>) -> io::Result<Vec<u8>> {
+async fn bounded(
+    mut pipe: impl AsyncRead + Unpin,
+    ended: &watch::Receiver<bool>,
+) -> io::Result<Vec<u8>> {
     let mut output = Vec::new();
     while output.len() <= OUTPUT_MAX {
         tokio::select! {
@@ -53,11 +62,17 @@ async fn bounded(mut pipe: impl AsyncRead + Unpin, ended: &watch::Receiver<bool>
             () = quiet_after_end(ended) => return Ok(output),
         }
     }
-    Err(io::Error::other(format!("it prints more than {} MiB", OUTPUT_MAX >> 20)))
+    Err(io::Error::other(format!(
+        "it prints more than {} MiB",
+        OUTPUT_MAX >> 20
+    )))
 }
 
 /// The last line after a colon, or nothing. A child that goes on writing there after the command's end is not waited for.
-async fn last_line(mut pipe: impl AsyncRead + Unpin, ended: &watch::Receiver<bool>) -> io::Result<String> {
+async fn last_line(
+    mut pipe: impl AsyncRead + Unpin,
+    ended: &watch::Receiver<bool>,
+) -> io::Result<String> {
     let mut said = Vec::new();
     let reading = async {
         while pipe.read_buf(&mut said).await? > 0 {
@@ -72,7 +87,12 @@ async fn last_line(mut pipe: impl AsyncRead + Unpin, ended: &watch::Receiver<boo
         () = quiet_after_end(ended) => {}
     }
     let said = shown::whole(String::from_utf8_lossy(&said).into());
-    Ok(said.trim().lines().next_back().map(|line| format!(": {line:.SHOWN_MAX$}")).unwrap_or_default())
+    Ok(said
+        .trim()
+        .lines()
+        .next_back()
+        .map(|line| format!(": {line:.SHOWN_MAX$}"))
+        .unwrap_or_default())
 }
 
 async fn quiet_after_end(ended: &watch::Receiver<bool>) {
@@ -88,6 +108,9 @@ mod tests {
     async fn the_last_line_of_long_errors_is_shown() {
         let errors = format!("{}no such host\n", "trying again\n".repeat(ERRORS_MAX / 4));
         let (_running, ended) = watch::channel(false);
-        assert_eq!(last_line(errors.as_bytes(), &ended).await.unwrap(), ": no such host");
+        assert_eq!(
+            last_line(errors.as_bytes(), &ended).await.unwrap(),
+            ": no such host"
+        );
     }
 }

@@ -65,18 +65,31 @@ async fn fetch(settings: &SourceSettings) -> Fetched {
                 v4_fault: None,
             }
         }
-        SourceKind::Dns { name, records, servers, tcp } => {
-            match dns::look_up(name, *records, servers, *tcp, settings.timeout).await {
-                Ok(answer) => Fetched { began, found: of_dns(&answer, settings), v4_fault: answer.v4_fault },
-                Err(error) => Fetched { began, found: Err(error.to_string()), v4_fault: None },
-            }
-        }
+        SourceKind::Dns {
+            name,
+            records,
+            servers,
+            tcp,
+        } => match dns::look_up(name, *records, servers, *tcp, settings.timeout).await {
+            Ok(answer) => Fetched {
+                began,
+                found: of_dns(&answer, settings),
+                v4_fault: answer.v4_fault,
+            },
+            Err(error) => Fetched {
+                began,
+                found: Err(error.to_string()),
+                v4_fault: None,
+            },
+        },
     }
 }
 
 fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredBackend>, String> {
     if answer.found.len() > BACKENDS_MAX {
-        return Err(format!("DNS has more than {BACKENDS_MAX} addresses, which is the limit"));
+        return Err(format!(
+            "DNS has more than {BACKENDS_MAX} addresses, which is the limit"
+        ));
     }
     // In DNS, a weight of 0 means "seldom", or "alike" if all have it. In the list it would switch the backend off.
     let has_weights = answer.found.values().any(|weight| *weight > 0);
@@ -97,10 +110,17 @@ impl Fetched {
     /// The backends that were found. Fails if the question for IPv4 has failed and a listed IPv4 address is missing.
     fn whole(&self, follower: &SourceFollower) -> Result<&[DeclaredBackend], String> {
         let found = self.found.as_ref()?;
-        let Some(fault) = &self.v4_fault else { return Ok(found) };
-        let answered: BTreeSet<SocketAddr> =
-            found.iter().filter_map(|it| it.address.as_ref()?.parse().ok()).collect();
-        if follower.listed_addresses().iter().any(|address| address.is_ipv4() && !answered.contains(address))
+        let Some(fault) = &self.v4_fault else {
+            return Ok(found);
+        };
+        let answered: BTreeSet<SocketAddr> = found
+            .iter()
+            .filter_map(|it| it.address.as_ref()?.parse().ok())
+            .collect();
+        if follower
+            .listed_addresses()
+            .iter()
+            .any(|address| address.is_ipv4() && !answered.contains(address))
         {
             return Err(format!("only one of A and AAAA was answered: {fault}"));
         }
@@ -115,16 +135,27 @@ async fn follow(
     again: &Notify,
 ) {
     let mut candidate = SourceCandidate::new(&service.control, &settings.name);
-    let mut follower = SourceFollower::new(&service.control, &settings.name, settings.drain_timeout);
-    let mut log =
-        SourceLog { service, source: &settings.name, of_fault: None, of_trouble: None, claim: None };
+    let mut follower =
+        SourceFollower::new(&service.control, &settings.name, settings.drain_timeout);
+    let mut log = SourceLog {
+        service,
+        source: &settings.name,
+        of_fault: None,
+        of_trouble: None,
+        claim: None,
+    };
     let _ = answered.changed().await; // the sender lives as long as this future
     loop {
-        let Some(fetched) = answered.borrow_and_update().clone() else { return };
+        let Some(fetched) = answered.borrow_and_update().clone() else {
+            return;
+        };
         let found = fetched.whole(&follower);
         let mut is_due = true;
         loop {
-            let size = found.as_ref().map(|found| found.len()).map_err(String::as_str);
+            let size = found
+                .as_ref()
+                .map(|found| found.len())
+                .map_err(String::as_str);
             let trouble = follower.trouble();
             let claim = candidate.update(size, &trouble);
             if claim.is_some_and(|at| fetched.began < at) && claim != log.claim {
@@ -133,7 +164,9 @@ async fn follow(
             log.note(claim, size.err(), &trouble);
             match (claim, &found) {
                 // An answer from before the claim may be older than the previous writer's.
-                (Some(at), Ok(found)) if is_due && fetched.began >= at => is_due = follower.step(found).await,
+                (Some(at), Ok(found)) if is_due && fetched.began >= at => {
+                    is_due = follower.step(found).await
+                }
                 (None, _) => follower.stand_by(),
                 _ => {}
             }
@@ -180,14 +213,26 @@ impl SourceLog<'_> {
             );
         }
         match (self.claim, claim) {
-            (None, Some(_)) => tracing::info!(source, "this agent now writes the source's backends"),
-            (Some(_), None) => tracing::info!(source, "this agent no longer writes the source's backends"),
+            (None, Some(_)) => {
+                tracing::info!(source, "this agent now writes the source's backends")
+            }
+            (Some(_), None) => {
+                tracing::info!(source, "this agent no longer writes the source's backends")
+            }
             _ => {}
         }
         self.claim = claim;
         for (name, meaning, value) in [
-            ("phalanx_source_failing", "1 while a source fails at this agent", fault.is_some()),
-            ("phalanx_source_writing", "1 while this agent writes a source's backends", claim.is_some()),
+            (
+                "phalanx_source_failing",
+                "1 while a source fails at this agent",
+                fault.is_some(),
+            ),
+            (
+                "phalanx_source_writing",
+                "1 while this agent writes a source's backends",
+                claim.is_some(),
+            ),
         ] {
             describe_gauge!(name, meaning);
             let node = self.service.cluster.node_id().to_string();

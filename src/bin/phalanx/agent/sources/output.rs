@@ -16,11 +16,17 @@ use crate::{
 
 const FORM: &str = "print [NAME] HOST:PORT [weight=N] [zone=ZONE] [LABEL=TEXT]";
 
-pub(super) fn read(output: &[u8], settings: &SourceSettings) -> Result<Vec<DeclaredBackend>, String> {
+pub(super) fn read(
+    output: &[u8],
+    settings: &SourceSettings,
+) -> Result<Vec<DeclaredBackend>, String> {
     let text = decoded(output).map_err(|fault| format!("the command's output, {fault}"))?;
     let mut found = BTreeMap::<String, DeclaredBackend>::new();
     for (number, line) in (1_usize..).zip(text.lines()) {
-        let words: Vec<_> = line.split_whitespace().take_while(|word| !word.starts_with('#')).collect();
+        let words: Vec<_> = line
+            .split_whitespace()
+            .take_while(|word| !word.starts_with('#'))
+            .collect();
         if words.is_empty() {
             continue;
         }
@@ -29,32 +35,46 @@ pub(super) fn read(output: &[u8], settings: &SourceSettings) -> Result<Vec<Decla
             && let (Ok(name), Ok(address)) = (name.parse::<IpAddr>(), address.parse::<IpAddr>())
             && name != address
         {
-            return Err(at_line("it has several addresses; print each on a line of its own".into()));
+            return Err(at_line(
+                "it has several addresses; print each on a line of its own".into(),
+            ));
         }
         let new = backend(&words, settings).map_err(at_line)?;
         // Kubernetes lists an endpoint twice while it moves between slices.
         let first = found.entry(new.name.clone()).or_insert_with(|| new.clone());
         if first.address != new.address {
-            return Err(at_line(format!("{} has another address above", shown::bare(&new.name))));
+            return Err(at_line(format!(
+                "{} has another address above",
+                shown::bare(&new.name)
+            )));
         }
         if found.len() > BACKENDS_MAX {
-            return Err(format!("the command prints more than {BACKENDS_MAX} backends, which is the limit"));
+            return Err(format!(
+                "the command prints more than {BACKENDS_MAX} backends, which is the limit"
+            ));
         }
     }
     if found.is_empty() && !settings.allow_empty {
-        return Err("the command prints no backend; set allow-empty = true if that can be right".into());
+        return Err(
+            "the command prints no backend; set allow-empty = true if that can be right".into(),
+        );
     }
     Ok(found.into_values().collect())
 }
 
 fn backend(words: &[&str], settings: &SourceSettings) -> Result<DeclaredBackend, String> {
-    let (place, pairs) = words.split_at(words.iter().take_while(|word| !word.contains('=')).count());
+    let (place, pairs) =
+        words.split_at(words.iter().take_while(|word| !word.contains('=')).count());
     let (name, address) = match *place {
         [address] => (None, address),
         [name, address] => (Some(name), address),
         _ => return Err(format!("it is not a backend; {FORM}")),
     };
-    let with_port = address.parse::<IpAddr>().ok().zip(settings.port).map(SocketAddr::from);
+    let with_port = address
+        .parse::<IpAddr>()
+        .ok()
+        .zip(settings.port)
+        .map(SocketAddr::from);
     let parsed = with_port.or_else(|| address.parse().ok());
     let mut backend =
         settings.backend_at(parsed.map_or_else(|| address.into(), |address| address.to_string()));

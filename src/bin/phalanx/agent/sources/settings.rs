@@ -43,7 +43,12 @@ pub(in crate::agent) struct SourceSettings {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SourceKind {
-    Dns { name: String, records: DnsRecords, servers: Vec<SocketAddr>, tcp: bool },
+    Dns {
+        name: String,
+        records: DnsRecords,
+        servers: Vec<SocketAddr>,
+        tcp: bool,
+    },
     Command(String),
 }
 
@@ -73,7 +78,10 @@ impl TryFrom<SourceTable> for SourceSettings {
     type Error = String;
 
     fn try_from(table: SourceTable) -> Result<Self, String> {
-        let pool = table.pool.first().ok_or("a source needs a pool, such as pool = \"web\"")?;
+        let pool = table
+            .pool
+            .first()
+            .ok_or("a source needs a pool, such as pool = \"web\"")?;
         let name = table.name.as_ref().unwrap_or(pool).clone();
         let kind = table.kind()?;
         check_name(&name).map_err(|fault| format!("{fault}, in the source's key name"))?;
@@ -101,9 +109,13 @@ impl TryFrom<SourceTable> for SourceSettings {
 impl SourceTable {
     fn kind(&self) -> Result<SourceKind, String> {
         match (&self.dns, &self.command) {
-            (Some(_), None) if self.allow_empty => Err("allow-empty is for a command; take it out".into()),
+            (Some(_), None) if self.allow_empty => {
+                Err("allow-empty is for a command; take it out".into())
+            }
             (Some(name), None) => self.dns(name),
-            (None, Some(_)) if self.r#type.is_some() || !self.name_server.is_empty() || self.tcp => {
+            (None, Some(_))
+                if self.r#type.is_some() || !self.name_server.is_empty() || self.tcp =>
+            {
                 Err("type, name-server and tcp are for dns; take them out".into())
             }
             (None, Some(line)) if !line.trim().is_empty() => Ok(SourceKind::Command(line.clone())),
@@ -120,21 +132,41 @@ impl SourceTable {
                 shown::quoted(name)
             ));
         }
-        let records = match self.r#type.as_deref().map(str::to_ascii_uppercase).as_deref() {
+        let records = match self
+            .r#type
+            .as_deref()
+            .map(str::to_ascii_uppercase)
+            .as_deref()
+        {
             None if !name.starts_with('_') => DnsRecords::Addresses,
             None | Some("SRV") => DnsRecords::Srv,
             Some("A") => DnsRecords::A,
             Some("AAAA") => DnsRecords::Aaaa,
             Some(other) => {
-                return Err(format!("type = {}: use \"A\", \"AAAA\" or \"SRV\"", shown::quoted(other)));
+                return Err(format!(
+                    "type = {}: use \"A\", \"AAAA\" or \"SRV\"",
+                    shown::quoted(other)
+                ));
             }
         };
         if records != DnsRecords::Srv && self.port.is_none() {
-            return Err("A and AAAA records have no port; add one as port = 80, or set type = \"SRV\"".into());
+            return Err(
+                "A and AAAA records have no port; add one as port = 80, or set type = \"SRV\""
+                    .into(),
+            );
         }
-        let servers =
-            self.name_server.iter().map(String::as_str).map(name_server).collect::<Result<_, _>>()?;
-        Ok(SourceKind::Dns { name: written.to_ascii_lowercase(), records, servers, tcp: self.tcp })
+        let servers = self
+            .name_server
+            .iter()
+            .map(String::as_str)
+            .map(name_server)
+            .collect::<Result<_, _>>()?;
+        Ok(SourceKind::Dns {
+            name: written.to_ascii_lowercase(),
+            records,
+            servers,
+            tcp: self.tcp,
+        })
     }
 }
 
@@ -142,30 +174,44 @@ fn name_server(text: &str) -> Result<SocketAddr, String> {
     if let Ok(ip) = text.parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, 53));
     }
-    text.parse().map_err(|_| format!("name-server = {}: use IP or IP:PORT", shown::quoted(text)))
+    text.parse()
+        .map_err(|_| format!("name-server = {}: use IP or IP:PORT", shown::quoted(text)))
 }
 
 fn span(key: &str, given: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
-    within(Duration::from_millis(100)..=Duration::from_secs(24 * 3_600), given, default)
-        .map_err(|span| format!("{key} of {span:?}: use \"100ms\" to \"24h\""))
+    within(
+        Duration::from_millis(100)..=Duration::from_secs(24 * 3_600),
+        given,
+        default,
+    )
+    .map_err(|span| format!("{key} of {span:?}: use \"100ms\" to \"24h\""))
 }
 
 impl SourceSettings {
     /// A backend of this source, named after its address. Every balancer accepts the characters of that name.
     pub(super) fn backend_at(&self, address: String) -> DeclaredBackend {
         let mut backend = self.common.clone();
-        backend.name = format!("{}-{}", self.name, address.replace(['[', ']'], "").replace([':', '%'], "-"));
+        backend.name = format!(
+            "{}-{}",
+            self.name,
+            address.replace(['[', ']'], "").replace([':', '%'], "-")
+        );
         backend.address = Some(address);
         backend
     }
 }
 
 pub(super) fn check_name(name: &str) -> Result<(), String> {
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    let is_plain = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     if is_plain && (1..=NAME_LEN_MAX).contains(&name.len()) {
         return Ok(());
     }
-    Err(format!("the name {}: use 1 to {NAME_LEN_MAX} of A-Z a-z 0-9 . _ -", shown::quoted(name)))
+    Err(format!(
+        "the name {}: use 1 to {NAME_LEN_MAX} of A-Z a-z 0-9 . _ -",
+        shown::quoted(name)
+    ))
 }
 
 /// Refuses two sources of one name, which would remove each other's backends.
@@ -173,7 +219,10 @@ pub(in crate::agent) fn check_names(sources: &[SourceSettings]) -> Result<(), St
     let mut names = BTreeSet::new();
     for source in sources {
         if !names.insert(&source.name) {
-            return Err(format!("two sources are called {}; give each its own name", source.name));
+            return Err(format!(
+                "two sources are called {}; give each its own name",
+                source.name
+            ));
         }
     }
     Ok(())

@@ -65,8 +65,10 @@ impl Aggregator {
                     if self.tables.len() == TABLES_MAX && !self.tables.contains_key(&names) {
                         return Err(PeerFault::TooManyTables);
                     }
-                    let shared =
-                        self.tables.entry(names).or_insert_with(|| Shared::new(layout, self.max_keys));
+                    let shared = self
+                        .tables
+                        .entry(names)
+                        .or_insert_with(|| Shared::new(layout, self.max_keys));
                     shared.attach(id, layout, now);
                 }
                 SessionEvent::Updated(layout, update) => {
@@ -82,7 +84,11 @@ impl Aggregator {
             Ok(())
         })?;
         if is_resynced {
-            for shared in self.tables.values_mut().filter(|shared| shared.sessions.contains(&id)) {
+            for shared in self
+                .tables
+                .values_mut()
+                .filter(|shared| shared.sessions.contains(&id))
+            {
                 shared.table.drop_before(id, now);
             }
             report_tables(session);
@@ -92,7 +98,9 @@ impl Aggregator {
 
     /// Returns the next bytes for a connection; none if nothing is due.
     pub(super) fn transmit(&mut self, id: u64, now: Millis) -> Vec<u8> {
-        let Some(session) = self.sessions.get_mut(&id) else { return Vec::new() };
+        let Some(session) = self.sessions.get_mut(&id) else {
+            return Vec::new();
+        };
         session.transmit(&self.replicas, now)
     }
 
@@ -106,7 +114,13 @@ impl Aggregator {
     }
 
     /// Applies a record from the cluster, or its removal. This node's own records are known, or of an earlier run.
-    pub(super) fn apply(&mut self, node: NodeId, key: String, record: Option<StickRecord>, now: Millis) {
+    pub(super) fn apply(
+        &mut self,
+        node: NodeId,
+        key: String,
+        record: Option<StickRecord>,
+        now: Millis,
+    ) {
         if node != self.node {
             self.replicate(node, key, record, now);
         }
@@ -131,7 +145,10 @@ impl Aggregator {
     }
 
     fn flush(&mut self, now: Millis) -> Vec<(String, Option<StickRecord>)> {
-        let written = ClockReading { run: self.run, time: now };
+        let written = ClockReading {
+            run: self.run,
+            time: now,
+        };
         let mut records = Vec::new();
         if !self.tables.is_empty() && self.next_clock <= now {
             self.next_clock = now + CLOCK_RENEWAL;
@@ -142,12 +159,19 @@ impl Aggregator {
             for (number, entries) in shared.table.flush(now) {
                 let table = shared.table.layout().family();
                 let types = shared.table.layout().summed_types();
-                let page = EntryPage { written, balancer: balancer.clone(), table, types, entries };
+                let page = EntryPage {
+                    written,
+                    balancer: balancer.clone(),
+                    table,
+                    types,
+                    entries,
+                };
                 let record = (!page.entries.is_empty()).then_some(StickRecord::Page(page));
                 records.push((format!("{balancer} {name} {number}"), record));
             }
         }
-        self.tables.retain(|_, shared| !shared.sessions.is_empty() || !shared.table.is_empty());
+        self.tables
+            .retain(|_, shared| !shared.sessions.is_empty() || !shared.table.is_empty());
         records
     }
 
@@ -194,8 +218,15 @@ impl Shared {
     }
 
     fn review_sessions(&mut self, balancer: &str, now: Millis) {
-        let patience = if self.sessions.is_empty() { RECONNECT } else { OVERLAP_MAX };
-        if self.changed.is_some_and(|changed| now - changed >= patience) {
+        let patience = if self.sessions.is_empty() {
+            RECONNECT
+        } else {
+            OVERLAP_MAX
+        };
+        if self
+            .changed
+            .is_some_and(|changed| now - changed >= patience)
+        {
             self.changed = None;
             match self.sessions.len() {
                 0 => self.table.clear(now),

@@ -35,23 +35,38 @@ impl Estimate {
 impl AgentClocks {
     /// Takes the reading of a clock record, which also names the node's current run.
     pub(super) fn renew(&mut self, node: &NodeId, reading: ClockReading, now: Millis) {
-        if let Some(known) = self.0.get_mut(node).filter(|known| known.run == reading.run) {
+        if let Some(known) = self
+            .0
+            .get_mut(node)
+            .filter(|known| known.run == reading.run)
+        {
             // Lets the minimum rise, to follow a slow clock or one that stood still with its suspended host.
-            let excess = now.saturating_sub(reading.time).saturating_sub(known.offset);
+            let excess = now
+                .saturating_sub(reading.time)
+                .saturating_sub(known.offset);
             known.offset = known.offset.saturating_add(excess / 8);
             known.heard = now;
             self.refine(node, reading, now);
         } else {
             let offset = now.saturating_sub(reading.time);
-            let estimate =
-                Estimate { run: reading.run, offset, heard: now, counts: false, is_corrected: true };
+            let estimate = Estimate {
+                run: reading.run,
+                offset,
+                heard: now,
+                counts: false,
+                is_corrected: true,
+            };
             self.0.insert(node.clone(), estimate);
         }
     }
 
     /// Takes a reading of any age.
     pub(super) fn refine(&mut self, node: &NodeId, reading: ClockReading, now: Millis) {
-        if let Some(known) = self.0.get_mut(node).filter(|known| known.run == reading.run) {
+        if let Some(known) = self
+            .0
+            .get_mut(node)
+            .filter(|known| known.run == reading.run)
+        {
             let offset = now.saturating_sub(reading.time);
             known.is_corrected |= offset.saturating_add(TOLERANCE) < known.offset;
             known.offset = known.offset.min(offset);
@@ -60,12 +75,19 @@ impl AgentClocks {
 
     /// The time on the clock of a node's run, or `None` if the entries of that run do not count.
     pub(super) fn time_at(&self, node: &NodeId, run: u64, now: Millis) -> Option<Millis> {
-        let known = self.0.get(node).filter(|known| known.counts && known.run == run)?;
+        let known = self
+            .0
+            .get(node)
+            .filter(|known| known.counts && known.run == run)?;
         Some(now.saturating_sub(known.offset))
     }
 
     /// Returns the nodes whose entries must be added up again.
-    pub(super) fn review(&mut self, is_member: impl Fn(&NodeId) -> bool, now: Millis) -> Vec<NodeId> {
+    pub(super) fn review(
+        &mut self,
+        is_member: impl Fn(&NodeId) -> bool,
+        now: Millis,
+    ) -> Vec<NodeId> {
         let mut changed = Vec::new();
         for (node, known) in &mut self.0 {
             let counts = known.is_heard(now) && is_member(node);

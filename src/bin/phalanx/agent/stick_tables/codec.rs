@@ -3,7 +3,9 @@
 //! A connection begins with three lines of text. Each message then has a class and a type of one byte each and, from
 //! type 128 on, a length and a body. Updates belong to the table that their sender defined last.
 
-use super::layout::{DATA_TYPES, ELEMENTS_MAX, SERVER_KEY, STRING, StickKey, StoredType, TableLayout};
+use super::layout::{
+    DATA_TYPES, ELEMENTS_MAX, SERVER_KEY, STRING, StickKey, StoredType, TableLayout,
+};
 
 /// HAProxy computes the length of a body in 16 bits.
 const BODY_MAX: usize = 65_535;
@@ -78,16 +80,30 @@ pub(super) struct EntryUpdate {
 
 /// Takes the opening lines from `input` and returns the sender's name, or `None` if they are incomplete.
 pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerFault> {
-    if input.iter().zip(b"HAProxyS 2.").any(|(byte, expected)| byte != expected) {
+    if input
+        .iter()
+        .zip(b"HAProxyS 2.")
+        .any(|(byte, expected)| byte != expected)
+    {
         return Err(PeerFault::Hello);
     }
     let head = &input[..input.len().min(HELLO_MAX)];
     let lines: Vec<_> = head.splitn(4, |byte| *byte == b'\n').collect();
     let [_version, _receiver, sender, rest] = lines[..] else {
-        return if head.len() < HELLO_MAX { Ok(None) } else { Err(PeerFault::Hello) };
+        return if head.len() < HELLO_MAX {
+            Ok(None)
+        } else {
+            Err(PeerFault::Hello)
+        };
     };
     *input = &input[head.len() - rest.len()..];
-    name(sender.split(|byte| *byte == b' ').next().unwrap_or_default()).map(Some)
+    name(
+        sender
+            .split(|byte| *byte == b' ')
+            .next()
+            .unwrap_or_default(),
+    )
+    .map(Some)
 }
 
 /// Takes one message from `input`, or nothing if it is incomplete. `table` is the sender's current table.
@@ -149,25 +165,54 @@ impl<'a> Reader<'a> {
                 types.push(self.stored_type(id)?);
             }
         }
-        Ok(TableLayout { name, key_type, key_len, expire, types })
+        Ok(TableLayout {
+            name,
+            key_type,
+            key_len,
+            expire,
+            types,
+        })
     }
 
     fn stored_type(&mut self, id: u8) -> Result<StoredType, PeerFault> {
-        let plain = StoredType { id, elements: 1, period: 0 };
-        let repeated_id: u8 = if plain.is_array() || plain.is_rate() { self.number()? } else { id };
+        let plain = StoredType {
+            id,
+            elements: 1,
+            period: 0,
+        };
+        let repeated_id: u8 = if plain.is_array() || plain.is_rate() {
+            self.number()?
+        } else {
+            id
+        };
         let elements: u8 = if plain.is_array() { self.number()? } else { 1 };
         let period = if plain.is_rate() { self.number()? } else { 0 };
         if repeated_id != id || elements > ELEMENTS_MAX {
             return Err(PeerFault::Invalid);
         }
-        Ok(StoredType { id, elements, period })
+        Ok(StoredType {
+            id,
+            elements,
+            period,
+        })
     }
 
     fn update(&mut self, kind: u8, table: &TableLayout) -> Result<EntryUpdate, PeerFault> {
-        let id = if matches!(kind, UPDATE | TIMED_UPDATE) { Some(self.word()?) } else { None };
-        let lifetime =
-            if matches!(kind, TIMED_UPDATE | NEXT_TIMED_UPDATE) { Some(self.word()?) } else { None };
-        let key = if table.key_type == STRING { self.string()? } else { self.bytes(table.key_len)? };
+        let id = if matches!(kind, UPDATE | TIMED_UPDATE) {
+            Some(self.word()?)
+        } else {
+            None
+        };
+        let lifetime = if matches!(kind, TIMED_UPDATE | NEXT_TIMED_UPDATE) {
+            Some(self.word()?)
+        } else {
+            None
+        };
+        let key = if table.key_type == STRING {
+            self.string()?
+        } else {
+            self.bytes(table.key_len)?
+        };
         if key.len() > table.key_len {
             return Err(PeerFault::Invalid);
         }
@@ -184,7 +229,12 @@ impl<'a> Reader<'a> {
                 }
             }
         }
-        Ok(EntryUpdate { id, lifetime, key: key.into(), numbers })
+        Ok(EntryUpdate {
+            id,
+            lifetime,
+            key: key.into(),
+            numbers,
+        })
     }
 
     /// Reads HAProxy's variable-length integer, in which the continuation bits count towards the value.
@@ -249,7 +299,11 @@ impl PeerWriter {
         body.number(table.key_len as u64);
         body.number(table.types.iter().map(|stored| 1 << stored.id).sum());
         body.number(table.expire.into());
-        for stored in table.types.iter().filter(|stored| stored.is_array() || stored.is_rate()) {
+        for stored in table
+            .types
+            .iter()
+            .filter(|stored| stored.is_array() || stored.is_rate())
+        {
             body.number(stored.id.into());
             if stored.is_array() {
                 body.number(stored.elements.into());

@@ -51,7 +51,11 @@ impl StoredType {
 
     /// The greatest count that HAProxy stores without truncating it.
     pub(super) fn count_max(self) -> u64 {
-        if matches!(self.id, 13 | 15) { u64::MAX } else { u32::MAX.into() } // bytes_in_cnt, bytes_out_cnt
+        if matches!(self.id, 13 | 15) {
+            u64::MAX
+        } else {
+            u32::MAX.into()
+        } // bytes_in_cnt, bytes_out_cnt
     }
 
     /// The count of numbers that this type takes in an entry.
@@ -61,10 +65,17 @@ impl StoredType {
 }
 
 /// Finds the data type `id` and its numbers in an entry that stores `types`.
-pub(super) fn find<'a>(id: u8, types: &[StoredType], numbers: &'a [u64]) -> Option<(StoredType, &'a [u64])> {
+pub(super) fn find<'a>(
+    id: u8,
+    types: &[StoredType],
+    numbers: &'a [u64],
+) -> Option<(StoredType, &'a [u64])> {
     let index = types.iter().position(|stored| stored.id == id)?;
     let start: usize = types[..index].iter().map(|stored| stored.width()).sum();
-    Some((types[index], numbers.get(start..start + types[index].width())?))
+    Some((
+        types[index],
+        numbers.get(start..start + types[index].width())?,
+    ))
 }
 
 /// A table as one HAProxy declares it.
@@ -104,7 +115,11 @@ impl TableLayout {
     }
 
     pub(super) fn summed_types(&self) -> Arc<[StoredType]> {
-        self.types.iter().copied().filter(|stored| stored.is_summed()).collect()
+        self.types
+            .iter()
+            .copied()
+            .filter(|stored| stored.is_summed())
+            .collect()
     }
 
     pub(super) fn family(&self) -> TableFamily {
@@ -116,7 +131,9 @@ impl TableLayout {
     }
 
     fn source_name(&self) -> Option<&str> {
-        self.name.strip_suffix(FLEET).or_else(|| self.name.strip_suffix(OTHERS))
+        self.name
+            .strip_suffix(FLEET)
+            .or_else(|| self.name.strip_suffix(OTHERS))
     }
 }
 

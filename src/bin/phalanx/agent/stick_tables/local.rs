@@ -113,15 +113,31 @@ impl LocalTable {
             self.remove_first(now);
         }
         let is_resync = update.lifetime.is_some();
-        self.changed.push(&key, if is_resync { now } else { now - HEAD_START });
+        self.changed
+            .push(&key, if is_resync { now } else { now - HEAD_START });
         self.expiry.insert((expires, key.clone()));
-        let entry = StickEntry { key: key.clone(), received: now, expires, numbers: update.numbers.into() };
-        self.slots.insert(key, Slot { entry: entry.into(), page, origin });
+        let entry = StickEntry {
+            key: key.clone(),
+            received: now,
+            expires,
+            numbers: update.numbers.into(),
+        };
+        self.slots.insert(
+            key,
+            Slot {
+                entry: entry.into(),
+                page,
+                origin,
+            },
+        );
     }
 
     /// Drops the entries that only sessions before `session` have sent.
     pub(super) fn drop_before(&mut self, session: u64, now: Millis) {
-        let stale: Vec<_> = self.slots.extract_if(|_, slot| slot.origin.0 < session).collect();
+        let stale: Vec<_> = self
+            .slots
+            .extract_if(|_, slot| slot.origin.0 < session)
+            .collect();
         for (_, slot) in &stale {
             self.unlink(slot, now);
         }
@@ -139,17 +155,28 @@ impl LocalTable {
 
     /// Returns the pages to publish, with their numbers. The record of an empty page is to be removed.
     pub(super) fn flush(&mut self, now: Millis) -> Vec<(usize, Vec<Arc<StickEntry>>)> {
-        while self.expiry.first().is_some_and(|(expires, _)| *expires <= now) {
+        while self
+            .expiry
+            .first()
+            .is_some_and(|(expires, _)| *expires <= now)
+        {
             self.remove_first(now);
         }
         let mut numbers = self.place_changes(now);
         let is_due = |number: &usize| self.pages[*number].rewrite.is_some_and(|due| due <= now);
-        numbers.extend((0..self.pages.len()).filter(is_due).take(REWRITES_PER_FLUSH));
+        numbers.extend(
+            (0..self.pages.len())
+                .filter(is_due)
+                .take(REWRITES_PER_FLUSH),
+        );
         let mut written = Vec::with_capacity(numbers.len());
         for number in numbers {
             let page = &mut self.pages[number];
             page.rewrite = (!page.keys.is_empty()).then_some(now + PAGE_RENEWAL);
-            let entries = page.keys.iter().filter_map(|key| Some(self.slots.get(key)?.entry.clone()));
+            let entries = page
+                .keys
+                .iter()
+                .filter_map(|key| Some(self.slots.get(key)?.entry.clone()));
             written.push((number, entries.collect::<Vec<_>>()));
         }
         written
@@ -157,7 +184,8 @@ impl LocalTable {
 
     fn expiry_of(&self, session: u64, update: &EntryUpdate, now: Millis) -> Millis {
         // HAProxy keeps an entry as long as a connection tracks it.
-        if layout::find(CONN_CUR, &self.types, &update.numbers).is_some_and(|(_, open)| open != [0]) {
+        if layout::find(CONN_CUR, &self.types, &update.numbers).is_some_and(|(_, open)| open != [0])
+        {
             return now + 2 * FOREVER;
         }
         if self.layout.expire == 0 {
@@ -165,7 +193,10 @@ impl LocalTable {
         }
         let expires = now + Millis::from(update.lifetime.unwrap_or(self.layout.expire));
         // After a resync HAProxy repeats its unacknowledged updates, without their lifetimes.
-        let repeated = self.slots.get(&update.key).filter(|old| old.origin == (session, update.id));
+        let repeated = self
+            .slots
+            .get(&update.key)
+            .filter(|old| old.origin == (session, update.id));
         repeated.map_or(expires, |old| old.entry.expires.min(expires))
     }
 
@@ -201,7 +232,11 @@ impl LocalTable {
 
     /// Finds or adds a page that is at most a quarter full, which bounds both resent entries and the number of pages.
     fn emptiest_page(&mut self, capacity: usize) -> usize {
-        let resent_max = if self.pages.len() < SPARSE_PAGES { 0 } else { capacity / 4 };
+        let resent_max = if self.pages.len() < SPARSE_PAGES {
+            0
+        } else {
+            capacity / 4
+        };
         match self.pages.iter().map(|page| page.keys.len()).zip(0..).min() {
             Some((len, number)) if len <= resent_max => number,
             _ => {
@@ -213,13 +248,19 @@ impl LocalTable {
 
     fn page_capacity(&self) -> usize {
         // MessagePack takes up to 9 bytes for a number, and 2 for a byte of the key.
-        let numbers = 3 + self.types.iter().map(|stored| stored.width()).sum::<usize>();
+        let numbers = 3 + self
+            .types
+            .iter()
+            .map(|stored| stored.width())
+            .sum::<usize>();
         (PAGE_BYTES_MAX / (9 * numbers + 2 * self.layout.key_len.min(PAGE_BYTES_MAX)))
             .clamp(1, PAGE_ENTRIES_MAX)
     }
 
     fn remove_first(&mut self, now: Millis) {
-        let Some((_, key)) = self.expiry.pop_first() else { return };
+        let Some((_, key)) = self.expiry.pop_first() else {
+            return;
+        };
         if let Some(slot) = self.slots.remove(&key) {
             self.unlink(&slot, now);
         }

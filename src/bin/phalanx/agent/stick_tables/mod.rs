@@ -35,7 +35,8 @@ use std::{
 };
 
 use phalanx::{
-    Applied, Cluster, Error, NodeId, Options, StateProvider, StateType, SyncableState, for_command::BuiltIn,
+    Applied, Cluster, Error, NodeId, Options, StateProvider, StateType, SyncableState,
+    for_command::BuiltIn,
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -77,15 +78,35 @@ struct Shared {
 }
 
 impl StickTables {
-    pub(super) async fn bind(cluster: &Cluster, settings: StickTableSettings) -> Result<Self, String> {
+    pub(super) async fn bind(
+        cluster: &Cluster,
+        settings: StickTableSettings,
+    ) -> Result<Self, String> {
         let listener = TcpListener::bind(settings.listen).await.map_err(|error| {
-            format!("[haproxy-peer] cannot listen at {}: {error}; choose another address", settings.listen)
+            format!(
+                "[haproxy-peer] cannot listen at {}: {error}; choose another address",
+                settings.listen
+            )
         })?;
-        let aggregator =
-            Aggregator::new(cluster.node_id(), cluster.next_version(), settings.max_keys()).into();
-        let shared = Arc::new(Shared { aggregator, started: clock::now(), ticked: Notify::new() });
-        cluster.register_provider(shared.clone()).map_err(|error| error.to_string())?;
-        Ok(Self { cluster: cluster.clone(), listener, shared })
+        let aggregator = Aggregator::new(
+            cluster.node_id(),
+            cluster.next_version(),
+            settings.max_keys(),
+        )
+        .into();
+        let shared = Arc::new(Shared {
+            aggregator,
+            started: clock::now(),
+            ticked: Notify::new(),
+        });
+        cluster
+            .register_provider(shared.clone())
+            .map_err(|error| error.to_string())?;
+        Ok(Self {
+            cluster: cluster.clone(),
+            listener,
+            shared,
+        })
     }
 
     /// Serves until the agent stops.
@@ -101,10 +122,13 @@ impl StickTables {
         let cluster = &self.cluster;
         let mut unsent = BTreeMap::new();
         // A stopping node knows no members, which must not set every sum to zero.
-        let is_member =
-            |node: &NodeId| cluster.is_alive(node) || cluster.is_suspected(node) || !cluster.is_running();
+        let is_member = |node: &NodeId| {
+            cluster.is_alive(node) || cluster.is_suspected(node) || !cluster.is_running()
+        };
         loop {
-            let records = self.shared.with(|aggregator, now| aggregator.tick(is_member, now));
+            let records = self
+                .shared
+                .with(|aggregator, now| aggregator.tick(is_member, now));
             unsent.extend(records);
             self.shared.ticked.notify_waiters();
             self.write_unsent(&mut unsent);
@@ -127,8 +151,12 @@ impl StickTables {
     fn write(&self, key: &str, record: Option<&StickRecord>) -> bool {
         let state_type = self.shared.provider_type();
         let written = if let Some(record) = record {
-            let options = Options { ttl: Some(record.ttl()), ..Options::default() };
-            self.cluster.broadcast_with(state_type, key, record, options)
+            let options = Options {
+                ttl: Some(record.ttl()),
+                ..Options::default()
+            };
+            self.cluster
+                .broadcast_with(state_type, key, record, options)
         } else {
             self.cluster.remove(&state_type, key)
         };
@@ -170,7 +198,10 @@ impl Shared {
     fn with<T>(&self, call: impl FnOnce(&mut Aggregator, Millis) -> T) -> T {
         let mut aggregator = lock(&self.aggregator);
         let elapsed = clock::now() - self.started;
-        call(&mut aggregator, elapsed.as_millis().try_into().unwrap_or(Millis::MAX))
+        call(
+            &mut aggregator,
+            elapsed.as_millis().try_into().unwrap_or(Millis::MAX),
+        )
     }
 
     async fn serve(self: Arc<Self>, id: u64, mut stream: TcpStream) -> Option<PeerFault> {
@@ -224,10 +255,19 @@ impl StateProvider for Shared {
 
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
         let applied = states.len();
-        for SyncableState { source_node, key, value, .. } in states {
+        for SyncableState {
+            source_node,
+            key,
+            value,
+            ..
+        } in states
+        {
             let record = value.decode().ok(); // an unreadable record counts as a removal
             self.with(|aggregator, now| aggregator.apply(source_node, key, record, now));
         }
-        Applied { applied, ..Applied::default() }
+        Applied {
+            applied,
+            ..Applied::default()
+        }
     }
 }

@@ -25,7 +25,11 @@ pub(super) enum StickRecord {
 
 impl StickRecord {
     pub(super) fn ttl(&self) -> Duration {
-        let renewal = if matches!(self, Self::Clock(_)) { CLOCK_RENEWAL } else { PAGE_RENEWAL };
+        let renewal = if matches!(self, Self::Clock(_)) {
+            CLOCK_RENEWAL
+        } else {
+            PAGE_RENEWAL
+        };
         Duration::from_millis(2 * renewal.unsigned_abs())
     }
 }
@@ -62,12 +66,22 @@ type Fields = (StickKey, Millis, Millis, Box<[u64]>);
 
 impl From<Fields> for StickEntry {
     fn from((key, received, lifetime, numbers): Fields) -> Self {
-        Self { key, received, expires: received.saturating_add(lifetime), numbers }
+        Self {
+            key,
+            received,
+            expires: received.saturating_add(lifetime),
+            numbers,
+        }
     }
 }
 
 impl From<StickEntry> for Fields {
     fn from(entry: StickEntry) -> Self {
-        (entry.key, entry.received, entry.expires.saturating_sub(entry.received), entry.numbers)
+        (
+            entry.key,
+            entry.received,
+            entry.expires.saturating_sub(entry.received),
+            entry.numbers,
+        )
     }
 }

@@ -92,7 +92,11 @@ impl TableReplicas {
 
     /// The keys of a table, in no order and with repetitions.
     pub(super) fn keys(&self, table: &TableFamily) -> impl Iterator<Item = &StickKey> {
-        self.tables.get(table).into_iter().flat_map(BTreeMap::values).flat_map(HashMap::keys)
+        self.tables
+            .get(table)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .flat_map(HashMap::keys)
     }
 
     /// The entries that count for a key, at most one of each HAProxy, and none of the local one named `except`.
@@ -108,8 +112,12 @@ impl TableReplicas {
             if *node == self.local && except == Some(balancer.as_str()) {
                 continue;
             }
-            let Some((page, position)) = index.get(key) else { continue };
-            let Some(time) = self.clocks.time_at(node, *run, now) else { continue };
+            let Some((page, position)) = index.get(key) else {
+                continue;
+            };
+            let Some(time) = self.clocks.time_at(node, *run, now) else {
+                continue;
+            };
             let entry = &page.entries[*position];
             if entry.expires > time {
                 summands.push(Summand {
@@ -129,7 +137,12 @@ impl TableReplicas {
         page: &Arc<EntryPage>,
         mut changed: impl FnMut(&TableFamily, &StickKey),
     ) {
-        let index = self.tables.entry(page.table.clone()).or_default().entry(source(node, page)).or_default();
+        let index = self
+            .tables
+            .entry(page.table.clone())
+            .or_default()
+            .entry(source(node, page))
+            .or_default();
         for (position, entry) in page.entries.iter().enumerate() {
             let old = index.get(&entry.key);
             if old.is_some_and(|(old, _)| old.written.time > page.written.time) {
@@ -149,11 +162,18 @@ impl TableReplicas {
         now: Millis,
         mut changed: impl FnMut(&TableFamily, &StickKey),
     ) {
-        let Some(sources) = self.tables.get_mut(&page.table) else { return };
-        let Some(index) = sources.get_mut(&source(node, page)) else { return };
+        let Some(sources) = self.tables.get_mut(&page.table) else {
+            return;
+        };
+        let Some(index) = sources.get_mut(&source(node, page)) else {
+            return;
+        };
         let time = self.clocks.time_at(node, page.written.run, now);
         for StickEntry { key, expires, .. } in page.entries.iter().map(Arc::as_ref) {
-            if index.get(key).is_some_and(|(newest, _)| Arc::ptr_eq(newest, page)) {
+            if index
+                .get(key)
+                .is_some_and(|(newest, _)| Arc::ptr_eq(newest, page))
+            {
                 index.remove(key);
                 if time.is_none_or(|time| time < *expires) {
                     changed(&page.table, key);

@@ -112,7 +112,10 @@ impl PeerSession {
 
     /// Queues the sum of a key, if this HAProxy has a table for it.
     pub(super) fn queue(&mut self, family: &TableFamily, key: &StickKey, due: Millis) {
-        let all = self.tables.values_mut().filter_map(|table| table.sums.as_mut());
+        let all = self
+            .tables
+            .values_mut()
+            .filter_map(|table| table.sums.as_mut());
         for sums in all.filter(|sums| sums.family == *family) {
             sums.queue(key, due);
         }
@@ -121,7 +124,9 @@ impl PeerSession {
     /// Returns the next bytes for HAProxy; none if nothing is due.
     pub(super) fn transmit(&mut self, replicas: &TableReplicas, now: Millis) -> Vec<u8> {
         self.assign_gpt0(replicas, now);
-        let Some(name) = &self.name else { return Vec::new() };
+        let Some(name) = &self.name else {
+            return Vec::new();
+        };
         let mut out = std::mem::take(&mut self.unsent);
         for signal in self.replies.drain(..) {
             out.signal(signal);
@@ -152,13 +157,22 @@ impl PeerSession {
             return;
         }
         self.has_new_tables = false;
-        let sources: Vec<_> = self.layouts().filter(|layout| !layout.receives_sums()).cloned().collect();
+        let sources: Vec<_> = self
+            .layouts()
+            .filter(|layout| !layout.receives_sums())
+            .cloned()
+            .collect();
         for table in self.tables.values_mut() {
-            let Some(sums) = &mut table.sums else { continue };
-            let source = sources.iter().find(|source| table.layout.takes_sums_of(source));
+            let Some(sums) = &mut table.sums else {
+                continue;
+            };
+            let source = sources
+                .iter()
+                .find(|source| table.layout.takes_sums_of(source));
             // HAProxy has defined all its tables once it has sent all entries.
-            let is_free =
-                source.map_or(self.is_resynced, |source| source.stores(CONN_CUR) && !source.stores(GPT0));
+            let is_free = source.map_or(self.is_resynced, |source| {
+                source.stores(CONN_CUR) && !source.stores(GPT0)
+            });
             if table.layout.stores(GPT0) && is_free != sums.layout.stores(GPT0) {
                 sums.fill(table.layout.clone(), is_free, replicas, now);
             }
@@ -200,16 +214,29 @@ impl PeerSession {
         self.current = id;
         // HAProxy repeats the definition whenever it changes between tables.
         if let Some(known) = self.current_layout() {
-            return if *known == layout { Ok(None) } else { Err(PeerFault::Invalid) };
+            return if *known == layout {
+                Ok(None)
+            } else {
+                Err(PeerFault::Invalid)
+            };
         }
         if self.tables.len() == TABLES_MAX {
             return Err(PeerFault::TooManyTables);
         }
         self.has_new_tables = true;
-        let sums = layout.receives_sums().then(|| Sums::new(layout.clone(), replicas, now));
-        let table =
-            self.tables.entry(id).or_insert(Table { layout, last_update: 0, unacknowledged: None, sums });
-        Ok(table.layout.is_shared().then_some(SessionEvent::Defined(&table.layout)))
+        let sums = layout
+            .receives_sums()
+            .then(|| Sums::new(layout.clone(), replicas, now));
+        let table = self.tables.entry(id).or_insert(Table {
+            layout,
+            last_update: 0,
+            unacknowledged: None,
+            sums,
+        });
+        Ok(table
+            .layout
+            .is_shared()
+            .then_some(SessionEvent::Defined(&table.layout)))
     }
 
     fn on_update(&mut self, mut update: EntryUpdate, now: Millis) -> Option<SessionEvent<'_>> {
@@ -223,7 +250,10 @@ impl PeerSession {
         if let Some(sums) = &mut table.sums {
             sums.queue(&update.key, now); // a sum from an earlier session, whose summands may be gone
         }
-        table.layout.is_shared().then_some(SessionEvent::Updated(&table.layout, update))
+        table
+            .layout
+            .is_shared()
+            .then_some(SessionEvent::Updated(&table.layout, update))
     }
 }
 
@@ -240,8 +270,16 @@ impl Sums {
     }
 
     /// Chooses the data types that the agent writes, and queues all sums.
-    fn fill(&mut self, mut layout: TableLayout, uses_gpt0: bool, replicas: &TableReplicas, now: Millis) {
-        layout.types.retain(|stored| stored.is_summed() || (stored.id == GPT0 && uses_gpt0));
+    fn fill(
+        &mut self,
+        mut layout: TableLayout,
+        uses_gpt0: bool,
+        replicas: &TableReplicas,
+        now: Millis,
+    ) {
+        layout
+            .types
+            .retain(|stored| stored.is_summed() || (stored.id == GPT0 && uses_gpt0));
         self.layout = layout;
         let family = self.family.clone();
         for key in replicas.keys(&family) {
@@ -251,7 +289,10 @@ impl Sums {
 
     fn queue(&mut self, key: &StickKey, due: Millis) {
         // HAProxy would cut a longer string, and so overwrite another key's sum. `key_len` includes a closing NUL.
-        let fits = self.family.key_len.map_or(key.len() < self.layout.key_len, |len| key.len() == len);
+        let fits = self
+            .family
+            .key_len
+            .map_or(key.len() < self.layout.key_len, |len| key.len() == len);
         if fits && self.waiting.len() < WAITING_MAX {
             self.waiting.push(key, due);
         }
@@ -270,17 +311,30 @@ impl Sums {
         }
         let except = self.layout.omits_own_counts().then_some(balancer);
         for written in 0..SUMS_PER_TRANSMIT {
-            let Some(key) = self.waiting.pop_due(now) else { return };
+            let Some(key) = self.waiting.pop_due(now) else {
+                return;
+            };
             if written == 0 {
                 out.define(id, &self.layout);
             }
-            let EntrySum { numbers, lifetime, valid_for } =
-                EntrySum::new(&self.layout, &replicas.summands(&self.family, &key, except, now));
+            let EntrySum {
+                numbers,
+                lifetime,
+                valid_for,
+            } = EntrySum::new(
+                &self.layout,
+                &replicas.summands(&self.family, &key, except, now),
+            );
             if let Some(time) = valid_for {
                 self.waiting.push(&key, now + Millis::from(time.max(1)));
             }
             self.last_update = self.last_update.wrapping_add(1);
-            let update = EntryUpdate { id: Some(self.last_update), lifetime: Some(lifetime), key, numbers };
+            let update = EntryUpdate {
+                id: Some(self.last_update),
+                lifetime: Some(lifetime),
+                key,
+                numbers,
+            };
             out.update(&self.layout, &update);
         }
     }

@@ -31,10 +31,21 @@ pub(super) struct EntrySum {
 
 impl EntrySum {
     pub(super) fn new(table: &TableLayout, summands: &[Summand<'_>]) -> Self {
-        let longest = summands.iter().map(|summand| summand.lifetime).max().unwrap_or(ZEROS_LIFETIME);
+        let longest = summands
+            .iter()
+            .map(|summand| summand.lifetime)
+            .max()
+            .unwrap_or(ZEROS_LIFETIME);
         let lifetime = narrow(longest).min(table.expire);
-        let mut sum = Self { numbers: Vec::new(), lifetime, valid_for: None };
-        for summand in summands.iter().filter(|summand| summand.lifetime < longest || table.expire == 0) {
+        let mut sum = Self {
+            numbers: Vec::new(),
+            lifetime,
+            valid_for: None,
+        };
+        for summand in summands
+            .iter()
+            .filter(|summand| summand.lifetime < longest || table.expire == 0)
+        {
             sum.expire_in(summand.lifetime);
         }
         if table.expire != 0 && longest > table.expire.into() {
@@ -42,9 +53,14 @@ impl EntrySum {
         }
         for stored in &table.types {
             // HAProxy ignores a peer's conn_cur unless the table is `recv-only`, which needs version 3.2.
-            let id = if stored.id == GPT0 { CONN_CUR } else { stored.id };
-            let found =
-                summands.iter().filter_map(|one| Some((layout::find(id, one.types, one.numbers)?, one.age)));
+            let id = if stored.id == GPT0 {
+                CONN_CUR
+            } else {
+                stored.id
+            };
+            let found = summands
+                .iter()
+                .filter_map(|one| Some((layout::find(id, one.types, one.numbers)?, one.age)));
             for element in 0..usize::from(stored.elements) {
                 if stored.is_rate() {
                     let rates = found.clone().filter_map(|((source, numbers), delay)| {
@@ -52,8 +68,11 @@ impl EntrySum {
                     });
                     sum.push_rate(stored.period, &rates.collect::<Vec<_>>());
                 } else {
-                    let counts = found.clone().filter_map(|((_, numbers), _)| numbers.get(element).copied());
-                    sum.numbers.push(counts.fold(0, u64::saturating_add).min(stored.count_max()));
+                    let counts = found
+                        .clone()
+                        .filter_map(|((_, numbers), _)| numbers.get(element).copied());
+                    sum.numbers
+                        .push(counts.fold(0, u64::saturating_add).min(stored.count_max()));
                 }
             }
         }
@@ -62,21 +81,29 @@ impl EntrySum {
 
     /// Appends the sum of `rates`, each scaled to `period`.
     fn push_rate(&mut self, period: u32, rates: &[Rate]) {
-        let remaining = rates.iter().map(|rate| rate.remaining).fold(period, u32::min);
+        let remaining = rates
+            .iter()
+            .map(|rate| rate.remaining)
+            .fold(period, u32::min);
         let mut current = 0;
         let mut previous = 0;
         for rate in rates {
             let from = u128::from(rate.period);
             let to = u128::from(period);
-            let at_end = rate.current * from + rate.previous * u128::from(rate.remaining - remaining);
+            let at_end =
+                rate.current * from + rate.previous * u128::from(rate.remaining - remaining);
             current += FRACTIONS * at_end * to / (from * from);
             previous += FRACTIONS * rate.previous * to * to / (from * from);
         }
         let rounded = |fractions: u128| narrow((fractions + FRACTIONS / 2) / FRACTIONS);
         // HAProxy reads the rate into 32 bits, where an overflow would look like a low rate.
-        let room =
-            u128::from(u32::MAX - rounded(current)) * u128::from(period) / u128::from(remaining.max(1));
-        let triple = [period - remaining, rounded(current), rounded(previous).min(narrow(room))];
+        let room = u128::from(u32::MAX - rounded(current)) * u128::from(period)
+            / u128::from(remaining.max(1));
+        let triple = [
+            period - remaining,
+            rounded(current),
+            rounded(previous).min(narrow(room)),
+        ];
         self.numbers.extend(triple.map(u64::from));
         if rates.len() > 1 || rates.iter().any(|rate| rate.period != period) {
             self.expire_in(remaining.into());
@@ -100,14 +127,23 @@ impl Rate {
     /// The state of a rate `delay` after it was sent, or `None` if it has fallen to zero.
     fn after(delay: u64, [age, current, previous]: [u64; 3], period: u32) -> Option<Self> {
         // The age is negative, in 32 bits, if the thread that sent it lags behind the one that began the period.
-        let age = if age > u64::from(u32::MAX - 1_000) { delay } else { age.saturating_add(delay) };
+        let age = if age > u64::from(u32::MAX - 1_000) {
+            delay
+        } else {
+            age.saturating_add(delay)
+        };
         let (current, previous) = match age.checked_div(period.into())? {
             0 => (narrow(current).into(), narrow(previous).into()),
             1 => (0, narrow(current).into()),
             _ => return None,
         };
         let remaining = period - narrow(age % u64::from(period));
-        (current + previous > 0).then_some(Self { period, remaining, current, previous })
+        (current + previous > 0).then_some(Self {
+            period,
+            remaining,
+            current,
+            previous,
+        })
     }
 }
 

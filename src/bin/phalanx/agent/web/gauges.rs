@@ -15,7 +15,11 @@ use crate::agent::Service;
 pub(super) fn render(service: &Service) -> String {
     let mut page = GaugePage::new(service.cluster.node_id().as_str());
     let version = [("version", env!("CARGO_PKG_VERSION"))];
-    page.gauge("phalanx_build_info", "Always 1; the label has the agent's version", [(version, 1)]);
+    page.gauge(
+        "phalanx_build_info",
+        "Always 1; the label has the agent's version",
+        [(version, 1)],
+    );
     page.gauges(&gauges::of_fleet(&service.fleet));
     write_unused(&mut page, service);
     let cannot_save = [([], u8::from(service.fleet.cannot_save()))];
@@ -28,18 +32,36 @@ pub(super) fn render(service: &Service) -> String {
     page.gauge(
         "phalanx_roll_stopped",
         "1 for each backend that a stopped roll has left drained",
-        service.control.left_by_rolls().iter().map(|name| ([("backend", name.as_str())], 1)),
+        service
+            .control
+            .left_by_rolls()
+            .iter()
+            .map(|name| ([("backend", name.as_str())], 1)),
     );
-    page.gauge("phalanx_limit_rules", "Rules of rate limits", [([], service.control.limits().rules.len())]);
+    page.gauge(
+        "phalanx_limit_rules",
+        "Rules of rate limits",
+        [([], service.control.limits().rules.len())],
+    );
     page.finish()
 }
 
 fn write_unused(page: &mut GaugePage, service: &Service) {
     let mut all = service.fleet.unused_backends(&service.cluster);
     all.cold_sort_by_key(|(.., unused)| unused.cause); // the bound drops the failing ones last
-    let causes: Vec<_> = all.iter().map(|(.., unused)| unused.cause.to_string()).collect();
+    let causes: Vec<_> = all
+        .iter()
+        .map(|(.., unused)| unused.cause.to_string())
+        .collect();
     let samples = all.iter().zip(&causes).map(|((node, name, _), cause)| {
-        ([("agent", node.as_str()), ("backend", name.as_str()), ("cause", cause.as_str())], 1)
+        (
+            [
+                ("agent", node.as_str()),
+                ("backend", name.as_str()),
+                ("cause", cause.as_str()),
+            ],
+            1,
+        )
     });
     page.gauge(
         "phalanx_backend_unused",
@@ -52,18 +74,32 @@ fn write_balancers(page: &mut GaugePage, service: &Service) {
     let me = service.cluster.node_id();
     let rows = service.control.known_balancers();
     let (own, others): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.node_id == me.as_str());
-    let own: Vec<_> = own.iter().map(|row| (row.balancer.as_str(), row.condition.to_string())).collect();
+    let own: Vec<_> = own
+        .iter()
+        .map(|row| (row.balancer.as_str(), row.condition.to_string()))
+        .collect();
     page.gauge(
         "phalanx_balancer_condition",
         "1 for the current condition of each balancer of this node",
-        own.iter().map(|(name, condition)| ([("balancer", *name), ("condition", condition.as_str())], 1)),
+        own.iter()
+            .map(|(name, condition)| ([("balancer", *name), ("condition", condition.as_str())], 1)),
     );
     // An agent that is gone cannot be scraped, so the others report its balancers.
-    let unattended = others.iter().filter(|row| row.condition == BalancerCondition::Unattended);
+    let unattended = others
+        .iter()
+        .filter(|row| row.condition == BalancerCondition::Unattended);
     page.gauge(
         "phalanx_balancer_unattended",
         "1 for each balancer of another node whose agent has left or is dead",
-        unattended.map(|row| ([("agent", row.node_id.as_str()), ("balancer", row.balancer.as_str())], 1)),
+        unattended.map(|row| {
+            (
+                [
+                    ("agent", row.node_id.as_str()),
+                    ("balancer", row.balancer.as_str()),
+                ],
+                1,
+            )
+        }),
     );
 }
 
@@ -76,13 +112,25 @@ struct GaugePage {
 
 impl GaugePage {
     fn new(node_id: &str) -> Self {
-        Self { text: String::new(), node_id: escaped(node_id), omitted: 0 }
+        Self {
+            text: String::new(),
+            node_id: escaped(node_id),
+            omitted: 0,
+        }
     }
 
     fn gauges(&mut self, gauges: &[FleetGauge]) {
-        for FleetGauge { name, meaning, label, samples, .. } in gauges {
-            let samples =
-                samples.iter().map(|(text, value)| (label.map(|label| (label, text.as_str())), value));
+        for FleetGauge {
+            name,
+            meaning,
+            label,
+            samples,
+            ..
+        } in gauges
+        {
+            let samples = samples
+                .iter()
+                .map(|(text, value)| (label.map(|label| (label, text.as_str())), value));
             self.gauge(name, meaning, samples);
         }
     }
@@ -98,9 +146,15 @@ impl GaugePage {
         let _ = writeln!(self.text, "# HELP {name} {meaning}\n# TYPE {name} gauge");
         let mut samples = samples.into_iter();
         for (labels, value) in samples.by_ref().take(SERIES_MAX) {
-            let labels = labels.into_iter().map(|(label, text)| format!(",{label}=\"{}\"", escaped(text)));
+            let labels = labels
+                .into_iter()
+                .map(|(label, text)| format!(",{label}=\"{}\"", escaped(text)));
             let labels = labels.collect::<Vec<_>>().concat();
-            let _ = writeln!(self.text, "{name}{{node_id=\"{}\"{labels}}} {value}", self.node_id);
+            let _ = writeln!(
+                self.text,
+                "{name}{{node_id=\"{}\"{labels}}} {value}",
+                self.node_id
+            );
         }
         self.omitted += samples.count();
         self.text.push('\n');
@@ -119,7 +173,10 @@ impl GaugePage {
 
 /// Escapes a label's value. Names come from peers, and one malformed line makes Prometheus drop the whole scrape.
 fn escaped(value: &str) -> String {
-    value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
+    value
+        .replace('\\', r"\\")
+        .replace('"', "\\\"")
+        .replace('\n', r"\n")
 }
 
 #[cfg(test)]
@@ -131,7 +188,10 @@ mod tests {
     #[test]
     fn a_name_cannot_end_its_label_or_its_line() {
         let mut page = GaugePage::new("a");
-        page.gauges(&gauges::of_pools(BTreeMap::from([("x\\\"} 1\ny\\".into(), (2, 1))])));
+        page.gauges(&gauges::of_pools(BTreeMap::from([(
+            "x\\\"} 1\ny\\".into(),
+            (2, 1),
+        )])));
         let line = r#"phalanx_pool_backends{node_id="a",pool="x\\\"} 1\ny\\"} 2"#;
         assert!(page.finish().lines().any(|written| written == line));
     }
@@ -140,7 +200,9 @@ mod tests {
     fn beyond_the_bound_the_healthiest_pools_are_omitted_and_counted() {
         let healthy = (0..SERIES_MAX + 2).map(|number| (format!("pool-{number}"), (3, 3)));
         let mut page = GaugePage::new("a");
-        page.gauges(&gauges::of_pools(healthy.chain([("zebra".into(), (3, 1))]).collect()));
+        page.gauges(&gauges::of_pools(
+            healthy.chain([("zebra".into(), (3, 1))]).collect(),
+        ));
         let text = page.finish();
         assert_eq!(text.matches("\nphalanx_pool_backends{").count(), SERIES_MAX);
         assert!(text.contains("phalanx_pool_backends_ready{node_id=\"a\",pool=\"zebra\"} 1\n"));

@@ -24,9 +24,13 @@ impl Exporter {
     pub(super) fn begin() -> Result<Self, String> {
         let builder = PrometheusBuilder::new()
             .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &SECONDS)
-            .and_then(|builder| builder.set_buckets_for_metric(Matcher::Suffix("_bytes".into()), &BYTES));
+            .and_then(|builder| {
+                builder.set_buckets_for_metric(Matcher::Suffix("_bytes".into()), &BYTES)
+            });
         let handle = builder.and_then(PrometheusBuilder::install_recorder);
-        handle.map(Self).map_err(|error| format!("cannot install the metrics recorder: {error}"))
+        handle
+            .map(Self)
+            .map_err(|error| format!("cannot install the metrics recorder: {error}"))
     }
 
     /// Runs the recorder's upkeep until shutdown.

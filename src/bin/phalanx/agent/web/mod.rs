@@ -66,16 +66,30 @@ pub(super) struct Site {
 }
 
 /// Creates one site per distinct address, and installs the metrics recorder if it is needed.
-pub(super) fn sites(exporter: Option<SocketAddr>, view: Option<SocketAddr>) -> Result<Vec<Site>, String> {
+pub(super) fn sites(
+    exporter: Option<SocketAddr>,
+    view: Option<SocketAddr>,
+) -> Result<Vec<Site>, String> {
     let mut sites = Vec::new();
     if let Some(address) = exporter {
-        sites.push(Site { address, exporter: Some(Exporter::begin()?), view: None });
+        sites.push(Site {
+            address,
+            exporter: Some(Exporter::begin()?),
+            view: None,
+        });
     }
     if let Some(address) = view {
         let view = Some(LiveView::new()?);
-        match sites.iter_mut().find(|site| site.address == address && address.port() != 0) {
+        match sites
+            .iter_mut()
+            .find(|site| site.address == address && address.port() != 0)
+        {
             Some(site) => site.view = view,
-            None => sites.push(Site { address, exporter: None, view }),
+            None => sites.push(Site {
+                address,
+                exporter: None,
+                view,
+            }),
         }
     }
     Ok(sites)
@@ -98,7 +112,9 @@ impl Site {
     }
 
     async fn answer_all(&self, service: &Service) {
-        let Some(listener) = self.listen(service).await else { return };
+        let Some(listener) = self.listen(service).await else {
+            return;
+        };
         let room = Arc::new(Semaphore::new(CLIENTS_MAX));
         let mut hosts = BTreeMap::<IpAddr, Arc<Semaphore>>::new();
         let mut clients = JoinSet::new();
@@ -119,8 +135,13 @@ impl Site {
                     let room = hosts
                         .entry(host(from.ip()))
                         .or_insert_with(|| Semaphore::new(CLIENTS_PER_HOST).into());
-                    let Ok(share) = Arc::clone(room).try_acquire_owned() else { continue };
-                    let client = Client { site: self.clone(), service: service.clone() };
+                    let Ok(share) = Arc::clone(room).try_acquire_owned() else {
+                        continue;
+                    };
+                    let client = Client {
+                        site: self.clone(),
+                        service: service.clone(),
+                    };
                     clients.spawn(boxed(async move {
                         client.serve(stream).await;
                         drop((place, share));
@@ -174,7 +195,11 @@ impl Site {
     }
 
     fn path(&self) -> &'static str {
-        if self.view.is_some() { "/" } else { metrics::PATH }
+        if self.view.is_some() {
+            "/"
+        } else {
+            metrics::PATH
+        }
     }
 }
 
@@ -231,20 +256,34 @@ impl Client {
     /// Checks method and host. Only IP addresses and `localhost` are accepted, which prevents DNS rebinding.
     fn may_ask(&self, request: &Parts) -> Result<(), HttpAnswer> {
         if ![Method::GET, Method::HEAD].contains(&request.method) {
-            return Err(plain(StatusCode::METHOD_NOT_ALLOWED, "This server is read-only: use GET.\n"));
+            return Err(plain(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "This server is read-only: use GET.\n",
+            ));
         }
-        let host = request.headers.get(HOST).and_then(|host| host.to_str().ok()?.parse::<Authority>().ok());
+        let host = request
+            .headers
+            .get(HOST)
+            .and_then(|host| host.to_str().ok()?.parse::<Authority>().ok());
         let Some(host) = host else {
-            return Err(plain(StatusCode::BAD_REQUEST, "The request names no host.\n"));
+            return Err(plain(
+                StatusCode::BAD_REQUEST,
+                "The request names no host.\n",
+            ));
         };
         // Metrics on a public address may be scraped under any name.
-        let is_public = !self.site.address.ip().is_loopback() && request.uri.path() == metrics::PATH;
+        let is_public =
+            !self.site.address.ip().is_loopback() && request.uri.path() == metrics::PATH;
         if is_public || is_this_host(host.host()) {
             return Ok(());
         }
-        let port = host.port().map(|port| format!(":{port}")).unwrap_or_default();
-        let remedy =
-            format!("Use an IP address, as in http://127.0.0.1{port}/: names allow DNS rebinding.\n");
+        let port = host
+            .port()
+            .map(|port| format!(":{port}"))
+            .unwrap_or_default();
+        let remedy = format!(
+            "Use an IP address, as in http://127.0.0.1{port}/: names allow DNS rebinding.\n"
+        );
         Err(plain(StatusCode::MISDIRECTED_REQUEST, &remedy))
     }
 }
@@ -268,8 +307,12 @@ mod tests {
 
     #[test]
     fn only_addresses_and_localhost_pass_the_host_check() {
-        for (host, is) in [("127.0.0.1", true), ("[::1]", true), ("LocalHost", true), ("evil.example", false)]
-        {
+        for (host, is) in [
+            ("127.0.0.1", true),
+            ("[::1]", true),
+            ("LocalHost", true),
+            ("evil.example", false),
+        ] {
             assert_eq!(is_this_host(host), is, "{host}");
         }
         assert!(!is_this_host("127.0.0.1.evil.example"));

@@ -17,7 +17,12 @@ impl NoView {
     }
 
     #[expect(clippy::unused_async, reason = "the live view waits")]
-    pub(super) async fn answer(&self, _: &Uri, _: &Service, _: watch::Sender<()>) -> Option<HttpAnswer> {
+    pub(super) async fn answer(
+        &self,
+        _: &Uri,
+        _: &Service,
+        _: watch::Sender<()>,
+    ) -> Option<HttpAnswer> {
         match *self {}
     }
 }

@@ -48,15 +48,27 @@ struct CountsAtBalancer {
 pub(super) fn message(mut list: BackendList, words: &[String]) -> Value {
     list.backends = most_wanted_first(list.backends, words);
     let count = list.backends.len();
-    let ready = list.backends.iter().filter(|backend| backend.is_ready()).count();
-    let matching = list.backends.partition_point(|backend| matches(backend, words));
+    let ready = list
+        .backends
+        .iter()
+        .filter(|backend| backend.is_ready())
+        .count();
+    let matching = list
+        .backends
+        .partition_point(|backend| matches(backend, words));
     let pools = json!(pools(&list.backends, matching));
     list.backends.truncate(BACKENDS_MAX);
     for backend in &mut list.backends {
         let condition = backend.condition();
         backend.rest.insert("condition".into(), condition.into());
     }
-    json!(BackendsMessage { list, count, ready, matching, pools })
+    json!(BackendsMessage {
+        list,
+        count,
+        ready,
+        matching,
+        pools
+    })
 }
 
 /// Puts the filter's matches first, and then the troubled backends.
@@ -66,8 +78,14 @@ fn most_wanted_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<Backend
     let mut turns = BTreeMap::<_, usize>::new();
     let mut ranked = Vec::new();
     for backend in backends {
-        let class = (!matches(&backend, words), backend.is_ready(), !has_remark(&backend));
-        let turn = turns.entry((class, backend.pools.first().cloned(), backend.condition())).or_default();
+        let class = (
+            !matches(&backend, words),
+            backend.is_ready(),
+            !has_remark(&backend),
+        );
+        let turn = turns
+            .entry((class, backend.pools.first().cloned(), backend.condition()))
+            .or_default();
         *turn += 1;
         ranked.push((class, *turn, backend));
     }
@@ -81,10 +99,21 @@ fn matches(backend: &BackendRow, words: &[String]) -> bool {
         return true;
     }
     let mut fields = vec![backend.name.clone(), backend.condition()];
-    fields.extend(backend.pools.iter().chain(&backend.entry.zone).chain(&backend.entry.address).cloned());
+    fields.extend(
+        backend
+            .pools
+            .iter()
+            .chain(&backend.entry.zone)
+            .chain(&backend.entry.address)
+            .cloned(),
+    );
     if backend.entry.address.is_none() {
         let servers = backend.balancers.iter().flat_map(|at| &at.servers);
-        fields.extend(servers.filter_map(|server| server.address).map(|address| address.to_string()));
+        fields.extend(
+            servers
+                .filter_map(|server| server.address)
+                .map(|address| address.to_string()),
+        );
     }
     let mut answers = backend.balancers.iter().filter_map(|at| at.answer.as_ref());
     if answers.any(|answer| matches!(answer, DrainAnswer::Unknown { .. })) {
@@ -97,7 +126,8 @@ fn matches(backend: &BackendRow, words: &[String]) -> bool {
 fn has_remark(backend: &BackendRow) -> bool {
     let mut balancers = backend.balancers.iter();
     !backend.why.is_empty()
-        || balancers.any(|at| at.differs.is_some() || at.unusable.is_some() || !at.unused.is_empty())
+        || balancers
+            .any(|at| at.differs.is_some() || at.unusable.is_some() || !at.unused.is_empty())
 }
 
 /// Counts the backends of each pool. The first `matching` backends match the filter.
@@ -106,9 +136,17 @@ fn has_remark(backend: &BackendRow) -> bool {
 fn pools(backends: &[BackendRow], matching: usize) -> Vec<PoolCounts<'_>> {
     let mut pools = BTreeMap::<Option<&String>, PoolCounts<'_>>::new();
     for (place, backend) in backends.iter().enumerate() {
-        for name in backend.pools.iter().map(Some).chain(backend.pools.is_empty().then_some(None)) {
+        for name in backend
+            .pools
+            .iter()
+            .map(Some)
+            .chain(backend.pools.is_empty().then_some(None))
+        {
             if place < BACKENDS_MAX || pools.len() < BACKENDS_MAX || pools.contains_key(&name) {
-                let pool = pools.entry(name).or_insert_with(|| PoolCounts { name, ..PoolCounts::default() });
+                let pool = pools.entry(name).or_insert_with(|| PoolCounts {
+                    name,
+                    ..PoolCounts::default()
+                });
                 pool.add(backend);
                 pool.matching += usize::from(place < matching);
             }
@@ -126,12 +164,18 @@ impl<'a> PoolCounts<'a> {
             *self.conditions.entry(backend.condition()).or_default() += 1;
         }
         for at in backend.balancers.iter().filter(|at| !at.silent) {
-            let is_elsewhere =
-                self.name.is_some_and(|pool| at.servers.iter().all(|server| server.pool != *pool));
+            let is_elsewhere = self
+                .name
+                .is_some_and(|pool| at.servers.iter().all(|server| server.pool != *pool));
             if is_elsewhere && !at.servers.is_empty() {
                 continue;
             }
-            let counts = self.at.entry(&at.node_id).or_default().entry(&at.balancer).or_default();
+            let counts = self
+                .at
+                .entry(&at.node_id)
+                .or_default()
+                .entry(&at.balancer)
+                .or_default();
             counts.count += 1;
             if at.is_failing() {
                 counts.failing += 1;
@@ -155,18 +199,28 @@ mod tests {
     }
 
     fn message_of(groups: &[Vec<Value>], words: &[String]) -> Value {
-        message(serde_json::from_value(json!({ "backends": groups.concat() })).unwrap(), words)
+        message(
+            serde_json::from_value(json!({ "backends": groups.concat() })).unwrap(),
+            words,
+        )
     }
 
     fn has(message: &Value, name: &str) -> bool {
-        message["backends"].as_array().unwrap().iter().any(|backend| backend["name"] == name)
+        message["backends"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|backend| backend["name"] == name)
     }
 
     #[test]
     fn pools_count_the_backends_that_are_left_out() {
         let works = json!([{ "node_id": "lb-1", "balancer": "nginx" }]);
         let kept = json!([{ "node_id": "lb-1", "balancer": "nginx", "kept": true }]);
-        let groups = [backends(BACKENDS_MAX, "web", "ready", &works), backends(2, "web", "ready", &kept)];
+        let groups = [
+            backends(BACKENDS_MAX, "web", "ready", &works),
+            backends(2, "web", "ready", &kept),
+        ];
         let message = message_of(&groups, &[]);
         let count = BACKENDS_MAX + 2;
         assert_eq!(message["backends"].as_array().unwrap().len(), BACKENDS_MAX);

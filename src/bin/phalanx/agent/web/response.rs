@@ -32,12 +32,20 @@ pub(super) struct HttpAnswer {
 }
 
 pub(super) fn plain(status: StatusCode, text: &str) -> HttpAnswer {
-    HttpAnswer { status, content_type: "text/plain; charset=utf-8", content: Content::whole(text.to_owned()) }
+    HttpAnswer {
+        status,
+        content_type: "text/plain; charset=utf-8",
+        content: Content::whole(text.to_owned()),
+    }
 }
 
 impl HttpAnswer {
     pub(super) fn ok(content_type: &'static str, content: impl Into<Bytes>) -> Self {
-        Self { status: StatusCode::OK, content_type, content: Content::whole(content) }
+        Self {
+            status: StatusCode::OK,
+            content_type,
+            content: Content::whole(content),
+        }
     }
 
     pub(super) fn into_response(self) -> Response<Content> {
@@ -45,7 +53,12 @@ impl HttpAnswer {
         *response.status_mut() = self.status;
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(self.content_type));
-        let fixed = |(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value));
+        let fixed = |(name, value)| {
+            (
+                HeaderName::from_static(name),
+                HeaderValue::from_static(value),
+            )
+        };
         headers.extend(HEADERS.map(fixed));
         response
     }
@@ -54,7 +67,10 @@ impl HttpAnswer {
 pub(super) enum Content {
     /// `None` once it was handed over.
     Whole(Option<Bytes>),
-    #[cfg_attr(not(feature = "ui"), expect(dead_code, reason = "only the live view streams"))]
+    #[cfg_attr(
+        not(feature = "ui"),
+        expect(dead_code, reason = "only the live view streams")
+    )]
     Live {
         pieces: mpsc::Receiver<Bytes>,
         /// Signalled for each chunk that hyper takes, which it does only while the client reads.
@@ -65,7 +81,11 @@ pub(super) enum Content {
 impl Content {
     fn whole(content: impl Into<Bytes>) -> Self {
         let content: Bytes = content.into();
-        Self::Whole(if content.is_empty() { None } else { Some(content) })
+        Self::Whole(if content.is_empty() {
+            None
+        } else {
+            Some(content)
+        })
     }
 }
 
@@ -96,7 +116,9 @@ impl Body for Content {
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Whole(content) => SizeHint::with_exact(content.as_ref().map_or(0, Bytes::len) as u64),
+            Self::Whole(content) => {
+                SizeHint::with_exact(content.as_ref().map_or(0, Bytes::len) as u64)
+            }
             Self::Live { .. } => SizeHint::default(),
         }
     }
@@ -113,7 +135,8 @@ mod tests {
         let (sender, pieces) = mpsc::channel(1);
         let (progress, mut moved) = watch::channel(());
         let mut content = Content::Live { pieces, progress };
-        let mut read = || Pin::new(&mut content).poll_frame(&mut Context::from_waker(Waker::noop()));
+        let mut read =
+            || Pin::new(&mut content).poll_frame(&mut Context::from_waker(Waker::noop()));
         assert!(read().is_pending());
         sender.try_send(Bytes::from_static(b"view")).unwrap();
         assert!(!moved.has_changed().unwrap());

@@ -26,7 +26,9 @@ use crate::{
     },
     client::{
         json::{millis, moment, of_value},
-        protocol::{BalancerList, EventDetail, EventRow, EventSubject, LimitList, OrderSigner, SummaryLevel},
+        protocol::{
+            BalancerList, EventDetail, EventRow, EventSubject, LimitList, OrderSigner, SummaryLevel,
+        },
     },
 };
 
@@ -85,9 +87,15 @@ pub(super) struct LiveView {
 }
 
 impl LiveView {
-    #[expect(clippy::unnecessary_wraps, reason = "without the feature there is none")]
+    #[expect(
+        clippy::unnecessary_wraps,
+        reason = "without the feature there is none"
+    )]
     pub(super) fn new() -> Result<Self, String> {
-        Ok(Self { readers: Arc::new(Semaphore::new(READERS_MAX)), tables: Arc::new(Semaphore::new(1)) })
+        Ok(Self {
+            readers: Arc::new(Semaphore::new(READERS_MAX)),
+            tables: Arc::new(Semaphore::new(1)),
+        })
     }
 
     /// Routes a request. Returns `None` for an unknown path.
@@ -99,7 +107,9 @@ impl LiveView {
     ) -> Option<HttpAnswer> {
         Some(match asked.path() {
             "/" => HttpAnswer::ok("text/html; charset=utf-8", include_str!("page/index.html")),
-            "/style.css" => HttpAnswer::ok("text/css; charset=utf-8", include_str!("page/style.css")),
+            "/style.css" => {
+                HttpAnswer::ok("text/css; charset=utf-8", include_str!("page/style.css"))
+            }
             "/icon.svg" => HttpAnswer::ok("image/svg+xml", include_str!("page/icon.svg")),
             "/state" => {
                 let turn = Arc::clone(&self.tables).acquire_owned().await.ok();
@@ -107,15 +117,28 @@ impl LiveView {
             }
             "/explain" => {
                 let node = NodeId::new(field(asked.query().unwrap_or_default(), "node")).ok();
-                let why = node.and_then(|node| service.cluster.explain(&node)).map(|why| why.to_string());
+                let why = node
+                    .and_then(|node| service.cluster.explain(&node))
+                    .map(|why| why.to_string());
                 HttpAnswer::ok("application/json", json!({ "text": why }).to_string())
             }
             "/live" => match Arc::clone(&self.readers).try_acquire_owned() {
                 Ok(place) => {
                     let filter = field(asked.query().unwrap_or_default(), "find").to_lowercase();
-                    let words = filter.split_whitespace().take(WORDS_MAX).map(str::to_owned).collect();
-                    let content = Content::Live { pieces: live(service.clone(), words, place), progress };
-                    HttpAnswer { status: StatusCode::OK, content_type: "text/event-stream", content }
+                    let words = filter
+                        .split_whitespace()
+                        .take(WORDS_MAX)
+                        .map(str::to_owned)
+                        .collect();
+                    let content = Content::Live {
+                        pieces: live(service.clone(), words, place),
+                        progress,
+                    };
+                    HttpAnswer {
+                        status: StatusCode::OK,
+                        content_type: "text/event-stream",
+                        content,
+                    }
                 }
                 Err(_) => plain(
                     StatusCode::SERVICE_UNAVAILABLE,
@@ -131,10 +154,18 @@ impl LiveView {
 }
 
 /// Streams events until the page disconnects or the agent stops. Backends that match `words` are sent first.
-fn live(service: Service, words: Vec<String>, place: OwnedSemaphorePermit) -> mpsc::Receiver<Bytes> {
+fn live(
+    service: Service,
+    words: Vec<String>,
+    place: OwnedSemaphorePermit,
+) -> mpsc::Receiver<Bytes> {
     let (pieces, content) = mpsc::channel(AHEAD);
     tokio::spawn(boxed(async move {
-        let stream = PageStream { pieces: pieces.clone(), changes: 0, left_out: 0 };
+        let stream = PageStream {
+            pieces: pieces.clone(),
+            changes: 0,
+            left_out: 0,
+        };
         tokio::select! {
             _ = stream.run(&service) => {}
             _ = send_backends(&pieces, &service, &words) => {}
@@ -147,7 +178,11 @@ fn live(service: Service, words: Vec<String>, place: OwnedSemaphorePermit) -> mp
 }
 
 /// Sends the backends and the balancers periodically. Runs apart from the snapshots, because it waits for other nodes.
-async fn send_backends(pieces: &mpsc::Sender<Bytes>, service: &Service, words: &[String]) -> Option<()> {
+async fn send_backends(
+    pieces: &mpsc::Sender<Bytes>,
+    service: &Service,
+    words: &[String],
+) -> Option<()> {
     loop {
         // Asked together, both are answered from one query of the nodes.
         let (of_backends, of_balancers) =
@@ -162,7 +197,11 @@ async fn send_backends(pieces: &mpsc::Sender<Bytes>, service: &Service, words: &
 /// The first balancers, with counts that cover all of them. The list begins with the troubled ones.
 fn balancers(mut list: BalancerList) -> Value {
     let count = list.balancers.len();
-    let ok = list.balancers.iter().filter(|balancer| balancer.level == SummaryLevel::Ok).count();
+    let ok = list
+        .balancers
+        .iter()
+        .filter(|balancer| balancer.level == SummaryLevel::Ok)
+        .count();
     list.balancers.truncate(BALANCERS_MAX);
     json!({ "balancers": list.balancers, "count": count, "ok": ok })
 }
@@ -215,13 +254,20 @@ impl PageStream {
     }
 
     async fn send_change(&mut self, event: &ClusterEvent) -> Option<()> {
-        let EventData::State { record, removed } = &event.data else { return Some(()) };
+        let EventData::State { record, removed } = &event.data else {
+            return Some(());
+        };
         self.changes += 1;
         if self.changes > CHANGES_MAX {
             self.left_out += 1;
             return Some(());
         }
-        let SyncableState { state_type, key, source_node, .. } = &**record;
+        let SyncableState {
+            state_type,
+            key,
+            source_node,
+            ..
+        } = &**record;
         let done = if *removed { "removed" } else { "wrote" };
         let message = json!({
             "kind": event.kind.as_str(),
@@ -243,7 +289,10 @@ impl PageStream {
 }
 
 async fn send(pieces: &mpsc::Sender<Bytes>, name: &str, data: &Value) -> Option<()> {
-    pieces.send(format!("event: {name}\ndata: {data}\n\n").into()).await.ok()
+    pieces
+        .send(format!("event: {name}\ndata: {data}\n\n").into())
+        .await
+        .ok()
 }
 
 /// The fields of an event that the page uses.
@@ -280,7 +329,14 @@ fn message(event: &EventRow) -> Value {
             }
         }
         EventDetail::Backend { state, .. } => message.state = Some(*state),
-        EventDetail::Order { what, who, why, node_id, signer, .. } => {
+        EventDetail::Order {
+            what,
+            who,
+            why,
+            node_id,
+            signer,
+            ..
+        } => {
             message.what = Some(what.as_str());
             message.who = Some(who.as_str());
             message.why = Some(why.as_str());
@@ -302,7 +358,11 @@ fn view(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Value {
     let me = cluster.node_id();
     let stats = cluster.stats();
     let types = cluster.state_types().into_iter();
-    let lost = stats.membership.zones.iter().filter(|(_, zone)| zone.unreachable);
+    let lost = stats
+        .membership
+        .zones
+        .iter()
+        .filter(|(_, zone)| zone.unreachable);
     json!({
         "cluster": service.control.cluster_name(),
         "node_id": me.as_str(),
@@ -367,7 +427,10 @@ async fn table(service: &Service, query: &str, turn: Option<OwnedSemaphorePermit
     // The table may be large.
     let reading = spawn_blocking(move || {
         let _turn = turn;
-        let state_type = cluster.state_types().into_keys().find(|of| of.as_str() == name);
+        let state_type = cluster
+            .state_types()
+            .into_keys()
+            .find(|of| of.as_str() == name);
         let mut first: BTreeMap<(String, NodeId), SyncableState> = BTreeMap::new();
         let mut more = false;
         if let Some(state_type) = state_type {
@@ -395,7 +458,11 @@ fn row(record: &SyncableState) -> Value {
         other => other.to_string(),
     };
     let is_long = value.chars().nth(VALUE_LEN_MAX).is_some();
-    let shown: String = value.chars().take(VALUE_LEN_MAX).chain(is_long.then_some('…')).collect();
+    let shown: String = value
+        .chars()
+        .take(VALUE_LEN_MAX)
+        .chain(is_long.then_some('…'))
+        .collect();
     json!({
         "key": record.key,
         "source": record.source_node.as_str(),
@@ -406,13 +473,17 @@ fn row(record: &SyncableState) -> Value {
 
 /// Decodes a field of a URL-encoded query.
 fn field(query: &str, name: &str) -> String {
-    let value = query.split('&').find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
+    let value = query
+        .split('&')
+        .find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
     let value = value.unwrap_or_default().replace('+', " ");
     let mut bytes = Vec::new();
     let mut rest = value.as_str();
     while let Some((plain, coded)) = rest.split_once('%') {
         bytes.extend_from_slice(plain.as_bytes());
-        let byte = coded.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        let byte = coded
+            .get(..2)
+            .and_then(|digits| u8::from_str_radix(digits, 16).ok());
         bytes.push(byte.unwrap_or(b'%'));
         rest = if byte.is_some() { &coded[2..] } else { coded };
     }

@@ -22,7 +22,11 @@ pub(super) fn start(
 
 /// The environment of a command.
 pub(super) fn variables(endpoint: &RollEndpoint) -> [(&'static str, &str); 3] {
-    [("BACKEND", &endpoint.name), ("BACKEND_HOST", &endpoint.host), ("BACKEND_ADDRESS", &endpoint.address)]
+    [
+        ("BACKEND", &endpoint.name),
+        ("BACKEND_HOST", &endpoint.host),
+        ("BACKEND_ADDRESS", &endpoint.address),
+    ]
 }
 
 pub(super) struct Commands {
@@ -42,7 +46,11 @@ impl Commands {
         if !shell::ignores_hangups().await {
             signals.push((Signal::HUP, signal(SignalKind::hangup())?));
         }
-        Ok(Self { running: BTreeMap::new(), is_interrupted: false, signals })
+        Ok(Self {
+            running: BTreeMap::new(),
+            is_interrupted: false,
+            signals,
+        })
     }
 
     /// Awaits `work`, and passes the signals that come meanwhile to the commands.

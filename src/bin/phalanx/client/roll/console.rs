@@ -51,7 +51,11 @@ impl Console {
         let is_terminal = !json && Screen::is_usable() && stderr().is_terminal();
         Self {
             json,
-            terminal: if is_terminal { Terminal::open().ok() } else { None },
+            terminal: if is_terminal {
+                Terminal::open().ok()
+            } else {
+                None
+            },
             told_at: Duration::ZERO,
         }
     }
@@ -90,7 +94,11 @@ impl Console {
             return;
         }
         for step in finished {
-            let line = if self.json { object(roll, &step) } else { lines(roll, step.turn, &[step]) };
+            let line = if self.json {
+                object(roll, &step)
+            } else {
+                lines(roll, step.turn, &[step])
+            };
             let _ = writeln!(stdout(), "{line}");
         }
         let is_long = |turn: &Turn| turn.is_active() && turn.time_in_step(now) >= SILENCE_MAX;
@@ -112,7 +120,13 @@ impl Terminal {
         let output = files::create_new(&path, 0o600)?;
         let unread = files::open(&path);
         files::remove(&path)?;
-        Ok(Self { output, unread: unread?, parts: BTreeMap::new(), status: String::new(), muted: None })
+        Ok(Self {
+            output,
+            unread: unread?,
+            parts: BTreeMap::new(),
+            status: String::new(),
+            muted: None,
+        })
     }
 
     fn show(&mut self, roll: &Roll, finished: Vec<FinishedStep>, now: Duration) {
@@ -164,21 +178,36 @@ impl Drop for Terminal {
 
 /// The current steps of all turns.
 fn status(roll: &Roll, now: Duration) -> String {
-    let current = roll.turns.iter().enumerate().filter(|(_, turn)| turn.is_active());
-    let parts: Vec<_> =
-        current.map(|(at, turn)| format!("{}: {}", head(roll, at), doing(turn, now))).collect();
+    let current = roll
+        .turns
+        .iter()
+        .enumerate()
+        .filter(|(_, turn)| turn.is_active());
+    let parts: Vec<_> = current
+        .map(|(at, turn)| format!("{}: {}", head(roll, at), doing(turn, now)))
+        .collect();
     parts.join(" | ")
 }
 
 fn head(roll: &Roll, at: usize) -> String {
-    format!("{} ({} of {})", roll.turns[at].backend, at + 1, roll.turns.len())
+    format!(
+        "{} ({} of {})",
+        roll.turns[at].backend,
+        at + 1,
+        roll.turns.len()
+    )
 }
 
 /// The line with some steps of a turn, and their notes below it.
 fn lines(roll: &Roll, at: usize, steps: &[FinishedStep]) -> String {
     let texts: Vec<_> = steps.iter().map(|step| step.text.as_str()).collect();
     let mut lines = vec![clean(&format!("{}: {}", head(roll, at), texts.join(", ")))];
-    lines.extend(steps.iter().flat_map(|step| &step.notes).map(|note| format!("  {}", clean(note))));
+    lines.extend(
+        steps
+            .iter()
+            .flat_map(|step| &step.notes)
+            .map(|note| format!("  {}", clean(note))),
+    );
     lines.join("\n")
 }
 
@@ -207,6 +236,10 @@ fn doing(turn: &Turn, now: Duration) -> String {
         Stage::TakeOut => "draining it again",
         _ => "returning",
     };
-    let obstacle = if turn.obstacle.is_empty() { String::new() } else { format!(" ({})", turn.obstacle) };
+    let obstacle = if turn.obstacle.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", turn.obstacle)
+    };
     format!("{step}, {} s{obstacle}", turn.time_in_step(now).as_secs())
 }

@@ -53,7 +53,8 @@ pub(super) async fn roll(
     let request = request(options)?;
     for (option, line) in [("--run", &options.run), ("--ready", &options.ready)] {
         let checked = shell::check(line).await;
-        checked.map_err(|fault| Failure::usage(format!("{option}: {fault}; nothing was changed")))?;
+        checked
+            .map_err(|fault| Failure::usage(format!("{option}: {fault}; nothing was changed")))?;
     }
     let mut common = Vec::new();
     if let Some(socket) = &socket {
@@ -81,11 +82,15 @@ pub(super) async fn roll(
     if !plan.can_review {
         runner.console.warn(OLDER_AGENT);
     }
-    runner.order_by_readiness(&mut plan.turns, &options.ready).await?;
+    runner
+        .order_by_readiness(&mut plan.turns, &options.ready)
+        .await?;
     let pace = Pace {
         at_once: options.at_once.map_or(1, usize::from),
         steady: options.steady.unwrap_or(DEFAULT_STEADY),
-        limit: options.wait.unwrap_or(DEFAULT_WAIT + options.then_close.unwrap_or_default()),
+        limit: options
+            .wait
+            .unwrap_or(DEFAULT_WAIT + options.then_close.unwrap_or_default()),
         can_review: plan.can_review,
     };
     let mut roll = Roll::new(plan.turns.into_iter().map(|turn| turn.backend), pace);
@@ -108,12 +113,21 @@ pub(super) fn request(options: &RollOptions) -> Result<Request, Failure> {
     terms.backends.clone_from(&options.backends);
     terms.zone.clone_from(&options.zone);
     terms.min_ready = floors.remove(&None);
-    terms.min_ready_in = floors.into_iter().filter_map(|(pool, floor)| Some((pool?, floor))).collect();
+    terms.min_ready_in = floors
+        .into_iter()
+        .filter_map(|(pool, floor)| Some((pool?, floor)))
+        .collect();
     terms.strict = options.strict;
-    terms.then_close = options.then_close.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    terms.then_close = options
+        .then_close
+        .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
     terms.why = options.why.clone().unwrap_or_default();
     terms.who = orders::who();
-    Ok(if options.dry_run { Request::PlanRoll(terms) } else { Request::ClaimRoll(terms) })
+    Ok(if options.dry_run {
+        Request::PlanRoll(terms)
+    } else {
+        Request::ClaimRoll(terms)
+    })
 }
 
 struct Runner {
@@ -165,7 +179,9 @@ impl Runner {
                 }
             }
             let action = roll.next(now);
-            self.commands.running.retain(|at, _| roll.turns[*at].is_busy);
+            self.commands
+                .running
+                .retain(|at, _| roll.turns[*at].is_busy);
             self.console.show(roll, now);
             match action {
                 Action::Ask(at, step) => {
@@ -185,14 +201,21 @@ impl Runner {
     }
 
     async fn take_step(&mut self, step: RollStep, backend: &str) -> Result<RollAnswer, Failure> {
-        self.ask(&Request::RollStep { step, backend: backend.into() }).await
+        self.ask(&Request::RollStep {
+            step,
+            backend: backend.into(),
+        })
+        .await
     }
 
     async fn ask(&mut self, request: &Request) -> Result<RollAnswer, Failure> {
         if let Some(failure) = &self.lost {
             return Err(failure.clone());
         }
-        let answer = self.commands.passing_signals(self.agent.ask_for(request)).await;
+        let answer = self
+            .commands
+            .passing_signals(self.agent.ask_for(request))
+            .await;
         if let Err(failure) = &answer
             && failure.is_unheard()
         {
@@ -206,7 +229,11 @@ impl Runner {
             Ok(command) => {
                 self.commands.running.insert(at, command);
             }
-            Err(error) => roll.on_exit(at, Err(format!("cannot be started ({error})")), self.began.elapsed()),
+            Err(error) => roll.on_exit(
+                at,
+                Err(format!("cannot be started ({error})")),
+                self.began.elapsed(),
+            ),
         }
     }
 

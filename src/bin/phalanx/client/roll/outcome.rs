@@ -13,7 +13,15 @@ use crate::{
 };
 
 /// The report of `--dry-run`.
-pub(super) fn plan(RollAnswer { turns, notes, warnings, .. }: &RollAnswer, options: &RollOptions) -> Report {
+pub(super) fn plan(
+    RollAnswer {
+        turns,
+        notes,
+        warnings,
+        ..
+    }: &RollAnswer,
+    options: &RollOptions,
+) -> Report {
     let mut lines = vec!["a roll would go in this order; nothing was changed".to_owned()];
     for (number, turn) in (1..).zip(turns) {
         let remark = match &turn.standing {
@@ -22,7 +30,11 @@ pub(super) fn plan(RollAnswer { turns, notes, warnings, .. }: &RollAnswer, optio
             TurnStanding::Down => ": it is down, and needs no room".into(),
             _ => String::new(),
         };
-        lines.push(format!("{} ({number} of {}){remark}", turn.backend, turns.len()));
+        lines.push(format!(
+            "{} ({number} of {}){remark}",
+            turn.backend,
+            turns.len()
+        ));
         if !matches!(turn.standing, TurnStanding::Skipped { .. }) {
             if let Some(first) = turn.endpoints.first() {
                 lines.push(format!("  run   {}", invocation(&options.run, first)));
@@ -33,10 +45,18 @@ pub(super) fn plan(RollAnswer { turns, notes, warnings, .. }: &RollAnswer, optio
         }
     }
     lines.extend(warnings.iter().cloned());
-    lines.extend(notes.iter().map(|rival| format!("it cannot begin while {rival}")));
-    let report = report_of(lines).field("dry_run", true).field("turns", serde_json::json!(turns));
+    lines.extend(
+        notes
+            .iter()
+            .map(|rival| format!("it cannot begin while {rival}")),
+    );
+    let report = report_of(lines)
+        .field("dry_run", true)
+        .field("turns", serde_json::json!(turns));
     let report = report.field("warnings", warnings.clone());
-    report.field("run", options.run.as_str()).field("ready", options.ready.as_str())
+    report
+        .field("run", options.run.as_str())
+        .field("ready", options.ready.as_str())
 }
 
 /// A command as a user could type it.
@@ -53,18 +73,27 @@ pub(super) fn of(roll: &Roll, options: &RollOptions, common: &[String]) -> Resul
     };
     let [done, skipped, out, untouched] =
         [Stage::Done, Stage::Skipped, Stage::Out, Stage::Untouched].map(named);
-    let fields =
-        serde_json::json!({ "done": done, "skipped": skipped, "left_out": out, "untouched": untouched });
+    let fields = serde_json::json!({ "done": done, "skipped": skipped, "left_out": out, "untouched": untouched });
     let mut rest = [out.as_slice(), untouched.as_slice()].concat();
     // A signal in the last step has come too late to stop anything.
     if rest.is_empty() {
-        let skipped =
-            if skipped.is_empty() { String::new() } else { format!("; skipped {}", and_list(&skipped)) };
-        return Ok(
-            report_of([format!("rolled {} of {}{skipped}", done.len(), roll.turns.len())]).fields(&fields)
-        );
+        let skipped = if skipped.is_empty() {
+            String::new()
+        } else {
+            format!("; skipped {}", and_list(&skipped))
+        };
+        return Ok(report_of([format!(
+            "rolled {} of {}{skipped}",
+            done.len(),
+            roll.turns.len()
+        )])
+        .fields(&fields));
     }
-    let mut parts: Vec<_> = roll.failures.iter().map(|failure| failure.message().to_owned()).collect();
+    let mut parts: Vec<_> = roll
+        .failures
+        .iter()
+        .map(|failure| failure.message().to_owned())
+        .collect();
     if roll.is_release_bad && !done.is_empty() {
         parts.push(format!("the release also runs on {}", and_list(&done)));
         rest = [out.as_slice(), done.as_slice(), untouched.as_slice()].concat();
@@ -86,7 +115,10 @@ pub(super) fn of(roll: &Roll, options: &RollOptions, common: &[String]) -> Resul
 fn command(backends: &[&str], options: &RollOptions, common: &[String]) -> String {
     let mut words = vec!["phalanx".to_owned(), "roll".to_owned()];
     words.extend(backends.iter().map(|backend| quoted(backend)));
-    let floors = options.min_ready.iter().map(|floor| ("--min-ready", Some(floor.to_string())));
+    let floors = options
+        .min_ready
+        .iter()
+        .map(|floor| ("--min-ready", Some(floor.to_string())));
     let first = [
         ("--pool", options.pool.clone()),
         ("--run", Some(options.run.clone())),

@@ -34,7 +34,10 @@ impl Runner {
         turns: &mut [RollTurn],
         ready: &str,
     ) -> Result<(), Failure> {
-        let working: Vec<_> = turns.iter().filter(|turn| turn.standing == TurnStanding::Working).collect();
+        let working: Vec<_> = turns
+            .iter()
+            .filter(|turn| turn.standing == TurnStanding::Working)
+            .collect();
         if working.len() < 2 {
             return Ok(());
         }
@@ -47,9 +50,16 @@ impl Runner {
         Ok(())
     }
 
-    async fn failing(&mut self, turns: &[&RollTurn], ready: &str) -> Result<BTreeSet<String>, Failure> {
-        let all =
-            turns.iter().flat_map(|turn| turn.endpoints.iter().map(|endpoint| (&turn.backend, endpoint)));
+    async fn failing(
+        &mut self,
+        turns: &[&RollTurn],
+        ready: &str,
+    ) -> Result<BTreeSet<String>, Failure> {
+        let all = turns.iter().flat_map(|turn| {
+            turn.endpoints
+                .iter()
+                .map(|endpoint| (&turn.backend, endpoint))
+        });
         let mut waiting = all.enumerate().peekable();
         let mut running = BTreeMap::new();
         let mut failing = BTreeSet::new();
@@ -58,7 +68,9 @@ impl Runner {
             for (number, (backend, endpoint)) in waiting.by_ref().take(AT_ONCE - running.len()) {
                 let command = commands::start(ready, endpoint, Stdio::null(), Stdio::null());
                 let command = command.map_err(|error| {
-                    Failure::new(format!("--ready cannot be started ({error}); nothing was changed"))
+                    Failure::new(format!(
+                        "--ready cannot be started ({error}); nothing was changed"
+                    ))
                 })?;
                 self.commands.running.insert(number, command);
                 running.insert(number, (backend, clock::now()));
@@ -67,9 +79,15 @@ impl Runner {
             if self.commands.is_interrupted {
                 return Err(Failure::no("interrupted; nothing was changed"));
             }
-            let mut results: Vec<_> =
-                self.commands.take_ended().into_iter().map(|(at, it)| (at, it.is_ok())).collect();
-            let late = running.iter().filter(|(_, (_, began))| began.elapsed() >= LIMIT);
+            let mut results: Vec<_> = self
+                .commands
+                .take_ended()
+                .into_iter()
+                .map(|(at, it)| (at, it.is_ok()))
+                .collect();
+            let late = running
+                .iter()
+                .filter(|(_, (_, began))| began.elapsed() >= LIMIT);
             results.extend(late.map(|(number, _)| (*number, false)));
             for (number, has_passed) in results {
                 self.commands.running.remove(&number);
@@ -88,12 +106,16 @@ impl Runner {
     }
 
     async fn keep_claim(&mut self) -> Result<(), Failure> {
-        self.console.show_wait("--ready is asked about each backend", self.began.elapsed());
+        self.console
+            .show_wait("--ready is asked about each backend", self.began.elapsed());
         let answer = self.take_step(RollStep::Renew, "").await?;
         if answer.verdict == RollVerdict::Passed {
             Ok(())
         } else {
-            Err(Failure::no(format!("{}; nothing was changed", clean(&answer.why))))
+            Err(Failure::no(format!(
+                "{}; nothing was changed",
+                clean(&answer.why)
+            )))
         }
     }
 }

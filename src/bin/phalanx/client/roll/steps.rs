@@ -100,7 +100,11 @@ impl Roll {
         if now >= self.renewal_due {
             return Action::Renew;
         }
-        let actions = self.turns.iter().enumerate().filter_map(|(at, turn)| Some((at, turn.next_action()?)));
+        let actions = self
+            .turns
+            .iter()
+            .enumerate()
+            .filter_map(|(at, turn)| Some((at, turn.next_action()?)));
         match actions.min_by_key(|(_, (due, _))| *due) {
             Some((at, (due, action))) if due <= now => self.act(at, action, now),
             _ => Action::Pause,
@@ -162,7 +166,11 @@ impl Roll {
                 self.turns[at].enter(Stage::Ready, now);
             }
             (Stage::Run, Err(fault)) => {
-                self.leave(at, &format!("has failed: --run {fault}, and it stays drained"), now);
+                self.leave(
+                    at,
+                    &format!("has failed: --run {fault}, and it stays drained"),
+                    now,
+                );
             }
             (_, Ok(())) => self.pass_check(at, now),
             (_, Err(fault)) => self.fail_check(at, &format!("--ready {fault}"), now),
@@ -187,7 +195,9 @@ impl Roll {
     /// The end of `ssh` does not end the command at its other side.
     fn warn_of_remote_command(&mut self, at: usize) {
         let backend = &self.turns[at].backend;
-        self.fail(Failure::no(format!("a remote command of --run may still be running for {backend}")));
+        self.fail(Failure::no(format!(
+            "a remote command of --run may still be running for {backend}"
+        )));
     }
 
     fn act(&mut self, at: usize, action: TurnAction, now: Duration) -> Action {
@@ -217,7 +227,11 @@ impl Roll {
             }
             RollStep::Drain => Stage::Asking(RollStep::Drained),
             RollStep::Drained => {
-                let what = if answer.is_cut_short { "out of use, but not drained," } else { "drained" };
+                let what = if answer.is_cut_short {
+                    "out of use, but not drained,"
+                } else {
+                    "drained"
+                };
                 self.finish_timed(at, "drain", what, answer.notes, now);
                 Stage::Run
             }
@@ -240,7 +254,13 @@ impl Roll {
             RollStep::Room => {
                 let took = self.turns[at].time_in_step(now);
                 let text = format!("skipped: {}", answer.why);
-                self.finished.push(FinishedStep { turn: at, name: "skip", took, text, notes: Vec::new() });
+                self.finished.push(FinishedStep {
+                    turn: at,
+                    name: "skip",
+                    took,
+                    text,
+                    notes: Vec::new(),
+                });
                 self.turns[at].enter(Stage::Skipped, now);
             }
             RollStep::InUse | RollStep::Review => self.end_trial(at, answer, now),
@@ -257,7 +277,13 @@ impl Roll {
         };
         self.has_proved |= answer.verdict != RollVerdict::Skipped;
         let took = now.saturating_sub(self.turns[at].returned_at);
-        self.finished.push(FinishedStep { turn: at, name, took, text, notes: answer.notes.clone() });
+        self.finished.push(FinishedStep {
+            turn: at,
+            name,
+            took,
+            text,
+            notes: answer.notes.clone(),
+        });
         self.recheck(at, &answer.turns, now);
     }
 
@@ -290,12 +316,21 @@ impl Roll {
         if !turn.is_active() || now < since + self.pace.limit {
             return;
         }
-        let obstacle = if turn.obstacle.is_empty() { String::new() } else { format!(" ({})", turn.obstacle) };
+        let obstacle = if turn.obstacle.is_empty() {
+            String::new()
+        } else {
+            format!(" ({})", turn.obstacle)
+        };
         let limit = span(self.pace.limit);
-        let late = |what: &str| Failure::no(format!("{} {what} within {limit}{obstacle}", turn.backend));
+        let late =
+            |what: &str| Failure::no(format!("{} {what} within {limit}{obstacle}", turn.backend));
         match turn.stage {
-            Stage::Asking(step @ RollStep::Room) => self.fail_step(at, step, late("has no room"), now),
-            Stage::Asking(step @ RollStep::Drained) => self.fail_step(at, step, late("is not drained"), now),
+            Stage::Asking(step @ RollStep::Room) => {
+                self.fail_step(at, step, late("has no room"), now)
+            }
+            Stage::Asking(step @ RollStep::Drained) => {
+                self.fail_step(at, step, late("is not drained"), now)
+            }
             Stage::Run => {
                 self.leave(
                     at,
@@ -306,11 +341,23 @@ impl Roll {
             }
             Stage::Ready => {
                 // The output of `--ready` says why it fails.
-                let cause = if turn.endpoints.is_empty() { obstacle } else { String::new() };
-                self.leave(at, &format!("is not ready within {limit}{cause}, and stays drained"), now);
+                let cause = if turn.endpoints.is_empty() {
+                    obstacle
+                } else {
+                    String::new()
+                };
+                self.leave(
+                    at,
+                    &format!("is not ready within {limit}{cause}, and stays drained"),
+                    now,
+                );
             }
             Stage::Asking(RollStep::InUse | RollStep::Review) => {
-                self.leave(at, &format!("is undrained, but not in use within {limit}{obstacle}"), now);
+                self.leave(
+                    at,
+                    &format!("is undrained, but not in use within {limit}{obstacle}"),
+                    now,
+                );
             }
             Stage::Steady | Stage::Recheck => {
                 self.fail_check(at, &format!("--ready has not passed within {limit}"), now);
@@ -329,7 +376,9 @@ impl Roll {
             Stage::Asking(RollStep::Drained) | Stage::Run => {
                 turn.enter(Stage::Asking(RollStep::Withdraw), now);
             }
-            Stage::Ready | Stage::Asking(RollStep::Undrain) if self.is_halted || self.is_release_bad => {
+            Stage::Ready | Stage::Asking(RollStep::Undrain)
+                if self.is_halted || self.is_release_bad =>
+            {
                 self.leave(at, "stays drained", now);
             }
             Stage::Recheck => turn.enter(Stage::Done, now),
@@ -340,28 +389,51 @@ impl Roll {
 
     fn begin_turn(&mut self, now: Duration) {
         // The first backend goes alone, so that a bad release takes only one.
-        let at_once = if self.has_proved { self.pace.at_once } else { 1 };
+        let at_once = if self.has_proved {
+            self.pace.at_once
+        } else {
+            1
+        };
         let is_beginning = self.is_any_at(RollStep::Room) || self.is_any_at(RollStep::Drain);
         if !self.failures.is_empty() || is_beginning || self.active().count() >= at_once {
             return;
         }
-        if let Some(turn) = self.turns.iter_mut().find(|turn| turn.stage == Stage::Untouched) {
+        if let Some(turn) = self
+            .turns
+            .iter_mut()
+            .find(|turn| turn.stage == Stage::Untouched)
+        {
             turn.enter(Stage::Asking(RollStep::Room), now);
         }
     }
 
     fn is_any_at(&self, step: RollStep) -> bool {
-        self.turns.iter().any(|turn| turn.stage == Stage::Asking(step))
+        self.turns
+            .iter()
+            .any(|turn| turn.stage == Stage::Asking(step))
     }
 
     fn active(&self) -> impl Iterator<Item = &Turn> {
         self.turns.iter().filter(|turn| turn.is_active())
     }
 
-    fn finish_timed(&mut self, at: usize, name: &'static str, what: &str, notes: Vec<String>, now: Duration) {
+    fn finish_timed(
+        &mut self,
+        at: usize,
+        name: &'static str,
+        what: &str,
+        notes: Vec<String>,
+        now: Duration,
+    ) {
         let took = self.turns[at].time_in_step(now);
         let text = format!("{what} in {:.0} s", took.as_secs_f64());
-        self.finished.push(FinishedStep { turn: at, name, took, text, notes });
+        self.finished.push(FinishedStep {
+            turn: at,
+            name,
+            took,
+            text,
+            notes,
+        });
     }
 
     fn leave(&mut self, at: usize, fate: &str, now: Duration) {

@@ -29,7 +29,10 @@ pub(super) enum Stage {
 impl Stage {
     /// Whether the backend is undrained, and has not proved steady yet.
     pub(super) const fn is_on_trial(self) -> bool {
-        matches!(self, Self::Asking(RollStep::InUse | RollStep::Review) | Self::Steady)
+        matches!(
+            self,
+            Self::Asking(RollStep::InUse | RollStep::Review) | Self::Steady
+        )
     }
 }
 
@@ -82,7 +85,10 @@ impl Turn {
     }
 
     pub(super) const fn is_active(&self) -> bool {
-        !matches!(self.stage, Stage::Untouched | Stage::Done | Stage::Skipped | Stage::Out)
+        !matches!(
+            self.stage,
+            Stage::Untouched | Stage::Done | Stage::Skipped | Stage::Out
+        )
     }
 
     pub(super) const fn time_in_step(&self, now: Duration) -> Duration {
@@ -93,7 +99,11 @@ impl Turn {
         self.stage = stage;
         self.since = now;
         self.question_due = now;
-        self.round_due = if matches!(stage, Stage::Asking(_)) { now + ROUND } else { now };
+        self.round_due = if matches!(stage, Stage::Asking(_)) {
+            now + ROUND
+        } else {
+            now
+        };
         self.obstacle.clear();
         self.is_busy = false;
         self.steady_since = (stage == Stage::Steady).then_some(now);
@@ -115,9 +125,10 @@ impl Turn {
             stage if stage.is_on_trial() && self.round_due < self.question_due => Some(round),
             Stage::Asking(step) => Some((self.question_due, TurnAction::Ask(step))),
             Stage::TakeOut => Some((self.question_due, TurnAction::Ask(RollStep::Drain))),
-            Stage::Run => {
-                Some((self.since, TurnAction::Run(self.endpoints.first().cloned().unwrap_or_default())))
-            }
+            Stage::Run => Some((
+                self.since,
+                TurnAction::Run(self.endpoints.first().cloned().unwrap_or_default()),
+            )),
             _ => None,
         }
     }

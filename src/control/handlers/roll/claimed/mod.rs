@@ -76,13 +76,23 @@ impl ClaimedRoll {
         scope: RollScope,
         claim: WrittenClaim,
     ) -> Result<Self, Refusal> {
-        let mut roll =
-            Self { service: service.clone(), terms, scope, claim, turns: SmallMap::new(), begun: 0 };
+        let mut roll = Self {
+            service: service.clone(),
+            terms,
+            scope,
+            claim,
+            turns: SmallMap::new(),
+            begun: 0,
+        };
         roll.share()?;
         Ok(roll)
     }
 
-    pub(super) async fn step(&mut self, step: RollStep, selector: &str) -> Result<RollAnswer, Refusal> {
+    pub(super) async fn step(
+        &mut self,
+        step: RollStep,
+        selector: &str,
+    ) -> Result<RollAnswer, Refusal> {
         let lost = self.claim.why_lost();
         let answer = match (step, &lost) {
             // These take nothing out and put nothing in that another roll could object to.
@@ -126,12 +136,19 @@ impl ClaimedRoll {
                 "{selector} has joined pool {pool} since the roll began"
             )));
         }
-        let targets = plan::resolve(&service, &found.selectors, Purpose::Give { force: false }).await?;
+        let targets =
+            plan::resolve(&service, &found.selectors, Purpose::Give { force: false }).await?;
         if found.needs_room() {
             // The orders of the current turns may not have reached every balancer yet.
-            let out =
-                self.turns.values().filter(|it| matches!(it.phase, TurnPhase::Out | TurnPhase::Undrained));
-            let all: Vec<_> = out.flat_map(|turn| &turn.targets).chain(&targets).cloned().collect();
+            let out = self
+                .turns
+                .values()
+                .filter(|it| matches!(it.phase, TurnPhase::Out | TurnPhase::Undrained));
+            let all: Vec<_> = out
+                .flat_map(|turn| &turn.targets)
+                .chain(&targets)
+                .cloned()
+                .collect();
             if let Some(why) = floor_check::lack_of_room(&service, &all, &self.terms).await? {
                 return Ok(RollAnswer::waiting(why));
             }
@@ -147,7 +164,10 @@ impl ClaimedRoll {
             checked_at: self.begun,
         };
         self.turns.insert(selector.into(), turn);
-        Ok(RollAnswer { turns, ..RollAnswer::passed() })
+        Ok(RollAnswer {
+            turns,
+            ..RollAnswer::passed()
+        })
     }
 
     fn skip(&mut self, why: &str) -> RollAnswer {
@@ -169,11 +189,17 @@ impl ClaimedRoll {
     fn give_orders(&self, targets: &[OrderTarget]) -> Result<(), Refusal> {
         let fleet = self.service.fleet()?;
         for OrderTarget { key, pools, .. } in targets {
-            let pool = fleet.backends().get(key).and_then(|entry| entry.pool).unwrap_or_default();
+            let pool = fleet
+                .backends()
+                .get(key)
+                .and_then(|entry| entry.pool)
+                .unwrap_or_default();
             let mut drain = Drain::new(pool, self.claim.get().author(), &self.terms.why);
             drain.close_after = self.close_after();
             drain.pools.clone_from(pools);
-            fleet.drains().replace(key, drain, &self.order_keys(key, is_of_roll)?)?;
+            fleet
+                .drains()
+                .replace(key, drain, &self.order_keys(key, is_of_roll)?)?;
         }
         Ok(())
     }
@@ -184,7 +210,10 @@ impl ClaimedRoll {
         }
         let mut passed = RollAnswer::passed();
         let mut open = Vec::new();
-        let strictness = Strictness { of_lost_nodes: true, of_old_workers: self.terms.strict };
+        let strictness = Strictness {
+            of_lost_nodes: true,
+            of_old_workers: self.terms.strict,
+        };
         for target in &self.turn(selector)?.targets {
             let view = self.service.fleet()?.drains().status(&target.key);
             if !view.unconfirmed.is_empty() {
@@ -220,7 +249,11 @@ impl ClaimedRoll {
     }
 
     const fn advice_on(&self, view: &DrainView) -> &'static str {
-        if view.open > 0 && self.terms.then_close.is_none() { "; --then-close limits this wait" } else { "" }
+        if view.open > 0 && self.terms.then_close.is_none() {
+            "; --then-close limits this wait"
+        } else {
+            ""
+        }
     }
 
     /// Says what is open, if the time of `--then-close` is over and only open connections hold these drains.
@@ -230,7 +263,13 @@ impl ClaimedRoll {
         drains: Vec<(&str, &DrainView)>,
     ) -> Result<Option<Vec<String>>, Refusal> {
         let fleet = self.service.fleet()?;
-        if !self.turn(selector)?.closing.as_ref().is_some_and(Closing::is_near) || !fleet.is_current() {
+        if !self
+            .turn(selector)?
+            .closing
+            .as_ref()
+            .is_some_and(Closing::is_near)
+            || !fleet.is_current()
+        {
             return Ok(None);
         }
         let seen = self.service.shared.everywhere.ask(fleet).await?;
@@ -275,11 +314,20 @@ impl ClaimedRoll {
         }
         let endpoints = survey.endpoints(found, &self.scope)?;
         if endpoints.accepted.is_empty() || endpoints.unresolved.is_some() {
-            let why = endpoints.refused.first().map_or("no address of it is known now", String::as_str);
+            let why = endpoints
+                .refused
+                .first()
+                .map_or("no address of it is known now", String::as_str);
             return Ok(RollAnswer::waiting(why));
         }
-        let turns = vec![RollTurn { endpoints: endpoints.accepted, ..found.turn.clone() }];
-        Ok(RollAnswer { turns, ..RollAnswer::passed() })
+        let turns = vec![RollTurn {
+            endpoints: endpoints.accepted,
+            ..found.turn.clone()
+        }];
+        Ok(RollAnswer {
+            turns,
+            ..RollAnswer::passed()
+        })
     }
 
     async fn undrain(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
@@ -294,7 +342,10 @@ impl ClaimedRoll {
 
     fn withdraw(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         if self.turn(selector)?.found.turn.standing == TurnStanding::Inherited {
-            return Ok(RollAnswer::new(RollVerdict::Skipped, "an earlier roll has left it drained"));
+            return Ok(RollAnswer::new(
+                RollVerdict::Skipped,
+                "an earlier roll has left it drained",
+            ));
         }
         self.end_orders(selector)?;
         self.turns.remove(selector);
@@ -310,7 +361,10 @@ impl ClaimedRoll {
         for OrderTarget { key, .. } in &turn.targets {
             if self.own_order_keys(key)?.is_empty() {
                 let answer = RollAnswer::stopped(format!("somebody has ended the drain of {key}"));
-                return Ok(Some(RollAnswer { is_undrained: true, ..answer }));
+                return Ok(Some(RollAnswer {
+                    is_undrained: true,
+                    ..answer
+                }));
             }
         }
         Ok(None)
@@ -320,7 +374,10 @@ impl ClaimedRoll {
     fn end_orders(&self, selector: &str) -> Result<(), Refusal> {
         for OrderTarget { key, .. } in &self.turn(selector)?.targets {
             let line = OrderLine::undrain(key);
-            self.service.fleet()?.drains().end(&self.own_order_keys(key)?)?;
+            self.service
+                .fleet()?
+                .drains()
+                .end(&self.own_order_keys(key)?)?;
             line.note_author(self.service.cluster(), &self.claim.get().author());
         }
         Ok(())
@@ -330,9 +387,17 @@ impl ClaimedRoll {
         self.order_keys(target, |order| self.claim.get().has_given(order))
     }
 
-    fn order_keys(&self, target: &str, is_meant: impl Fn(&Order) -> bool) -> Result<Vec<String>, Refusal> {
+    fn order_keys(
+        &self,
+        target: &str,
+        is_meant: impl Fn(&Order) -> bool,
+    ) -> Result<Vec<String>, Refusal> {
         let orders = self.service.fleet()?.drains().status(target).orders;
-        Ok(orders.iter().filter(|order| is_meant(order)).map(|order| drain_key(target, order)).collect())
+        Ok(orders
+            .iter()
+            .filter(|order| is_meant(order))
+            .map(|order| drain_key(target, order))
+            .collect())
     }
 
     fn close_after(&self) -> Option<Duration> {
@@ -344,14 +409,24 @@ impl ClaimedRoll {
     }
 
     fn turn_mut(&mut self, selector: &str) -> Result<&mut BegunTurn, String> {
-        self.turns.get_mut(selector).ok_or_else(|| no_turn(selector))
+        self.turns
+            .get_mut(selector)
+            .ok_or_else(|| no_turn(selector))
     }
 
     /// Renews the claim, with the roll's progress.
     fn share(&mut self) -> Result<(), Refusal> {
-        let current = self.turns.iter().filter(|(_, turn)| turn.phase != TurnPhase::Done);
+        let current = self
+            .turns
+            .iter()
+            .filter(|(_, turn)| turn.phase != TurnPhase::Done);
         let backends = current.map(|(selector, _)| selector.clone()).collect();
-        let claim = RollClaim { is_running: true, backends, begun: self.begun, ..self.claim.get().clone() };
+        let claim = RollClaim {
+            is_running: true,
+            backends,
+            begun: self.begun,
+            ..self.claim.get().clone()
+        };
         Ok(self.claim.renew(claim)?)
     }
 }

@@ -20,8 +20,11 @@ impl ClaimedRoll {
     pub(super) async fn in_use(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
         let survey = Survey::take(&service).await?;
-        let phase =
-            if self.turn(selector)?.has_read_addresses { TurnPhase::OnTrial } else { TurnPhase::Done };
+        let phase = if self.turn(selector)?.has_read_addresses {
+            TurnPhase::OnTrial
+        } else {
+            TurnPhase::Done
+        };
         self.advance_if_used(selector, &survey, phase)
     }
 
@@ -45,17 +48,30 @@ impl ClaimedRoll {
     pub(super) fn stop_for_failed(&mut self, survey: &Survey<'_>) -> Option<RollAnswer> {
         let mut turns = Vec::new();
         let mut first_cause = None;
-        for turn in
-            self.turns.values_mut().filter(|it| matches!(it.phase, TurnPhase::OnTrial | TurnPhase::Done))
+        for turn in self
+            .turns
+            .values_mut()
+            .filter(|it| matches!(it.phase, TurnPhase::OnTrial | TurnPhase::Done))
         {
-            let Some(cause) = why_down(&turn.found, survey) else { continue };
+            let Some(cause) = why_down(&turn.found, survey) else {
+                continue;
+            };
             first_cause.get_or_insert(cause);
             turn.phase = TurnPhase::Failed;
-            turns.push(RollTurn { standing: TurnStanding::Down, ..turn.found.turn.clone() });
+            turns.push(RollTurn {
+                standing: TurnStanding::Down,
+                ..turn.found.turn.clone()
+            });
         }
         let names = listed(turns.iter().map(|turn| &turn.backend));
-        let why = format!("the release seems bad: {names} went down after the deploy ({})", first_cause?);
-        Some(RollAnswer { turns, ..RollAnswer::stopped(why) })
+        let why = format!(
+            "the release seems bad: {names} went down after the deploy ({})",
+            first_cause?
+        );
+        Some(RollAnswer {
+            turns,
+            ..RollAnswer::stopped(why)
+        })
     }
 
     /// Lets a turn enter `phase` once every balancer uses its backend. A backend that another order keeps out is forgotten.
@@ -76,8 +92,16 @@ impl ClaimedRoll {
     }
 
     /// The earlier turns that have gone longest without a check, with their present addresses.
-    fn take_rechecks(&mut self, selector: &str, survey: &Survey<'_>) -> Result<Vec<RollTurn>, Refusal> {
-        let most = if self.begun < self.claim.get().total { RECHECKED_MAX } else { usize::MAX };
+    fn take_rechecks(
+        &mut self,
+        selector: &str,
+        survey: &Survey<'_>,
+    ) -> Result<Vec<RollTurn>, Refusal> {
+        let most = if self.begun < self.claim.get().total {
+            RECHECKED_MAX
+        } else {
+            usize::MAX
+        };
         let is_earlier = |turn: &&mut BegunTurn| {
             turn.phase == TurnPhase::Done
                 && turn.found.turn.backend != selector
@@ -89,7 +113,10 @@ impl ClaimedRoll {
         for turn in earlier.into_iter().take(most) {
             turn.checked_at = self.begun;
             let endpoints = survey.endpoints(&turn.found, &self.scope)?.accepted;
-            turns.push(RollTurn { endpoints, ..turn.found.turn.clone() });
+            turns.push(RollTurn {
+                endpoints,
+                ..turn.found.turn.clone()
+            });
         }
         Ok(turns)
     }
@@ -113,10 +140,19 @@ fn use_of(found: &FoundTurn, survey: &Survey<'_>) -> RollAnswer {
     // Without any balancer for its pools, as before the first is set up, nothing could ever use the backend.
     let is_expected = found.usage.has_balancer || survey.has_balancer_of(&found.pools());
     if is_expected && !usage.is_used() {
-        return RollAnswer::waiting(usage.set_aside.first().map_or("no balancer has it", String::as_str));
+        return RollAnswer::waiting(
+            usage
+                .set_aside
+                .first()
+                .map_or("no balancer has it", String::as_str),
+        );
     }
     let notes = [usage.backups, usage.set_aside].concat();
-    RollAnswer { balancers: usage.users.len(), notes, ..RollAnswer::passed() }
+    RollAnswer {
+        balancers: usage.users.len(),
+        notes,
+        ..RollAnswer::passed()
+    }
 }
 
 /// Says why a backend that was in use is down. An operator's order is no failure.
@@ -129,7 +165,10 @@ fn why_down(found: &FoundTurn, survey: &Survey<'_>) -> Option<String> {
         return None;
     }
     if !survey.knows(found) {
-        return Some(format!("neither the shared list nor a balancer has {}", found.turn.backend));
+        return Some(format!(
+            "neither the shared list nor a balancer has {}",
+            found.turn.backend
+        ));
     }
     survey.usage_of(found).failing.into_iter().next()
 }

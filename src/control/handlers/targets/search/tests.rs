@@ -1,6 +1,9 @@
 //! Counts the round trips of orders between two zones, on paused time.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "helpers of tests, outside test functions"
+)]
 
 use std::time::Duration;
 
@@ -11,7 +14,8 @@ use tokio::{net::UnixStream, time::sleep};
 use crate::{
     Config,
     control::{
-        Control, Serving, handlers::backends, messages::refusal::Refusal, server::connection::ControlClient,
+        Control, Serving, handlers::backends, messages::refusal::Refusal,
+        server::connection::ControlClient,
     },
     lb::{Balancer, BalancerView, Carried, Fleet, FleetRules, MinReady, PoolServer},
     testing::TestCluster,
@@ -19,8 +23,12 @@ use crate::{
 };
 
 const ROUND_TRIP: Duration = Duration::from_millis(300);
-const SERVERS: &[&str] =
-    &["web/a 10.0.0.1:80", "web/b 10.0.0.2:80", "api/b 10.0.0.2:81", "api/c 10.0.0.3:81"];
+const SERVERS: &[&str] = &[
+    "web/a 10.0.0.1:80",
+    "web/b 10.0.0.2:80",
+    "api/b 10.0.0.2:81",
+    "api/c 10.0.0.3:81",
+];
 
 /// Two zones of two nodes. Each node has a balancer with servers of its own configuration, and a floor of half.
 struct TwoZones {
@@ -31,7 +39,10 @@ struct TwoZones {
 
 impl TwoZones {
     async fn start(near: &[&str], far: &[&str]) -> Self {
-        let in_zone = |number, config| Config { zone: Some(format!("z{}", number / 2)), ..config };
+        let in_zone = |number, config| Config {
+            zone: Some(format!("z{}", number / 2)),
+            ..config
+        };
         let nodes = TestCluster::start_with(4, in_zone).await.unwrap();
         nodes.delay(&[&[0, 1]], ROUND_TRIP / 2);
         let sockets = tempfile::tempdir().unwrap();
@@ -45,11 +56,19 @@ impl TwoZones {
             fleet.set_pools(view.members.clone());
             balancer.report_all(view);
             let socket = sockets.path().join(node.node_id().as_str());
-            let serving = Control::new(node).with_fleet(&fleet).serve(socket).await.unwrap();
+            let serving = Control::new(node)
+                .with_fleet(&fleet)
+                .serve(socket)
+                .await
+                .unwrap();
             agents.push((fleet, serving, balancer));
         }
         sleep(Duration::from_secs(20)).await;
-        Self { nodes, agents, _sockets: sockets }
+        Self {
+            nodes,
+            agents,
+            _sockets: sockets,
+        }
     }
 
     async fn order(&self, command: &str, selector: &str) -> Result<Value, Refusal> {
@@ -59,10 +78,14 @@ impl TwoZones {
         }
         let (stream, _other_end) = UnixStream::pair().unwrap();
         let request = serde_json::from_value(request).unwrap();
-        backends::answer(request, self.agents[0].1.service(), &mut ControlClient::new(stream))
-            .await
-            .unwrap()
-            .unwrap()
+        backends::answer(
+            request,
+            self.agents[0].1.service(),
+            &mut ControlClient::new(stream),
+        )
+        .await
+        .unwrap()
+        .unwrap()
     }
 
     /// The whole round trips that pass before an order is written under `key`.
@@ -70,15 +93,20 @@ impl TwoZones {
         let fleet = &self.agents[0].0;
         let is_written =
             || !fleet.drains().status(key).orders.is_empty() || fleet.backends().get(key).is_some();
-        let (answer, took) =
-            tokio::join!(self.order(command, selector), self.nodes.until(selector, |_| is_written()));
+        let (answer, took) = tokio::join!(
+            self.order(command, selector),
+            self.nodes.until(selector, |_| is_written())
+        );
         assert!(answer.is_ok(), "{command} {selector}");
         took.as_millis() / ROUND_TRIP.as_millis()
     }
 }
 
 fn view_of(servers: &[&str]) -> BalancerView {
-    let mut view = BalancerView { knows_scopes: true, ..BalancerView::default() };
+    let mut view = BalancerView {
+        knows_scopes: true,
+        ..BalancerView::default()
+    };
     for server in servers {
         let (scope, address) = server.split_once(' ').unwrap();
         let (pool, name) = scope.split_once('/').unwrap();
@@ -89,7 +117,10 @@ fn view_of(servers: &[&str]) -> BalancerView {
             address,
             ..PoolServer::default()
         });
-        view.members.entry(pool.into()).or_default().push(name.into());
+        view.members
+            .entry(pool.into())
+            .or_default()
+            .push(name.into());
         view.carried.insert(name.into(), Carried::default());
     }
     view
@@ -106,9 +137,18 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn a_far_floor_refuses_an_order_whether_or_not_its_targets_were_expected() {
-        for (far, selector) in [("web/a 10.0.0.1:80", "a"), ("web/other 10.0.0.1:80", "10.0.0.1")] {
+        for (far, selector) in [
+            ("web/a 10.0.0.1:80", "a"),
+            ("web/other 10.0.0.1:80", "10.0.0.1"),
+        ] {
             let zones = TwoZones::start(SERVERS, &[far]).await;
-            assert!(matches!(zones.order("drain", selector).await, Err(Refusal::Floor { .. })), "{selector}");
+            assert!(
+                matches!(
+                    zones.order("drain", selector).await,
+                    Err(Refusal::Floor { .. })
+                ),
+                "{selector}"
+            );
         }
     }
 
@@ -116,7 +156,12 @@ mod slow {
     async fn an_order_names_the_nodes_of_a_lost_zone_and_does_not_wait_for_them() {
         let zones = TwoZones::start(SERVERS, SERVERS).await;
         zones.nodes.partition(&[&[0, 1]]);
-        zones.nodes.until("the zone is lost", |all| all[0].stats().gossip.counters.zones_lost > 0).await;
+        zones
+            .nodes
+            .until("the zone is lost", |all| {
+                all[0].stats().gossip.counters.zones_lost > 0
+            })
+            .await;
         let begun = clock::monotonic();
         let answer = zones.order("drain", "a").await.ok().unwrap();
         assert!(begun.elapsed() < ROUND_TRIP, "{:?}", begun.elapsed());
@@ -135,7 +180,11 @@ mod slow {
             (&[], "drain", "a", "a"),
         ] {
             let zones = TwoZones::start(near, SERVERS).await;
-            assert_eq!(zones.round_trips(command, selector, key).await, 1, "{command} {selector}");
+            assert_eq!(
+                zones.round_trips(command, selector, key).await,
+                1,
+                "{command} {selector}"
+            );
         }
     }
 }

@@ -1,6 +1,9 @@
 //! SRV lookups against correct and faulty name servers on the loopback.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "helpers of tests, outside test functions"
+)]
 
 use std::{net::Ipv4Addr, ops::RangeInclusive};
 
@@ -25,7 +28,9 @@ enum By {
 }
 
 /// Starts a name server that answers a question with these messages, in turn.
-async fn server(answers: impl Fn(&Packet<'_>, By) -> Vec<Vec<u8>> + Send + Sync + 'static) -> SocketAddr {
+async fn server(
+    answers: impl Fn(&Packet<'_>, By) -> Vec<Vec<u8>> + Send + Sync + 'static,
+) -> SocketAddr {
     let (socket, listener) = loop {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         if let Ok(socket) = UdpSocket::bind(listener.local_addr().unwrap()).await {
@@ -49,7 +54,10 @@ async fn server(answers: impl Fn(&Packet<'_>, By) -> Vec<Vec<u8>> + Send + Sync 
             let mut bytes = vec![0; stream.read_u16().await.unwrap().into()];
             stream.read_exact(&mut bytes).await.unwrap();
             for answer in over_tcp(&Packet::parse(&bytes).unwrap(), By::Tcp) {
-                stream.write_u16(answer.len().try_into().unwrap()).await.unwrap();
+                stream
+                    .write_u16(answer.len().try_into().unwrap())
+                    .await
+                    .unwrap();
                 stream.write_all(&answer).await.unwrap();
             }
         }
@@ -62,8 +70,10 @@ fn reply<'a>(question: &Packet<'a>, records: impl IntoIterator<Item = RData<'a>>
     reply.set_flags(PacketFlag::RECURSION_AVAILABLE);
     reply.questions.clone_from(&question.questions);
     let name = question.questions[0].qname.clone();
-    reply.answers =
-        records.into_iter().map(|data| ResourceRecord::new(name.clone(), CLASS::IN, 5, data)).collect();
+    reply.answers = records
+        .into_iter()
+        .map(|data| ResourceRecord::new(name.clone(), CLASS::IN, 5, data))
+        .collect();
     reply
 }
 
@@ -72,7 +82,12 @@ fn bytes(packet: &Packet<'_>) -> Vec<u8> {
 }
 
 fn record(priority: u16, weight: u16, port: u16, host: &str) -> RData<'static> {
-    RData::SRV(SRV { priority, weight, port, target: Name::new(host).unwrap().into_owned() })
+    RData::SRV(SRV {
+        priority,
+        weight,
+        port,
+        target: Name::new(host).unwrap().into_owned(),
+    })
 }
 
 fn kind(question: &Packet<'_>) -> TYPE {
@@ -85,7 +100,9 @@ fn kind(question: &Packet<'_>) -> TYPE {
 /// A correct answer: these records, and the address 10.0.0.N for each host `hN`.
 fn honest(question: &Packet<'_>, records: &[RData<'static>]) -> Vec<u8> {
     let name = question.questions[0].qname.to_string();
-    let host = name.strip_prefix('h').and_then(|rest| rest.split('.').next()?.parse::<u16>().ok());
+    let host = name
+        .strip_prefix('h')
+        .and_then(|rest| rest.split('.').next()?.parse::<u16>().ok());
     let data = match (kind(question), host) {
         (TYPE::SRV, _) => records.to_vec(),
         (TYPE::A, Some(host)) => {
@@ -98,18 +115,30 @@ fn honest(question: &Packet<'_>, records: &[RData<'static>]) -> Vec<u8> {
 }
 
 async fn found(server: SocketAddr) -> std::result::Result<Vec<BTreeSet<SocketAddr>>, String> {
-    Resolver::new(&[server]).service(SERVICE, HOSTS_MAX).await.map_err(|error| error.to_string())
+    Resolver::new(&[server])
+        .service(SERVICE, HOSTS_MAX)
+        .await
+        .map_err(|error| error.to_string())
 }
 
 fn addresses(range: RangeInclusive<u8>, port: u16) -> BTreeSet<SocketAddr> {
-    range.map(|host| (Ipv4Addr::new(10, 0, 0, host), port).into()).collect()
+    range
+        .map(|host| (Ipv4Addr::new(10, 0, 0, host), port).into())
+        .collect()
 }
 
 #[tokio::test]
 async fn a_service_is_found_by_priority() {
-    let records = [record(20, 0, 7, "h4.test"), record(10, 5, 7, "h1.test"), record(10, 0, 7, "h2.test")];
+    let records = [
+        record(20, 0, 7, "h4.test"),
+        record(10, 5, 7, "h1.test"),
+        record(10, 0, 7, "h2.test"),
+    ];
     let server = server(move |question, _| vec![honest(question, &records)]).await;
-    assert_eq!(found(server).await.unwrap(), [addresses(1..=2, 7), addresses(4..=4, 7)]);
+    assert_eq!(
+        found(server).await.unwrap(),
+        [addresses(1..=2, 7), addresses(4..=4, 7)]
+    );
 }
 
 #[tokio::test]
@@ -118,13 +147,19 @@ async fn an_answer_without_a_service_says_why() {
         (vec![], "no service records"),
         (vec![record(0, 0, 0, ".")], "no such service"),
         (vec![record(0, 0, 7, ".")], "no such service"),
-        (vec![record(0, 0, 7, "nobody.test")], "\"nobody.test\" has no address"),
+        (
+            vec![record(0, 0, 7, "nobody.test")],
+            "\"nobody.test\" has no address",
+        ),
     ] {
         let server = server(move |question, _| vec![honest(question, &records)]).await;
         let error = found(server).await.unwrap_err();
         assert!(error.contains(reason), "{error}");
     }
-    for (code, reason) in [(RCODE::NameError, "does not exist"), (RCODE::Refused, "has no answer: Refused")] {
+    for (code, reason) in [
+        (RCODE::NameError, "does not exist"),
+        (RCODE::Refused, "has no answer: Refused"),
+    ] {
         let refuse = move |question: &Packet<'_>, _| {
             let mut reply = reply(question, []);
             *reply.rcode_mut() = code;
@@ -147,7 +182,15 @@ async fn a_response_to_another_query_is_ignored() {
         let mut no_answer = reply(question, lie);
         no_answer.remove_flags(PacketFlag::RESPONSE);
         let cut = good[..good.len() - 1].to_vec();
-        vec![vec![], vec![0xff; 400], cut, bytes(&of_another), bytes(&to_another), bytes(&no_answer), good]
+        vec![
+            vec![],
+            vec![0xff; 400],
+            cut,
+            bytes(&of_another),
+            bytes(&to_another),
+            bytes(&no_answer),
+            good,
+        ]
     })
     .await;
     assert_eq!(found(server).await.unwrap(), [addresses(1..=1, 7)]);
@@ -155,7 +198,9 @@ async fn a_response_to_another_query_is_ignored() {
 
 #[tokio::test]
 async fn of_hundreds_of_records_a_few_are_looked_up() {
-    let records: Vec<_> = (1..=600).map(|host| record(0, 1, 7, &format!("h{host}.test"))).collect();
+    let records: Vec<_> = (1..=600)
+        .map(|host| record(0, 1, 7, &format!("h{host}.test")))
+        .collect();
     let server = server(move |question, by| {
         let whole = honest(question, &records);
         if by == By::Tcp || whole.len() <= 512 {
@@ -167,7 +212,10 @@ async fn of_hundreds_of_records_a_few_are_looked_up() {
     })
     .await;
     let found = found(server).await.unwrap();
-    assert_eq!(found.iter().map(BTreeSet::len).collect::<Vec<_>>(), [HOSTS_MAX]);
+    assert_eq!(
+        found.iter().map(BTreeSet::len).collect::<Vec<_>>(),
+        [HOSTS_MAX]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -175,23 +223,41 @@ async fn silence_ends_within_the_time_for_one_question() {
     let begun = clock::monotonic();
     let error = found(server(|_, _| Vec::new()).await).await.unwrap_err();
     assert!(error.contains("does not answer"), "{error}");
-    assert!(begun.elapsed() < ASK_MAX + Duration::from_millis(100), "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < ASK_MAX + Duration::from_millis(100),
+        "{:?}",
+        begun.elapsed()
+    );
 }
 
 #[test]
 fn the_first_priority_and_the_greatest_weight_are_chosen_of_many() {
-    let target = |priority, weight, port| Target { priority, weight, port, host: "h".into() };
+    let target = |priority, weight, port| Target {
+        priority,
+        weight,
+        port,
+        host: "h".into(),
+    };
     let many = || (0..1_000).map(|_| target(1, 0, 7));
-    let chosen: Vec<_> =
-        chosen(many().chain([target(1, u16::MAX, 8), target(0, 0, 9)]).collect(), HOSTS_MAX).collect();
+    let chosen: Vec<_> = chosen(
+        many()
+            .chain([target(1, u16::MAX, 8), target(0, 0, 9)])
+            .collect(),
+        HOSTS_MAX,
+    )
+    .collect();
     assert_eq!(chosen.len(), HOSTS_MAX);
     assert_eq!([chosen[0].port, chosen[1].port], [9, 8]);
 }
 
 #[test]
 fn targets_of_a_later_priority_are_chosen_too() {
-    let targets =
-        (0..1_000).map(|n| Target { priority: u16::from(n >= 16), weight: 0, port: 7, host: "h".into() });
+    let targets = (0..1_000).map(|n| Target {
+        priority: u16::from(n >= 16),
+        weight: 0,
+        port: 7,
+        host: "h".into(),
+    });
     assert!(chosen(targets.collect(), HOSTS_MAX).any(|target| target.priority == 1));
 }
 
@@ -202,14 +268,20 @@ fn the_systems_servers_are_read_as_resolvers_do() {
             "# a\nsearch x\nnameserver 10.0.0.1\n nameserver\t::1 # b\noptions ndots:5",
             vec!["10.0.0.1:53", "[::1]:53"],
         ),
-        ("nameserver fe80::1%3\nnameserver fe80::1%eth0\nnameserver x", vec!["[fe80::1%3]:53"]),
+        (
+            "nameserver fe80::1%3\nnameserver fe80::1%eth0\nnameserver x",
+            vec!["[fe80::1%3]:53"],
+        ),
         (
             "nameserver 1.1.1.1\nnameserver 1.1.1.2\nnameserver 1.1.1.3\nnameserver 1.1.1.4",
             vec!["1.1.1.1:53", "1.1.1.2:53", "1.1.1.3:53"],
         ),
         ("", vec!["127.0.0.1:53"]),
     ] {
-        let servers: Vec<SocketAddr> = servers.into_iter().map(|server| server.parse().unwrap()).collect();
+        let servers: Vec<SocketAddr> = servers
+            .into_iter()
+            .map(|server| server.parse().unwrap())
+            .collect();
         assert_eq!(servers_in(text), servers, "{text}");
     }
 }
@@ -243,7 +315,10 @@ fn node(authority: &Authority, name: &str, seed: Option<SocketAddr>) -> Cluster 
         enabled: true,
         bind_address: Ipv4Addr::LOCALHOST.into(),
         bind_port: 0,
-        seeds: seed.into_iter().map(|server| format!("dns+srv://{server}/{SERVICE}")).collect(),
+        seeds: seed
+            .into_iter()
+            .map(|server| format!("dns+srv://{server}/{SERVICE}"))
+            .collect(),
         identity: Some(authority.issue(&NodeId::new(name).unwrap()).unwrap()),
         ..Config::default()
     })
@@ -252,7 +327,9 @@ fn node(authority: &Authority, name: &str, seed: Option<SocketAddr>) -> Cluster 
 
 #[tokio::test]
 async fn a_node_that_is_not_synced_resolves_every_target_in_one_lookup() {
-    let records: Vec<_> = (0..20).map(|number| record(number, 0, 7, &format!("gone{number}"))).collect();
+    let records: Vec<_> = (0..20)
+        .map(|number| record(number, 0, 7, &format!("gone{number}")))
+        .collect();
     let (asked, mut questions) = tokio::sync::mpsc::channel(1_000);
     let server = server(move |question, _| {
         let _ = asked.try_send((kind(question), question.questions[0].qname.to_string()));
@@ -309,8 +386,12 @@ mod slow {
     #[tokio::test]
     async fn a_server_that_fails_is_followed_by_the_next() {
         let dead = server(|_, _| Vec::new()).await;
-        let good = server(|question, _| vec![honest(question, &[record(0, 0, 7, "h1.test")])]).await;
-        let found = Resolver::new(&[dead, good]).service(SERVICE, HOSTS_MAX).await.unwrap();
+        let good =
+            server(|question, _| vec![honest(question, &[record(0, 0, 7, "h1.test")])]).await;
+        let found = Resolver::new(&[dead, good])
+            .service(SERVICE, HOSTS_MAX)
+            .await
+            .unwrap();
         assert_eq!(found, [addresses(1..=1, 7)]);
     }
 
@@ -323,6 +404,8 @@ mod slow {
             assert!(node.is_running());
             node.stop().await.unwrap();
         };
-        timeout(Duration::from_secs(30), run).await.expect("it starts alone, and stops");
+        timeout(Duration::from_secs(30), run)
+            .await
+            .expect("it starts alone, and stops");
     }
 }

@@ -14,7 +14,11 @@ fn a<'a>(host: u8) -> RData<'a> {
 }
 
 async fn count(records: DnsRecords, servers: &[SocketAddr]) -> usize {
-    look_up(SERVICE, records, servers, false, LIMIT).await.unwrap().found.len()
+    look_up(SERVICE, records, servers, false, LIMIT)
+        .await
+        .unwrap()
+        .found
+        .len()
 }
 
 /// Starts a server without TCP, whose answers come after `delay`.
@@ -34,7 +38,10 @@ async fn datagram_server(delay: Duration, answer: fn(&Packet<'_>) -> Vec<u8>) ->
         loop {
             let (length, from) = socket.recv_from(&mut bytes).await.unwrap();
             tokio::time::sleep(delay).await;
-            socket.send_to(&answer(&Packet::parse(&bytes[..length]).unwrap()), from).await.unwrap();
+            socket
+                .send_to(&answer(&Packet::parse(&bytes[..length]).unwrap()), from)
+                .await
+                .unwrap();
         }
     });
     address
@@ -43,12 +50,21 @@ async fn datagram_server(delay: Duration, answer: fn(&Packet<'_>) -> Vec<u8>) ->
 #[tokio::test]
 async fn a_name_with_both_families_lists_each_machine_once() {
     let server = server(|question, _| {
-        let data = if kind(question) == TYPE::A { a(1) } else { RData::AAAA(Ipv6Addr::LOCALHOST.into()) };
+        let data = if kind(question) == TYPE::A {
+            a(1)
+        } else {
+            RData::AAAA(Ipv6Addr::LOCALHOST.into())
+        };
         vec![bytes(&reply(question, [data]))]
     })
     .await;
-    let answer = look_up(SERVICE, DnsRecords::Addresses, &[server], false, LIMIT).await.unwrap();
-    assert_eq!(answer.found.into_keys().collect::<BTreeSet<_>>(), addresses(1..=1, 0));
+    let answer = look_up(SERVICE, DnsRecords::Addresses, &[server], false, LIMIT)
+        .await
+        .unwrap();
+    assert_eq!(
+        answer.found.into_keys().collect::<BTreeSet<_>>(),
+        addresses(1..=1, 0)
+    );
 }
 
 #[tokio::test]
@@ -63,9 +79,16 @@ async fn a_server_that_shortens_its_datagrams_is_asked_over_tcp() {
 
 #[tokio::test]
 async fn a_long_datagram_of_a_server_without_tcp_is_read_whole() {
-    let server = datagram_server(Duration::ZERO, |question| bytes(&reply(question, (1..=200).map(a)))).await;
+    let server = datagram_server(Duration::ZERO, |question| {
+        bytes(&reply(question, (1..=200).map(a)))
+    })
+    .await;
     assert_eq!(count(DnsRecords::A, &[server]).await, 200);
-    assert!(look_up(SERVICE, DnsRecords::A, &[server], true, LIMIT).await.is_err());
+    assert!(
+        look_up(SERVICE, DnsRecords::A, &[server], true, LIMIT)
+            .await
+            .is_err()
+    );
 }
 
 #[tokio::test]
@@ -79,7 +102,12 @@ async fn a_referral_or_a_bare_refusal_is_followed_by_the_next_server() {
     let referring = server(|question, _| {
         let mut reply = reply(question, []);
         let root = RData::NS(NS(Name::new("a.root-servers.test").unwrap()));
-        reply.name_servers.push(ResourceRecord::new(Name::new("test").unwrap(), CLASS::IN, 5, root));
+        reply.name_servers.push(ResourceRecord::new(
+            Name::new("test").unwrap(),
+            CLASS::IN,
+            5,
+            root,
+        ));
         vec![bytes(&reply)]
     });
     let refusing = server(|question, _| {
@@ -94,8 +122,14 @@ async fn a_referral_or_a_bare_refusal_is_followed_by_the_next_server() {
     });
     let servers = [referring.await, refusing.await, good.await];
     assert_eq!(count(DnsRecords::A, &servers).await, 1);
-    let fault = look_up(SERVICE, DnsRecords::A, &servers[..2], false, LIMIT).await.unwrap_err().to_string();
-    assert!(fault.contains("does not resolve this name") && fault.contains("Refused"), "{fault}");
+    let fault = look_up(SERVICE, DnsRecords::A, &servers[..2], false, LIMIT)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        fault.contains("does not resolve this name") && fault.contains("Refused"),
+        "{fault}"
+    );
 }
 
 #[tokio::test]
@@ -103,7 +137,9 @@ async fn behind_a_silent_server_only_the_hosts_without_an_additional_record_are_
     let questions = Arc::new(AtomicUsize::new(0));
     let silent = server(|_, _| Vec::new());
     let counts = Arc::clone(&questions);
-    let records: Vec<_> = (1..=600).map(|host| record(0, 1, 7, &format!("h{host}.test"))).collect();
+    let records: Vec<_> = (1..=600)
+        .map(|host| record(0, 1, 7, &format!("h{host}.test")))
+        .collect();
     let good = server(move |question, _| {
         if kind(question) != TYPE::SRV {
             counts.fetch_add(1, SeqCst);
@@ -113,11 +149,16 @@ async fn behind_a_silent_server_only_the_hosts_without_an_additional_record_are_
         for host in 1..=599_u32 {
             let name = Name::new(&format!("H{host}.test")).unwrap().into_owned();
             let address = RData::A(Ipv4Addr::from(0x0a00_0000 + host).into());
-            reply.additional_records.push(ResourceRecord::new(name, CLASS::IN, 5, address));
+            reply
+                .additional_records
+                .push(ResourceRecord::new(name, CLASS::IN, 5, address));
         }
         vec![bytes(&reply)]
     });
-    assert_eq!(count(DnsRecords::Srv, &[silent.await, good.await]).await, 600);
+    assert_eq!(
+        count(DnsRecords::Srv, &[silent.await, good.await]).await,
+        600
+    );
     // A loaded machine may delay the one question until it is repeated.
     assert!((1..10).contains(&questions.load(SeqCst)));
 }

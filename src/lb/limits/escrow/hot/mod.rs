@@ -80,7 +80,11 @@ impl HotKey {
 
     /// The denials since the key began to be limited; 0 if it is not limited at `now`.
     pub(super) fn denials(&self, now: Moment) -> u64 {
-        if self.denied_at.is_some_and(|at| now < at + LIMITED_FOR) { self.denials } else { 0 }
+        if self.denied_at.is_some_and(|at| now < at + LIMITED_FOR) {
+            self.denials
+        } else {
+            0
+        }
     }
 
     /// Decides a new request. Returns `None` if it `may_wait` and should, which [`resume`](Self::resume) ends.
@@ -90,9 +94,13 @@ impl HotKey {
         }
         if cost as f64 > self.account.terms().size {
             self.count_denial();
-            return Some(Decision::Denied { retry_after: PERIOD_MAX });
+            return Some(Decision::Denied {
+                retry_after: PERIOD_MAX,
+            });
         }
-        let has_changed = self.demand.note(self.account.terms(), cost as f64, self.account.now());
+        let has_changed = self
+            .demand
+            .note(self.account.terms(), cost as f64, self.account.now());
         if has_changed {
             self.revise();
         }
@@ -123,7 +131,8 @@ impl HotKey {
     fn decide(&mut self, whole_cost: u64, may_wait: bool, is_searching: bool) -> Option<Decision> {
         let cost = whole_cost as f64;
         // A lease that may wait is borrowed, or every node would open a first one.
-        let must_borrow = may_wait && !self.account.terms().is_rate() && !covers(self.account.level(), cost);
+        let must_borrow =
+            may_wait && !self.account.terms().is_rate() && !covers(self.account.level(), cost);
         if !must_borrow && self.can_afford(cost) {
             return Some(self.allow(cost));
         }
@@ -138,17 +147,26 @@ impl HotKey {
         let rate = self.account.terms().rate;
         let home = self.account.home();
         Some(if !covers(self.fleet_level(), cost) {
-            denied(cost - self.fleet_level(), rate * (home + self.peers.sums().home))
+            denied(
+                cost - self.fleet_level(),
+                rate * (home + self.peers.sums().home),
+            )
         } else if was_even {
             denied(cost * home - self.account.level(), rate * home)
         } else {
-            Decision::Denied { retry_after: FETCH_TIME }
+            Decision::Denied {
+                retry_after: FETCH_TIME,
+            }
         })
     }
 
     fn allow(&mut self, cost: f64) -> Decision {
         let is_pooled = self.is_pooled();
-        let level = if is_pooled { self.account.level() / self.account.home() } else { self.fleet_level() };
+        let level = if is_pooled {
+            self.account.level() / self.account.home()
+        } else {
+            self.fleet_level()
+        };
         self.account.spend(cost);
         self.note_leases();
         if is_low(self.account.level(), self.account.capacity(), cost) {
@@ -165,7 +183,8 @@ impl HotKey {
         if !terms.is_rate() {
             // A peer has a debt if its share shrank under its open leases.
             let is_first = may_overdraw && self.account.used() <= 0.0;
-            return covers(level - peers.debt, cost) || (is_first && covers(terms.size - peers.open, cost));
+            return covers(level - peers.debt, cost)
+                || (is_first && covers(terms.size - peers.open, cost));
         }
 
         // The fleet has the tokens if all buckets are as full as this one.
@@ -178,9 +197,13 @@ impl HotKey {
         let peers = self.peers.sums();
         let is_stale = self.peers.age(self.account.now()) >= self.pause;
         // Tokens also move between peers, unseen from here.
-        let may_have_come =
-            || peers.is_active || !self.account.terms().is_rate() || covers(self.level_elsewhere(), tokens);
-        peers.home > 0.0 && (covers(peers.free - peers.debt, tokens) || (is_stale && may_have_come()))
+        let may_have_come = || {
+            peers.is_active
+                || !self.account.terms().is_rate()
+                || covers(self.level_elsewhere(), tokens)
+        };
+        peers.home > 0.0
+            && (covers(peers.free - peers.debt, tokens) || (is_stale && may_have_come()))
     }
 
     fn fleet_level(&self) -> f64 {
@@ -199,7 +222,11 @@ impl HotKey {
     }
 
     fn is_pooled(&self) -> bool {
-        !self.account.has_loans() && self.account.terms().is_pooled(self.account.home(), self.demand.cost())
+        !self.account.has_loans()
+            && self
+                .account
+                .terms()
+                .is_pooled(self.account.home(), self.demand.cost())
     }
 
     /// Whether this bucket shows the fleet's level: it is pooled, and no round is outstanding.
@@ -215,7 +242,11 @@ impl HotKey {
 
     fn note_leases(&mut self) {
         let open = self.account.used();
-        let tolerance = if self.peers.sums().is_short { 0.0 } else { self.stated_open / 8.0 };
+        let tolerance = if self.peers.sums().is_short {
+            0.0
+        } else {
+            self.stated_open / 8.0
+        };
         if !self.account.terms().is_rate() && (open - self.stated_open).abs() > tolerance {
             self.stated_open = open;
             self.revise();

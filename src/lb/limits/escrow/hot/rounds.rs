@@ -33,8 +33,10 @@ impl HotKey {
     }
 
     pub(crate) fn set_division(&mut self, division: &Division) {
-        self.account.set_home(division.home(self.account.terms().limit.mode));
-        self.peers.refresh(self.account.terms(), division, self.account.now());
+        self.account
+            .set_home(division.home(self.account.terms().limit.mode));
+        self.peers
+            .refresh(self.account.terms(), division, self.account.now());
         self.revise();
         self.has_news |= self.has_uncovered_leases();
     }
@@ -51,14 +53,22 @@ impl HotKey {
         }
         let plan = self.plan(division.me);
         let loans: Vec<_> = plan.loans_to(division.me).collect();
-        let is_off_plan =
-            loans.iter().any(|(from, loan)| !(*loan - self.account.borrowed_from(*from)).is_none());
+        let is_off_plan = loans
+            .iter()
+            .any(|(from, loan)| !(*loan - self.account.borrowed_from(*from)).is_none());
         let must_renew = self.account.is_borrowing()
             || self.has_uncovered_leases()
-            || self.account.overdue().any(|node| division.live.contains(&node));
+            || self
+                .account
+                .overdue()
+                .any(|node| division.live.contains(&node));
         let replan = is_off_plan.then(|| self.peers.next_round(self.pause));
         let renewal = must_renew.then(|| self.peers.next_round(self.pause_max()));
-        match [self.round_due(), replan, renewal].into_iter().flatten().min() {
+        match [self.round_due(), replan, renewal]
+            .into_iter()
+            .flatten()
+            .min()
+        {
             Some(due) if due <= now => {
                 let lenders = self.begin_round(plan.need_of(division.me), &loans);
                 (lenders, Some(self.peers.next_round(self.pause)))
@@ -71,9 +81,16 @@ impl HotKey {
     /// Writes the queued loan request to a lender, and stops using the part of its loan that goes back.
     pub(crate) fn loan_request(&mut self, lender: NodeNumber) -> Option<LoanRequest> {
         let open = self.peers.request_to(lender)?;
-        let returned = self.account.give_back(lender, open.wanted, self.demand.cost());
+        let returned = self
+            .account
+            .give_back(lender, open.wanted, self.demand.cost());
         open.stub = Some(self.account.stub());
-        let OpenRequest { wanted, tokens, draw, .. } = *open;
+        let OpenRequest {
+            wanted,
+            tokens,
+            draw,
+            ..
+        } = *open;
         Some(LoanRequest {
             key: Arc::clone(&self.key),
             limit: self.account.terms().limit,
@@ -87,9 +104,19 @@ impl HotKey {
     }
 
     /// Answers a peer's loan request.
-    pub(crate) fn grant(&mut self, borrower: NodeNumber, request: &LoanRequest, me: NodeNumber) -> LoanGrant {
+    pub(crate) fn grant(
+        &mut self,
+        borrower: NodeNumber,
+        request: &LoanRequest,
+        me: NodeNumber,
+    ) -> LoanGrant {
         self.hear(borrower, request.position);
-        self.account.take_back(borrower, request.kept, request.position.debt(), request.returned);
+        self.account.take_back(
+            borrower,
+            request.kept,
+            request.position.debt(),
+            request.returned,
+        );
         let mut keep = self.plan(me).need_of(me);
         let capacity = self.account.capacity();
         if self.peers.is_in_round(self.account.now()) && self.peers.expected() > 0.0 {
@@ -99,12 +126,19 @@ impl HotKey {
         let room = request.tokens + (capacity - self.account.capacity()) - displaced;
         let offered = self.tokens_for(request, borrower < me).min(room);
         let withdrawn = self.account.withdraw(offered);
-        LoanGrant { position: self.position(), loan, tokens: displaced + withdrawn }
+        LoanGrant {
+            position: self.position(),
+            loan,
+            tokens: displaced + withdrawn,
+        }
     }
 
     /// Books a lender's answer, or that none came. Returns whether the plan should be looked at again.
     pub(crate) fn settle(&mut self, lender: NodeNumber, grant: Option<LoanGrant>) -> bool {
-        let stub = self.peers.close_request(lender, self.account.now()).and_then(|request| request.stub);
+        let stub = self
+            .peers
+            .close_request(lender, self.account.now())
+            .and_then(|request| request.stub);
         if let Some((grant, stub)) = grant.zip(stub) {
             self.account.borrow(lender, &grant, stub);
             let enough = WORTHWHILE * self.account.terms().rate * self.pause.as_secs_f64() / 2.0;
@@ -114,21 +148,34 @@ impl HotKey {
             }
             self.gained += grant.tokens;
         }
-        self.hear(lender, grant.map(|grant| grant.position).unwrap_or_default());
+        self.hear(
+            lender,
+            grant.map(|grant| grant.position).unwrap_or_default(),
+        );
         !self.peers.is_in_round(self.account.now())
     }
 
     fn begin_round(&mut self, need: Portion, loans: &[(NodeNumber, Portion)]) -> Vec<NodeNumber> {
         let terms = self.account.terms();
         let missing = self.waiting as f64 - self.account.level();
-        let going: f64 =
-            loans.iter().map(|(from, loan)| self.account.borrowed_from(*from).above(*loan).size).sum();
+        let going: f64 = loans
+            .iter()
+            .map(|(from, loan)| self.account.borrowed_from(*from).above(*loan).size)
+            .sum();
         // A node that asks for tokens keeps its room, so one that the plan leaves out would block the nodes before it.
         let is_left_out = self.waiting > 0 && !self.is_pooled() && need.size <= 0.0;
         let takes_tokens = terms.is_rate() && !is_left_out;
-        let room = if takes_tokens { (self.account.used() - going * terms.size).max(0.0) } else { 0.0 };
+        let room = if takes_tokens {
+            (self.account.used() - going * terms.size).max(0.0)
+        } else {
+            0.0
+        };
         let spare = |of: &Position| (of.level - of.floor).max(0.0) + SLACK;
-        let all_spare: f64 = self.peers.positions().map(|(_, position)| spare(&position)).sum();
+        let all_spare: f64 = self
+            .peers
+            .positions()
+            .map(|(_, position)| spare(&position))
+            .sum();
         let all_free = self.peers.sums().free.max(SLACK);
         let mut requests = Vec::with_capacity(loans.len());
         for ((_, position), &(_, wanted)) in self.peers.positions().zip(loans) {
@@ -141,7 +188,12 @@ impl HotKey {
             } else {
                 (Draw::Spare, 0.0)
             };
-            requests.push(OpenRequest { wanted, tokens, draw, stub: None });
+            requests.push(OpenRequest {
+                wanted,
+                tokens,
+                draw,
+                stub: None,
+            });
         }
         self.wants_tokens = false;
         self.has_news = false;
@@ -156,12 +208,16 @@ impl HotKey {
         let own = self.position();
         let theirs = &request.position;
         let own_rate = self.demand.rate().min(own.home * self.account.terms().rate);
-        let reserve = (own_rate * RESERVE).min(self.account.capacity() / 2.0).max(own.floor);
+        let reserve = (own_rate * RESERVE)
+            .min(self.account.capacity() / 2.0)
+            .max(own.floor);
         match request.draw {
             Draw::Even => (own.level - theirs.level) * own.home,
             _ if own.urgency == Urgency::Waiting && !precedence => own.level - self.waiting as f64,
             Draw::Any => own.free(),
-            Draw::Spare if !covers(self.account.capacity(), theirs.floor) && !own.is_active() => own.level,
+            Draw::Spare if !covers(self.account.capacity(), theirs.floor) && !own.is_active() => {
+                own.level
+            }
             Draw::Spare if theirs.urgency == Urgency::Served => {
                 own.level - theirs.level.max(theirs.floor).max(reserve)
             }
@@ -175,7 +231,10 @@ impl HotKey {
         if has_changed {
             self.revise();
         }
-        LoanPlan::new(self.account.terms(), self.peers.positions().chain([(me, self.position())]))
+        LoanPlan::new(
+            self.account.terms(),
+            self.peers.positions().chain([(me, self.position())]),
+        )
     }
 
     fn position(&self) -> Position {
@@ -184,7 +243,10 @@ impl HotKey {
         let cost = self.demand.cost();
         let (floor, demand) = if !terms.is_rate() {
             let open = self.account.used();
-            (open, (cost * (open / 2.0 + 1.0).floor()).max(self.waiting as f64))
+            (
+                open,
+                (cost * (open / 2.0 + 1.0).floor()).max(self.waiting as f64),
+            )
         } else if cost <= 0.0 || self.is_pooled() {
             (0.0, 0.0)
         } else if terms.may_overdraw(home, cost) {
@@ -196,12 +258,24 @@ impl HotKey {
         let urgency = self.urgency();
         let is_fast = terms.rate * SAVING_FOR.as_secs_f64() >= floor;
         let is_saving = urgency == Urgency::Denying && is_fast && !covers(level, floor);
-        Position { home, level, floor, demand, urgency, is_saving, revision: self.revision }
+        Position {
+            home,
+            level,
+            floor,
+            demand,
+            urgency,
+            is_saving,
+            revision: self.revision,
+        }
     }
 
     fn urgency(&self) -> Urgency {
         // A free lease has to stay here until the client tries again.
-        let lasts = if self.account.terms().is_rate() { SAVING_FOR } else { 2 * TERM_MIN };
+        let lasts = if self.account.terms().is_rate() {
+            SAVING_FOR
+        } else {
+            2 * TERM_MIN
+        };
         match self.denied_at {
             _ if self.waiting > 0 => Urgency::Waiting,
             Some(at) if self.account.now() < at + lasts => Urgency::Denying,
@@ -227,8 +301,12 @@ impl HotKey {
 
     fn is_in_use(&self) -> bool {
         let now = self.account.now();
-        let concerns_peers =
-            self.account.has_loans() || self.peers.has_open_requests() || self.peers.sums().is_active;
-        concerns_peers || self.waiting > 0 || self.denials(now) > 0 || self.peers.age(now) < TERM_MIN
+        let concerns_peers = self.account.has_loans()
+            || self.peers.has_open_requests()
+            || self.peers.sums().is_active;
+        concerns_peers
+            || self.waiting > 0
+            || self.denials(now) > 0
+            || self.peers.age(now) < TERM_MIN
     }
 }

@@ -78,7 +78,11 @@ fn the_leases_of_a_dead_node_end_at_its_death_if_fair_and_when_it_is_forgotten_i
     let mut world = EscrowWorld::new(4, 1);
     let limits = [Concurrency::new(20).0, Concurrency::new(20).strict().0];
     let take_all = |world: &mut EscrowWorld, node| {
-        limits.map(|limit| (0..25).filter(|_| world.wait(node, limit, 1).is_allowed()).count())
+        limits.map(|limit| {
+            (0..25)
+                .filter(|_| world.wait(node, limit, 1).is_allowed())
+                .count()
+        })
     };
     assert_eq!(take_all(&mut world, 0), [20, 20]);
     world.kill(0);
@@ -134,7 +138,10 @@ fn rate_under_random_faults(seed: u64) {
     load.cost_max = 1;
     load.run(200);
     let used = load.run(500);
-    assert!(used >= if burst < 50 { 300 } else { 475 }, "seed {seed}: {used} of 500 after the faults");
+    assert!(
+        used >= if burst < 50 { 300 } else { 475 },
+        "seed {seed}: {used} of 500 after the faults"
+    );
 }
 
 fn leases_under_random_faults(seed: u64) {
@@ -145,7 +152,11 @@ fn leases_under_random_faults(seed: u64) {
         let (favourite, lasts) = (world.rng.usize(..8), world.rng.u64(100..4_000));
         for _ in 0..world.rng.u64(300..900) {
             world.step();
-            let node = if world.rng.u8(..10) > 0 { favourite } else { world.rng.usize(..8) };
+            let node = if world.rng.u8(..10) > 0 {
+                favourite
+            } else {
+                world.rng.usize(..8)
+            };
             if world.check(node, limit, 1) {
                 open.push((node, world.now + world.rng.u64(..lasts)));
             }
@@ -155,7 +166,10 @@ fn leases_under_random_faults(seed: u64) {
         }
         disturb_network(&mut world);
     }
-    assert!((max * 9 / 10..=max).contains(&most) && most > 0, "seed {seed}: {most} of {max} were open");
+    assert!(
+        (max * 9 / 10..=max).contains(&most) && most > 0,
+        "seed {seed}: {most} of {max} were open"
+    );
 }
 
 mod slow {

@@ -20,16 +20,26 @@ const NOW: Duration = Duration::from_secs(10);
 fn node(me: NodeNumber, peer: NodeNumber) -> (Arc<Buckets>, Broker) {
     let buckets = Arc::new(Buckets::new(16, [1, 2], Box::new(|| ())));
     let mut broker = Broker::new(Arc::clone(&buckets));
-    let roster = Roster { live: vec![Seating::new(peer).seat()], is_synced: true, ..Roster::default() };
+    let roster = Roster {
+        live: vec![Seating::new(peer).seat()],
+        is_synced: true,
+        ..Roster::default()
+    };
     broker.set_division(&Seating::new(me).update(&roster, NOW), NOW);
     (buckets, broker)
 }
 
 #[test]
 fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
-    for (rate, admitted) in [(Rate::per_hour(100), 5_000), (Rate::per_hour(100).strict(), ENTRIES_MAX - 1)] {
-        let (mut cold, terms, mut rng) =
-            (ColdKeys::default(), BucketTerms::of(rate.0), fastrand::Rng::with_seed(1));
+    for (rate, admitted) in [
+        (Rate::per_hour(100), 5_000),
+        (Rate::per_hour(100).strict(), ENTRIES_MAX - 1),
+    ] {
+        let (mut cold, terms, mut rng) = (
+            ColdKeys::default(),
+            BucketTerms::of(rate.0),
+            fastrand::Rng::with_seed(1),
+        );
         cold.store(7, &terms, 100.0, 0.0);
         let mut stored = 0;
         for _ in 0..5_000 {
@@ -47,8 +57,12 @@ fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
 #[test]
 fn a_key_beyond_the_most_hot_keys_is_held_to_the_home_share() {
     let (buckets, _) = node(1, 2);
-    let check =
-        |key: &str, cost| buckets.request(key, Rate::per_hour(10).0, cost, true, NOW).unwrap().is_allowed();
+    let check = |key: &str, cost| {
+        buckets
+            .request(key, Rate::per_hour(10).0, cost, true, NOW)
+            .unwrap()
+            .is_allowed()
+    };
     assert!((0..HOT_MAX).all(|key| check(&key.to_string(), 5)));
     assert_eq!((0..10).filter(|_| check("late", 1)).count(), 5);
     assert_eq!(buckets.stats().hot_keys, HOT_MAX as u64);

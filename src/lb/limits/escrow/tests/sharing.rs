@@ -11,7 +11,11 @@ fn a_steady_demand_needs_few_messages_and_none_once_it_ends() {
     load.run(1_000);
     let before = load.world.messages;
     load.run(1_000);
-    assert!(load.world.messages - before < 400, "{}", load.world.messages - before);
+    assert!(
+        load.world.messages - before < 400,
+        "{}",
+        load.world.messages - before
+    );
     load.world.idle(8_000);
     assert!((0..8).all(|node| load.world.stats(node).hot_keys == 0));
 }
@@ -31,7 +35,11 @@ fn a_small_fair_limit_allows_its_count_at_any_nodes_without_waiting() {
         let mut world = EscrowWorld::new(8, 1);
         for request in 0..count + 10 {
             let is_allowed = world.check(request * stride % 8, Rate::per_hour(count as u64).0, 1);
-            assert_eq!(is_allowed, request < count, "request {request} of {count}, stride {stride}");
+            assert_eq!(
+                is_allowed,
+                request < count,
+                "request {request} of {count}, stride {stride}"
+            );
             world.idle(10);
         }
     }
@@ -40,7 +48,12 @@ fn a_small_fair_limit_allows_its_count_at_any_nodes_without_waiting() {
 #[test]
 fn a_fair_node_overdraws_by_one_request_at_most_and_repays_it() {
     let (mut world, limit) = (EscrowWorld::new(8, 1), Rate::per_second(5).0);
-    assert_eq!((0..80).filter(|request| world.check(request % 8, limit, 1)).count(), 8);
+    assert_eq!(
+        (0..80)
+            .filter(|request| world.check(request % 8, limit, 1))
+            .count(),
+        8
+    );
     world.idle(750);
     assert!(!world.check(0, limit, 1));
     world.idle(60);
@@ -50,12 +63,23 @@ fn a_fair_node_overdraws_by_one_request_at_most_and_repays_it() {
 #[test]
 fn requests_that_wait_get_exactly_the_burst_wherever_they_arrive() {
     for mode in MODES {
-        for (count, cost, stride) in [(1, 1, 1), (5, 1, 0), (5, 1, 3), (50, 1, 0), (50, 1, 1), (3, 40, 1)] {
+        for (count, cost, stride) in [
+            (1, 1, 1),
+            (5, 1, 0),
+            (5, 1, 3),
+            (50, 1, 0),
+            (50, 1, 1),
+            (3, 40, 1),
+        ] {
             let mut world = EscrowWorld::new(7, 1);
             let limit = Rate::per_hour(count as u64 * cost).with_mode(mode).0;
             for request in 0..count + 8 {
                 let is_allowed = world.wait(request * stride % 7, limit, cost).is_allowed();
-                assert_eq!(is_allowed, request < count, "{limit}: request {request}, stride {stride}");
+                assert_eq!(
+                    is_allowed,
+                    request < count,
+                    "{limit}: request {request}, stride {stride}"
+                );
                 world.idle(5);
             }
         }
@@ -65,7 +89,10 @@ fn requests_that_wait_get_exactly_the_burst_wherever_they_arrive() {
 #[test]
 fn nodes_that_compete_for_a_small_burst_leave_one_token_at_most_and_lose_none() {
     for (seed, (count, nodes)) in (0..30).zip([(3, 4), (2, 7), (9, 7)].into_iter().cycle()) {
-        let (mut world, limit) = (EscrowWorld::new(nodes, seed), Rate::per_hour(count).strict().0);
+        let (mut world, limit) = (
+            EscrowWorld::new(nodes, seed),
+            Rate::per_hour(count).strict().0,
+        );
         let allowed = world.compete((0..nodes).cycle().take(60), limit);
         world.idle(5_000);
         assert_eq!(allowed + world.compete(0..1, limit), count, "seed {seed}");
@@ -75,9 +102,14 @@ fn nodes_that_compete_for_a_small_burst_leave_one_token_at_most_and_lose_none() 
 #[test]
 fn a_request_passes_after_the_wait_that_its_denial_names() {
     for mode in MODES {
-        let (mut world, limit) = (EscrowWorld::new(8, 1), Rate::per_minute(5).with_mode(mode).0);
+        let (mut world, limit) = (
+            EscrowWorld::new(8, 1),
+            Rate::per_minute(5).with_mode(mode).0,
+        );
         assert!((0..5).all(|_| world.wait(0, limit, 1).is_allowed()));
-        let Decision::Denied { retry_after } = world.wait(0, limit, 1) else { panic!("a sixth passed") };
+        let Decision::Denied { retry_after } = world.wait(0, limit, 1) else {
+            panic!("a sixth passed")
+        };
         assert_eq!(retry_after.as_secs(), 11, "{mode}");
         world.idle(u64::try_from(retry_after.as_millis()).unwrap() + 10);
         assert!(world.wait(0, limit, 1).is_allowed(), "{mode}");
@@ -90,23 +122,43 @@ fn unspent_tokens_go_home_with_their_loans() {
     assert!((0..60).all(|_| world.wait(0, limit, 1).is_allowed()));
     world.idle(90_000);
     assert!((0..4).all(|node| world.stats(node).hot_keys == 0));
-    assert_eq!((0..60).filter(|_| world.wait(1, limit, 1).is_allowed()).count(), 40);
+    assert_eq!(
+        (0..60)
+            .filter(|_| world.wait(1, limit, 1).is_allowed())
+            .count(),
+        40
+    );
 }
 
 #[test]
 fn one_node_can_take_all_leases_and_another_gets_those_that_end() {
-    for (mode, max) in MODES.into_iter().flat_map(|mode| [(mode, 1), (mode, 5), (mode, 100)]) {
-        let (mut world, limit) = (EscrowWorld::new(8, 1), Concurrency::new(max).with_mode(mode).0);
-        assert!((0..max).all(|_| world.wait(0, limit, 1).is_allowed()), "{limit}");
+    for (mode, max) in MODES
+        .into_iter()
+        .flat_map(|mode| [(mode, 1), (mode, 5), (mode, 100)])
+    {
+        let (mut world, limit) = (
+            EscrowWorld::new(8, 1),
+            Concurrency::new(max).with_mode(mode).0,
+        );
+        assert!(
+            (0..max).all(|_| world.wait(0, limit, 1).is_allowed()),
+            "{limit}"
+        );
         world.idle(3_000);
-        assert!((0..8).all(|node| !world.wait(node, limit, 1).is_allowed()), "{limit}");
+        assert!(
+            (0..8).all(|node| !world.wait(node, limit, 1).is_allowed()),
+            "{limit}"
+        );
         world.release(0, limit);
         world.idle(20);
         assert!(world.wait(3, limit, 1).is_allowed(), "{limit}");
         world.release(3, limit);
         (1..max).for_each(|_| world.release(0, limit));
         world.idle(8_000);
-        assert!((0..8).all(|node| world.stats(node).hot_keys == 0), "{limit}");
+        assert!(
+            (0..8).all(|node| world.stats(node).hot_keys == 0),
+            "{limit}"
+        );
     }
 }
 
@@ -115,8 +167,11 @@ mod slow {
 
     #[test]
     fn the_limit_is_used_100_ms_after_demand_moves_to_another_node() {
-        for (seed, (burst, demand)) in (0..).zip([(50, 1_100), (50, 2_000), (100, 10_000), (1_000, 3_000)]) {
-            let mut load = SkewedLoad::new(Rate::per_second(1_000).burst(burst).strict(), demand, seed);
+        for (seed, (burst, demand)) in
+            (0..).zip([(50, 1_100), (50, 2_000), (100, 10_000), (1_000, 3_000)])
+        {
+            let mut load =
+                SkewedLoad::new(Rate::per_second(1_000).burst(burst).strict(), demand, seed);
             load.run(1_000);
             load.favourite = Some(5);
             load.run(100);

@@ -14,13 +14,22 @@ pub(crate) struct BoundChecker {
 impl BoundChecker {
     pub(crate) fn new(rate: Rate) -> Self {
         let terms = BucketTerms::of(rate.0);
-        Self { rate: terms.rate, burst: terms.size, used: 0.0, at: 0 }
+        Self {
+            rate: terms.rate,
+            burst: terms.size,
+            used: 0.0,
+            at: 0,
+        }
     }
 
     pub(crate) fn allow(&mut self, cost: u64, now: u64) {
         self.used = (self.used - (now - self.at) as f64 * self.rate / 1e3).max(0.0) + cost as f64;
         self.at = now;
-        assert!(self.used <= self.burst + 1e-3, "over the bound by {} at {now} ms", self.used - self.burst);
+        assert!(
+            self.used <= self.burst + 1e-3,
+            "over the bound by {} at {now} ms",
+            self.used - self.burst
+        );
     }
 }
 
@@ -41,7 +50,15 @@ impl SkewedLoad {
     /// Eight nodes, of which the first is the favourite.
     pub(super) fn new(rate: Rate, demand: u32, seed: u64) -> Self {
         let (world, bound) = (EscrowWorld::new(8, seed), BoundChecker::new(rate));
-        Self { world, bound, nodes: 8, demand, favourite: Some(0), cost_max: 1, rate }
+        Self {
+            world,
+            bound,
+            nodes: 8,
+            demand,
+            favourite: Some(0),
+            cost_max: 1,
+            rate,
+        }
     }
 
     /// Runs for `span` milliseconds, and returns the tokens that were allowed.

@@ -29,7 +29,12 @@ struct Process {
 
 enum Packet {
     LoanRequests(usize, LoanRequests),
-    LoanGrants { borrower: NodeNumber, lender: NodeNumber, sequence: u64, grants: LoanGrants },
+    LoanGrants {
+        borrower: NodeNumber,
+        lender: NodeNumber,
+        sequence: u64,
+        grants: LoanGrants,
+    },
 }
 
 pub(super) struct EscrowWorld {
@@ -69,9 +74,18 @@ impl EscrowWorld {
     pub(super) fn start(&mut self, node: usize) {
         self.kill(node);
         let buckets = Arc::new(Buckets::new(1, [self.rng.u64(..), 0], Box::new(|| ())));
-        let (broker, seating) = (Broker::new(Arc::clone(&buckets)), Seating::new(self.rng.u64(..)));
-        let process =
-            Process { buckets, broker, seating, strict_home: 0.0, view: BTreeMap::new(), paused_until: 0 };
+        let (broker, seating) = (
+            Broker::new(Arc::clone(&buckets)),
+            Seating::new(self.rng.u64(..)),
+        );
+        let process = Process {
+            buckets,
+            broker,
+            seating,
+            strict_home: 0.0,
+            view: BTreeMap::new(),
+            paused_until: 0,
+        };
         self.nodes.insert(node, process);
         self.gossip(node);
     }
@@ -83,15 +97,21 @@ impl EscrowWorld {
     /// Ends a process, and has all nodes drop its seat.
     pub(super) fn forget(&mut self, node: usize) {
         self.kill(node);
-        self.nodes.values_mut().for_each(|process| _ = process.view.remove(&node));
+        self.nodes
+            .values_mut()
+            .for_each(|process| _ = process.view.remove(&node));
     }
 
     pub(super) fn pause(&mut self, node: usize, span: u64) {
-        self.nodes.entry(node).and_modify(|process| process.paused_until = self.now + span);
+        self.nodes
+            .entry(node)
+            .and_modify(|process| process.paused_until = self.now + span);
     }
 
     pub(super) fn runs(&self, node: usize) -> bool {
-        self.nodes.get(&node).is_some_and(|process| process.paused_until <= self.now)
+        self.nodes
+            .get(&node)
+            .is_some_and(|process| process.paused_until <= self.now)
     }
 
     /// Whether a process that starts here would find a peer.
@@ -105,7 +125,11 @@ impl EscrowWorld {
 
     pub(super) fn check(&self, node: usize, limit: Allowance, cost: u64) -> bool {
         self.runs(node)
-            && self.nodes[&node].buckets.request(KEY, limit, cost, false, self.time()).unwrap().is_allowed()
+            && self.nodes[&node]
+                .buckets
+                .request(KEY, limit, cost, false, self.time())
+                .unwrap()
+                .is_allowed()
     }
 
     /// Decides a request that may wait for 50 ms.
@@ -114,7 +138,12 @@ impl EscrowWorld {
         let mut decision = buckets.request(KEY, limit, cost, true, self.time());
         while decision.is_none() {
             self.step();
-            decision = buckets.resume(buckets.fingerprint(KEY, limit), cost, self.now < end, self.time());
+            decision = buckets.resume(
+                buckets.fingerprint(KEY, limit),
+                cost,
+                self.now < end,
+                self.time(),
+            );
         }
         decision.unwrap()
     }
@@ -134,8 +163,9 @@ impl EscrowWorld {
         }
         while !waiting.is_empty() {
             self.step();
-            waiting
-                .retain(|at| is_open(at.resume(at.fingerprint(KEY, limit), 1, self.now < end, self.time())));
+            waiting.retain(|at| {
+                is_open(at.resume(at.fingerprint(KEY, limit), 1, self.now < end, self.time()))
+            });
         }
         allowed
     }
@@ -149,12 +179,18 @@ impl EscrowWorld {
     pub(super) fn idle(&mut self, span: u64) {
         let end = self.now + span;
         while self.now < end {
-            let timers = self.nodes.values().filter_map(|node| node.broker.next_timeout());
+            let timers = self
+                .nodes
+                .values()
+                .filter_map(|node| node.broker.next_timeout());
             let timers = timers.map(|at| u64::try_from(at.as_millis()).unwrap());
-            let next =
-                timers.chain(self.packets.keys().next().copied()).fold(end.min(self.now + 200), u64::min);
+            let next = timers
+                .chain(self.packets.keys().next().copied())
+                .fold(end.min(self.now + 200), u64::min);
             if next >= self.now + 50 {
-                self.running().into_iter().for_each(|node| self.gossip(node));
+                self.running()
+                    .into_iter()
+                    .for_each(|node| self.gossip(node));
             }
             self.now = self.now.max(next.saturating_sub(1));
             self.step();
@@ -178,7 +214,10 @@ impl EscrowWorld {
                     .entry(timeout)
                     .or_default()
                     .push((node, answer(&requests, LoanGrants::default())));
-                let to = self.nodes[&node].view.iter().find(|(_, (seat, _))| seat.node == requests.to);
+                let to = self.nodes[&node]
+                    .view
+                    .iter()
+                    .find(|(_, (seat, _))| seat.node == requests.to);
                 if let Some((&to, _)) = to {
                     self.send(node, to, Packet::LoanRequests(node, requests));
                 }
@@ -188,17 +227,27 @@ impl EscrowWorld {
 
     fn deliver(&mut self, to: usize, packet: Packet) {
         let now = self.time();
-        let Some(process) = self.nodes.get_mut(&to) else { return };
+        let Some(process) = self.nodes.get_mut(&to) else {
+            return;
+        };
         match packet {
             _ if process.paused_until > self.now => {
-                self.packets.entry(process.paused_until).or_default().push((to, packet));
+                self.packets
+                    .entry(process.paused_until)
+                    .or_default()
+                    .push((to, packet));
             }
             Packet::LoanRequests(from, requests) => {
                 let grants = process.broker.answer(&requests, now);
                 self.send(to, from, answer(&requests, grants));
             }
             Packet::LoanGrants { borrower, .. } if borrower != process.seating.seat().node => {}
-            Packet::LoanGrants { lender, sequence, grants, .. } => {
+            Packet::LoanGrants {
+                lender,
+                sequence,
+                grants,
+                ..
+            } => {
                 process.broker.settle(lender, sequence, grants, now);
             }
         }
@@ -206,41 +255,73 @@ impl EscrowWorld {
 
     fn send(&mut self, from: usize, to: usize, packet: Packet) {
         if self.connects(from, to) && self.rng.f64() >= self.loss {
-            let delay_max = if self.rng.f64() < self.loss { 1_500 } else { self.delay_max };
-            self.packets.entry(self.now + self.rng.u64(1..=delay_max)).or_default().push((to, packet));
+            let delay_max = if self.rng.f64() < self.loss {
+                1_500
+            } else {
+                self.delay_max
+            };
+            self.packets
+                .entry(self.now + self.rng.u64(1..=delay_max))
+                .or_default()
+                .push((to, packet));
         }
     }
 
     /// Brings a node's view up to date with its side, and checks the sum of the strict shares.
     fn gossip(&mut self, node: usize) {
-        let mut news: Vec<_> =
-            self.neighbours(node).map(|(id, peer)| (id, (peer.seating.seat(), self.now))).collect();
-        news.extend(self.neighbours(node).take(1).flat_map(|(_, peer)| peer.view.clone()));
+        let mut news: Vec<_> = self
+            .neighbours(node)
+            .map(|(id, peer)| (id, (peer.seating.seat(), self.now)))
+            .collect();
+        news.extend(
+            self.neighbours(node)
+                .take(1)
+                .flat_map(|(_, peer)| peer.view.clone()),
+        );
         let (now, process) = (self.time(), self.nodes.get_mut(&node).unwrap());
         for (peer, new) in news.into_iter().filter(|(peer, _)| *peer != node) {
             if process.view.get(&peer).is_none_or(|old| old.1 < new.1) {
                 process.view.insert(peer, new);
             }
         }
-        let mut roster = Roster { members: process.view.len() + 1, is_synced: true, ..Roster::default() };
+        let mut roster = Roster {
+            members: process.view.len() + 1,
+            is_synced: true,
+            ..Roster::default()
+        };
         for (seat, heard) in process.view.values() {
             let is_live = self.now < heard + DETECTION + 40 * node as u64;
-            if is_live { &mut roster.live } else { &mut roster.silent }.push(*seat);
+            if is_live {
+                &mut roster.live
+            } else {
+                &mut roster.silent
+            }
+            .push(*seat);
         }
         let division = process.seating.update(&roster, now);
         process.strict_home = division.home(LimitMode::Strict);
         process.broker.set_division(&division, now);
         let sum: f64 = self.nodes.values().map(|process| process.strict_home).sum();
-        assert!(sum <= 1.0, "the strict shares add up to {sum} at {} ms", self.now);
+        assert!(
+            sum <= 1.0,
+            "the strict shares add up to {sum} at {} ms",
+            self.now
+        );
     }
 
     fn neighbours(&self, node: usize) -> impl Iterator<Item = (usize, &Process)> {
         let all = self.nodes.iter().map(|(id, process)| (*id, process));
-        all.filter(move |(id, peer)| *id != node && peer.paused_until <= self.now && self.connects(node, *id))
+        all.filter(move |(id, peer)| {
+            *id != node && peer.paused_until <= self.now && self.connects(node, *id)
+        })
     }
 
     fn running(&self) -> Vec<usize> {
-        self.nodes.iter().filter(|(_, node)| node.paused_until <= self.now).map(|(id, _)| *id).collect()
+        self.nodes
+            .iter()
+            .filter(|(_, node)| node.paused_until <= self.now)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     const fn connects(&self, a: usize, b: usize) -> bool {
@@ -253,5 +334,10 @@ impl EscrowWorld {
 }
 
 const fn answer(to: &LoanRequests, grants: LoanGrants) -> Packet {
-    Packet::LoanGrants { borrower: to.from, lender: to.to, sequence: to.sequence, grants }
+    Packet::LoanGrants {
+        borrower: to.from,
+        lender: to.to,
+        sequence: to.sequence,
+        grants,
+    }
 }

@@ -71,11 +71,22 @@ impl KeeperProtocol {
     /// Whether this node knows all nodes, and has the buckets of the slots that it would take, or has waited in vain.
     pub(crate) fn has_buckets(&self, now: Moment) -> bool {
         let is_awaited = |peer: &KeeperPeer| {
-            let patience = if peer.is_down { SEEDING_UNREACHED } else { SEEDING_STALLED };
+            let patience = if peer.is_down {
+                SEEDING_UNREACHED
+            } else {
+                SEEDING_STALLED
+            };
             !peer.has_seeded_us && now < self.seeded_at + patience
         };
-        let holders = self.candidates.live.iter().filter(|of| of.candidacy.is_seeded);
-        self.candidates.is_complete && !holders.filter_map(|of| self.peers.get(&of.run)).any(is_awaited)
+        let holders = self
+            .candidates
+            .live
+            .iter()
+            .filter(|of| of.candidacy.is_seeded);
+        self.candidates.is_complete
+            && !holders
+                .filter_map(|of| self.peers.get(&of.run))
+                .any(is_awaited)
     }
 
     /// Begins to send the peers all that they lack, before a leave.
@@ -92,9 +103,14 @@ impl KeeperProtocol {
 
     /// Drops the halves once a failure is over, so that the next one starts from the keys' own buckets.
     pub(crate) fn sweep(&mut self, now: Moment) {
-        let Some(halved_at) = self.halved_at else { return };
+        let Some(halved_at) = self.halved_at else {
+            return;
+        };
         if !self.candidates.is_whole()
-            || self.peers.values().any(|peer| peer.is_down || !peer.seeds.is_empty())
+            || self
+                .peers
+                .values()
+                .any(|peer| peer.is_down || !peer.seeds.is_empty())
         {
             self.halved_at = Some(now);
         } else if now > halved_at.max(self.seeded_at) + HALVES_STAY {
@@ -109,11 +125,19 @@ impl KeeperProtocol {
 
     /// The round trip to the farthest peer that answers.
     pub(crate) fn round_trip(&self) -> Duration {
-        self.peers.values().filter(|peer| !peer.is_down).map(KeeperPeer::round_trip).max().unwrap_or_default()
+        self.peers
+            .values()
+            .filter(|peer| !peer.is_down)
+            .map(KeeperPeer::round_trip)
+            .max()
+            .unwrap_or_default()
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Moment> {
-        let due = self.peers.values().flat_map(|peer| [peer.requests_due(), peer.snapshots_due()]);
+        let due = self
+            .peers
+            .values()
+            .flat_map(|peer| [peer.requests_due(), peer.snapshots_due()]);
         due.flatten().chain(self.later.keys().next().copied()).min()
     }
 
@@ -155,10 +179,15 @@ impl KeeperProtocol {
         now: Moment,
     ) -> Vec<TokenReply> {
         match message {
-            KeeperMessage::Requests(requests) => {
-                requests.iter().map(|request| self.apply_request(request, now)).collect()
-            }
-            KeeperMessage::Snapshots { snapshots, shares, seeded } => {
+            KeeperMessage::Requests(requests) => requests
+                .iter()
+                .map(|request| self.apply_request(request, now))
+                .collect(),
+            KeeperMessage::Snapshots {
+                snapshots,
+                shares,
+                seeded,
+            } => {
                 if seeded.is_none() && !snapshots.is_empty() {
                     self.seeded_at = now;
                 }
@@ -184,7 +213,10 @@ impl KeeperProtocol {
                         self.copy_to_all(name, true);
                     }
                 }
-                vec![TokenReply { grant: Grant::Granted, used }]
+                vec![TokenReply {
+                    grant: Grant::Granted,
+                    used,
+                }]
             }
         }
     }
@@ -197,7 +229,11 @@ impl KeeperProtocol {
         now: Moment,
     ) {
         let PendingCall { to, sent, contents } = pending;
-        let count = if let CallContents::Requests(requests) = &contents { requests.len() } else { 0 };
+        let count = if let CallContents::Requests(requests) = &contents {
+            requests.len()
+        } else {
+            0
+        };
         let replies = replies.filter(|replies| replies.len() == count);
         let mut gone = KeeperPeer::default();
         let peer = self.peers.get_mut(&to).unwrap_or(&mut gone);
@@ -212,12 +248,18 @@ impl KeeperProtocol {
                 peer.snapshots_sent = None;
                 peer.needs_flush &= !ends_flush;
             }
-            (CallContents::Snapshots { snapshots, slots, .. }, None) => {
+            (
+                CallContents::Snapshots {
+                    snapshots, slots, ..
+                },
+                None,
+            ) => {
                 peer.snapshots_sent = None;
                 for snapshot in &snapshots {
                     peer.queue_snapshot(snapshot.name, snapshot.is_lowered);
                 }
-                peer.seeds.extend(slots.into_iter().map(|slot| (slot, false)));
+                peer.seeds
+                    .extend(slots.into_iter().map(|slot| (slot, false)));
             }
             (CallContents::Requests(requests), Some(replies)) => {
                 peer.requests_open = peer.requests_open.saturating_sub(1);
@@ -239,19 +281,32 @@ impl KeeperProtocol {
     /// Lets a task wait until `due`, rounded up to a multiple of `step` milliseconds so that tasks form batches.
     fn postpone(&mut self, task: KeeperTask, due: Moment, step: u128) {
         let due = u64::try_from(due.as_millis().next_multiple_of(step)).unwrap_or(u64::MAX);
-        self.later.entry(Duration::from_millis(due + 1)).or_default().push(task);
+        self.later
+            .entry(Duration::from_millis(due + 1))
+            .or_default()
+            .push(task);
     }
 
     /// Reports a bucket's unsent tokens to the keeper, or copies the keeper's bucket to its followers.
     fn send(&mut self, name: BucketName, since: Moment, now: Moment) {
-        let Some(unsent) = self.store.take_unsent(&name, now) else { return };
+        let Some(unsent) = self.store.take_unsent(&name, now) else {
+            return;
+        };
         if unsent.tokens == 0.0 {
             return;
         }
         let slot = &self.slots[name.slot()];
         if let Some(peer) = slot.decider.and_then(|run| self.peers.get_mut(&run)) {
             let age = (now.saturating_sub(since) + peer.round_trip() / 2).as_secs_f32();
-            peer.requests.push_back((TokenRequest { name, spent: unsent.tokens, age, cost: None }, None));
+            peer.requests.push_back((
+                TokenRequest {
+                    name,
+                    spent: unsent.tokens,
+                    age,
+                    cost: None,
+                },
+                None,
+            ));
         } else if unsent.is_news {
             self.copy_to_all(name, unsent.tokens < 0.0);
         } else {
@@ -261,14 +316,23 @@ impl KeeperProtocol {
 
     /// Queues a bucket for all peers. One that is down gets only a lowered bucket, without which it would go on denying.
     fn copy_to_all(&mut self, name: BucketName, is_lowered: bool) {
-        for peer in self.peers.values_mut().filter(|peer| is_lowered || !peer.is_down) {
+        for peer in self
+            .peers
+            .values_mut()
+            .filter(|peer| is_lowered || !peer.is_down)
+        {
             peer.queue_snapshot(name, is_lowered);
         }
     }
 
     fn copy(&mut self, name: BucketName, is_lowered: bool, except: Option<RunId>) {
         let slot = &self.slots[name.slot()];
-        for follower in slot.replicas.followers().chain(slot.heir).filter(|run| Some(*run) != except) {
+        for follower in slot
+            .replicas
+            .followers()
+            .chain(slot.heir)
+            .filter(|run| Some(*run) != except)
+        {
             if let Some(peer) = self.peers.get_mut(&follower) {
                 peer.queue_snapshot(name, is_lowered);
             }
@@ -276,15 +340,30 @@ impl KeeperProtocol {
     }
 
     fn apply_snapshot(&mut self, snapshot: &BucketSnapshot, from: Option<RunId>, now: Moment) {
-        let BucketSnapshot { name, used, is_lowered } = *snapshot;
+        let BucketSnapshot {
+            name,
+            used,
+            is_lowered,
+        } = *snapshot;
         let has_risen = self.store.merge(&name, used, is_lowered, now);
         if has_risen && self.slots[name.slot()].replicas.keeper == self.me {
             self.copy(name, false, from);
         }
         if name.half > 0 && has_risen {
             self.halved_at = Some(now);
-            let used = self.store.used(&name.half(1), now).midpoint(self.store.used(&name.half(2), now));
-            self.apply_snapshot(&BucketSnapshot { name: name.half(0), used, is_lowered: false }, None, now);
+            let used = self
+                .store
+                .used(&name.half(1), now)
+                .midpoint(self.store.used(&name.half(2), now));
+            self.apply_snapshot(
+                &BucketSnapshot {
+                    name: name.half(0),
+                    used,
+                    is_lowered: false,
+                },
+                None,
+                now,
+            );
         }
     }
 }

@@ -19,7 +19,12 @@ const ASK_AGAIN: Duration = Duration::from_millis(5);
 impl KeeperProtocol {
     pub(super) fn ask(&mut self, waiting: WaitingRequest, now: Moment) {
         let slot = &self.slots[waiting.name.slot()];
-        let request = TokenRequest { name: waiting.name, spent: 0.0, age: 0.0, cost: Some(waiting.cost) };
+        let request = TokenRequest {
+            name: waiting.name,
+            spent: 0.0,
+            age: 0.0,
+            cost: Some(waiting.cost),
+        };
         let is_strict = waiting.name.limit.mode == LimitMode::Strict;
         if waiting.answer.is_closed()
             || self.me.is_none()
@@ -29,9 +34,14 @@ impl KeeperProtocol {
         }
         if let Some(peer) = slot.decider.and_then(|run| self.peers.get_mut(&run)) {
             // The request comes after those that this node has allowed by itself. A spare token stays for its retry.
-            let unsent = if is_strict { None } else { self.store.take_unsent(&request.name, now) };
+            let unsent = if is_strict {
+                None
+            } else {
+                self.store.take_unsent(&request.name, now)
+            };
             let spent = unsent.map_or(0.0, |unsent| unsent.tokens);
-            peer.requests.push_back((TokenRequest { spent, ..request }, Some(waiting)));
+            peer.requests
+                .push_back((TokenRequest { spent, ..request }, Some(waiting)));
         } else {
             let reply = self.apply_request(&request, now);
             self.finish_request(waiting, reply, now);
@@ -39,7 +49,12 @@ impl KeeperProtocol {
     }
 
     pub(super) fn apply_request(&mut self, request: &TokenRequest, now: Moment) -> TokenReply {
-        let SlotState { replicas, share, half, .. } = &self.slots[request.name.slot()];
+        let SlotState {
+            replicas,
+            share,
+            half,
+            ..
+        } = &self.slots[request.name.slot()];
         let deputy = replicas.deputy.and_then(|run| self.peers.get(&run));
         let grant = match (share, deputy.map_or(PeerLag::Prompt, |peer| peer.lag(now))) {
             _ if request.name.limit.mode == LimitMode::Fair => Grant::Granted,
@@ -55,15 +70,32 @@ impl KeeperProtocol {
 
     /// Decides a strict request by this side's half of the limit, and charges its true cost to the key.
     fn apply_to_half(&mut self, request: &TokenRequest, half: u8, now: Moment) -> TokenReply {
-        let doubled = TokenRequest { cost: request.cost.map(|cost| cost.saturating_mul(2)), ..*request };
+        let doubled = TokenRequest {
+            cost: request.cost.map(|cost| cost.saturating_mul(2)),
+            ..*request
+        };
         // A node of format 1 merges to the higher count, which covers both sides only if both have charged twice.
-        if !self.candidates.live.iter().chain(&self.candidates.vacant).all(Candidate::knows_halves) {
+        if !self
+            .candidates
+            .live
+            .iter()
+            .chain(&self.candidates.vacant)
+            .all(Candidate::knows_halves)
+        {
             return self.store.apply_request(&doubled, Grant::Granted, now);
         }
         self.halved_at = Some(now);
-        let of_half = TokenRequest { name: request.name.half(half), spent: 2.0 * request.spent, ..doubled };
-        self.store.raise(&of_half.name, self.store.used(&request.name, now), now);
-        let grant = self.store.apply_request(&of_half, Grant::Granted, now).grant;
+        let of_half = TokenRequest {
+            name: request.name.half(half),
+            spent: 2.0 * request.spent,
+            ..doubled
+        };
+        self.store
+            .raise(&of_half.name, self.store.used(&request.name, now), now);
+        let grant = self
+            .store
+            .apply_request(&of_half, Grant::Granted, now)
+            .grant;
         self.store.apply_request(request, grant, now)
     }
 
@@ -75,10 +107,19 @@ impl KeeperProtocol {
         trip: Duration,
         now: Moment,
     ) {
-        for ((request, _), reply) in requests.iter().zip(replies).filter(|(_, of)| of.grant != Grant::Later) {
+        for ((request, _), reply) in requests
+            .iter()
+            .zip(replies)
+            .filter(|(_, of)| of.grant != Grant::Later)
+        {
             let refill = BucketTerms::of(request.name.limit).rate * trip.as_secs_f64() / 2.0;
             let is_follower = self.slots[request.name.slot()].replicas.deputy == self.me; // its copies may be newer
-            self.store.merge(&request.name, reply.used - refill, is_latest && !is_follower, now);
+            self.store.merge(
+                &request.name,
+                reply.used - refill,
+                is_latest && !is_follower,
+                now,
+            );
         }
         for ((request, waiting), reply) in requests.into_iter().zip(replies) {
             self.store.confirm(&request);
@@ -90,7 +131,11 @@ impl KeeperProtocol {
 
     /// Answers a request, unless a failure keeps it from tokens that its bucket has.
     fn finish_request(&mut self, waiting: WaitingRequest, reply: TokenReply, now: Moment) {
-        let cost = if reply.grant == Grant::Granted { 0 } else { waiting.cost };
+        let cost = if reply.grant == Grant::Granted {
+            0
+        } else {
+            waiting.cost
+        };
         let decision = decision_of(&BucketTerms::of(waiting.name.limit), reply.used, cost);
         if reply.grant == Grant::Later {
             self.postpone(KeeperTask::Ask(waiting), now + ASK_AGAIN, 1);
@@ -111,7 +156,10 @@ impl KeeperProtocol {
             if request.spent > 0.0 {
                 self.store.put_back(&request.name, request.spent, now);
             }
-            self.later.entry(now).or_default().extend(waiting.map(KeeperTask::Ask));
+            self.later
+                .entry(now)
+                .or_default()
+                .extend(waiting.map(KeeperTask::Ask));
         }
     }
 }

@@ -8,7 +8,12 @@ use crate::util::small_map::SmallMap;
 
 impl KeeperProtocol {
     /// Follows the membership, and seeds the nodes that get new roles.
-    pub(crate) fn set_candidates(&mut self, me: Option<RunId>, candidates: Candidates, now: Moment) {
+    pub(crate) fn set_candidates(
+        &mut self,
+        me: Option<RunId>,
+        candidates: Candidates,
+        now: Moment,
+    ) {
         if (me, &candidates) == (self.me, &self.candidates) {
             return;
         }
@@ -30,7 +35,9 @@ impl KeeperProtocol {
             let old = std::mem::replace(&mut slot.replicas, ranking.replicas(number));
             let new = &slot.replicas;
             slot.share = old.share_after(new, slot.share, me, &self.candidates);
-            let is_keeper_silent = usual.keeper(number).is_some_and(|of| self.candidates.is_vacant(of.run));
+            let is_keeper_silent = usual
+                .keeper(number)
+                .is_some_and(|of| self.candidates.is_vacant(of.run));
             slot.half = if is_keeper_silent { 2 } else { 1 };
             if new.keeper == Some(me) {
                 for to in new.followers() {
@@ -55,14 +62,29 @@ impl KeeperProtocol {
     fn update_peers(&mut self, is_new_run: bool, now: Moment) -> Vec<RunId> {
         let mut old = std::mem::take(&mut self.peers);
         let mut newcomers = Vec::new();
-        for of in self.candidates.live.iter().filter(|of| self.me.is_some_and(|me| me != of.run)) {
-            let kept = if is_new_run { None } else { old.remove(&of.run) };
+        for of in self
+            .candidates
+            .live
+            .iter()
+            .filter(|of| self.me.is_some_and(|me| me != of.run))
+        {
+            let kept = if is_new_run {
+                None
+            } else {
+                old.remove(&of.run)
+            };
             if kept.is_none() {
                 newcomers.push(of.run);
             }
-            self.peers.insert(of.run, kept.unwrap_or_else(|| KeeperPeer::new(of.knows_halves())));
+            self.peers.insert(
+                of.run,
+                kept.unwrap_or_else(|| KeeperPeer::new(of.knows_halves())),
+            );
         }
-        self.retry_elsewhere(old.into_values().flat_map(|peer| peer.requests).collect(), now);
+        self.retry_elsewhere(
+            old.into_values().flat_map(|peer| peer.requests).collect(),
+            now,
+        );
         newcomers
     }
 
@@ -79,7 +101,9 @@ impl KeeperProtocol {
             } else {
                 None
             };
-            let heir = next.map(|of| of.run).filter(|run| Some(*run) != slot.replicas.deputy);
+            let heir = next
+                .map(|of| of.run)
+                .filter(|run| Some(*run) != slot.replicas.deputy);
             if slot.heir != heir
                 && let Some(peer) = heir.and_then(|run| self.peers.get_mut(&run))
             {

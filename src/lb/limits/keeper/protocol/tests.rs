@@ -12,8 +12,18 @@ use crate::lb::{Decision, Rate};
 const QUOTA: Rate = Rate::per_day(10).strict();
 
 fn node(run: RunId, format: u8) -> Candidate {
-    let candidacy = Candidacy { is_seeded: true, is_remote: false, nodes: 2, format };
-    Candidate { node: NodeId::new(format!("n{run}")).unwrap(), run, zone: None, candidacy }
+    let candidacy = Candidacy {
+        is_seeded: true,
+        is_remote: false,
+        nodes: 2,
+        format,
+    };
+    Candidate {
+        node: NodeId::new(format!("n{run}")).unwrap(),
+        run,
+        zone: None,
+        candidacy,
+    }
 }
 
 /// The node `n1`, with one peer of this format.
@@ -22,14 +32,21 @@ fn beside(format: u8) -> KeeperProtocol {
     let live = vec![node(1, FORMAT), node(2, format)];
     protocol.set_candidates(
         Some(1),
-        Candidates { live, vacant: Vec::new(), is_complete: true },
+        Candidates {
+            live,
+            vacant: Vec::new(),
+            is_complete: true,
+        },
         Moment::ZERO,
     );
     protocol
 }
 
 fn ask(protocol: &KeeperProtocol, name: &BucketName, now: Moment) -> Option<Receiver<Decision>> {
-    match protocol.store.request("key", name, 1, Duration::from_secs(1), now) {
+    match protocol
+        .store
+        .request("key", name, 1, Duration::from_secs(1), now)
+    {
         Pending::Asked(answer) => Some(answer),
         Pending::Decided(_) => None,
     }
@@ -39,13 +56,20 @@ fn ask(protocol: &KeeperProtocol, name: &BucketName, now: Moment) -> Option<Rece
 fn a_half_is_charged_twice_while_the_silent_node_is_of_format_1() {
     for (format, used) in [(FORMAT, 5.0), (0, 10.0)] {
         let mut protocol = beside(format);
-        let candidates =
-            Candidates { live: vec![node(1, FORMAT)], vacant: vec![node(2, format)], is_complete: true };
+        let candidates = Candidates {
+            live: vec![node(1, FORMAT)],
+            vacant: vec![node(2, format)],
+            is_complete: true,
+        };
         protocol.set_candidates(Some(1), candidates, Moment::ZERO);
         let name = BucketName::new("key", QUOTA.0, false);
-        let answers: Vec<_> = (0..8).filter_map(|_| ask(&protocol, &name, Moment::ZERO)).collect();
+        let answers: Vec<_> = (0..8)
+            .filter_map(|_| ask(&protocol, &name, Moment::ZERO))
+            .collect();
         protocol.poll(Moment::ZERO);
-        let decisions = answers.into_iter().filter_map(|mut answer| answer.try_recv().ok());
+        let decisions = answers
+            .into_iter()
+            .filter_map(|mut answer| answer.try_recv().ok());
         assert_eq!(decisions.filter(Decision::is_allowed).count(), 5);
         assert!((protocol.store.used(&name, Moment::ZERO) - used).abs() < 1e-9);
     }
@@ -56,9 +80,15 @@ fn a_node_of_format_1_is_sent_no_half() {
     for (format, count) in [(FORMAT, 3), (0, 1)] {
         let mut protocol = beside(format);
         let name = BucketName::new("key", QUOTA.0, false);
-        protocol.answer(None, KeeperMessage::Inspect { name, resets: true }, Moment::ZERO);
+        protocol.answer(
+            None,
+            KeeperMessage::Inspect { name, resets: true },
+            Moment::ZERO,
+        );
         let calls = protocol.poll(Moment::ZERO);
-        let KeeperMessage::Snapshots { snapshots, .. } = &calls[0].message else { panic!() };
+        let KeeperMessage::Snapshots { snapshots, .. } = &calls[0].message else {
+            panic!()
+        };
         assert_eq!(snapshots.len(), count);
     }
 }
@@ -75,8 +105,16 @@ fn requests_to_a_far_keeper_leave_within_10_ms_and_in_fewer_messages_than_a_conn
     for now in (0..2_400).map(|step| Duration::from_micros(100 * step)) {
         answers.extend(ask(&protocol, &name, now));
         let calls = protocol.poll(now).into_iter();
-        sent.extend(calls.filter(|call| matches!(call.message, KeeperMessage::Requests(_))).map(|_| now));
+        sent.extend(
+            calls
+                .filter(|call| matches!(call.message, KeeperMessage::Requests(_)))
+                .map(|_| now),
+        );
     }
-    assert!(sent.windows(2).all(|pair| pair[1] <= pair[0] + Duration::from_millis(10)), "{sent:?}");
+    assert!(
+        sent.windows(2)
+            .all(|pair| pair[1] <= pair[0] + Duration::from_millis(10)),
+        "{sent:?}"
+    );
     assert!((17..=64).contains(&sent.len()), "{}", sent.len());
 }

@@ -31,7 +31,13 @@ impl DeniedKeys {
 
     /// Counts a denial. A listed key's further denials gather in its bucket, which spares each check a second look-up.
     #[inline(always)]
-    pub(super) fn count_in(&mut self, bucket: &mut LocalBucket, key: &str, name: &BucketName, now: f64) {
+    pub(super) fn count_in(
+        &mut self,
+        bucket: &mut LocalBucket,
+        key: &str,
+        name: &BucketName,
+        now: f64,
+    ) {
         if matches!(bucket.denials, 0 | u8::MAX) {
             let is_listed = self.count(key, name, u64::from(bucket.denials.max(1)), now);
             bucket.denials = u8::from(is_listed);
@@ -47,7 +53,12 @@ impl DeniedKeys {
             denials.count += count;
             denials.last = now;
         } else if self.len() < LIMITED_MAX {
-            self.insert(Denials { name: *name, key: shortened(key).into(), count, last: now });
+            self.insert(Denials {
+                name: *name,
+                key: shortened(key).into(),
+                count,
+                last: now,
+            });
         } else {
             return false;
         }
@@ -62,7 +73,9 @@ impl DeniedKeys {
         now: f64,
     ) -> Vec<(u64, Arc<str>, Allowance)> {
         for denials in &mut self.0 {
-            let Some(bucket) = buckets.find(&denials.name, budget) else { continue };
+            let Some(bucket) = buckets.find(&denials.name, budget) else {
+                continue;
+            };
             let gathered = std::mem::take(&mut bucket.denials);
             if gathered > 1 {
                 denials.count += u64::from(gathered - 1);
@@ -70,7 +83,11 @@ impl DeniedKeys {
             }
         }
         self.0.retain(|denials| now < denials.last + LIMITED_FOR);
-        let report = self.0.iter().map(|of| (of.count, Arc::clone(&of.key), of.name.limit)).collect();
+        let report = self
+            .0
+            .iter()
+            .map(|of| (of.count, Arc::clone(&of.key), of.name.limit))
+            .collect();
         if self.len() == LIMITED_MAX {
             let mut listed: Vec<_> = self.0.drain().collect();
             listed.cold_sort_by_key(|denials| Reverse((denials.count, denials.name)));
@@ -83,7 +100,8 @@ impl DeniedKeys {
     }
 
     fn insert(&mut self, denials: Denials) {
-        self.0.insert_unique(hash(&denials.name), denials, |of| hash(&of.name));
+        self.0
+            .insert_unique(hash(&denials.name), denials, |of| hash(&of.name));
     }
 }
 
@@ -107,8 +125,13 @@ mod tests {
         let mut total = 0;
         for (second, denials) in (1..).zip([1, 2, 254, 255, 256, 1_000]) {
             let now = Duration::from_secs(second);
-            (0..denials)
-                .for_each(|_| assert!(!store.decide("key", &name, 1, now.as_secs_f64()).is_allowed()));
+            (0..denials).for_each(|_| {
+                assert!(
+                    !store
+                        .decide("key", &name, 1, now.as_secs_f64())
+                        .is_allowed()
+                )
+            });
             total += denials;
             assert_eq!(store.limited(now)[0].0, total);
         }

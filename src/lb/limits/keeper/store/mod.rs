@@ -24,7 +24,9 @@ use crate::util::sync::lock;
 /// The time for which requests far from their limit are collected for one report.
 const BATCH: Duration = Duration::from_millis(100);
 /// The denial of a strict request whose bucket is out of reach.
-pub(crate) const UNDECIDED: Decision = Decision::Denied { retry_after: Duration::from_secs(1) };
+pub(crate) const UNDECIDED: Decision = Decision::Denied {
+    retry_after: Duration::from_secs(1),
+};
 
 /// The place where the requests of a slot are decided.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +48,11 @@ pub(crate) enum KeeperTask {
     /// A request waits for the keeper.
     Ask(WaitingRequest),
     /// A bucket has had something to send since `since`.
-    Send { name: BucketName, since: Moment, due: Moment },
+    Send {
+        name: BucketName,
+        since: Moment,
+        due: Moment,
+    },
 }
 
 #[derive(Debug)]
@@ -86,7 +92,12 @@ pub(crate) struct BucketStore {
 impl BucketStore {
     pub(crate) fn new(buckets_max: usize, secret: u64, wake: Box<dyn Fn() + Send + Sync>) -> Self {
         let shards = std::iter::repeat_with(Mutex::default).take(SLOTS).collect();
-        Self { shards, budget: BucketBudget::new(buckets_max, secret), tasks: Mutex::default(), wake }
+        Self {
+            shards,
+            budget: BucketBudget::new(buckets_max, secret),
+            tasks: Mutex::default(),
+            wake,
+        }
     }
 
     /// Decides a request by the view alone, and counts it.
@@ -126,7 +137,13 @@ impl BucketStore {
         let shard = &mut *self.shard(name);
         let seconds = now.as_secs_f64();
         let Some(bucket) = shard.buckets.open(name, &self.budget, seconds) else {
-            return Pending::Decided(shard.count(key, name, cost, without_room(name.limit, cost), seconds));
+            return Pending::Decided(shard.count(
+                key,
+                name,
+                cost,
+                without_room(name.limit, cost),
+                seconds,
+            ));
         };
         bucket.refill(seconds);
         let unsent = f64::from(bucket.unsent) + cost as f64;
@@ -137,21 +154,30 @@ impl BucketStore {
             _ if name.limit.mode == LimitMode::Strict => true,
             SlotRoute::Closed | SlotRoute::Here => false,
             SlotRoute::Peer(trip) => {
-                let unconfirmed =
-                    unsent + shard.unconfirmed.get(&name.key).map_or(0.0, |tokens| *tokens as f64);
+                let unconfirmed = unsent
+                    + shard
+                        .unconfirmed
+                        .get(&name.key)
+                        .map_or(0.0, |tokens| *tokens as f64);
                 trip <= wait && (cost == 0 || unconfirmed > unasked_max(bucket, shard.nodes))
             }
         };
         if needs_keeper {
             let (answer, answered) = oneshot::channel();
             if shard.route != SlotRoute::Closed {
-                self.queue(KeeperTask::Ask(WaitingRequest { name: *name, cost, answer }));
+                self.queue(KeeperTask::Ask(WaitingRequest {
+                    name: *name,
+                    cost,
+                    answer,
+                }));
             }
             return Pending::Asked(answered);
         }
         let decision = self.take(bucket, cost, (shard.route, shard.nodes), seconds);
         // The keeper's answer is back before the next request needs it, and keeps the view of a slow limit fresh.
-        if f64::from(bucket.unsent) * 8.0 * shard.nodes > bucket.level().abs().min(bucket.terms.rate) {
+        if f64::from(bucket.unsent) * 8.0 * shard.nodes
+            > bucket.level().abs().min(bucket.terms.rate)
+        {
             self.send(bucket, Queued::Urgent, Duration::ZERO, now);
         }
         Pending::Decided(shard.count(key, name, cost, decision, seconds))
@@ -172,14 +198,17 @@ impl BucketStore {
         decision: Decision,
         now: Moment,
     ) -> Decision {
-        self.shard(name).count(key, name, cost, decision, now.as_secs_f64())
+        self.shard(name)
+            .count(key, name, cost, decision, now.as_secs_f64())
     }
 
     /// Takes tokens that were allowed elsewhere, or puts tokens back.
     pub(crate) fn draw(&self, name: &BucketName, tokens: f64, now: Moment) {
         self.with(name, now, |bucket, place| {
             bucket.draw(tokens);
-            bucket.flags.add_if(BucketFlags::TELLS_EMPTYING, tokens > 0.0);
+            bucket
+                .flags
+                .add_if(BucketFlags::TELLS_EMPTYING, tokens > 0.0);
             self.note(bucket, place, now.as_secs_f64());
         });
     }
@@ -188,7 +217,9 @@ impl BucketStore {
     pub(crate) fn limited(&self, now: Moment) -> Vec<(u64, Arc<str>, Allowance)> {
         let mut keys = Vec::new();
         for mut shard in self.shards.iter().map(lock) {
-            let Shard { limited, buckets, .. } = &mut *shard;
+            let Shard {
+                limited, buckets, ..
+            } = &mut *shard;
             keys.append(&mut limited.report(buckets, &self.budget, now.as_secs_f64()));
         }
         keys
@@ -208,7 +239,13 @@ impl BucketStore {
 
     /// Frees the full buckets of some shards. Calls once a second reach every shard in 32 seconds.
     pub(crate) fn sweep(&self, now: Moment) {
-        for mut shard in self.shards.iter().skip((now.as_secs() % 32) as usize).step_by(32).map(lock) {
+        for mut shard in self
+            .shards
+            .iter()
+            .skip((now.as_secs() % 32) as usize)
+            .step_by(32)
+            .map(lock)
+        {
             shard.buckets.sweep(&self.budget, now.as_secs_f64());
             for bucket in shard.buckets.iter() {
                 if bucket.used <= 0.0 && bucket.queued == Queued::No {
@@ -239,7 +276,13 @@ impl BucketStore {
 
     /// Decides a request by a refilled bucket, and charges it.
     #[inline(always)]
-    fn take(&self, bucket: &mut LocalBucket, cost: u64, place: (SlotRoute, f64), seconds: f64) -> Decision {
+    fn take(
+        &self,
+        bucket: &mut LocalBucket,
+        cost: u64,
+        place: (SlotRoute, f64),
+        seconds: f64,
+    ) -> Decision {
         let decision = preview(bucket, cost);
         if decision.is_allowed() && cost > 0 {
             bucket.draw(cost as f64);
@@ -265,7 +308,11 @@ impl BucketStore {
     fn send(&self, bucket: &mut LocalBucket, urgency: Queued, after: Duration, now: Moment) {
         if bucket.queued < urgency {
             bucket.queued = urgency;
-            self.queue(KeeperTask::Send { name: bucket.name(), since: now, due: now + after });
+            self.queue(KeeperTask::Send {
+                name: bucket.name(),
+                since: now,
+                due: now + after,
+            });
         }
     }
 
@@ -281,7 +328,14 @@ impl BucketStore {
 
 impl Shard {
     #[inline(always)]
-    fn count(&mut self, key: &str, name: &BucketName, cost: u64, decision: Decision, now: f64) -> Decision {
+    fn count(
+        &mut self,
+        key: &str,
+        name: &BucketName,
+        cost: u64,
+        decision: Decision,
+        now: f64,
+    ) -> Decision {
         if decision.is_allowed() {
             self.allowed += u64::from(cost > 0);
         } else {
@@ -296,7 +350,11 @@ impl Shard {
 /// quarter of what is left. A limit that is small and slow stays exact.
 fn unasked_max(bucket: &LocalBucket, nodes: f64) -> f64 {
     let is_large = bucket.terms.size >= 20.0 * nodes || bucket.terms.rate >= 4.0 * nodes;
-    if is_large { bucket.level() / (4.0 * nodes) } else { 0.0 }
+    if is_large {
+        bucket.level() / (4.0 * nodes)
+    } else {
+        0.0
+    }
 }
 
 #[inline]
@@ -312,7 +370,9 @@ pub(super) fn decision_of(terms: &BucketTerms, used: f64, cost: u64) -> Decision
     if cost == 0 || covers(level, tokens) {
         allowed(level - tokens)
     } else if tokens > terms.size {
-        Decision::Denied { retry_after: PERIOD_MAX }
+        Decision::Denied {
+            retry_after: PERIOD_MAX,
+        }
     } else {
         denied(tokens - level, terms.rate)
     }

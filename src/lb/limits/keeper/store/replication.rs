@@ -64,7 +64,9 @@ impl BucketStore {
     /// Notes that a report was answered, or has failed.
     pub(crate) fn confirm(&self, request: &TokenRequest) {
         let mut shard = self.shard(&request.name);
-        let Entry::Occupied(mut unconfirmed) = shard.unconfirmed.entry(request.name.key) else { return };
+        let Entry::Occupied(mut unconfirmed) = shard.unconfirmed.entry(request.name.key) else {
+            return;
+        };
         let rest = unconfirmed.get().saturating_sub(whole(request.spent));
         if rest == 0 {
             unconfirmed.remove();
@@ -84,12 +86,17 @@ impl BucketStore {
 
     pub(crate) fn drop_halves(&self) {
         for mut shard in self.shards.iter().map(lock) {
-            shard.buckets.retain(&self.budget, |bucket| bucket.half == 0);
+            shard
+                .buckets
+                .retain(&self.budget, |bucket| bucket.half == 0);
         }
     }
 
     /// Notes tokens as unsent again, after their report got no answer.
-    #[expect(clippy::cast_possible_truncation, reason = "the figure came from this field")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "the figure came from this field"
+    )]
     pub(crate) fn put_back(&self, name: &BucketName, tokens: f64, now: Moment) {
         self.with(name, now, |bucket, _| {
             bucket.unsent += tokens as f32;
@@ -98,17 +105,36 @@ impl BucketStore {
     }
 
     /// Applies a token request. A waiting request gets `grant`, unless it costs nothing or more than is left.
-    pub(crate) fn apply_request(&self, request: &TokenRequest, grant: Grant, now: Moment) -> TokenReply {
+    pub(crate) fn apply_request(
+        &self,
+        request: &TokenRequest,
+        grant: Grant,
+        now: Moment,
+    ) -> TokenReply {
         let shard = &mut *self.shard(&request.name);
         let place = (shard.route, shard.nodes);
-        let Some(bucket) = shard.buckets.open(&request.name, &self.budget, now.as_secs_f64()) else {
+        let Some(bucket) = shard
+            .buckets
+            .open(&request.name, &self.budget, now.as_secs_f64())
+        else {
             let is_fair = request.name.limit.mode == LimitMode::Fair;
-            return TokenReply { grant: if is_fair { Grant::Granted } else { Grant::Withheld }, used: 0.0 };
+            return TokenReply {
+                grant: if is_fair {
+                    Grant::Granted
+                } else {
+                    Grant::Withheld
+                },
+                used: 0.0,
+            };
         };
         // Reported requests are past: tokens that have overflowed since then would have paid for them.
-        let overflow = bucket.refill(now.as_secs_f64()).min(f64::from(request.age) * bucket.terms.rate);
+        let overflow = bucket
+            .refill(now.as_secs_f64())
+            .min(f64::from(request.age) * bucket.terms.rate);
         bucket.draw(request.spent - overflow.min(request.spent.max(0.0)));
-        bucket.flags.add_if(BucketFlags::TELLS_EMPTYING, request.spent > 0.0);
+        bucket
+            .flags
+            .add_if(BucketFlags::TELLS_EMPTYING, request.spent > 0.0);
         let tokens = request.cost.unwrap_or(0) as f64;
         let grant = match grant {
             _ if tokens == 0.0 => Grant::Granted,
@@ -123,17 +149,25 @@ impl BucketStore {
             self.send(bucket, Queued::Urgent, Duration::ZERO, now);
         }
         self.note(bucket, place, now.as_secs_f64());
-        TokenReply { grant, used: bucket.used }
+        TokenReply {
+            grant,
+            used: bucket.used,
+        }
     }
 
     /// Merges another node's figure into a bucket, or lets it replace the bucket. Returns whether its use rose.
     pub(crate) fn merge(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
-        self.with(name, now, |bucket, _| bucket.merge(used, replaces)).unwrap_or(false)
+        self.with(name, now, |bucket, _| bucket.merge(used, replaces))
+            .unwrap_or(false)
     }
 
     /// Takes back tokens that were granted to a request that no longer waits. A strict retry may use them for a while.
     pub(crate) fn keep_spare(&self, name: &BucketName, cost: u64, now: Moment) {
-        let after = if name.limit.mode == LimitMode::Strict { SPARE_FOR } else { Duration::ZERO };
+        let after = if name.limit.mode == LimitMode::Strict {
+            SPARE_FOR
+        } else {
+            Duration::ZERO
+        };
         self.with(name, now, |bucket, _| {
             bucket.draw(-(cost as f64));
             self.send(bucket, Queued::Urgent, after, now);
@@ -157,7 +191,12 @@ impl BucketStore {
         });
     }
 
-    pub(crate) fn snapshot(&self, name: BucketName, is_lowered: bool, now: Moment) -> Option<BucketSnapshot> {
+    pub(crate) fn snapshot(
+        &self,
+        name: BucketName,
+        is_lowered: bool,
+        now: Moment,
+    ) -> Option<BucketSnapshot> {
         let shard = &mut *self.shard(&name);
         let used = match shard.buckets.find(&name, &self.budget) {
             Some(bucket) => {
@@ -167,14 +206,24 @@ impl BucketStore {
             None if is_lowered => 0.0,
             None => return None,
         };
-        Some(BucketSnapshot { name, used, is_lowered })
+        Some(BucketSnapshot {
+            name,
+            used,
+            is_lowered,
+        })
     }
 
     /// All buckets, as one message.
     pub(crate) fn export(&self, now: Moment) -> KeeperMessage {
         let names = (0..SLOTS).flat_map(|slot| self.names(slot, false, now));
-        let snapshots = names.filter_map(|name| self.snapshot(name, false, now)).collect();
-        KeeperMessage::Snapshots { snapshots, shares: Vec::new(), seeded: None }
+        let snapshots = names
+            .filter_map(|name| self.snapshot(name, false, now))
+            .collect();
+        KeeperMessage::Snapshots {
+            snapshots,
+            shares: Vec::new(),
+            seeded: None,
+        }
     }
 
     /// The buckets of a slot that have been used: all of them, or only the empty ones.

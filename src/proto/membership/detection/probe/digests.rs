@@ -24,7 +24,11 @@ impl Protocol {
         let members_settled = self.cx.now.time.since(self.cx.members.changed) >= SETTLED;
         Digests {
             state: self.store.digest_all(&except),
-            members: if members_settled { self.cx.members.hash() } else { 0 },
+            members: if members_settled {
+                self.cx.members.hash()
+            } else {
+                0
+            },
             settled: self.cx.now.time.since(self.sync_state.changed()) >= SETTLED,
         }
     }
@@ -33,7 +37,10 @@ impl Protocol {
 impl Context {
     /// Whether this node and a peer agree on signing a type. Only then do they compare its records.
     pub(in crate::proto) fn signs_alike(&self, of: &StateType, peer: &NodeId) -> bool {
-        let theirs = self.members.get(peer).is_some_and(|peer| peer.notes().signed_types.covers(of.as_str()));
+        let theirs = self
+            .members
+            .get(peer)
+            .is_some_and(|peer| peer.notes().signed_types.covers(of.as_str()));
         self.config.signed.covers(of.as_str()) == theirs
     }
 }

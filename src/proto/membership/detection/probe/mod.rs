@@ -73,7 +73,8 @@ impl Prober {
     }
 
     pub(in crate::proto) fn sweep(&mut self, now: Time) {
-        self.pings.retain(|_, ping| now.since(ping.sent) < PING_AGE_MAX);
+        self.pings
+            .retain(|_, ping| now.since(ping.sent) < PING_AGE_MAX);
     }
 
     pub(super) fn cancel_check_pings(&mut self, suspect: &NodeId) {
@@ -94,9 +95,18 @@ impl Prober {
     }
 
     fn cancel_probes(&mut self, io: &mut Io, matches: impl Fn(&NodeId) -> bool) {
-        let probes = self.probes.values().filter(|probe| matches(&probe.target)).map(|probe| probe.seq);
-        let is_solicited = |ping: &Pinged| matches!(ping.why, PingPurpose::Solicited) && matches(&ping.to);
-        let solicited = self.pings.iter().filter(|(_, ping)| is_solicited(ping)).map(|(seq, _)| *seq);
+        let probes = self
+            .probes
+            .values()
+            .filter(|probe| matches(&probe.target))
+            .map(|probe| probe.seq);
+        let is_solicited =
+            |ping: &Pinged| matches!(ping.why, PingPurpose::Solicited) && matches(&ping.to);
+        let solicited = self
+            .pings
+            .iter()
+            .filter(|(_, ping)| is_solicited(ping))
+            .map(|(seq, _)| *seq);
         for seq in probes.chain(solicited).collect::<Vec<_>>() {
             io.timers.clear(&Timer::SolicitEnd(seq));
             self.take(io, seq);
@@ -136,16 +146,25 @@ impl Probe {
             ProbeOutcome::Void => cx.io.counters.probes_void += 1,
             ProbeOutcome::Failed => cx.io.counters.probes_failed += 1,
         }
-        cx.members.note(&self.target, |member| member.notes_mut().probed = Some((outcome, cx.now.wall_ms)));
+        cx.members.note(&self.target, |member| {
+            member.notes_mut().probed = Some((outcome, cx.now.wall_ms))
+        });
         let peer = self.target.clone();
         let took = cx.now.time.since(self.since);
-        cx.io.outputs.push_back(Output::Probed { peer, probe: self.seq, took, outcome });
+        cx.io.outputs.push_back(Output::Probed {
+            peer,
+            probe: self.seq,
+            took,
+            outcome,
+        });
     }
 }
 
 impl Protocol {
     pub(in crate::proto) fn begin_period(&mut self) {
-        self.swim.turns.plan_next_period(&mut self.cx, &self.swim.timeouts);
+        self.swim
+            .turns
+            .plan_next_period(&mut self.cx, &self.swim.timeouts);
         self.correct_epoch_if_alone();
         self.raise_deferred_epoch();
         let local = self.swim.turns.target(&mut self.cx);
@@ -187,8 +206,14 @@ impl Protocol {
             is_merely_slow: false,
         };
         self.swim.prober.probes.insert(seq, probe);
-        self.cx.io.timers.set(Timer::ProbeDirect(seq), now.time + direct);
-        self.cx.io.timers.set(Timer::ProbeEnd(seq), now.time + whole);
+        self.cx
+            .io
+            .timers
+            .set(Timer::ProbeDirect(seq), now.time + direct);
+        self.cx
+            .io
+            .timers
+            .set(Timer::ProbeEnd(seq), now.time + whole);
         seq
     }
 
@@ -197,7 +222,9 @@ impl Protocol {
         if self.extend_probe(seq, paths) {
             return;
         }
-        let Some(probe) = self.swim.prober.take(&mut self.cx.io, seq) else { return };
+        let Some(probe) = self.swim.prober.take(&mut self.cx.io, seq) else {
+            return;
+        };
         let target = &probe.target;
         if self.swim.ports.awaits_pings(target, seq) {
             // All members run this probe at once, so an accusation from each would flood the cluster.
@@ -205,7 +232,12 @@ impl Protocol {
             self.on_port_pings_failed(target, &probe.helpers);
             return;
         }
-        if self.cx.members.get(target).is_none_or(|member| member.heard <= Some(probe.since)) {
+        if self
+            .cx
+            .members
+            .get(target)
+            .is_none_or(|member| member.heard <= Some(probe.since))
+        {
             self.cx.redial(target); // if it was heard, only the ack was lost
             self.swim.await_return(&mut self.cx, target);
         }
@@ -228,18 +260,33 @@ impl Protocol {
             self.suspect_for_zone(target);
             return;
         }
-        let signs = if probe.helpers.is_empty() { 1 } else { probe.missed_nacks() };
-        self.swim.timeouts.awareness.degrade(u32::try_from(signs).unwrap_or(1));
-        let cause = format!("no answer to a ping and {} indirect pings", probe.helpers.len());
+        let signs = if probe.helpers.is_empty() {
+            1
+        } else {
+            probe.missed_nacks()
+        };
+        self.swim
+            .timeouts
+            .awareness
+            .degrade(u32::try_from(signs).unwrap_or(1));
+        let cause = format!(
+            "no answer to a ping and {} indirect pings",
+            probe.helpers.len()
+        );
         self.accuse(target, &cause);
     }
 
     /// Repeats the ping of a probe that is too young to accuse, or whose target has a grace. Returns whether it did.
     fn extend_probe(&mut self, seq: u64, paths: PathReports<'_>) -> bool {
-        let Some(probe) = self.swim.prober.probes.get(&seq) else { return false };
+        let Some(probe) = self.swim.prober.probes.get(&seq) else {
+            return false;
+        };
         // Nacks are the control group: the short timeouts hold only while paths are as quick as they were measured.
         let may_be_queued = 2 * probe.missed_nacks() > probe.helpers.len();
-        let wait = self.swim.timeouts.before_accusation(&self.cx, may_be_queued);
+        let wait = self
+            .swim
+            .timeouts
+            .before_accusation(&self.cx, may_be_queued);
         let late = LatePing::sent_at(probe.since, &self.cx);
         let grace = late.grant_grace(&mut self.cx, &probe.target, paths(&probe.target));
         let until = grace.unwrap_or(probe.since + wait);
@@ -250,7 +297,8 @@ impl Protocol {
             ping.is_timed = false;
         }
         let digests = self.digests(&probe.target);
-        self.cx.send_part(&probe.target, kind::PING, &Ping { seq, digests });
+        self.cx
+            .send_part(&probe.target, kind::PING, &Ping { seq, digests });
         let next = until.min(self.cx.now.time + self.cx.config.ping_timeout);
         self.cx.io.timers.set(Timer::ProbeEnd(seq), next);
         true
@@ -262,9 +310,16 @@ impl Protocol {
         let swim = &mut self.swim;
         self.cx.io.counters.late_wakeups += 1;
         swim.timeouts.awareness.note_late_wakeup();
-        swim.isolation.note_heard(swim.isolation.heard().max(now.time));
+        swim.isolation
+            .note_heard(swim.isolation.heard().max(now.time));
         swim.prober.cancel_probes(&mut self.cx.io, |_| true);
-        swim.checks.postpone(&mut self.cx.io, &mut swim.prober, now.time + self.cx.config.ping_interval);
-        self.cx.io.timers.put_off(late, |timer| matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_)));
+        swim.checks.postpone(
+            &mut self.cx.io,
+            &mut swim.prober,
+            now.time + self.cx.config.ping_interval,
+        );
+        self.cx.io.timers.put_off(late, |timer| {
+            matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_))
+        });
     }
 }

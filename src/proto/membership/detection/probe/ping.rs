@@ -17,14 +17,26 @@ impl Protocol {
     ) -> u64 {
         self.swim.prober.last_ping += 1;
         let seq = self.swim.prober.last_ping;
-        let Some(member) = self.cx.members.get(to) else { return seq };
+        let Some(member) = self.cx.members.get(to) else {
+            return seq;
+        };
         let linked = member.linked;
         // A mere sign of life must not cause a refutation, or a liar could flood the cluster with them.
         let may_refute = !matches!(why, PingPurpose::Sign);
         let is_buddy = member.status == NodeStatus::Suspect && may_refute;
-        let own = if is_buddy { self.cx.members.accusation(to, false) } else { None };
+        let own = if is_buddy {
+            self.cx.members.accusation(to, false)
+        } else {
+            None
+        };
         let mut packet = Packet::new();
-        packet.push(kind::PING, &Ping { seq, digests: self.digests(to) });
+        packet.push(
+            kind::PING,
+            &Ping {
+                seq,
+                digests: self.digests(to),
+            },
+        );
         // The suspicion goes before other updates (Lifeguard's buddy system).
         if let Some(accusation) = buddy.or(own.as_ref()) {
             packet.push(kind::ACCUSATION, accusation);
@@ -33,7 +45,12 @@ impl Protocol {
         if !linked {
             self.cx.dial(to);
         }
-        let pinged = Pinged { to: to.clone(), sent: self.cx.now.time, is_timed: linked, why };
+        let pinged = Pinged {
+            to: to.clone(),
+            sent: self.cx.now.time,
+            is_timed: linked,
+            why,
+        };
         self.swim.prober.pings.insert(seq, pinged);
         self.cx.send(to, packet);
         seq
@@ -46,7 +63,13 @@ impl Protocol {
 
     pub(in crate::proto) fn on_ping(&mut self, from: &NodeId, ping: &Ping) {
         let mut packet = Packet::new();
-        packet.push(kind::ACK, &Ack { seq: ping.seq, digests: self.digests(from) });
+        packet.push(
+            kind::ACK,
+            &Ack {
+                seq: ping.seq,
+                digests: self.digests(from),
+            },
+        );
         self.swim.piggyback.add_to(&mut packet, from);
         self.cx.send(from, packet);
         self.on_digests(from, &ping.digests);
@@ -54,11 +77,19 @@ impl Protocol {
 
     pub(in crate::proto) fn on_ack(&mut self, from: &NodeId, ack: &Ack) {
         self.on_digests(from, &ack.digests);
-        if self.swim.prober.pings.get(&ack.seq).is_none_or(|ping| ping.to != *from) {
+        if self
+            .swim
+            .prober
+            .pings
+            .get(&ack.seq)
+            .is_none_or(|ping| ping.to != *from)
+        {
             self.cx.io.counters.answers_ignored += 1; // late, duplicate or forged
             return;
         }
-        let Some(ping) = self.swim.prober.pings.remove(&ack.seq) else { return };
+        let Some(ping) = self.swim.prober.pings.remove(&ack.seq) else {
+            return;
+        };
         self.cx.members.note(from, |member| member.missed = false);
         self.swim.indirect.end(&mut self.cx.members, from);
         if ping.is_timed {
@@ -109,27 +140,41 @@ impl Protocol {
     /// Pings a member with the accusation attached. Without an ack, this node accuses it too.
     pub(in crate::proto) fn ping_accused(&mut self, accusation: &Accusation) {
         let id = &accusation.node_id;
-        let Some(member) = self.cx.members.get(id).filter(|member| member.is_live()) else { return };
-        let same = (member.body.epoch, member.body.incarnation) == (accusation.epoch, accusation.incarnation);
-        let is_solicited = |ping: &Pinged| ping.to == *id && matches!(ping.why, PingPurpose::Solicited);
+        let Some(member) = self.cx.members.get(id).filter(|member| member.is_live()) else {
+            return;
+        };
+        let same = (member.body.epoch, member.body.incarnation)
+            == (accusation.epoch, accusation.incarnation);
+        let is_solicited =
+            |ping: &Pinged| ping.to == *id && matches!(ping.why, PingPurpose::Solicited);
         if *id == self.me || !same || self.swim.prober.pings.values().any(is_solicited) {
             return;
         }
         let seq = self.ping(id, PingPurpose::Solicited, Some(accusation));
         let wait = self.swim.timeouts.for_any_ack(&self.cx.config);
-        self.cx.io.timers.set(Timer::SolicitEnd(seq), self.cx.now.time + wait);
+        self.cx
+            .io
+            .timers
+            .set(Timer::SolicitEnd(seq), self.cx.now.time + wait);
     }
 
     pub(in crate::proto) fn end_solicited(&mut self, seq: u64, paths: PathReports<'_>) {
-        let Some(ping) = self.swim.prober.pings.get(&seq) else { return };
-        let grace =
-            LatePing::sent_at(ping.sent, &self.cx).grant_grace(&mut self.cx, &ping.to, paths(&ping.to));
+        let Some(ping) = self.swim.prober.pings.get(&seq) else {
+            return;
+        };
+        let grace = LatePing::sent_at(ping.sent, &self.cx).grant_grace(
+            &mut self.cx,
+            &ping.to,
+            paths(&ping.to),
+        );
         let until = grace.unwrap_or(ping.sent + self.swim.timeouts.before_confirmation(&self.cx));
         if self.cx.now.time < until {
             self.cx.io.timers.set(Timer::SolicitEnd(seq), until);
             return;
         }
-        let Some(ping) = self.swim.prober.pings.remove(&seq) else { return };
+        let Some(ping) = self.swim.prober.pings.remove(&seq) else {
+            return;
+        };
         if self.swim.isolation.heard() > ping.sent {
             self.accuse(&ping.to, "no answer to a ping that a peer asked for");
         }

@@ -36,12 +36,19 @@ struct Turn {
 
 impl Turns {
     pub(in crate::proto) fn new(key: (u64, u64)) -> Self {
-        Self { schedule: Schedule::new(key), begun: None, is_in_step: false, expected: None }
+        Self {
+            schedule: Schedule::new(key),
+            begun: None,
+            is_in_step: false,
+            expected: None,
+        }
     }
 
     /// Sets the timer of the next period, which local health may postpone by whole periods.
     pub(super) fn plan_next_period(&mut self, cx: &mut Context, timeouts: &Timeouts) {
-        self.is_in_step = self.begun.is_some_and(|before| has_kept_pace(before, cx.now));
+        self.is_in_step = self
+            .begun
+            .is_some_and(|before| has_kept_pace(before, cx.now));
         self.begun = Some(cx.now);
         let periods = timeouts.awareness.period_factor();
         let period = period(cx) + u64::from(periods);
@@ -78,7 +85,9 @@ impl Turns {
         let current = period(cx);
         let last = self.expected.take().map_or(current, |(period, ..)| period);
         let period = (last + 1).clamp(current, current + 1);
-        let Some(turn) = self.timed_turn(cx, period) else { return };
+        let Some(turn) = self.timed_turn(cx, period) else {
+            return;
+        };
         let due = start_of(cx, period) + turn.probed_at;
         // One timeout is for the path, and one for the difference between the clocks.
         let overdue = due + timeouts.for_ack(cx, &turn.prober) * 2;
@@ -90,7 +99,11 @@ impl Turns {
 
     /// This node's turn, if the wall clock can time it.
     fn timed_turn(&mut self, cx: &mut Context, period: u64) -> Option<Turn> {
-        if self.is_in_step { self.turn(cx, period) } else { None }
+        if self.is_in_step {
+            self.turn(cx, period)
+        } else {
+            None
+        }
     }
 
     fn turn(&mut self, cx: &mut Context, period: u64) -> Option<Turn> {
@@ -104,7 +117,8 @@ impl Turns {
         let after = (rank + step) % nodes;
         let before = (rank + nodes - step) % nodes;
         let [target, prober] = [after, before].map(|at| &others[at - usize::from(at > rank)]);
-        let time = |rank, place| schedule::offset(cx.config.ping_interval, (rank, place), step, nodes);
+        let time =
+            |rank, place| schedule::offset(cx.config.ping_interval, (rank, place), step, nodes);
         Some(Turn {
             target: target.node_id.clone(),
             probes_at: time(rank, me.hash),
@@ -123,7 +137,9 @@ impl Protocol {
             self.cx.io.counters.pings_missed += 1;
             self.probe_now(&prober);
         }
-        self.swim.turns.expect_next_ping(&mut self.cx, &self.swim.timeouts);
+        self.swim
+            .turns
+            .expect_next_ping(&mut self.cx, &self.swim.timeouts);
     }
 }
 
@@ -140,7 +156,9 @@ fn has_kept_pace(before: Now, after: Now) -> bool {
 }
 
 fn period_ms(config: &ProtocolConfig) -> u64 {
-    u64::try_from(config.ping_interval.as_millis()).unwrap_or(1).max(1)
+    u64::try_from(config.ping_interval.as_millis())
+        .unwrap_or(1)
+        .max(1)
 }
 
 fn start_of(cx: &Context, period: u64) -> Time {
@@ -158,7 +176,10 @@ mod tests {
         let (mut a, mut b) = (core("a"), core("b"));
         connect(&mut a, &mut b, at(0));
         for ms in (0..20_000).step_by(10) {
-            let now = Now { wall_ms: WALL_MS + 990, ..at(ms) };
+            let now = Now {
+                wall_ms: WALL_MS + 990,
+                ..at(ms)
+            };
             a.handle_timeout(now);
             while let messages @ [_, ..] = &sent(&drain(&mut a))[..] {
                 for (_, bytes) in messages {
@@ -169,6 +190,9 @@ mod tests {
                 }
             }
         }
-        assert_eq!((a.cx.io.counters.probes, a.cx.io.counters.pings_missed), (20, 0));
+        assert_eq!(
+            (a.cx.io.counters.probes, a.cx.io.counters.pings_missed),
+            (20, 0)
+        );
     }
 }

@@ -34,14 +34,22 @@ const ROWS: [(&str, Setup, &str); 7] = [
 ];
 
 #[tokio::main]
-async fn print_row(wrk: &Wrk, (name, setup, killed): (&str, Setup, &str), seconds: u32) -> Option<()> {
+async fn print_row(
+    wrk: &Wrk,
+    (name, setup, killed): (&str, Setup, &str),
+    seconds: u32,
+) -> Option<()> {
     let added = latency(wrk, setup, Some(UNREACHED)).await? - latency(wrk, setup, None).await?;
     let mut running = setup.start(Some(LIMIT)).await?;
     let begun = Instant::now();
     let first = wrk.run(running.fronts, CONNECTIONS, 1).await;
     let steady = wrk.run(running.fronts, CONNECTIONS, seconds).await;
     // On a busy machine sums are late, and each HAProxy may allow the whole limit. Two seconds cover the bursts.
-    let rate = if setup == Setup::HaProxy { 2 * LIMIT } else { LIMIT };
+    let rate = if setup == Setup::HaProxy {
+        2 * LIMIT
+    } else {
+        LIMIT
+    };
     let bound = f64::from(rate) * (begun.elapsed().as_secs_f64() + 2.0);
     (running.kill)();
     let [a, b] = wrk.run(running.fronts, CONNECTIONS, seconds).await;
@@ -56,8 +64,14 @@ async fn print_row(wrk: &Wrk, (name, setup, killed): (&str, Setup, &str), second
     if setup != Setup::TraefikWithRedis {
         let healthy = [first, steady].concat();
         let allowed: u32 = healthy.iter().map(|tally| tally.allowed).sum();
-        assert!((1.0..=bound).contains(&f64::from(allowed)), "{name}: {healthy:?}");
-        assert!(healthy.iter().chain([&a]).all(|tally| tally.failed == 0), "{name}: {healthy:?}, {a:?}");
+        assert!(
+            (1.0..=bound).contains(&f64::from(allowed)),
+            "{name}: {healthy:?}"
+        );
+        assert!(
+            healthy.iter().chain([&a]).all(|tally| tally.failed == 0),
+            "{name}: {healthy:?}, {a:?}"
+        );
         Request::get("/").until(running.fronts[0], 200).await;
     }
     Some(())
@@ -67,7 +81,10 @@ async fn print_row(wrk: &Wrk, (name, setup, killed): (&str, Setup, &str), second
 async fn latency(wrk: &Wrk, setup: Setup, limit: Option<u32>) -> Option<i32> {
     let running = setup.start(limit).await?;
     let [a, b] = wrk.run(running.fronts, 1, 1).await;
-    assert!([a, b].iter().all(|tally| tally.denied + tally.failed == 0), "{setup:?}: {a:?}, {b:?}");
+    assert!(
+        [a, b].iter().all(|tally| tally.denied + tally.failed == 0),
+        "{setup:?}: {a:?}, {b:?}"
+    );
     Some(a.median_us.midpoint(b.median_us))
 }
 
@@ -75,7 +92,9 @@ async fn latency(wrk: &Wrk, setup: Setup, limit: Option<u32>) -> Option<i32> {
 #[ignore = "floods every balancer, Pingora too; `.ci/release floods` runs it"]
 fn one_client_at_two_balancers_of_each_kind() {
     let Some(wrk) = &Wrk::find() else { return };
-    let seconds = std::env::var("FLOOD_SECONDS").ok().map(|text| text.parse().expect("FLOOD_SECONDS"));
+    let seconds = std::env::var("FLOOD_SECONDS")
+        .ok()
+        .map(|text| text.parse().expect("FLOOD_SECONDS"));
     println!(
         "\n| balancers | offered/s | allowed/s at first | then | added latency | killed | then at A | at B |"
     );

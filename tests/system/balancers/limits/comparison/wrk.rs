@@ -7,8 +7,10 @@ use tokio::process::Command;
 
 use crate::support::{process::outcome, skip::find};
 
-const SCRIPT: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/balancers/limits/comparison/count.lua");
+const SCRIPT: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/system/balancers/limits/comparison/count.lua"
+);
 
 pub(super) struct Wrk(PathBuf);
 
@@ -28,11 +30,28 @@ impl Wrk {
         find("wrk").map(Self)
     }
 
-    pub(super) async fn run(&self, fronts: [SocketAddr; 2], connections: u32, seconds: u32) -> [Tally; 2] {
+    pub(super) async fn run(
+        &self,
+        fronts: [SocketAddr; 2],
+        connections: u32,
+        seconds: u32,
+    ) -> [Tally; 2] {
         let run = async |front| {
             let mut command = Command::new(&self.0);
-            command.args(["-t1", &format!("-c{connections}"), &format!("-d{seconds}s"), "-s", SCRIPT]);
-            let ended = outcome(&command.arg(format!("http://{front}/")).output().await.unwrap());
+            command.args([
+                "-t1",
+                &format!("-c{connections}"),
+                &format!("-d{seconds}s"),
+                "-s",
+                SCRIPT,
+            ]);
+            let ended = outcome(
+                &command
+                    .arg(format!("http://{front}/"))
+                    .output()
+                    .await
+                    .unwrap(),
+            );
             if ended.err.contains("unable to connect") {
                 return Tally::default();
             }

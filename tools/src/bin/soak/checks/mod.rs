@@ -43,7 +43,14 @@ impl Ledger {
     pub(crate) fn write(&mut self, writer: &str, value: Option<u64>) -> Option<u16> {
         let key = Some(self.next_key).filter(|key| !self.unchecked.contains_key(key))?;
         self.next_key = (key + 1) % KEYS;
-        self.unchecked.insert(key, Write { writer: writer.into(), value, may_be_lost: false });
+        self.unchecked.insert(
+            key,
+            Write {
+                writer: writer.into(),
+                value,
+                may_be_lost: false,
+            },
+        );
         Some(key)
     }
 
@@ -96,13 +103,20 @@ pub(crate) fn disagreements(nodes: &[(String, View)]) -> Vec<String> {
     let mut failures = Vec::new();
     for (name, view) in nodes {
         if view.alive != running {
-            failures.push(format!("{name} has the wrong status for {:?}", &view.alive ^ &running));
+            failures.push(format!(
+                "{name} has the wrong status for {:?}",
+                &view.alive ^ &running
+            ));
         }
         if view.leases > 0 {
             failures.push(format!("{name} has {} expired records", view.leases));
         }
     }
-    for row in nodes.iter().flat_map(|(_, view)| view.tables.keys()).collect::<BTreeSet<_>>() {
+    for row in nodes
+        .iter()
+        .flat_map(|(_, view)| view.tables.keys())
+        .collect::<BTreeSet<_>>()
+    {
         let mut values = BTreeMap::<_, Vec<_>>::new();
         for (name, view) in nodes {
             values.entry(view.tables.get(row)).or_default().push(name);
@@ -134,7 +148,10 @@ impl Outage {
     fn justifies(&self, death: &Death) -> bool {
         let (was_unreachable, time) = match self {
             Self::Down(node, time) => (*node == death.node, time),
-            Self::Cut(side, time) => (side.contains(&death.node) != side.contains(&death.observer), time),
+            Self::Cut(side, time) => (
+                side.contains(&death.node) != side.contains(&death.observer),
+                time,
+            ),
         };
         was_unreachable && (time.start..time.end + GRACE).contains(&death.at)
     }
@@ -151,9 +168,16 @@ pub(crate) fn false_deaths(deaths: &[Death], outages: &[Outage]) -> Vec<String> 
 
 /// The time in UTC, as in the nodes' logs.
 pub(crate) fn time_of_day(time: SystemTime) -> String {
-    let time = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let time = time
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
     let (seconds, millis) = (time.as_secs(), time.subsec_millis());
-    format!("{:02}:{:02}:{:02}.{millis:03}", seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60)
+    format!(
+        "{:02}:{:02}:{:02}.{millis:03}",
+        seconds / 3_600 % 24,
+        seconds / 60 % 60,
+        seconds % 60
+    )
 }
 
 /// The resources of one or more processes.
@@ -185,7 +209,8 @@ impl Trend {
     }
 
     pub(crate) fn memory_slope(&self) -> Option<f64> {
-        self.slope(|usage| usage.resident_kib).map(|(slope, _)| slope)
+        self.slope(|usage| usage.resident_kib)
+            .map(|(slope, _)| slope)
     }
 
     pub(crate) fn heap_slope(&self) -> Option<(f64, f64)> {
@@ -202,10 +227,17 @@ impl Trend {
         let count = f64::from(u32::try_from(points.len()).ok()?);
         let mean_hours = points.iter().map(|(hours, _)| hours).sum::<f64>() / count;
         let mean_kib = points.iter().map(|(_, kib)| kib).sum::<f64>() / count;
-        let covariance: f64 = points.iter().map(|(hours, kib)| (hours - mean_hours) * (kib - mean_kib)).sum();
-        let variance: f64 = points.iter().map(|(hours, _)| (hours - mean_hours).powi(2)).sum();
+        let covariance: f64 = points
+            .iter()
+            .map(|(hours, kib)| (hours - mean_hours) * (kib - mean_kib))
+            .sum();
+        let variance: f64 = points
+            .iter()
+            .map(|(hours, _)| (hours - mean_hours).powi(2))
+            .sum();
         let slope = covariance / variance;
-        let residual = |(hours, kib): &(f64, f64)| (kib - mean_kib - slope * (hours - mean_hours)).powi(2);
+        let residual =
+            |(hours, kib): &(f64, f64)| (kib - mean_kib - slope * (hours - mean_hours)).powi(2);
         let error = (points.iter().map(residual).sum::<f64>() / (count - 2.0) / variance).sqrt();
         Some((slope / mean_kib * 100.0, error / mean_kib * 100.0))
     }
@@ -215,14 +247,17 @@ impl Trend {
         if let Some(slope) = self.memory_slope().filter(|slope| *slope >= SLOPE_MAX) {
             leaks.push(format!("resident memory grows by {slope:.3} % an hour"));
         }
-        if let Some((slope, _)) =
-            self.heap_slope().filter(|(slope, error)| slope - 2.0 * error >= HEAP_SLOPE_MAX)
+        if let Some((slope, _)) = self
+            .heap_slope()
+            .filter(|(slope, error)| slope - 2.0 * error >= HEAP_SLOPE_MAX)
         {
             leaks.push(format!("the heap in use grows by {slope:.3} % an hour"));
         }
         // The least of three samples, since one may catch a file that is open for a moment.
-        let mut least =
-            self.0.windows(3).filter_map(|three| three.iter().map(|(_, usage)| usage.descriptors).min());
+        let mut least = self
+            .0
+            .windows(3)
+            .filter_map(|three| three.iter().map(|(_, usage)| usage.descriptors).min());
         if let (Some(first), Some(last)) = (least.next(), least.next_back())
             && last > first
         {

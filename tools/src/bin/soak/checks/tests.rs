@@ -9,7 +9,10 @@ fn nodes(a: &[(u16, u64)], b: &[(u16, u64)]) -> [(String, Records); 2] {
 /// A ledger in which `a` has written 7 to key 0, and `b` has deleted key 1.
 fn ledger() -> Ledger {
     let mut ledger = Ledger::default();
-    assert_eq!([ledger.write("a", Some(7)), ledger.write("b", None)], [Some(0), Some(1)]);
+    assert_eq!(
+        [ledger.write("a", Some(7)), ledger.write("b", None)],
+        [Some(0), Some(1)]
+    );
     ledger
 }
 
@@ -17,7 +20,11 @@ fn ledger() -> Ledger {
 fn a_missing_stale_or_resurrected_record_is_a_lost_write_in_any_round() {
     let right = &[(0, 7)][..];
     for wrong in [&[][..], &[(0, 6)], &[(0, 7), (1, 5)]] {
-        for found in [nodes(right, wrong), nodes(wrong, right), nodes(wrong, wrong)] {
+        for found in [
+            nodes(right, wrong),
+            nodes(wrong, right),
+            nodes(wrong, wrong),
+        ] {
             assert_eq!(ledger().lost_writes(&found).len(), 1, "{found:?}");
             let mut later = ledger();
             assert!(later.lost_writes(&nodes(right, right)).is_empty());
@@ -38,14 +45,22 @@ fn a_kill_excuses_only_its_victims_unreplicated_writes_and_no_disagreement() {
     ] {
         let mut ledger = ledger();
         ledger.writer_killed(killed, &survivor.iter().copied().collect());
-        assert_eq!(ledger.lost_writes(&found).len(), lost, "{killed} {survivor:?} {found:?}");
+        assert_eq!(
+            ledger.lost_writes(&found).len(),
+            lost,
+            "{killed} {survivor:?} {found:?}"
+        );
     }
 }
 
 #[test]
 fn no_key_is_written_twice_between_two_checks() {
     let mut ledger = Ledger::default();
-    assert!((0..=KEYS).filter_map(|_| ledger.write("a", None)).eq(0..KEYS));
+    assert!(
+        (0..=KEYS)
+            .filter_map(|_| ledger.write("a", None))
+            .eq(0..KEYS)
+    );
     ledger.lost_writes(&nodes(&[], &[]));
     assert_eq!(ledger.write("a", None), Some(0));
 }
@@ -67,7 +82,10 @@ fn a_wrong_member_an_expired_record_or_a_different_row_is_a_disagreement() {
     assert_eq!(after(|view| _ = view.alive.insert("gone".into())), 1);
     assert_eq!(after(|view| view.leases = 1), 1);
     assert_eq!(after(|view| view.tables.clear()), 1);
-    assert_eq!(after(|view| _ = view.tables.insert("sum".into(), "2".into())), 1);
+    assert_eq!(
+        after(|view| _ = view.tables.insert("sum".into(), "2".into())),
+        1
+    );
 }
 
 #[test]
@@ -88,8 +106,16 @@ fn a_death_is_false_unless_the_observer_could_not_reach_the_node_then() {
         ("a", "b", 55, 1),
         ("c", "d", 55, 1),
     ] {
-        let death = Death { observer: observer.into(), node: node.into(), at: at(second) };
-        assert_eq!(false_deaths(&[death], &outages).len(), expected, "{observer} {node} {second}");
+        let death = Death {
+            observer: observer.into(),
+            node: node.into(),
+            at: at(second),
+        };
+        assert_eq!(
+            false_deaths(&[death], &outages).len(),
+            expected,
+            "{observer} {node} {second}"
+        );
     }
 }
 
@@ -97,7 +123,14 @@ fn trend(minutes: u32, usage: fn(u32) -> (u32, usize)) -> Trend {
     let mut trend = Trend::default();
     for minute in 0..=minutes {
         let (resident_kib, descriptors) = usage(minute);
-        trend.add(Duration::from_secs(60) * minute, Usage { resident_kib, heap_kib: 0, descriptors });
+        trend.add(
+            Duration::from_secs(60) * minute,
+            Usage {
+                resident_kib,
+                heap_kib: 0,
+                descriptors,
+            },
+        );
     }
     trend
 }
@@ -106,10 +139,25 @@ fn trend(minutes: u32, usage: fn(u32) -> (u32, usize)) -> Trend {
 fn memory_that_grows_after_the_warm_up_is_a_leak() {
     let leaking = trend(120, |minute| (100_000 + 2 * minute, 9));
     assert!((leaking.memory_slope().unwrap() - 0.12).abs() < 0.001);
-    assert_eq!(leaking.leaks(), ["resident memory grows by 0.120 % an hour"]);
-    assert!(trend(120, |minute| (100_000 + minute, 9)).leaks().is_empty());
-    assert!(trend(120, |minute| (1_000 * minute.min(30), 9)).leaks().is_empty());
-    assert!(trend(59, |minute| (1_000 * minute, 9)).memory_slope().is_none());
+    assert_eq!(
+        leaking.leaks(),
+        ["resident memory grows by 0.120 % an hour"]
+    );
+    assert!(
+        trend(120, |minute| (100_000 + minute, 9))
+            .leaks()
+            .is_empty()
+    );
+    assert!(
+        trend(120, |minute| (1_000 * minute.min(30), 9))
+            .leaks()
+            .is_empty()
+    );
+    assert!(
+        trend(59, |minute| (1_000 * minute, 9))
+            .memory_slope()
+            .is_none()
+    );
 }
 
 #[test]
@@ -118,7 +166,14 @@ fn a_heap_that_grows_beyond_its_noise_is_a_leak() {
         let mut trend = Trend::default();
         for minute in 0..=120 {
             let heap_kib = 100_000 + 5 * minute + noise_kib * (minute % 2);
-            trend.add(Duration::from_secs(60) * minute, Usage { resident_kib: 1, heap_kib, descriptors: 9 });
+            trend.add(
+                Duration::from_secs(60) * minute,
+                Usage {
+                    resident_kib: 1,
+                    heap_kib,
+                    descriptors: 9,
+                },
+            );
         }
         assert_eq!(trend.leaks().len(), leaks);
     }
@@ -130,5 +185,9 @@ fn a_descriptor_that_stays_open_is_a_leak() {
         trend(20, |minute| (1, 9 + usize::from(minute > 10))).leaks(),
         ["descriptors grew from 9 to 10"]
     );
-    assert!(trend(20, |minute| (1, 9 + usize::from(minute == 20))).leaks().is_empty());
+    assert!(
+        trend(20, |minute| (1, 9 + usize::from(minute == 20)))
+            .leaks()
+            .is_empty()
+    );
 }

@@ -78,9 +78,16 @@ impl ClusterGauges {
 pub(super) async fn cluster_configs(admin: &str) -> io::Result<Vec<Value>> {
     let mut all = Vec::new();
     for resource in ["static_clusters", "dynamic_active_clusters"] {
-        let dump: Value =
-            serde_json::from_slice(&get(admin, &format!("/config_dump?resource={resource}")).await?)?;
-        all.extend(dump["configs"].as_array().into_iter().flatten().map(|config| config["cluster"].clone()));
+        let dump: Value = serde_json::from_slice(
+            &get(admin, &format!("/config_dump?resource={resource}")).await?,
+        )?;
+        all.extend(
+            dump["configs"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .map(|config| config["cluster"].clone()),
+        );
     }
     Ok(all)
 }
@@ -88,9 +95,18 @@ pub(super) async fn cluster_configs(admin: &str) -> io::Result<Vec<Value>> {
 pub(super) async fn pools(admin: &str) -> io::Result<BTreeMap<String, LoadedPool>> {
     // Only the statistics show which clusters have active health checks.
     let counters = get(admin, "/stats?type=Counters&filter=health_check.attempt").await?;
-    let name =
-        |line: &str| Some(line.strip_prefix("cluster.")?.rsplit_once(".health_check.attempt:")?.0.into());
-    let checked = String::from_utf8_lossy(&counters).lines().filter_map(name).collect();
+    let name = |line: &str| {
+        Some(
+            line.strip_prefix("cluster.")?
+                .rsplit_once(".health_check.attempt:")?
+                .0
+                .into(),
+        )
+    };
+    let checked = String::from_utf8_lossy(&counters)
+        .lines()
+        .filter_map(name)
+        .collect();
     read(&get(admin, "/clusters?format=json").await?, &checked)
 }
 
@@ -136,9 +152,12 @@ struct SocketAddress {
 }
 
 fn active_requests<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    let active =
-        Vec::<Stat<'de>>::deserialize(deserializer)?.into_iter().find(|stat| stat.name == "rq_active");
-    Ok(active.and_then(|stat| stat.value.parse().ok()).unwrap_or_default())
+    let active = Vec::<Stat<'de>>::deserialize(deserializer)?
+        .into_iter()
+        .find(|stat| stat.name == "rq_active");
+    Ok(active
+        .and_then(|stat| stat.value.parse().ok())
+        .unwrap_or_default())
 }
 
 #[derive(Deserialize)]
@@ -160,7 +179,10 @@ struct Health {
 
 fn read(answer: &[u8], checked: &BTreeSet<String>) -> io::Result<BTreeMap<String, LoadedPool>> {
     let clusters: Clusters = serde_json::from_slice(answer).map_err(|error| {
-        io::Error::new(io::ErrorKind::InvalidData, format!("/clusters cannot be read: {error}"))
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("/clusters cannot be read: {error}"),
+        )
     })?;
     let mut pools = BTreeMap::<_, LoadedPool>::new();
     for cluster in clusters.cluster_statuses {
@@ -168,11 +190,28 @@ fn read(answer: &[u8], checked: &BTreeSet<String>) -> io::Result<BTreeMap<String
         let name = cluster.eds_service_name.filter(|name| !name.is_empty());
         let pool = pools.entry(name.unwrap_or(cluster.name)).or_default();
         pool.is_checked |= has_checks;
-        for Host { address, open, health_status, locality } in cluster.host_statuses {
-            let Some(address) = address.socket_address else { continue };
-            let Ok(ip) = address.address.parse() else { continue };
-            let new = Endpoint { is_draining: true, zone: locality.zone, ..Endpoint::default() };
-            let endpoint = pool.endpoints.entry(SocketAddr::new(ip, address.port_value)).or_insert(new);
+        for Host {
+            address,
+            open,
+            health_status,
+            locality,
+        } in cluster.host_statuses
+        {
+            let Some(address) = address.socket_address else {
+                continue;
+            };
+            let Ok(ip) = address.address.parse() else {
+                continue;
+            };
+            let new = Endpoint {
+                is_draining: true,
+                zone: locality.zone,
+                ..Endpoint::default()
+            };
+            let endpoint = pool
+                .endpoints
+                .entry(SocketAddr::new(ip, address.port_value))
+                .or_insert(new);
             endpoint.open += open;
             // The clusters load a file one after the other. One that still uses the endpoint decides.
             endpoint.is_draining &= health_status.eds_health_status == "DRAINING";
@@ -205,8 +244,16 @@ mod tests {
         for (checks, is_up) in [("", [None; 2]), ("web", [Some(false), Some(true)])] {
             let [busy, idle] = is_up;
             let web = &read(CLUSTERS.as_bytes(), &[checks.into()].into()).unwrap()["web"];
-            let busy = Endpoint { open: 2, is_draining: true, is_up: busy, ..Endpoint::default() };
-            let idle = Endpoint { is_up: idle, ..Endpoint::default() };
+            let busy = Endpoint {
+                open: 2,
+                is_draining: true,
+                is_up: busy,
+                ..Endpoint::default()
+            };
+            let idle = Endpoint {
+                is_up: idle,
+                ..Endpoint::default()
+            };
             let expected = [(key("127.0.0.1:42001"), busy), (key("[::1]:42002"), idle)];
             assert_eq!(web.endpoints, BTreeMap::from(expected));
             assert_eq!(web.is_checked, !checks.is_empty());

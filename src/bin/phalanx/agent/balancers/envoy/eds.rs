@@ -29,17 +29,32 @@ pub(super) fn file_name(pool: &str) -> String {
 /// The file's contents, with one line for each endpoint. Backends without a known address are omitted.
 pub(super) fn endpoints(pool: &str, serving: &[&DesiredBackend], parting: &Parting) -> String {
     // Envoy refuses endpoints of one locality whose weights add up to more than 32 bits.
-    let limit = u32::MAX / u32::try_from(serving.len() + parting.len()).unwrap_or(u32::MAX).max(1);
+    let limit = u32::MAX
+        / u32::try_from(serving.len() + parting.len())
+            .unwrap_or(u32::MAX)
+            .max(1);
     let weight = weights_up_to(limit, serving.iter().filter_map(|target| target.weight));
     let mut localities: BTreeMap<Option<&str>, String> = BTreeMap::new();
     for target in serving {
-        let Some(address) = target.address else { continue };
-        let weight = target.weight.map(|given| format!(r#""load_balancing_weight": {}, "#, weight(given)));
-        let metadata =
-            format!(r#"{{"filter_metadata": {{"phalanx": {{"backend": {}}}}}}}"#, json!(target.name));
-        let rest =
-            format!(r#""health_status": "HEALTHY", {}"metadata": {metadata}"#, weight.unwrap_or_default());
-        add_endpoint(localities.entry(target.zone.as_deref()).or_default(), address, &rest);
+        let Some(address) = target.address else {
+            continue;
+        };
+        let weight = target
+            .weight
+            .map(|given| format!(r#""load_balancing_weight": {}, "#, weight(given)));
+        let metadata = format!(
+            r#"{{"filter_metadata": {{"phalanx": {{"backend": {}}}}}}}"#,
+            json!(target.name)
+        );
+        let rest = format!(
+            r#""health_status": "HEALTHY", {}"metadata": {metadata}"#,
+            weight.unwrap_or_default()
+        );
+        add_endpoint(
+            localities.entry(target.zone.as_deref()).or_default(),
+            address,
+            &rest,
+        );
     }
     for (address, zone) in parting {
         add_endpoint(
@@ -49,8 +64,11 @@ pub(super) fn endpoints(pool: &str, serving: &[&DesiredBackend], parting: &Parti
         );
     }
     let pool = json!(pool);
-    let localities =
-        localities.iter().map(|(zone, lines)| locality(*zone, lines)).collect::<Vec<_>>().join(", ");
+    let localities = localities
+        .iter()
+        .map(|(zone, lines)| locality(*zone, lines))
+        .collect::<Vec<_>>()
+        .join(", ");
     format!(
         r#"{{"resources": [{{"@type": "{TYPE}", "cluster_name": {pool}, "endpoints": [{localities}]}}]}}"#
     ) + "\n"
@@ -59,12 +77,21 @@ pub(super) fn endpoints(pool: &str, serving: &[&DesiredBackend], parting: &Parti
 /// Appends an endpoint to the lines of its locality. `rest` has its fields besides the address.
 fn add_endpoint(lines: &mut String, address: SocketAddr, rest: &str) {
     lines.push_str(if lines.is_empty() { "\n" } else { ",\n" });
-    let address = format!(r#"{{"address": "{}", "port_value": {}}}"#, address.ip(), address.port());
-    let _ = write!(lines, r#"{{"endpoint": {{"address": {{"socket_address": {address}}}}}, {rest}}}"#);
+    let address = format!(
+        r#"{{"address": "{}", "port_value": {}}}"#,
+        address.ip(),
+        address.port()
+    );
+    let _ = write!(
+        lines,
+        r#"{{"endpoint": {{"address": {{"socket_address": {address}}}}}, {rest}}}"#
+    );
 }
 
 fn locality(zone: Option<&str>, lines: &str) -> String {
-    let zone = zone.map(|zone| format!(r#""locality": {{"zone": {}}}, "#, json!(zone))).unwrap_or_default();
+    let zone = zone
+        .map(|zone| format!(r#""locality": {{"zone": {}}}, "#, json!(zone)))
+        .unwrap_or_default();
     format!("{{{zone}\"lb_endpoints\": [{lines}\n]}}")
 }
 
@@ -77,7 +104,9 @@ mod tests {
     #[test]
     fn no_name_of_a_pool_leads_out_of_the_directory() {
         let names = ["web", "a.b", ".", "..", "../x", "a b\n", "", "é"].map(file_name);
-        let files = ["web", "a.b", "%2E", "%2E.", "%2E.%2Fx", "a%20b%0A", "", "%C3%A9"];
+        let files = [
+            "web", "a.b", "%2E", "%2E.", "%2E.%2Fx", "a%20b%0A", "", "%C3%A9",
+        ];
         assert_eq!(names, files.map(|name| format!("{name}.json")));
     }
 
@@ -95,7 +124,11 @@ mod tests {
             target(Some(u32::MAX), Some("lon\"\n"), 3),
             target(Some(7), None, 4),
         ];
-        let text = endpoints("we\"b", &targets.each_ref(), &[(address(2), Some("fra".into()))].into());
+        let text = endpoints(
+            "we\"b",
+            &targets.each_ref(),
+            &[(address(2), Some("fra".into()))].into(),
+        );
         let parsed: Value = serde_json::from_str(&text).unwrap();
         let parsed = &parsed["resources"][0];
         assert_eq!(parsed["cluster_name"], "we\"b");
@@ -103,10 +136,16 @@ mod tests {
         let short = |locality: usize, endpoint: usize| {
             let endpoint = &parsed["endpoints"][locality]["lb_endpoints"][endpoint];
             let port = &endpoint["endpoint"]["address"]["socket_address"]["port_value"];
-            format!("{port} {} {}", endpoint["health_status"], endpoint["load_balancing_weight"])
+            format!(
+                "{port} {} {}",
+                endpoint["health_status"], endpoint["load_balancing_weight"]
+            )
         };
         assert_eq!(short(0, 0), "4 \"HEALTHY\" 1");
-        assert_eq!([short(1, 0), short(1, 1)], ["1 \"HEALTHY\" null", "2 \"DRAINING\" null"]);
+        assert_eq!(
+            [short(1, 0), short(1, 1)],
+            ["1 \"HEALTHY\" null", "2 \"DRAINING\" null"]
+        );
         assert_eq!(short(2, 0), format!("3 \"HEALTHY\" {}", u32::MAX / 4));
     }
 }

@@ -39,18 +39,32 @@ impl PoolFile {
         let serving = self.pool.serving(node.shared_pools.contains(&self.name));
         if node.fleet.is_observing() {
             let contents = eds::endpoints(&self.name, &serving, &Parting::new());
-            let is_same = self.file.read()?.is_some_and(|found| found == contents.as_bytes());
+            let is_same = self
+                .file
+                .read()?
+                .is_some_and(|found| found == contents.as_bytes());
             return Ok((!is_same).then(|| format!("the agent would write {path}")));
         }
-        if self.file.is_foreign() && self.pool.listed.iter().all(|target| target.address.is_none()) {
-            return Ok(Some(format!("{path} is not the agent's, and stays until its pool has a backend")));
+        if self.file.is_foreign()
+            && self
+                .pool
+                .listed
+                .iter()
+                .all(|target| target.address.is_none())
+        {
+            return Ok(Some(format!(
+                "{path} is not the agent's, and stays until its pool has a backend"
+            )));
         }
         let unordered = self.pool.unordered();
         let neutral = (unordered.len() > serving.len())
             .then(|| eds::endpoints(&self.name, &unordered, &Parting::new()));
-        self.file.set_neutral(neutral.as_deref().map(str::as_bytes))?;
+        self.file
+            .set_neutral(neutral.as_deref().map(str::as_bytes))?;
         let parting = self.pool.parting(&serving, is_counted);
-        let status = self.file.settle(eds::endpoints(&self.name, &serving, &parting).as_bytes())?;
+        let status = self
+            .file
+            .settle(eds::endpoints(&self.name, &serving, &parting).as_bytes())?;
         if status == FileStatus::Written {
             tracing::info!(%path, "wrote Envoy's endpoints");
         }
@@ -60,7 +74,9 @@ impl PoolFile {
     }
 
     pub(super) fn lift_verdicts(&mut self) -> io::Result<()> {
-        let Some(neutral) = self.file.neutral() else { return Ok(()) };
+        let Some(neutral) = self.file.neutral() else {
+            return Ok(());
+        };
         self.file.settle(&neutral)?;
         self.file.set_neutral(None)
     }

@@ -26,7 +26,8 @@ pub(super) fn unread(pool: &str) -> String {
 pub(super) const BY_COUNTERS: &str = "only Envoy's own counters were read, which miss a request that waits for its \
     connection or began before a change of its cluster or zone";
 
-pub(super) const UNSEEN: &str = "the agent sees no process of Envoy; run the agent in Envoy's PID namespace";
+pub(super) const UNSEEN: &str =
+    "the agent sees no process of Envoy; run the agent in Envoy's PID namespace";
 
 impl Envoy {
     /// Reports the facts on each backend. `fault` says why the files cannot be written.
@@ -54,7 +55,16 @@ impl Envoy {
     }
 
     /// The reason why Envoy does not have a pool as the fleet wants it.
-    fn trouble(&self, PoolFile { name, pool, difference, file, .. }: &PoolFile) -> Option<String> {
+    fn trouble(
+        &self,
+        PoolFile {
+            name,
+            pool,
+            difference,
+            file,
+            ..
+        }: &PoolFile,
+    ) -> Option<String> {
         if !pool.loaded.is_read {
             return (!pool.listed.is_empty()).then(|| unread(name));
         }
@@ -73,11 +83,23 @@ impl Envoy {
         self.processes.search(&self.settings.endpoints);
         let mut census = self.processes.census().unwrap_or_default();
         census.unseen = self.processes.is_none().then(|| UNSEEN.into());
-        census.open.retain(|upstream| !self.has_endpoint(upstream.remote));
+        census
+            .open
+            .retain(|upstream| !self.has_endpoint(upstream.remote));
         for PoolFile { pool, .. } in self.pools.values() {
-            let is_listed = |address| pool.listed.iter().any(|target| target.address == Some(address));
-            for (&remote, _) in pool.written.iter().filter(|(at, serves)| !**serves && !is_listed(**at)) {
-                census.open.extend((0..pool.open(remote)).map(|id| UpstreamConnection { remote, id }));
+            let is_listed = |address| {
+                pool.listed
+                    .iter()
+                    .any(|target| target.address == Some(address))
+            };
+            for (&remote, _) in pool
+                .written
+                .iter()
+                .filter(|(at, serves)| !**serves && !is_listed(**at))
+            {
+                census
+                    .open
+                    .extend((0..pool.open(remote)).map(|id| UpstreamConnection { remote, id }));
             }
         }
         let is_loaded = self.pools.values().all(|it| it.pool.is_settled());
@@ -85,7 +107,9 @@ impl Envoy {
     }
 
     fn has_endpoint(&self, address: SocketAddr) -> bool {
-        self.pools.values().any(|file| file.pool.loaded.endpoints.contains_key(&address))
+        self.pools
+            .values()
+            .any(|file| file.pool.loaded.endpoints.contains_key(&address))
     }
 
     fn report_listed(
@@ -97,7 +121,12 @@ impl Envoy {
     ) {
         let backend = || target.name.clone();
         let open = target.address.map_or(0, |address| file.pool.open(address));
-        self.bridge.count(report, &target.in_pool(), open, &self.gate(file, Some(target), trouble));
+        self.bridge.count(
+            report,
+            &target.in_pool(),
+            open,
+            &self.gate(file, Some(target), trouble),
+        );
         report.view.servers.push(target.server());
         add_unused(report, file, target);
         let Some(address) = target.address else {
@@ -108,22 +137,46 @@ impl Envoy {
         if let Some(difference) = file.difference.as_ref().or(trouble) {
             self.bridge.differ(report, target, difference);
         }
-        let Some(is_up) = file.pool.loaded.endpoints.get(&address).and_then(|endpoint| endpoint.is_up) else {
+        let Some(is_up) = file
+            .pool
+            .loaded
+            .endpoints
+            .get(&address)
+            .and_then(|endpoint| endpoint.is_up)
+        else {
             return;
         };
         // The result is shared for all pools of the backend, so it fails only if it does in each.
         if is_up || !report.findings.contains_key(&target.name) {
-            let reason = if is_up { "its health checks pass" } else { "its health checks fail" }.into();
-            let finding = Finding { is_up, reason, address: Some(address), ..Finding::default() };
+            let reason = if is_up {
+                "its health checks pass"
+            } else {
+                "its health checks fail"
+            }
+            .into();
+            let finding = Finding {
+                is_up,
+                reason,
+                address: Some(address),
+                ..Finding::default()
+            };
             report.findings.insert(backend(), finding);
         }
         if !is_up && target.is_ready() {
-            report.view.unusable.insert(backend(), format!("Envoy's own checks fail in {}", file.name));
+            report.view.unusable.insert(
+                backend(),
+                format!("Envoy's own checks fail in {}", file.name),
+            );
         }
     }
 
     /// Whether a request can begin to a listed backend of a pool, or else to one that has left it.
-    fn gate(&self, file: &PoolFile, target: Option<&DesiredBackend>, trouble: Option<&String>) -> Gate {
+    fn gate(
+        &self,
+        file: &PoolFile,
+        target: Option<&DesiredBackend>,
+        trouble: Option<&String>,
+    ) -> Gate {
         let sees_sockets = matches!(self.processes, EnvoyProcesses::Seen(_));
         if !sees_sockets && self.gauges.may_have_parent() {
             return Gate::Unknown("the old process of a hot restart may still serve".into());
@@ -149,7 +202,9 @@ fn add_unused(report: &mut BalancerReport, file: &PoolFile, target: &DesiredBack
         return;
     }
     let pool = target.pool.as_deref().unwrap_or_default();
-    let endpoint = target.address.and_then(|address| file.pool.loaded.endpoints.get(&address));
+    let endpoint = target
+        .address
+        .and_then(|address| file.pool.loaded.endpoints.get(&address));
     let why = match endpoint.filter(|endpoint| !endpoint.is_draining) {
         Some(endpoint) if endpoint.is_up == Some(false) => "its checks fail".into(),
         Some(_) => return,

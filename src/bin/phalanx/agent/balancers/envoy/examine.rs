@@ -17,15 +17,22 @@ pub(in crate::agent::balancers) async fn examine(settings: &EnvoySettings) -> Ex
     let mut faults = Vec::new();
     let mut warnings = Vec::new();
     match admin::cluster_configs(admin).await {
-        _ if admin.contains('/') => warnings.push(format!("admin = {admin:?} is a URL; write HOST:PORT")),
+        _ if admin.contains('/') => {
+            warnings.push(format!("admin = {admin:?} is a URL; write HOST:PORT"))
+        }
         Err(error) => {
-            warnings.push(format!("Envoy does not answer at {admin} ({error}); drains wait until it does"));
+            warnings.push(format!(
+                "Envoy does not answer at {admin} ({error}); drains wait until it does"
+            ));
         }
         Ok(clusters) => {
             // An Envoy is recognised by its watch on the agent's directory, which it lacks until it reads a pool.
             let mut is_read = false;
             for pool in &settings.pools {
-                let readers: Vec<_> = clusters.iter().filter(|cluster| pool_of(cluster) == pool).collect();
+                let readers: Vec<_> = clusters
+                    .iter()
+                    .filter(|cluster| pool_of(cluster) == pool)
+                    .collect();
                 is_read |= !readers.is_empty();
                 if readers.is_empty() {
                     warnings.push(unread(pool));
@@ -45,15 +52,18 @@ pub(in crate::agent::balancers) async fn examine(settings: &EnvoySettings) -> Ex
     }
     // The agent creates the directory, so the nearest one that exists decides.
     let file = settings.endpoints.join("*.json");
-    let first_new = file
-        .ancestors()
-        .find(|path| path.parent().is_none_or(|dir| dir.as_os_str().is_empty() || dir.exists()));
+    let first_new = file.ancestors().find(|path| {
+        path.parent()
+            .is_none_or(|dir| dir.as_os_str().is_empty() || dir.exists())
+    });
     warnings.extend(first_new.and_then(unwritable));
     Examination { faults, warnings }
 }
 
 fn pool_of(cluster: &Value) -> &Value {
-    cluster["eds_cluster_config"].get("service_name").unwrap_or(&cluster["name"])
+    cluster["eds_cluster_config"]
+        .get("service_name")
+        .unwrap_or(&cluster["name"])
 }
 
 /// The manual's demands on a cluster that it does not meet, each with what is lost.
@@ -85,5 +95,7 @@ fn unmet(cluster: &Value, pool: &str) -> Vec<String> {
         ),
     ];
     let found = demands.into_iter().filter(|(is_unmet, _)| *is_unmet);
-    found.map(|(_, text)| format!("cluster {} {text}", cluster["name"])).collect()
+    found
+        .map(|(_, text)| format!("cluster {} {text}", cluster["name"]))
+        .collect()
 }

@@ -25,7 +25,9 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 pub(super) use self::examine::examine;
-use self::{admin::ClusterGauges, eds::Parting, endpoints_file::PoolFile, processes::EnvoyProcesses};
+use self::{
+    admin::ClusterGauges, eds::Parting, endpoints_file::PoolFile, processes::EnvoyProcesses,
+};
 use crate::agent::{
     balancers::{bridge::Bridge, target::DesiredBackend},
     clock,
@@ -56,7 +58,11 @@ impl EnvoySettings {
         if !target.is_listed {
             return None;
         }
-        let only = if self.pools.len() == 1 { self.pools.first() } else { None };
+        let only = if self.pools.len() == 1 {
+            self.pools.first()
+        } else {
+            None
+        };
         target.pool.as_ref().or(only)
     }
 }
@@ -134,8 +140,13 @@ impl Envoy {
             return Ok(());
         }
         files::create_dir(&self.settings.endpoints)?;
-        for (name, pool) in self.pools.iter_mut().filter(|(_, pool)| !pool.file.path().exists()) {
-            pool.file.settle(eds::endpoints(name, &[], &Parting::new()).as_bytes())?;
+        for (name, pool) in self
+            .pools
+            .iter_mut()
+            .filter(|(_, pool)| !pool.file.path().exists())
+        {
+            pool.file
+                .settle(eds::endpoints(name, &[], &Parting::new()).as_bytes())?;
         }
         Ok(())
     }
@@ -171,8 +182,9 @@ impl Envoy {
             self.list_backends();
         }
         let sees_sockets = matches!(self.processes, EnvoyProcesses::Seen(_));
-        let is_counted =
-            |address: &SocketAddr| self.has_answered && (!sees_sockets || self.shared.contains(address));
+        let is_counted = |address: &SocketAddr| {
+            self.has_answered && (!sees_sockets || self.shared.contains(address))
+        };
         // It stays set if a write fails, so that the next poll tries again.
         let was_stale = std::mem::replace(&mut self.is_stale, true);
         let mut has_rendered = false;
@@ -181,7 +193,8 @@ impl Envoy {
             if was_touched || was_stale {
                 let was_loaded = file.pool.is_loaded();
                 let difference = file.write(&self.bridge.node, is_counted)?;
-                has_rendered |= difference != file.difference || was_loaded != file.pool.is_loaded();
+                has_rendered |=
+                    difference != file.difference || was_loaded != file.pool.is_loaded();
                 file.difference = difference;
             }
         }
@@ -194,15 +207,20 @@ impl Envoy {
 
     /// Gives each pool its backends.
     fn list_backends(&mut self) {
-        let has =
-            |it: &DesiredBackend| self.settings.pool_of(it).is_some_and(|pool| self.pools.contains_key(pool));
+        let has = |it: &DesiredBackend| {
+            self.settings
+                .pool_of(it)
+                .is_some_and(|pool| self.pools.contains_key(pool))
+        };
         let mut targets = self.bridge.listed_targets(has);
         targets.retain(|target| has(target));
         let mut listed = BTreeSet::new();
         let mut ordered = BTreeSet::new();
         let mut others = BTreeSet::new();
         for target in &targets {
-            let Some(address) = target.address else { continue };
+            let Some(address) = target.address else {
+                continue;
+            };
             listed.insert((address, target.name.clone()));
             if target.is_ordered() {
                 ordered.insert(address);
@@ -216,7 +234,11 @@ impl Envoy {
             file.pool.listed.clear();
         }
         for target in targets {
-            if let Some(file) = self.settings.pool_of(&target).and_then(|pool| self.pools.get_mut(pool)) {
+            if let Some(file) = self
+                .settings
+                .pool_of(&target)
+                .and_then(|pool| self.pools.get_mut(pool))
+            {
                 file.pool.listed.push(target);
             }
         }
@@ -232,7 +254,8 @@ impl Envoy {
         }
         if self.processes != EnvoyProcesses::Gone {
             let why = format!("Envoy does not answer at {}: {error}", self.settings.admin);
-            self.bridge.report_silence(BalancerCondition::Unreachable, why);
+            self.bridge
+                .report_silence(BalancerCondition::Unreachable, why);
             return format!("Envoy does not answer, and drains wait for it: {error}");
         }
         // A stopped Envoy has no connections and reads the files when it starts.
@@ -244,7 +267,9 @@ impl Envoy {
             self.is_stale = true;
         }
         match fault {
-            Some(fault) => self.bridge.report_silence(BalancerCondition::Outdated, fault),
+            Some(fault) => self
+                .bridge
+                .report_silence(BalancerCondition::Outdated, fault),
             None if self.is_steered => self.bridge.report_stopped("Envoy does not run"),
             None => self.bridge.report_unsteered(),
         }

@@ -37,7 +37,10 @@ impl Envoy {
         if self.read_at.is_none() || !is_same_process {
             self.processes.search(&self.settings.endpoints);
             self.changed_at = clock::now();
-        } else if self.read_at.is_some_and(|at| at.elapsed() < self.read_pause()) {
+        } else if self
+            .read_at
+            .is_some_and(|at| at.elapsed() < self.read_pause())
+        {
             return Ok(false);
         }
         let mut loaded = admin::pools(admin).await?;
@@ -46,16 +49,18 @@ impl Envoy {
         self.members_read.clone_from(&self.gauges.members);
         self.is_stale = true;
         for file in self.pools.values_mut() {
-            file.pool.set_loaded(loaded.remove(&file.name).unwrap_or_default());
+            file.pool
+                .set_loaded(loaded.remove(&file.name).unwrap_or_default());
         }
         Ok(true)
     }
 
     /// The time after which the endpoints are read again.
     fn read_pause(&self) -> Duration {
-        let mut pause = ALL + times(ALL_EACH_ENDPOINT, self.size) + times(ALL_EACH_CLUSTER, self.pools.len());
-        let is_awaited =
-            self.bridge.awaited_after().is_some() && self.pools.values().any(|it| it.pool.is_counted());
+        let mut pause =
+            ALL + times(ALL_EACH_ENDPOINT, self.size) + times(ALL_EACH_CLUSTER, self.pools.len());
+        let is_awaited = self.bridge.awaited_after().is_some()
+            && self.pools.values().any(|it| it.pool.is_counted());
         if is_awaited || self.members_read != self.gauges.members {
             pause = times(NEWS_EACH, self.size);
         }
@@ -72,6 +77,10 @@ impl Envoy {
             return polling_pause(self.size).max(GAUGES / 4);
         }
         let idle = GAUGES + times(GAUGES_EACH, self.pools.len());
-        self.bridge.awaited_after().unwrap_or(idle).min(self.read_pause()).max(polling_pause(0))
+        self.bridge
+            .awaited_after()
+            .unwrap_or(idle)
+            .min(self.read_pause())
+            .max(polling_pause(0))
     }
 }

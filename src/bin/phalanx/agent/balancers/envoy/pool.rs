@@ -32,7 +32,10 @@ impl EnvoyPool {
     pub(super) fn serving(&self, is_shared: bool) -> Vec<&DesiredBackend> {
         let mut serving = self.unordered();
         // Like Envoy's own checks, verdicts never empty a cluster.
-        if !serving.iter().all(|target| self.is_excluded(target, is_shared)) {
+        if !serving
+            .iter()
+            .all(|target| self.is_excluded(target, is_shared))
+        {
             serving.retain(|target| !self.is_excluded(target, is_shared));
         }
         serving
@@ -43,15 +46,22 @@ impl EnvoyPool {
         // An Envoy that checks a cluster itself is its judge, and so is one that has not said whether it does.
         let is_unchecked = self.loaded.is_read && !self.loaded.is_checked;
         // Envoy leaves out an endpoint that fails its checks, and would stop checking it if the file lacked it.
-        let is_up = target.address.and_then(|address| self.loaded.endpoints.get(&address)?.is_up);
+        let is_up = target
+            .address
+            .and_then(|address| self.loaded.endpoints.get(&address)?.is_up);
         let follows_fleet = is_unchecked || (is_shared && is_up != Some(false));
         target.is_unhealthy() && (follows_fleet || target.verdict.is_selected)
     }
 
     /// The backends that would take requests without any verdict.
     pub(super) fn unordered(&self) -> Vec<&DesiredBackend> {
-        let serves = |it: &&DesiredBackend| !it.is_ordered() && it.weight != Some(0) && it.address.is_some();
-        self.listed.iter().map(AsRef::as_ref).filter(serves).collect()
+        let serves =
+            |it: &&DesiredBackend| !it.is_ordered() && it.weight != Some(0) && it.address.is_some();
+        self.listed
+            .iter()
+            .map(AsRef::as_ref)
+            .filter(serves)
+            .collect()
     }
 
     /// The endpoints that stay in the file as `DRAINING`. `is_counted` where the kernel cannot tell their connections.
@@ -60,13 +70,32 @@ impl EnvoyPool {
         serving: &[&DesiredBackend],
         is_counted: impl Fn(&SocketAddr) -> bool,
     ) -> Parting {
-        let counted =
-            self.written.iter().filter(|(at, serves)| !**serves || is_counted(at)).map(|(at, _)| *at);
+        let counted = self
+            .written
+            .iter()
+            .filter(|(at, serves)| !**serves || is_counted(at))
+            .map(|(at, _)| *at);
         // Without `ignore_health_on_host_removal`, only this mark stops the requests to an endpoint that Envoy keeps.
-        let kept =
-            self.loaded.endpoints.iter().filter(|(_, it)| it.is_kept && !it.is_draining).map(|(at, _)| *at);
-        let zone = |at| (at, self.loaded.endpoints.get(&at).and_then(|endpoint| endpoint.zone.clone()));
-        let mut parting: Parting = counted.chain(kept).filter(|at| !self.has_ended(*at)).map(zone).collect();
+        let kept = self
+            .loaded
+            .endpoints
+            .iter()
+            .filter(|(_, it)| it.is_kept && !it.is_draining)
+            .map(|(at, _)| *at);
+        let zone = |at| {
+            (
+                at,
+                self.loaded
+                    .endpoints
+                    .get(&at)
+                    .and_then(|endpoint| endpoint.zone.clone()),
+            )
+        };
+        let mut parting: Parting = counted
+            .chain(kept)
+            .filter(|at| !self.has_ended(*at))
+            .map(zone)
+            .collect();
         for address in serving.iter().filter_map(|target| target.address) {
             parting.remove(&address);
         }
@@ -79,14 +108,19 @@ impl EnvoyPool {
 
     pub(super) fn set_written(&mut self, serving: Vec<SocketAddr>, parting: Parting) {
         let serving = serving.into_iter().map(|address| (address, true));
-        let written = serving.chain(parting.into_keys().map(|address| (address, false))).collect();
+        let written = serving
+            .chain(parting.into_keys().map(|address| (address, false)))
+            .collect();
         if self.written != written {
             self.written = written;
             self.agreements = 0;
         }
         let before = std::mem::take(&mut self.left_out);
         for target in &self.listed {
-            if target.address.is_some_and(|at| self.written.contains_key(&at)) {
+            if target
+                .address
+                .is_some_and(|at| self.written.contains_key(&at))
+            {
                 continue;
             }
             let is_unloaded = before.get(&target.name) == Some(&true) || self.is_loaded();
@@ -96,8 +130,14 @@ impl EnvoyPool {
 
     /// Takes Envoy's endpoints for those of the file, which an earlier run of the agent has written.
     pub(super) fn adopt_loaded(&mut self) {
-        let endpoints = self.loaded.endpoints.iter().filter(|(_, endpoint)| !endpoint.is_kept);
-        self.written = endpoints.map(|(address, endpoint)| (*address, !endpoint.is_draining)).collect();
+        let endpoints = self
+            .loaded
+            .endpoints
+            .iter()
+            .filter(|(_, endpoint)| !endpoint.is_kept);
+        self.written = endpoints
+            .map(|(address, endpoint)| (*address, !endpoint.is_draining))
+            .collect();
     }
 
     /// Takes note that Envoy has stopped.
@@ -110,14 +150,20 @@ impl EnvoyPool {
     pub(super) fn set_loaded(&mut self, loaded: LoadedPool) {
         self.loaded = loaded;
         let endpoints = &self.loaded.endpoints;
-        let has_all = self
-            .written
+        let has_all = self.written.iter().all(|(at, serves)| {
+            endpoints
+                .get(at)
+                .is_some_and(|it| it.is_draining != *serves)
+        });
+        let has_no_other = endpoints
             .iter()
-            .all(|(at, serves)| endpoints.get(at).is_some_and(|it| it.is_draining != *serves));
-        let has_no_other =
-            endpoints.iter().all(|(at, it)| self.written.contains_key(at) || (it.is_kept && it.is_draining));
+            .all(|(at, it)| self.written.contains_key(at) || (it.is_kept && it.is_draining));
         let agrees = has_all && has_no_other && self.loaded.is_read;
-        self.agreements = if agrees { self.agreements.saturating_add(1) } else { 0 };
+        self.agreements = if agrees {
+            self.agreements.saturating_add(1)
+        } else {
+            0
+        };
         if self.is_loaded() {
             for is_unloaded in self.left_out.values_mut() {
                 *is_unloaded = true;
@@ -132,7 +178,9 @@ impl EnvoyPool {
 
     /// Whether no request to a listed backend can begin, short of a panic at an endpoint that Envoy keeps.
     pub(super) fn is_closed(&self, target: &DesiredBackend) -> bool {
-        let endpoint = target.address.and_then(|address| self.loaded.endpoints.get(&address));
+        let endpoint = target
+            .address
+            .and_then(|address| self.loaded.endpoints.get(&address));
         self.left_out.get(&target.name) == Some(&true)
             && self.loaded.is_read
             && endpoint.is_none_or(|endpoint| endpoint.is_kept && endpoint.is_draining)
@@ -145,12 +193,18 @@ impl EnvoyPool {
 
     /// Whether Envoy has an endpoint that takes no requests, and counts those that are left.
     pub(super) fn is_counted(&self) -> bool {
-        self.loaded.endpoints.values().any(|endpoint| endpoint.is_draining)
+        self.loaded
+            .endpoints
+            .values()
+            .any(|endpoint| endpoint.is_draining)
     }
 
     /// The requests at an address by Envoy's counter, which ends with the endpoint.
     pub(super) fn open(&self, address: SocketAddr) -> u64 {
-        self.loaded.endpoints.get(&address).map_or(0, |endpoint| endpoint.open)
+        self.loaded
+            .endpoints
+            .get(&address)
+            .map_or(0, |endpoint| endpoint.open)
     }
 }
 

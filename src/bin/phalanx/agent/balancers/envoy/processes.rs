@@ -26,7 +26,10 @@ pub(super) enum EnvoyProcesses {
 
 impl EnvoyProcesses {
     pub(super) fn search(&mut self, dir: &Path) {
-        let watch = format!(" ino:{:x} ", fs::metadata(dir).map(|dir| dir.ino()).unwrap_or_default());
+        let watch = format!(
+            " ino:{:x} ",
+            fs::metadata(dir).map(|dir| dir.ino()).unwrap_or_default()
+        );
         let mut own = Vec::new();
         let mut has_hidden = false;
         for process in HostProcess::named(|name| name.contains("envoy")) {
@@ -34,9 +37,11 @@ impl EnvoyProcesses {
                 has_hidden = true;
                 continue;
             };
-            let watchers = files.iter().filter(|(_, link)| link == "anon_inode:inotify");
-            let mut infos =
-                watchers.filter_map(|(file, _)| fs::read_to_string(process.path("fdinfo").join(file)).ok());
+            let watchers = files
+                .iter()
+                .filter(|(_, link)| link == "anon_inode:inotify");
+            let mut infos = watchers
+                .filter_map(|(file, _)| fs::read_to_string(process.path("fdinfo").join(file)).ok());
             if infos.any(|info| info.contains(&watch)) {
                 own.push(process);
             }
@@ -70,6 +75,11 @@ impl EnvoyProcesses {
         let (newest, older) = all.split_last()?;
         let old = older.iter().map(|process| process.id).collect();
         let open = connections_of(all).ok()?;
-        Some(Census { current: [newest.id].into(), old, open, ..Census::default() })
+        Some(Census {
+            current: [newest.id].into(),
+            old,
+            open,
+            ..Census::default()
+        })
     }
 }

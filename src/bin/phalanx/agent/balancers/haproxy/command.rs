@@ -34,7 +34,10 @@ impl ServerChange {
             Self::AgentCheck(is_on) => row.set_agent_check(is_on),
             Self::Unchecked | Self::Close => {}
         }
-        SetServer { place: row.place(), change: self }
+        SetServer {
+            place: row.place(),
+            change: self,
+        }
     }
 }
 
@@ -50,11 +53,18 @@ impl fmt::Display for SetServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (pool, server) = &self.place;
         match self.change {
-            ServerChange::State(order) => write!(f, "set server {pool}/{server} state {}", order.word()),
+            ServerChange::State(order) => {
+                write!(f, "set server {pool}/{server} state {}", order.word())
+            }
             ServerChange::Unchecked => write!(f, "set server {pool}/{server} health stopping"),
             ServerChange::Weight(weight) => write!(f, "set server {pool}/{server} weight {weight}"),
             ServerChange::Address(at) => {
-                write!(f, "set server {pool}/{server} addr {} port {}", at.ip(), at.port())
+                write!(
+                    f,
+                    "set server {pool}/{server} addr {} port {}",
+                    at.ip(),
+                    at.port()
+                )
             }
             ServerChange::AgentCheck(true) => write!(f, "enable agent {pool}/{server}"),
             ServerChange::AgentCheck(false) => write!(f, "disable agent {pool}/{server}"),

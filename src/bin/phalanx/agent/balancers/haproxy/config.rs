@@ -27,13 +27,19 @@ pub(super) struct ServerLine {
 
 impl ServerLine {
     fn read(address: &str) -> Option<Self> {
-        let address = address.strip_prefix("ipv4@").or(address.strip_prefix("ipv6@")).unwrap_or(address);
+        let address = address
+            .strip_prefix("ipv4@")
+            .or(address.strip_prefix("ipv6@"))
+            .unwrap_or(address);
         let (host, port) = address.rsplit_once(':')?;
         // `+80` is an offset from the client's port, `$` begins a variable, and `@` ends another address family.
         if port.starts_with('+') || host.contains(['$', '@']) {
             return None;
         }
-        Some(Self { host: host.trim_matches(['[', ']']).into(), port: port.parse().ok()? })
+        Some(Self {
+            host: host.trim_matches(['[', ']']).into(),
+            port: port.parse().ok()?,
+        })
     }
 
     pub(super) fn ip(&self) -> Option<IpAddr> {
@@ -102,7 +108,8 @@ impl ConfigFiles {
         } else if let Some(worker) = worker {
             self.paths = paths_of(worker);
         }
-        self.has_flag_against_warnings = worker.is_some_and(|it| it.words().iter().any(|word| word == "-dW"));
+        self.has_flag_against_warnings =
+            worker.is_some_and(|it| it.words().iter().any(|word| word == "-dW"));
         self.stamps = self.current_stamps();
         self.read_files();
     }
@@ -120,13 +127,17 @@ impl ConfigFiles {
 
     fn current_stamps(&self) -> Vec<(PathBuf, FileStamp)> {
         let files = self.paths.iter().map(PathBuf::as_path).flat_map(files_at);
-        files.filter_map(|file| FileStamp::of(&file).map(|stamp| (file, stamp))).collect()
+        files
+            .filter_map(|file| FileStamp::of(&file).map(|stamp| (file, stamp)))
+            .collect()
     }
 
     fn read_files(&mut self) {
         let mut text = String::new();
         for (file, _) in &self.stamps {
-            let Ok(contents) = fs::read(file) else { continue };
+            let Ok(contents) = fs::read(file) else {
+                continue;
+            };
             text.push_str(&String::from_utf8_lossy(&contents));
             text.push('\n');
         }
@@ -145,7 +156,9 @@ impl ConfigFiles {
 
     /// Whether a process of this age has read the files as they are now.
     pub(super) fn are_older_than(&self, uptime: Duration) -> bool {
-        self.stamps.iter().all(|(file, _)| age_of(file).is_some_and(|age| age >= uptime))
+        self.stamps
+            .iter()
+            .all(|(file, _)| age_of(file).is_some_and(|age| age >= uptime))
     }
 
     /// The state in which a row lets a server start that is to be in `state`. HAProxy warns of a row that enables a
@@ -153,15 +166,25 @@ impl ConfigFiles {
     pub(super) fn start_for(&self, row: &Row, state: AdminState) -> AdminState {
         let is_enabling = self.forbids_warnings && row.is_disabled();
         let may_forbid = self.forbids_warnings || self.sections.is_empty();
-        if is_enabling || (may_forbid && state == AdminState::Drain) { AdminState::Maint } else { state }
+        if is_enabling || (may_forbid && state == AdminState::Drain) {
+            AdminState::Maint
+        } else {
+            state
+        }
     }
 
     fn parse(&mut self, text: &str) {
         let lines: Vec<Vec<_>> = text.lines().map(words).collect();
-        let value = |keyword| lines.iter().rfind(|words| words.first() == Some(&keyword))?.get(1);
+        let value = |keyword| {
+            lines
+                .iter()
+                .rfind(|words| words.first() == Some(&keyword))?
+                .get(1)
+        };
         let base = Path::new(value("server-state-base").unwrap_or(&""));
         self.state_file = value("server-state-file").map(|file| base.join(file));
-        self.forbids_warnings = self.has_flag_against_warnings || lines.contains(&vec!["zero-warning"]);
+        self.forbids_warnings =
+            self.has_flag_against_warnings || lines.contains(&vec!["zero-warning"]);
         self.sections.clear();
         self.servers.clear();
         let mut defaults = BTreeMap::<&str, Section>::new();
@@ -195,12 +218,18 @@ impl ConfigFiles {
         for words in lines {
             let (names, address) = match words[..] {
                 ["server", name, address, ..] => (vec![name.to_owned()], address),
-                ["server-template", prefix, range, address, ..] => (template_names(prefix, range), address),
+                ["server-template", prefix, range, address, ..] => {
+                    (template_names(prefix, range), address)
+                }
                 _ => continue,
             };
             for name in names {
                 let place: ServerId = (pool.into(), name.into());
-                let line = if self.servers.contains_key(&place) { None } else { ServerLine::read(address) };
+                let line = if self.servers.contains_key(&place) {
+                    None
+                } else {
+                    ServerLine::read(address)
+                };
                 self.servers.insert(place, line);
             }
         }
@@ -216,7 +245,9 @@ impl ConfigFiles {
 
 /// The `.cfg` files of a directory in the order in which HAProxy reads them, or else the path itself.
 fn files_at(path: &Path) -> Vec<PathBuf> {
-    let Ok(dir) = fs::read_dir(path) else { return vec![path.into()] };
+    let Ok(dir) = fs::read_dir(path) else {
+        return vec![path.into()];
+    };
     let mut files: Vec<_> = dir.flatten().map(|entry| entry.path()).collect();
     files.retain(|file| file.extension().is_some_and(|it| it == "cfg"));
     files.cold_sort();
@@ -239,26 +270,47 @@ pub(super) fn paths_of(process: HostProcess) -> Vec<PathBuf> {
 /// The configuration files among NUL-separated arguments: each after `-f`, and all after `--`.
 fn files_in(arguments: &str) -> impl Iterator<Item = &str> {
     let all = || arguments.split('\0');
-    let flagged = all().zip(all().skip(1)).filter(|(flag, _)| *flag == "-f").map(|(_, file)| file);
-    flagged.chain(all().skip_while(|argument| *argument != "--").skip(1)).filter(|file| !file.is_empty())
+    let flagged = all()
+        .zip(all().skip(1))
+        .filter(|(flag, _)| *flag == "-f")
+        .map(|(_, file)| file);
+    flagged
+        .chain(all().skip_while(|argument| *argument != "--").skip(1))
+        .filter(|file| !file.is_empty())
 }
 
 /// Whether a line begins a section. `peers` and `ring` count, because they have `server` lines too.
 fn begins_section(words: &[&str]) -> bool {
-    matches!(words, ["defaults" | "backend" | "listen" | "frontend" | "peers" | "ring", ..])
+    matches!(
+        words,
+        [
+            "defaults" | "backend" | "listen" | "frontend" | "peers" | "ring",
+            ..
+        ]
+    )
 }
 
 /// The names of the servers of a `server-template`, whose range is `FIRST-LAST` or a count.
 fn template_names(prefix: &str, range: &str) -> Vec<String> {
     let (first, last) = range.split_once('-').unwrap_or(("1", range));
-    let Ok(first) = first.parse::<u16>() else { return Vec::new() };
-    let Ok(last) = last.parse::<u16>() else { return Vec::new() };
-    (first..=last).map(|number| format!("{prefix}{number}")).collect()
+    let Ok(first) = first.parse::<u16>() else {
+        return Vec::new();
+    };
+    let Ok(last) = last.parse::<u16>() else {
+        return Vec::new();
+    };
+    (first..=last)
+        .map(|number| format!("{prefix}{number}"))
+        .collect()
 }
 
 /// The words of a line, without its comment and their quotes.
 fn words(line: &str) -> Vec<&str> {
-    let words = line.split('#').next().unwrap_or_default().split_whitespace();
+    let words = line
+        .split('#')
+        .next()
+        .unwrap_or_default()
+        .split_whitespace();
     words.map(|word| word.trim_matches(['"', '\''])).collect()
 }
 
@@ -294,7 +346,8 @@ mod tests {
             listen db\n stick on dst\nbackend routed\n use-server a if { path /a }\nbackend forced\n option persist\n\
             defaults\n cookie S insert\nbackend later\n";
         let found = ConfigFiles::of(text).sections;
-        let found = ["plain", "db", "routed", "forced", "later"].map(|name| found[name].persistence);
+        let found =
+            ["plain", "db", "routed", "forced", "later"].map(|name| found[name].persistence);
         assert_eq!(
             found,
             [
@@ -318,7 +371,10 @@ mod tests {
             ["a", "b", "c", "d", "e"].map(|name| config.sections[name].loads_state),
             [true, false, false, true, true]
         );
-        assert_eq!((config.state_file, config.forbids_warnings), (Some("/var/lib/state".into()), false));
+        assert_eq!(
+            (config.state_file, config.forbids_warnings),
+            (Some("/var/lib/state".into()), false)
+        );
     }
 
     #[test]
@@ -329,9 +385,22 @@ mod tests {
              .if defined(X)\n server h a:1\n.else\n server h a:2\n.endif\n server-template t 2-3 web.example:84 check\n\
              peers mesh\n server i 10.0.0.1:85",
         );
-        let known = config.servers.iter().filter_map(|((_, name), line)| Some((name, line.as_ref()?)));
-        let known: Vec<_> = known.map(|(name, line)| format!("{name} {} {}", line.host, line.port)).collect();
-        assert_eq!(known, ["a 10.0.0.1 80", "b ::1 81", "t2 web.example 84", "t3 web.example 84"]);
+        let known = config
+            .servers
+            .iter()
+            .filter_map(|((_, name), line)| Some((name, line.as_ref()?)));
+        let known: Vec<_> = known
+            .map(|(name, line)| format!("{name} {} {}", line.host, line.port))
+            .collect();
+        assert_eq!(
+            known,
+            [
+                "a 10.0.0.1 80",
+                "b ::1 81",
+                "t2 web.example 84",
+                "t3 web.example 84"
+            ]
+        );
     }
 
     #[test]
@@ -350,7 +419,8 @@ mod tests {
 
     #[test]
     fn the_files_are_taken_from_the_command_line() {
-        let files: Vec<_> = files_in("haproxy\0-Ws\0-f\0a.cfg\0-p\0pid\0-f\0conf.d\0--\0b.cfg\0").collect();
+        let files: Vec<_> =
+            files_in("haproxy\0-Ws\0-f\0a.cfg\0-p\0pid\0-f\0conf.d\0--\0b.cfg\0").collect();
         assert_eq!(files, ["a.cfg", "conf.d", "b.cfg"]);
     }
 }

@@ -24,12 +24,26 @@ use crate::agent::{
 impl HaProxy {
     pub(super) async fn report(&mut self) {
         self.count_old_workers().await;
-        let findings =
-            self.results.update(&self.last, &self.reconciler.slots, self.bridge.targets(), &self.settings);
-        let mut report = BalancerReport { findings, can_close: true, ..BalancerReport::default() };
+        let findings = self.results.update(
+            &self.last,
+            &self.reconciler.slots,
+            self.bridge.targets(),
+            &self.settings,
+        );
+        let mut report = BalancerReport {
+            findings,
+            can_close: true,
+            ..BalancerReport::default()
+        };
         report.view.differs.clone_from(&self.plan.differences);
         report.view.unusable.clone_from(&self.plan.unusable);
-        report.view.pools = Some(self.last.sections(&self.settings).into_keys().map(Into::into).collect());
+        report.view.pools = Some(
+            self.last
+                .sections(&self.settings)
+                .into_keys()
+                .map(Into::into)
+                .collect(),
+        );
         self.count_current(&mut report);
         self.add_unused(&mut report);
         if let Some(why) = self.refusal() {
@@ -45,14 +59,26 @@ impl HaProxy {
 
     /// The managed servers that have a backend.
     pub(super) fn backends(&self) -> impl Iterator<Item = (&Row, InPool)> {
-        let managed = self.last.rows.iter().filter(|row| self.settings.has_pool(row.pool()));
+        let managed = self
+            .last
+            .rows
+            .iter()
+            .filter(|row| self.settings.has_pool(row.pool()));
         managed.filter_map(|row| {
-            Some((row, (row.pool().into(), self.reconciler.slots.backend_at(&row.place())?.into())))
+            Some((
+                row,
+                (
+                    row.pool().into(),
+                    self.reconciler.slots.backend_at(&row.place())?.into(),
+                ),
+            ))
         })
     }
 
     pub(super) fn addresses(&self) -> Addresses {
-        self.backends().filter_map(|(row, (_, name))| Some((row.address()?, name))).collect()
+        self.backends()
+            .filter_map(|(row, (_, name))| Some((row.address()?, name)))
+            .collect()
     }
 
     fn count_current(&mut self, report: &mut BalancerReport) {
@@ -62,16 +88,24 @@ impl HaProxy {
             let place = row.place();
             let traffic = self.last.traffic_of(row);
             if let Some(refusal) = self.refused.get(&place) {
-                report.view.differs.insert(backend.1.clone(), refusal.clone());
+                report
+                    .view
+                    .differs
+                    .insert(backend.1.clone(), refusal.clone());
             }
             let trouble = self.trouble(row);
-            let gate = match (self.sticky.gate(row, traffic, self.settings.sticky_timeout()), &trouble) {
+            let gate = match (
+                self.sticky
+                    .gate(row, traffic, self.settings.sticky_timeout()),
+                &trouble,
+            ) {
                 (Gate::Open(_), Some(cause)) => Gate::Unknown(cause.clone()),
                 (gate, _) => gate,
             };
             report.add_fault(BalancerCondition::Refusing, trouble);
             self.bridge.count(report, &backend, traffic.open, &gate);
-            let mut own: BTreeSet<String> = self.bridge.scopes.of(&backend).map(Into::into).collect();
+            let mut own: BTreeSet<String> =
+                self.bridge.scopes.of(&backend).map(Into::into).collect();
             if traffic.open > 0 {
                 // A server that DNS has given another address keeps the connections to its previous one.
                 for former in self.former_scopes(&place, &own) {
@@ -83,13 +117,28 @@ impl HaProxy {
                 scopes.insert(place, own);
             }
             let (pool, name) = backend;
-            report.view.members.entry(pool).or_default().push(name.clone());
+            report
+                .view
+                .members
+                .entry(pool)
+                .or_default()
+                .push(name.clone());
             *fails_everywhere.entry(name).or_insert(true) &= traffic.is_down;
         }
         self.scopes = scopes;
         for (name, fails) in fails_everywhere {
-            if fails && self.bridge.targets().get(&name).is_none_or(|target| target.is_ready()) {
-                note(&mut report.view.unusable, &name, "HAProxy's own checks fail");
+            if fails
+                && self
+                    .bridge
+                    .targets()
+                    .get(&name)
+                    .is_none_or(|target| target.is_ready())
+            {
+                note(
+                    &mut report.view.unusable,
+                    &name,
+                    "HAProxy's own checks fail",
+                );
             }
         }
     }
@@ -99,14 +148,28 @@ impl HaProxy {
         if let Some(refusal) = self.refused.get(&row.id) {
             return Some(refusal.clone());
         }
-        let is_disobeyed = row.order() == AdminState::Ready && self.reconciler.wanted(&row.id).is_some();
-        is_disobeyed.then(|| format!("{}/{} takes requests in spite of an order", row.pool(), row.name()))
+        let is_disobeyed =
+            row.order() == AdminState::Ready && self.reconciler.wanted(&row.id).is_some();
+        is_disobeyed.then(|| {
+            format!(
+                "{}/{} takes requests in spite of an order",
+                row.pool(),
+                row.name()
+            )
+        })
     }
 
     /// The draining scopes for which a server was last counted, and which are no longer among its `own`.
     fn former_scopes(&self, place: &ServerId, own: &BTreeSet<String>) -> Vec<String> {
-        let Some(counted) = self.scopes.get(place) else { return Vec::new() };
-        let has_drain = |scope: &&String| self.bridge.targets().get(*scope).is_some_and(|it| it.has_drain);
+        let Some(counted) = self.scopes.get(place) else {
+            return Vec::new();
+        };
+        let has_drain = |scope: &&String| {
+            self.bridge
+                .targets()
+                .get(*scope)
+                .is_some_and(|it| it.has_drain)
+        };
         counted.difference(own).filter(has_drain).cloned().collect()
     }
 
@@ -114,11 +177,19 @@ impl HaProxy {
     async fn count_old_workers(&mut self) {
         // The ledger has addresses only from a reload until its old workers have exited.
         let is_needed = self.bridge.has_drains() || !self.bridge.witness.ledger.known.is_empty();
-        let census = if is_needed { self.processes.census(&self.last).await } else { Census::default() };
+        let census = if is_needed {
+            self.processes.census(&self.last).await
+        } else {
+            Census::default()
+        };
         if !census.open.is_empty() && !self.bridge.is_observing() {
             self.close_in(&census.old).await;
         }
-        let listed = if census.old.is_empty() { Addresses::new() } else { self.addresses() };
+        let listed = if census.old.is_empty() {
+            Addresses::new()
+        } else {
+            self.addresses()
+        };
         self.bridge.witness.ledger.set_listed(listed);
         self.bridge.witness.count(census, true, clock::now());
     }
@@ -126,12 +197,16 @@ impl HaProxy {
     /// Ends the old workers' connections to the backends that are past `--then-close`. A reload may have renamed a server,
     /// and a slot may have had another backend, so the section and the address identify them.
     async fn close_in(&mut self, workers: &BTreeSet<u32>) {
-        let rows =
-            self.last.rows.iter().filter(|row| matches!(self.reconciler.wanted(&row.id), Some((_, true))));
+        let rows = self
+            .last
+            .rows
+            .iter()
+            .filter(|row| matches!(self.reconciler.wanted(&row.id), Some((_, true))));
         let closing: Vec<_> = rows.map(|row| (row.pool(), row.address())).collect();
         let targets = self.bridge.targets();
         let is_closing = |(pool, name): &ServerId, address: SocketAddr| {
-            closing.contains(&(pool, Some(address))) || targets.get(&**name).is_some_and(|it| it.is_closing)
+            closing.contains(&(pool, Some(address)))
+                || targets.get(&**name).is_some_and(|it| it.is_closing)
         };
         if targets.values().any(|target| target.is_closing) {
             self.processes.close(workers, is_closing).await;

@@ -24,14 +24,18 @@ pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> 
         Ok(report) if report.process.is_some() => {}
         Ok(_) => warnings.push(format!("{socket} is not HAProxy's stats socket")),
         Err(error) => {
-            warnings
-                .push(format!("HAProxy does not answer at {socket} ({error}); drains wait until it does"));
+            warnings.push(format!(
+                "HAProxy does not answer at {socket} ({error}); drains wait until it does"
+            ));
         }
     }
     if let Some(master) = &settings.master
         && listed_workers(master).await.is_none()
     {
-        warnings.push(format!("no master answers at {}; drains wait until one does", master.display()));
+        warnings.push(format!(
+            "no master answers at {}; drains wait until one does",
+            master.display()
+        ));
     }
     if let Some(fault) = settings.state_file.as_deref().and_then(unwritable) {
         warnings.push(format!("{fault}, or a restarted HAProxy forgets drains"));
@@ -39,7 +43,10 @@ pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> 
     if let Some(path) = &settings.config
         && let Err(error) = std::fs::File::open(path)
     {
-        warnings.push(format!("{} cannot be read ({error}); correct `config`", path.display()));
+        warnings.push(format!(
+            "{} cannot be read ({error}); correct `config`",
+            path.display()
+        ));
     }
     if let Ok(report) = report
         && let Some(id) = report.process
@@ -62,8 +69,11 @@ pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> 
             warnings.push(mounts::remedy(file));
         }
         // A worker may have dropped its rights. Its master keeps those with which the next one reads the file.
-        let master =
-            worker.and_then(|worker| worker.parent().filter(|parent| parent.name() == worker.name()));
+        let master = worker.and_then(|worker| {
+            worker
+                .parent()
+                .filter(|parent| parent.name() == worker.name())
+        });
         if let Some((master, file)) = master.zip(settings.state_file.as_deref())
             && master.may_read(file) == Some(false)
         {
@@ -83,7 +93,10 @@ pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> 
 /// The manual's demands on the configuration that it does not meet, each with what is lost.
 fn unmet(settings: &HaProxySettings, report: &RuntimeState, config: &ConfigFiles) -> Vec<String> {
     let sections = report.sections(settings);
-    let missing = settings.pools.iter().filter(|pool| !sections.contains_key(pool.as_str()));
+    let missing = settings
+        .pools
+        .iter()
+        .filter(|pool| !sections.contains_key(pool.as_str()));
     let mut unmet: Vec<_> = missing
         .map(|pool| format!("HAProxy has no section {pool:?} with servers; correct `pools`"))
         .collect();
@@ -105,22 +118,35 @@ fn unmet(settings: &HaProxySettings, report: &RuntimeState, config: &ConfigFiles
         }
         (Some(ours), Some(its)) if is_same_file(ours, its) => {}
         (Some(ours), _) => {
-            unmet.push(format!("its `server-state-file` is not {}, {FORGETS}", ours.display()));
+            unmet.push(format!(
+                "its `server-state-file` is not {}, {FORGETS}",
+                ours.display()
+            ));
         }
     }
     for (pool, rows) in sections {
-        let Some(section) = config.sections.get(pool) else { continue };
-        let is_slot = |row: &&Row| settings.is_slot_name(row.name()) && (row.is_disabled() || row.is_dummy());
+        let Some(section) = config.sections.get(pool) else {
+            continue;
+        };
+        let is_slot =
+            |row: &&Row| settings.is_slot_name(row.name()) && (row.is_disabled() || row.is_dummy());
         let any_slot = |has: fn(&Row) -> bool| rows.iter().copied().filter(is_slot).any(has);
         let demands = [
-            (!section.loads_state, &*format!("lacks `load-server-state-from-file global`, {FORGETS}")),
+            (
+                !section.loads_state,
+                &*format!("lacks `load-server-state-from-file global`, {FORGETS}"),
+            ),
             (
                 section.persistence == Persistence::Forced,
                 "has `option persist` or `force-persist`, so no drain ends",
             ),
-            (any_slot(|row| row.is_unresolved() || row.address().is_none()), UNRESOLVED),
             (
-                any_slot(|row| row.host_name().is_none()) || (section.forgets_slots && any_slot(|_| true)),
+                any_slot(|row| row.is_unresolved() || row.address().is_none()),
+                UNRESOLVED,
+            ),
+            (
+                any_slot(|row| row.host_name().is_none())
+                    || (section.forgets_slots && any_slot(|_| true)),
                 "has slots without a dummy host name and `init-addr last,127.0.0.1`, so a reload loses their addresses",
             ),
             (
@@ -137,6 +163,12 @@ fn unmet(settings: &HaProxySettings, report: &RuntimeState, config: &ConfigFiles
 
 /// HAProxy's working directory at its start is not known, so a relative path of it is compared by its name.
 fn is_same_file(ours: &Path, its: &Path) -> bool {
-    let dir = |path: &Path| std::path::absolute(path).ok()?.parent()?.canonicalize().ok();
+    let dir = |path: &Path| {
+        std::path::absolute(path)
+            .ok()?
+            .parent()?
+            .canonicalize()
+            .ok()
+    };
     ours.file_name() == its.file_name() && (its.is_relative() || dir(ours) == dir(its))
 }

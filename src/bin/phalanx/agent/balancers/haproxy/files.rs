@@ -37,12 +37,16 @@ const NOTES_HEAD: &str = "# phalanx notes, format 2\n";
 const NOTES: &str = "# phalanx notes ";
 /// In format 1, the prefix of a row that HAProxy was not to read.
 const UNMODIFIED: &str = "#unmodified:";
-const UNSAVED: &str = "the state file cannot be written: a restart of HAProxy would not obey at once";
+const UNSAVED: &str =
+    "the state file cannot be written: a restart of HAProxy would not obey at once";
 
 /// The values that phalanx set on a server, saved so that a restarted agent can distinguish them from manual changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[expect(clippy::struct_excessive_bools, reason = "independent fields of a stored format")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "independent fields of a stored format"
+)]
 pub(super) struct Notes {
     pub(super) order: Option<AdminState>,
     /// `order` was set for reasons of health, and must not outlast the agent.
@@ -80,13 +84,34 @@ impl StateFiles {
         state: Option<PathBuf>,
         notes: PathBuf,
     ) -> (Self, Vec<Row>, BTreeMap<ServerId, Notes>) {
-        let of_state = state.as_ref().and_then(|path| read_text(path).ok()).unwrap_or_default();
+        let of_state = state
+            .as_ref()
+            .and_then(|path| read_text(path).ok())
+            .unwrap_or_default();
         // An earlier version may have run since the notes were written.
         let is_format_1 = of_state.contains(NOTES) || of_state.contains(UNMODIFIED);
-        let own = if is_format_1 { None } else { read_text(&notes).ok() };
+        let own = if is_format_1 {
+            None
+        } else {
+            read_text(&notes).ok()
+        };
         let (rows, saved) = read(own.as_ref().unwrap_or(&of_state));
-        let pinned = of_state.lines().filter_map(Row::read).map(|row| row.place()).collect();
-        (Self { state, notes, notes_hash: None, state_hash: None, pinned }, rows, saved)
+        let pinned = of_state
+            .lines()
+            .filter_map(Row::read)
+            .map(|row| row.place())
+            .collect();
+        (
+            Self {
+                state,
+                notes,
+                notes_hash: None,
+                state_hash: None,
+                pinned,
+            },
+            rows,
+            saved,
+        )
     }
 
     /// Has the state file written again. An operator's dump for a reload stays until the new process has read it.
@@ -106,8 +131,11 @@ impl StateFiles {
             let _ = writeln!(state, "{row}");
             self.pinned.insert(place);
         }
-        let notes_saved =
-            write_if_changed(&self.notes, &notes_file(&report.rows, notes), &mut self.notes_hash);
+        let notes_saved = write_if_changed(
+            &self.notes,
+            &notes_file(&report.rows, notes),
+            &mut self.notes_hash,
+        );
         if let Some(path) = &self.state {
             write_if_changed(path, &state, &mut self.state_hash)?;
         }
@@ -121,14 +149,17 @@ fn write_if_changed(path: &Path, text: &str, written: &mut Option<u64>) -> Resul
     if *written == Some(hash) && path.exists() {
         return Ok(());
     }
-    replace(path, text.as_bytes()).map_err(|error| format!("{UNSAVED} ({}: {error})", path.display()))?;
+    replace(path, text.as_bytes())
+        .map_err(|error| format!("{UNSAVED} ({}: {error})", path.display()))?;
     *written = Some(hash);
     Ok(())
 }
 
 /// Parses a notes file, a state file of format 1, or a dump of HAProxy.
 fn read(text: &str) -> (Vec<Row>, BTreeMap<ServerId, Notes>) {
-    let notes = text.lines().filter_map(|line| serde_json::from_str(line.strip_prefix(NOTES)?).ok());
+    let notes = text
+        .lines()
+        .filter_map(|line| serde_json::from_str(line.strip_prefix(NOTES)?).ok());
     let rows = text.lines().map(|line| line.trim_start_matches(UNMODIFIED));
     (rows.filter_map(Row::read).collect(), notes.collect())
 }
@@ -139,7 +170,11 @@ fn notes_file(rows: &[Row], notes: &BTreeMap<&ServerId, &Notes>) -> String {
         let _ = writeln!(text, "{}", row.lasting());
     }
     for entry in notes {
-        let _ = writeln!(text, "{NOTES}{}", serde_json::to_string(&entry).unwrap_or_default());
+        let _ = writeln!(
+            text,
+            "{NOTES}{}",
+            serde_json::to_string(&entry).unwrap_or_default()
+        );
     }
     text
 }
@@ -165,7 +200,9 @@ fn state_rows(
         let moved = notes
             .address
             .filter(|address| notes.is_held || notes.configured.is_some_and(|own| own != *address));
-        let weight = notes.weight.filter(|weight| *weight == row.weight && *weight != row.initial_weight);
+        let weight = notes
+            .weight
+            .filter(|weight| *weight == row.weight && *weight != row.initial_weight);
         // HAProxy's own finding is kept only for the same address, and only if the section has something better to use.
         // HAProxy warns of such a row.
         let is_down = report.traffic_of(row).is_down
@@ -173,9 +210,15 @@ fn state_rows(
             && row.has_checks()
             && serving.contains(&row.id.0)
             && (is_unedited(row, config) || (moved.is_some() && !config.sections.is_empty()));
-        let configured = if row.is_disabled() { AdminState::Maint } else { AdminState::Ready };
+        let configured = if row.is_disabled() {
+            AdminState::Maint
+        } else {
+            AdminState::Ready
+        };
         if state != configured || moved.is_some() || weight.is_some() || is_down {
-            let port = moved.map(|address| address.port()).or(config.line(&row.id).map(|line| line.port));
+            let port = moved
+                .map(|address| address.port())
+                .or(config.line(&row.id).map(|line| line.port));
             let ip = moved.map(|address| address.ip());
             rows.insert(row.place(), row.saved(state, weight, ip, port, is_down));
         }
@@ -185,7 +228,9 @@ fn state_rows(
 
 /// Whether the server's line has the host and the port with which it runs.
 fn is_unedited(row: &Row, config: &ConfigFiles) -> bool {
-    let Some(line) = config.line(&row.id) else { return false };
+    let Some(line) = config.line(&row.id) else {
+        return false;
+    };
     line.has_host_of(row) && Some(line.port) == row.address().map(|at| at.port())
 }
 
@@ -202,21 +247,35 @@ mod tests {
         server web-2 127.0.0.1:18052\nserver web-3 localhost:18051";
 
     fn rows(report: &RuntimeState, notes: &[(&str, Notes)], config: &str) -> Vec<String> {
-        let notes: BTreeMap<_, _> =
-            notes.iter().map(|(server, notes)| (place(server), notes.clone())).collect();
+        let notes: BTreeMap<_, _> = notes
+            .iter()
+            .map(|(server, notes)| (place(server), notes.clone()))
+            .collect();
         let rows = state_rows(report, &notes.iter().collect(), &ConfigFiles::of(config));
-        rows.into_iter().filter(|(server, _)| *server != place("slot1")).map(|(_, row)| row).collect()
+        rows.into_iter()
+            .filter(|(server, _)| *server != place("slot1"))
+            .map(|(_, row)| row)
+            .collect()
     }
 
     #[test]
     fn a_failure_that_haproxy_saw_is_saved_unless_the_server_is_edited_or_nothing_else_is_up() {
         let mut report = RuntimeState::read(CHECKED_3_4);
-        assert_eq!(rows(&report, &[], CONFIG), ["2 web 2 web-2 - 0 0 1 1 0 1 0 0 0 0 0 0 - 18052 -"]);
-        for config in [CONFIG.replace("18052", "18053"), CONFIG.replace("1:18052", "2:18052"), String::new()]
-        {
+        assert_eq!(
+            rows(&report, &[], CONFIG),
+            ["2 web 2 web-2 - 0 0 1 1 0 1 0 0 0 0 0 0 - 18052 -"]
+        );
+        for config in [
+            CONFIG.replace("18052", "18053"),
+            CONFIG.replace("1:18052", "2:18052"),
+            String::new(),
+        ] {
             assert_eq!(rows(&report, &[], &config), [""; 0], "{config}");
         }
-        report.traffic.values_mut().for_each(|traffic| traffic.is_open = false);
+        report
+            .traffic
+            .values_mut()
+            .for_each(|traffic| traffic.is_open = false);
         assert_eq!(rows(&report, &[], CONFIG), [""; 0]);
     }
 
@@ -225,7 +284,10 @@ mod tests {
         let mut report = RuntimeState::read(CHECKED_3_4);
         report.traffic.clear();
         report.rows[2].set_order(AdminState::Drain);
-        let mut notes = Notes { order: Some(AdminState::Drain), ..Notes::default() };
+        let mut notes = Notes {
+            order: Some(AdminState::Drain),
+            ..Notes::default()
+        };
         let edited = CONFIG.replace("localhost:18051", "localhost:443");
         assert_eq!(
             rows(&report, &[("web-3", notes.clone())], &edited),
@@ -236,13 +298,21 @@ mod tests {
     }
 
     #[test]
-    fn under_zero_warning_a_drain_is_saved_as_maintenance_and_neither_a_failure_nor_an_enabled_slot() {
+    fn under_zero_warning_a_drain_is_saved_as_maintenance_and_neither_a_failure_nor_an_enabled_slot()
+     {
         let mut report = RuntimeState::read(CHECKED_3_4);
         for row in &mut report.rows {
-            row.set_order(if row.name() == "web-3" { AdminState::Drain } else { AdminState::Ready });
+            row.set_order(if row.name() == "web-3" {
+                AdminState::Drain
+            } else {
+                AdminState::Ready
+            });
         }
         let saved = |config: &str| state_rows(&report, &BTreeMap::new(), &ConfigFiles::of(config));
-        assert_eq!(saved(CONFIG).into_keys().collect::<Vec<_>>(), ["slot1", "web-2", "web-3"].map(place));
+        assert_eq!(
+            saved(CONFIG).into_keys().collect::<Vec<_>>(),
+            ["slot1", "web-2", "web-3"].map(place)
+        );
         let saved = saved(&format!("global\nzero-warning\n{CONFIG}"));
         assert_eq!(
             saved.into_values().collect::<Vec<_>>(),
@@ -261,14 +331,31 @@ mod tests {
             #unmodified:3 web 2 web-2 127.0.0.1 2 0 1 1 10 1 0 0 0 0 0 0 - 42002 - 0 0 - - 0\n";
         fs::write(&state, format_1).unwrap();
         let (mut files, rows, notes) = open();
-        assert_eq!((rows.len(), notes[&place("web-1")].order), (2, Some(AdminState::Drain)));
-        let report = RuntimeState { rows, ..RuntimeState::default() };
-        let mut save =
-            || files.save(&report, &notes.iter().collect(), &ConfigFiles::of("backend web")).unwrap();
+        assert_eq!(
+            (rows.len(), notes[&place("web-1")].order),
+            (2, Some(AdminState::Drain))
+        );
+        let report = RuntimeState {
+            rows,
+            ..RuntimeState::default()
+        };
+        let mut save = || {
+            files
+                .save(
+                    &report,
+                    &notes.iter().collect(),
+                    &ConfigFiles::of("backend web"),
+                )
+                .unwrap()
+        };
         save();
         fs::write(&state, "1\n").unwrap();
         save();
-        assert_eq!(fs::read_to_string(&state).unwrap(), "1\n", "the dump stays for the reload");
+        assert_eq!(
+            fs::read_to_string(&state).unwrap(),
+            "1\n",
+            "the dump stays for the reload"
+        );
         assert_eq!((open().1.len(), open().2), (2, notes.clone()));
         fs::remove_file(&state).unwrap();
         save();

@@ -42,7 +42,10 @@ impl SectionServer<'_> {
         evidence.fails_for_fleet = self.traffic.is_down;
         evidence.fails_here = self.traffic.is_down;
         evidence.is_unreachable = self.traffic.is_down;
-        let verdict = self.target.filter(|target| self.is_meant_by(target)).map(|target| &target.verdict);
+        let verdict = self
+            .target
+            .filter(|target| self.is_meant_by(target))
+            .map(|target| &target.verdict);
         let is_selected = verdict.is_some_and(|verdict| verdict.is_selected);
         let follows_fleet = is_shared || is_selected || !self.traffic.is_judged(self.row);
         if !follows_fleet {
@@ -67,28 +70,48 @@ impl SectionServer<'_> {
             (None, Some(checked)) if Some(checked) == address => true,
             // A check of the agent may use a port of its own.
             (None, Some(checked)) => {
-                verdict.pool.is_none() && self.is_unique && Some(checked.ip()) == address.map(|at| at.ip())
+                verdict.pool.is_none()
+                    && self.is_unique
+                    && Some(checked.ip()) == address.map(|at| at.ip())
             }
             (None, None) => self.is_unique || target.pool.is_some(),
         };
-        target.applies_in(pool) && verdict.pool.as_ref().is_none_or(|named| named == pool) && is_at_address
+        target.applies_in(pool)
+            && verdict.pool.as_ref().is_none_or(|named| named == pool)
+            && is_at_address
     }
 }
 
 /// Returns which servers of a section the fleet's verdicts take out. HAProxy is the judge of the servers that it checks,
 /// unless the section `is_shared` or a `[[check]]` selects them.
-pub(super) fn excluded(fleet: &Fleet, is_shared: bool, services: &[SectionServer<'_>]) -> Vec<bool> {
-    let evidence: Vec<_> = services.iter().map(|service| service.evidence(fleet, is_shared)).collect();
+pub(super) fn excluded(
+    fleet: &Fleet,
+    is_shared: bool,
+    services: &[SectionServer<'_>],
+) -> Vec<bool> {
+    let evidence: Vec<_> = services
+        .iter()
+        .map(|service| service.evidence(fleet, is_shared))
+        .collect();
     let pool = services.first().map_or("", |service| service.row.pool());
-    let excluded = fleet.excluded_by_health(pool, &evidence).into_iter().zip(services);
+    let excluded = fleet
+        .excluded_by_health(pool, &evidence)
+        .into_iter()
+        .zip(services);
     excluded
-        .map(|(is_excluded, service)| is_excluded && !service.traffic.is_down && !service.is_ordered)
+        .map(|(is_excluded, service)| {
+            is_excluded && !service.traffic.is_down && !service.is_ordered
+        })
         .collect()
 }
 
 /// Whether the fleet's verdict on the server's section and address is that it fails.
 pub(super) fn fails_by_address(fleet: &Fleet, row: &Row) -> bool {
-    row.address().is_some_and(|address| !fleet.health().is_usable(service_target(row.pool(), address)))
+    row.address().is_some_and(|address| {
+        !fleet
+            .health()
+            .is_usable(service_target(row.pool(), address))
+    })
 }
 
 /// The servers that HAProxy is configured to use, by section and name, for the floor.
@@ -99,9 +122,12 @@ pub(super) fn pools(
 ) -> BTreeMap<String, BTreeMap<String, PoolMember>> {
     let mut pools = BTreeMap::new();
     for (pool, rows) in report.sections(settings) {
-        let members = rows.into_iter().filter(|row| !row.is_dormant() && !is_slot(row));
-        let members: BTreeMap<_, _> =
-            members.map(|row| (row.name().to_owned(), member(row, report.traffic_of(row)))).collect();
+        let members = rows
+            .into_iter()
+            .filter(|row| !row.is_dormant() && !is_slot(row));
+        let members: BTreeMap<_, _> = members
+            .map(|row| (row.name().to_owned(), member(row, report.traffic_of(row))))
+            .collect();
         pools.insert(pool.to_owned(), members);
     }
     pools
@@ -132,29 +158,50 @@ impl CheckResults {
         settings: &HaProxySettings,
     ) -> BTreeMap<String, Finding> {
         let mut before = std::mem::take(&mut self.0);
-        let checked = || report.rows.iter().filter(|row| settings.has_pool(row.pool()) && row.has_checks());
+        let checked = || {
+            report
+                .rows
+                .iter()
+                .filter(|row| settings.has_pool(row.pool()) && row.has_checks())
+        };
         let sections = tally(checked().map(Row::name));
         let hosts = tally(checked().map(|row| (row.pool(), row.host_name())));
         let mut findings = BTreeMap::new();
         let mut ambiguous = BTreeSet::new();
-        for row in checked().filter(|row| row.order() != AdminState::Maint && !row.is_unresolved()) {
+        for row in checked().filter(|row| row.order() != AdminState::Maint && !row.is_unresolved())
+        {
             let place = row.place();
             let pool = row.pool();
-            let Some(name) = slots.backend_at(&place) else { continue };
-            let Some(address) = row.address() else { continue };
-            let earlier = before.remove(&place).filter(|finding| finding.address == Some(address));
-            let Some(mut finding) = report.traffic_of(row).finding().or(earlier) else { continue };
+            let Some(name) = slots.backend_at(&place) else {
+                continue;
+            };
+            let Some(address) = row.address() else {
+                continue;
+            };
+            let earlier = before
+                .remove(&place)
+                .filter(|finding| finding.address == Some(address));
+            let Some(mut finding) = report.traffic_of(row).finding().or(earlier) else {
+                continue;
+            };
             let target = targets.get(name);
             let listed_pool = target.and_then(|it| it.pool.as_deref());
             let listed_at = target.and_then(|it| it.address);
-            let is_in_its_pool = listed_pool.map_or(sections[row.name()] == 1, |listed| listed == pool);
-            let is_at_its_address = listed_at.map_or(!row.is_dynamic(&hosts), |listed| listed == address);
+            let is_in_its_pool =
+                listed_pool.map_or(sections[row.name()] == 1, |listed| listed == pool);
+            let is_at_its_address =
+                listed_at.map_or(!row.is_dynamic(&hosts), |listed| listed == address);
             // Each pool of a backend may check it in another way.
             let has_one_pool = target.is_none_or(|it| it.other_pools.is_empty());
-            let is_named = has_one_pool && (slots.has(&place) || (is_in_its_pool && is_at_its_address));
+            let is_named =
+                has_one_pool && (slots.has(&place) || (is_in_its_pool && is_at_its_address));
             finding.pool = (!is_named || listed_at.is_none()).then(|| pool.into());
             finding.address = Some(address);
-            let key = if is_named { name.into() } else { service_target(pool, address) };
+            let key = if is_named {
+                name.into()
+            } else {
+                service_target(pool, address)
+            };
             self.0.insert(place.clone(), finding.clone());
             let is_up = finding.is_up;
             let other = findings.insert(key.clone(), finding);

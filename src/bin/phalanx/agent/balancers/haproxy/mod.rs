@@ -106,7 +106,11 @@ impl HaProxy {
         let mut haproxy = Self {
             bridge,
             reconciler: Reconciler::new(notes),
-            last: RuntimeState { rows, uptime: Duration::MAX, ..RuntimeState::default() },
+            last: RuntimeState {
+                rows,
+                uptime: Duration::MAX,
+                ..RuntimeState::default()
+            },
             processes: HaProxyProcesses::default(),
             is_steerable: false,
             settings,
@@ -123,7 +127,9 @@ impl HaProxy {
             scopes: BTreeMap::new(),
             is_stopped: false,
         };
-        haproxy.config.locate(haproxy.settings.config.as_deref(), None);
+        haproxy
+            .config
+            .locate(haproxy.settings.config.as_deref(), None);
         haproxy.report_pools();
         haproxy.report_unread();
         haproxy
@@ -136,7 +142,8 @@ impl HaProxy {
         }
         let mut servers = self.reconciler.pool_servers(&self.last, &self.settings);
         servers.retain(|server| !self.settings.is_slot_name(&server.name));
-        self.bridge.report_unread(Some(self.settings.pools.iter().cloned().collect()), servers);
+        self.bridge
+            .report_unread(Some(self.settings.pools.iter().cloned().collect()), servers);
     }
 
     pub(super) async fn run(mut self) {
@@ -162,7 +169,10 @@ impl HaProxy {
         let has_news = self.take_news();
         let idle = times(FULL_POLL_EACH, self.last.rows.len());
         let is_asked = !queries.is_empty() && age >= idle / 10;
-        let is_awaited = self.bridge.awaited_after().is_some_and(|after| age >= after);
+        let is_awaited = self
+            .bridge
+            .awaited_after()
+            .is_some_and(|after| age >= after);
         if has_news || is_asked || is_awaited || !self.is_settled {
             self.planned_for = None;
         }
@@ -171,11 +181,16 @@ impl HaProxy {
             return;
         }
         match runtime_state(&self.settings.socket, &self.last.rows).await {
-            Ok(report) if self.is_plan_current() && report.repeats(&self.last) => self.last = report,
+            Ok(report) if self.is_plan_current() && report.repeats(&self.last) => {
+                self.last = report
+            }
             Ok(report) if report.process.is_some() => self.answered(report).await,
             Ok(_) => self.on_unreachable("the reply is not from a stats socket"),
             Err(error)
-                if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) =>
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
+                ) =>
             {
                 self.on_closed(&error);
             }
@@ -189,8 +204,11 @@ impl HaProxy {
         let has_changed = self.bridge.refresh();
         self.is_steerable = has_changed.is_some();
         let LocalNode { cluster, fleet, .. } = &self.bridge.node;
-        let have_slots_changed =
-            if fleet.is_frozen() { false } else { self.reconciler.slots.tables.refresh(cluster) };
+        let have_slots_changed = if fleet.is_frozen() {
+            false
+        } else {
+            self.reconciler.slots.tables.refresh(cluster)
+        };
         let was_edited = self.config.refresh();
         has_changed != Some(false) || have_slots_changed || was_edited
     }
@@ -205,7 +223,12 @@ impl HaProxy {
     fn is_plan_current(&self) -> bool {
         self.planned_for == Some(self.bridge.node.health_changes.load(SeqCst))
             && self.planned_at.elapsed() < IDLE_PLAN + times(IDLE_PLAN_EACH, self.last.rows.len())
-            && (!self.steers() || self.settings.state_file.as_ref().is_none_or(|file| file.exists()))
+            && (!self.steers()
+                || self
+                    .settings
+                    .state_file
+                    .as_ref()
+                    .is_none_or(|file| file.exists()))
     }
 
     async fn answered(&mut self, report: RuntimeState) {
@@ -252,24 +275,40 @@ impl HaProxy {
         self.files.on_new_process();
         self.config.locate(self.settings.config.as_deref(), worker);
         let is_loaded = self.config.are_older_than(uptime);
-        self.sticky.sections = if is_loaded { self.config.sections.clone() } else { BTreeMap::new() };
+        self.sticky.sections = if is_loaded {
+            self.config.sections.clone()
+        } else {
+            BTreeMap::new()
+        };
         let tables = ask(&self.settings.socket, "show table").await;
         self.sticky.has_tables = !tables.is_ok_and(|tables| tables.trim().is_empty());
     }
 
     /// Keeps the commands that HAProxy has not carried out, with its error.
     fn note_refusals(&mut self, sent: Vec<SetServer>, answer: &str) {
-        let rows: BTreeMap<_, _> = self.last.rows.iter().map(|row| (row.place(), row)).collect();
+        let rows: BTreeMap<_, _> = self
+            .last
+            .rows
+            .iter()
+            .map(|row| (row.place(), row))
+            .collect();
         for command in sent {
-            if rows.get(&command.place).is_some_and(|row| !command.is_in_effect(row)) {
-                self.refused.insert(command.place.clone(), format!("HAProxy refuses `{command}`: {answer}"));
+            if rows
+                .get(&command.place)
+                .is_some_and(|row| !command.is_in_effect(row))
+            {
+                self.refused.insert(
+                    command.place.clone(),
+                    format!("HAProxy refuses `{command}`: {answer}"),
+                );
             }
         }
     }
 
     fn report_pools(&mut self) {
         let is_slot = |row: &_| self.reconciler.is_slot(row, &self.settings);
-        self.bridge.report_pools(health::pools(&self.last, &self.settings, is_slot));
+        self.bridge
+            .report_pools(health::pools(&self.last, &self.settings, is_slot));
     }
 
     /// Whether the agent may change HAProxy and its files.
@@ -279,7 +318,11 @@ impl HaProxy {
 
     /// The reason why HAProxy takes no orders; `None` if it does, or if the agent only observes.
     fn refusal(&self) -> Option<String> {
-        if self.bridge.is_observing() { None } else { self.last.refusal() }
+        if self.bridge.is_observing() {
+            None
+        } else {
+            self.last.refusal()
+        }
     }
 
     async fn lift_verdicts(&mut self) {
@@ -297,18 +340,30 @@ impl HaProxy {
         let is_new = !self.is_settled;
         self.is_settled = true;
         let steers = self.steers();
-        let mut commands = if is_new && steers { self.restore_ports() } else { Vec::new() };
-        self.reconciler.fill_slots(&self.last, self.bridge.targets(), &self.settings);
+        let mut commands = if is_new && steers {
+            self.restore_ports()
+        } else {
+            Vec::new()
+        };
+        self.reconciler
+            .fill_slots(&self.last, self.bridge.targets(), &self.settings);
         if steers && !self.bridge.node.fleet.is_frozen() {
-            self.reconciler.slots.tables.publish(&self.bridge.node.cluster);
+            self.reconciler
+                .slots
+                .tables
+                .publish(&self.bridge.node.cluster);
         }
-        self.bridge.follow_scopes(&self.reconciler.pool_servers(&self.last, &self.settings));
+        self.bridge
+            .follow_scopes(&self.reconciler.pool_servers(&self.last, &self.settings));
         let is_ours = |place: &ServerId| self.reconciler.ordered(place) == Some(AdminState::Maint);
-        let sealed = self.sticky.update_sealed(&self.last, self.settings.sticky_timeout(), is_ours);
+        let sealed = self
+            .sticky
+            .update_sealed(&self.last, self.settings.sticky_timeout(), is_ours);
         let Bridge { node, scopes, .. } = &self.bridge;
         let judge = |servers: &[SectionServer<'_>]| {
-            let is_shared =
-                servers.first().is_some_and(|server| node.shared_pools.contains(server.row.pool()));
+            let is_shared = servers
+                .first()
+                .is_some_and(|server| node.shared_pools.contains(server.row.pool()));
             health::excluded(&node.fleet, is_shared, servers)
         };
         let inputs = Inputs {
@@ -329,7 +384,9 @@ impl HaProxy {
         commands.append(&mut self.plan.commands);
         let slots = &self.reconciler.slots;
         self.refused.retain(|place, _| {
-            slots.backend_at(place).is_some_and(|name| self.plan.differences.contains_key(name))
+            slots
+                .backend_at(place)
+                .is_some_and(|name| self.plan.differences.contains_key(name))
         });
         commands
     }
@@ -342,8 +399,11 @@ impl HaProxy {
         let pinned = std::mem::take(&mut self.files.pinned);
         let mut commands = Vec::new();
         for row in &mut self.last.rows {
-            let Some(line) = self.config.line(&row.id) else { continue };
-            let is_pinned = pinned.contains(&row.id) && !self.reconciler.is_slot(row, &self.settings);
+            let Some(line) = self.config.line(&row.id) else {
+                continue;
+            };
+            let is_pinned =
+                pinned.contains(&row.id) && !self.reconciler.is_slot(row, &self.settings);
             commands.extend(self.reconciler.on_start(row, line, is_pinned));
         }
         commands
@@ -386,7 +446,8 @@ impl HaProxy {
         if !self.steers() {
             return Ok(());
         }
-        self.files.save(&self.last, &self.reconciler.notes().collect(), &self.config)
+        self.files
+            .save(&self.last, &self.reconciler.notes().collect(), &self.config)
     }
 
     /// Handles a socket without a listener. The next HAProxy starts from the state file, so that is kept current.
@@ -415,23 +476,32 @@ impl HaProxy {
         match saved {
             Ok(()) if is_planned => self.bridge.report_stopped(STOPPED),
             Ok(()) => self.bridge.report_unsteered(),
-            Err(fault) => self.bridge.report_silence(BalancerCondition::Outdated, fault),
+            Err(fault) => self
+                .bridge
+                .report_silence(BalancerCondition::Outdated, fault),
         }
         self.bridge.log(Some(STOPPED.into()));
     }
 
     /// Whether no HAProxy has left a trace here: a saved server, a socket or a process. One socket alone may be misspelt.
     fn has_never_started(&self) -> bool {
-        let Some(master) = &self.settings.master else { return false };
-        let lacks_sockets =
-            [master, &self.settings.socket].iter().all(|it| matches!(it.try_exists(), Ok(false)));
+        let Some(master) = &self.settings.master else {
+            return false;
+        };
+        let lacks_sockets = [master, &self.settings.socket]
+            .iter()
+            .all(|it| matches!(it.try_exists(), Ok(false)));
         let processes = || super::process::HostProcess::named(|name| name.starts_with("haproxy"));
         lacks_sockets && self.last.rows.is_empty() && processes().is_empty()
     }
 
     fn on_unreachable(&mut self, fault: impl Display) {
-        let why = format!("HAProxy does not answer at {}: {fault}", self.settings.socket.display());
-        self.bridge.report_silence(BalancerCondition::Unreachable, &why);
+        let why = format!(
+            "HAProxy does not answer at {}: {fault}",
+            self.settings.socket.display()
+        );
+        self.bridge
+            .report_silence(BalancerCondition::Unreachable, &why);
         self.bridge.log(Some(why));
         self.planned_for = None;
     }

@@ -76,7 +76,11 @@ fn is_own_listener(words: &[String]) -> bool {
 
 /// The ids of the workers that a process was started to replace.
 fn predecessors(process: HostProcess) -> Vec<u32> {
-    let ids = process.words().into_iter().skip_while(|word| word != "-sf" && word != "-st").skip(1);
+    let ids = process
+        .words()
+        .into_iter()
+        .skip_while(|word| word != "-sf" && word != "-st")
+        .skip(1);
     ids.map_while(|word| word.parse().ok()).collect()
 }
 
@@ -91,7 +95,11 @@ fn is_earlier_run(process: HostProcess, worker: HostProcess) -> bool {
 
 impl HaProxyProcesses {
     /// Takes note of a new worker, and returns it if it is visible.
-    pub(super) async fn replace(&mut self, new: u32, settings: &HaProxySettings) -> Option<HostProcess> {
+    pub(super) async fn replace(
+        &mut self,
+        new: u32,
+        settings: &HaProxySettings,
+    ) -> Option<HostProcess> {
         self.master.clone_from(&settings.master);
         // In a container HAProxy has other ids, but the kernel tells who has opened its sockets.
         let mut found = Vec::from_iter(HostProcess::of(new).filter(|it| is_haproxy(&it.words())));
@@ -100,7 +108,11 @@ impl HaProxyProcesses {
             found.extend(opener.filter(|it| is_own_listener(&it.words())));
         }
         let name = self.name(&found);
-        self.search(found, &HostProcess::named(|other| name.as_deref() == Some(other)), new);
+        self.search(
+            found,
+            &HostProcess::named(|other| name.as_deref() == Some(other)),
+            new,
+        );
         let worker = self.visible.get(&new).copied();
         self.program = worker.map(|worker| (worker.name(), paths_of(worker)));
         worker
@@ -110,38 +122,65 @@ impl HaProxyProcesses {
     fn name(&self, found: &[HostProcess]) -> Option<String> {
         let known: BTreeSet<_> = self.visible.values().chain(found).collect();
         // A process can exit between the two reads, and has no name then.
-        known.into_iter().filter(|it| it.is_alive()).map(|it| it.name()).find(|name| !name.is_empty())
+        known
+            .into_iter()
+            .filter(|it| it.is_alive())
+            .map(|it| it.name())
+            .find(|name| !name.is_empty())
     }
 
     /// Adds the `found` processes, and then those `namesakes` that are masters, workers, predecessors or successors of the
     /// known ones.
     fn search(&mut self, found: Vec<HostProcess>, namesakes: &[HostProcess], current: u32) {
-        let mut family: BTreeSet<_> =
-            self.visible.values().copied().filter(|it| it.is_alive()).chain(found).collect();
-        let masters: Vec<_> = family.iter().filter_map(|process| process.parent()).collect();
-        family.extend(masters.into_iter().filter(|master| namesakes.contains(master)));
+        let mut family: BTreeSet<_> = self
+            .visible
+            .values()
+            .copied()
+            .filter(|it| it.is_alive())
+            .chain(found)
+            .collect();
+        let masters: Vec<_> = family
+            .iter()
+            .filter_map(|process| process.parent())
+            .collect();
+        family.extend(
+            masters
+                .into_iter()
+                .filter(|master| namesakes.contains(master)),
+        );
         // Without a master, only their command lines tie the generations together.
         let worker = family.iter().find(|process| process.id == current).copied();
         let replaced = worker.map(predecessors).unwrap_or_default();
-        let lone_worker = worker.filter(|it| !it.parent().is_some_and(|parent| family.contains(&parent)));
+        let lone_worker =
+            worker.filter(|it| !it.parent().is_some_and(|parent| family.contains(&parent)));
         for &process in namesakes {
-            let is_child = process.parent().is_some_and(|parent| family.contains(&parent));
+            let is_child = process
+                .parent()
+                .is_some_and(|parent| family.contains(&parent));
             let is_successor = worker.is_some() && predecessors(process).contains(&current);
             let is_earlier = lone_worker.is_some_and(|worker| is_earlier_run(process, worker));
             if is_child || is_successor || is_earlier || replaced.contains(&process.id) {
                 family.insert(process);
             }
         }
-        self.visible = family.into_iter().map(|process| (process.own_id(), process)).collect();
+        self.visible = family
+            .into_iter()
+            .map(|process| (process.own_id(), process))
+            .collect();
     }
 
     /// Whether the agent has seen HAProxy's processes, all have ended, and none is starting with the same files.
     pub(super) fn are_gone(&self) -> bool {
-        let Some((name, paths)) = &self.program else { return false };
+        let Some((name, paths)) = &self.program else {
+            return false;
+        };
         if self.visible.values().any(|process| process.is_alive()) {
             return false;
         }
-        !in_any_listing(|other| other == name, |listed| listed.iter().any(|it| paths_of(*it) == *paths))
+        !in_any_listing(
+            |other| other == name,
+            |listed| listed.iter().any(|it| paths_of(*it) == *paths),
+        )
     }
 
     /// Looks at the processes beside the worker whose `state` has just been read.
@@ -158,7 +197,9 @@ impl HaProxyProcesses {
         // The new worker may have read the state file before it had the order.
         let mut is_reloading = self.search_for_successor(state);
         if was_visible && !self.visible.contains_key(&current) {
-            return Err(format!("the worker {current} has just exited, as after a reload"));
+            return Err(format!(
+                "the worker {current} has just exited, as after a reload"
+            ));
         }
         let master = self.parent_of(current);
         let mut old = self.visible.clone();
@@ -166,10 +207,19 @@ impl HaProxyProcesses {
         // Only a master can tell of the old workers that the agent cannot see.
         let mut hidden = BTreeSet::new();
         if let Some(socket) = &self.master {
-            let silent = || format!("its master does not answer at {}, as during a reload", socket.display());
+            let silent = || {
+                format!(
+                    "its master does not answer at {}, as during a reload",
+                    socket.display()
+                )
+            };
             let [serving, listed] = listed_workers(socket).await.ok_or_else(silent)?;
             is_reloading |= serving.iter().any(|id| *id != current);
-            hidden.extend(listed.into_iter().filter(|id| *id != current && !old.contains_key(id)));
+            hidden.extend(
+                listed
+                    .into_iter()
+                    .filter(|id| *id != current && !old.contains_key(id)),
+            );
         } else if !self.visible.contains_key(&current) {
             census.unseen = Some(UNSEEN.into());
         }
@@ -187,7 +237,9 @@ impl HaProxyProcesses {
         for id in &census.old {
             for (_, remote, open) in self.busy_servers(*id).await? {
                 let first = census.open.len() as u64;
-                census.open.extend((first..first + open).map(|id| UpstreamConnection { remote, id }));
+                census
+                    .open
+                    .extend((first..first + open).map(|id| UpstreamConnection { remote, id }));
             }
         }
         Ok(())
@@ -202,8 +254,14 @@ impl HaProxyProcesses {
             |namesakes| {
                 self.search(Vec::new(), namesakes, current);
                 // A master that parses nothing keeps its `-sf` after a reload has failed.
-                let ignored = if state.parses_in_master { None } else { self.parent_of(current) };
-                self.visible.values().any(|it| Some(*it) != ignored && predecessors(*it).contains(&current))
+                let ignored = if state.parses_in_master {
+                    None
+                } else {
+                    self.parent_of(current)
+                };
+                self.visible
+                    .values()
+                    .any(|it| Some(*it) != ignored && predecessors(*it).contains(&current))
             },
         )
     }
@@ -219,12 +277,19 @@ impl HaProxyProcesses {
                 "the old worker {worker} may still run, and only a `master` socket could count it"
             ));
         };
-        if self.answers.get(&worker).is_none_or(WorkerAnswer::is_outdated) {
+        if self
+            .answers
+            .get(&worker)
+            .is_none_or(WorkerAnswer::is_outdated)
+        {
             let answer = ask(master, &format!("@!{worker} show stat -1 5 -1")).await;
-            let is_stuck = answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut);
+            let is_stuck = answer
+                .as_ref()
+                .is_err_and(|error| error.kind() == ErrorKind::TimedOut);
             let ask_again_at = (!is_stuck).then(|| clock::now() + ASKED_APART);
             let busy = busy_in(&answer.unwrap_or_default());
-            self.answers.insert(worker, WorkerAnswer { busy, ask_again_at });
+            self.answers
+                .insert(worker, WorkerAnswer { busy, ask_again_at });
         }
         let busy = self.answers[&worker].busy.clone();
         busy.ok_or_else(|| format!("the old worker {worker} does not answer through the master"))
@@ -236,16 +301,26 @@ impl HaProxyProcesses {
         workers: &BTreeSet<u32>,
         is_closing: impl Fn(&ServerId, SocketAddr) -> bool,
     ) {
-        let Some(master) = self.master.clone() else { return };
+        let Some(master) = self.master.clone() else {
+            return;
+        };
         for worker in workers {
             let servers = self.busy_servers(*worker).await.unwrap_or_default();
-            let closing = servers.iter().filter(|(place, address, _)| is_closing(place, *address));
-            let marks: Vec<_> = closing.map(|((pool, name), ..)| format!(" be={pool} srv={name} ")).collect();
+            let closing = servers
+                .iter()
+                .filter(|(place, address, _)| is_closing(place, *address));
+            let marks: Vec<_> = closing
+                .map(|((pool, name), ..)| format!(" be={pool} srv={name} "))
+                .collect();
             if marks.is_empty() {
                 continue;
             }
-            let sessions = ask(&master, &format!("@!{worker} show sess")).await.unwrap_or_default();
-            let lines = sessions.lines().filter(|line| marks.iter().any(|mark| line.contains(mark)));
+            let sessions = ask(&master, &format!("@!{worker} show sess"))
+                .await
+                .unwrap_or_default();
+            let lines = sessions
+                .lines()
+                .filter(|line| marks.iter().any(|mark| line.contains(mark)));
             for (id, _) in lines.filter_map(|line| line.split_once(':')) {
                 if id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
                     let _ = ask(&master, &format!("@!{worker} shutdown session {id}")).await; // the next census tells
@@ -262,7 +337,10 @@ fn busy_in(answer: &str) -> Option<BusyServers> {
         return None;
     }
     let busy = all.into_iter().filter(|(_, traffic)| traffic.open > 0);
-    Some(busy.filter_map(|(place, traffic)| Some((place, traffic.address?, traffic.open))).collect())
+    Some(
+        busy.filter_map(|(place, traffic)| Some((place, traffic.address?, traffic.open)))
+            .collect(),
+    )
 }
 
 /// Asks a master for its current workers and its old ones; `None` if none answers.
@@ -275,14 +353,22 @@ fn workers_in(processes: &str) -> Option<[BTreeSet<u32>; 2]> {
     if !processes.contains("# workers") {
         return None;
     }
-    Some([ids_under(processes, "# workers"), ids_under(processes, "# old workers")])
+    Some([
+        ids_under(processes, "# workers"),
+        ids_under(processes, "# old workers"),
+    ])
 }
 
 /// The process ids between a title of `show proc` and the next.
 fn ids_under(processes: &str, title: &str) -> BTreeSet<u32> {
-    let lines = processes.lines().skip_while(|line| !line.starts_with(title)).skip(1);
+    let lines = processes
+        .lines()
+        .skip_while(|line| !line.starts_with(title))
+        .skip(1);
     let lines = lines.take_while(|line| !line.starts_with('#'));
-    lines.filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect()
+    lines
+        .filter_map(|line| line.split_whitespace().next()?.parse().ok())
+        .collect()
 }
 
 #[cfg(test)]
@@ -291,8 +377,13 @@ mod tests {
 
     #[test]
     fn a_master_that_is_executing_itself_is_recognised_and_a_relay_is_not() {
-        assert!(is_own_listener(&[]) && is_own_listener(&["lb", "-W", "-f", "lb.cfg"].map(String::from)));
-        assert!(!is_own_listener(&["socat", "unix-listen:lb.sock"].map(String::from)));
+        assert!(
+            is_own_listener(&[])
+                && is_own_listener(&["lb", "-W", "-f", "lb.cfg"].map(String::from))
+        );
+        assert!(!is_own_listener(
+            &["socat", "unix-listen:lb.sock"].map(String::from)
+        ));
     }
 
     #[test]

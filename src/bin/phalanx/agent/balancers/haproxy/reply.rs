@@ -10,7 +10,15 @@ pub(super) const QUERY: &str = "show cli level;show info;show servers state;show
 const ROWS_TITLE: &str = "# be_id ";
 const STATISTICS_TITLE: &str = "# pxname";
 /// The columns of `show stat` that a [`Traffic`] is made of.
-const TEXTS: [&str; 7] = ["svname", "status", "check_status", "last_chk", "addr", "cookie", "tracked"];
+const TEXTS: [&str; 7] = [
+    "svname",
+    "status",
+    "check_status",
+    "last_chk",
+    "addr",
+    "cookie",
+    "tracked",
+];
 const NUMBERS: [&str; 4] = ["scur", "qcur", "stot", "bck"];
 
 /// The positions of [`TEXTS`] and of [`NUMBERS`].
@@ -37,7 +45,10 @@ pub(super) struct ReplyReader<'a> {
 
 impl<'a> ReplyReader<'a> {
     pub(super) fn after(known: &'a [Row]) -> Self {
-        let mut reader = Self { known, ..Self::default() };
+        let mut reader = Self {
+            known,
+            ..Self::default()
+        };
         reader.state.rows.reserve_exact(known.len());
         reader
     }
@@ -51,11 +62,15 @@ impl<'a> ReplyReader<'a> {
             text = rest;
         }
         let mut line = Vec::new();
-        let Some(columns) = &self.columns else { return text };
+        let Some(columns) = &self.columns else {
+            return text;
+        };
         while let Some(rest) = read_csv_line(text, &mut line) {
             text = rest;
             let (name, traffic) = traffic(&line, columns);
-            let RuntimeState { rows, traffic: all, .. } = &mut self.state;
+            let RuntimeState {
+                rows, traffic: all, ..
+            } = &mut self.state;
             all.insert(shared_id(rows.get(all.len()), line[0], name), traffic);
         }
         text
@@ -64,10 +79,16 @@ impl<'a> ReplyReader<'a> {
     /// Marks the servers that a busy one tracks, directly or through others.
     pub(super) fn finish(mut self) -> RuntimeState {
         let all = &mut self.state.traffic;
-        let mut tracked: Vec<_> =
-            all.values().filter(|it| it.open > 0).filter_map(|it| it.tracks.clone()).collect();
+        let mut tracked: Vec<_> = all
+            .values()
+            .filter(|it| it.open > 0)
+            .filter_map(|it| it.tracks.clone())
+            .collect();
         while let Some(place) = tracked.pop() {
-            if let Some(traffic) = all.get_mut(&place).filter(|traffic| !traffic.has_busy_tracker) {
+            if let Some(traffic) = all
+                .get_mut(&place)
+                .filter(|traffic| !traffic.has_busy_tracker)
+            {
                 traffic.has_busy_tracker = true;
                 tracked.extend(traffic.tracks.clone());
             }
@@ -90,9 +111,12 @@ impl<'a> ReplyReader<'a> {
             if let Some(seconds) = number("Uptime_sec: ") {
                 state.uptime = Duration::from_secs(seconds.into());
             }
-            state.parses_in_master |= line.starts_with("Version: 2.") || line.starts_with("Version: 3.0");
+            state.parses_in_master |=
+                line.starts_with("Version: 2.") || line.starts_with("Version: 3.0");
             if state.low_level.is_none() {
-                state.low_level = ["operator", "user"].into_iter().find(|level| *level == line);
+                state.low_level = ["operator", "user"]
+                    .into_iter()
+                    .find(|level| *level == line);
             }
         } else if let Some(mut row) = Row::read(line) {
             let model = self.known.get(state.rows.len()).or(state.rows.last());
@@ -104,25 +128,35 @@ impl<'a> ReplyReader<'a> {
 
 /// Makes an id, from the texts of a row where they are equal.
 fn shared_id(like: Option<&Row>, pool: &str, name: &str) -> ServerId {
-    let Some(like) = like else { return (pool.into(), name.into()) };
+    let Some(like) = like else {
+        return (pool.into(), name.into());
+    };
     (shared_text(&like.id.0, pool), shared_text(&like.id.1, name))
 }
 
 fn shared_text(known: &Arc<str>, text: &str) -> Arc<str> {
-    if **known == *text { Arc::clone(known) } else { text.into() }
+    if **known == *text {
+        Arc::clone(known)
+    } else {
+        text.into()
+    }
 }
 
 /// Reads a line of `show stat`, with the server's name.
 fn traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffic) {
-    let text =
-        |column: Option<usize>| column.and_then(|column| line.get(column).copied()).unwrap_or_default();
+    let text = |column: Option<usize>| {
+        column
+            .and_then(|column| line.get(column).copied())
+            .unwrap_or_default()
+    };
     let [name, status, checked, last_check, address, cookie, tracked] = texts.map(text);
     let [active, queued, total, backup] =
         numbers.map(|column| text(column).parse::<u64>().unwrap_or_default());
     let checked = checked.trim_start_matches("* "); // a check is under way
     // A server that has left maintenance shows its previous result until the next check ends `NOLB`.
-    let is_checked =
-        !matches!(checked, "" | "INI") && !status.starts_with("MAINT") && !status.starts_with("NOLB");
+    let is_checked = !matches!(checked, "" | "INI")
+        && !status.starts_with("MAINT")
+        && !status.starts_with("NOLB");
     // Only the status tells: after a start, HAProxy 3.4 counts `check_health` up from 0 while the server is up.
     let is_down = status.starts_with("DOWN");
     let is_open = status.starts_with("UP") || status == "no check";
@@ -138,7 +172,9 @@ fn traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffi
         is_backup: backup > 0,
         is_open,
         is_down,
-        tracks: tracked.split_once('/').map(|(pool, name)| (pool.into(), name.into())),
+        tracks: tracked
+            .split_once('/')
+            .map(|(pool, name)| (pool.into(), name.into())),
         has_busy_tracker: false,
         checked: is_checked.then(reason),
     };
@@ -157,7 +193,12 @@ fn read_csv_line<'a>(text: &'a str, line: &mut Vec<&'a str>) -> Option<&'a str> 
             b'\n' if !is_quoted && line.is_empty() => start = at + 1,
             b',' | b'\n' if !is_quoted => {
                 let value = &text[start..at];
-                line.push(value.strip_prefix('"').and_then(|value| value.strip_suffix('"')).unwrap_or(value));
+                line.push(
+                    value
+                        .strip_prefix('"')
+                        .and_then(|value| value.strip_suffix('"'))
+                        .unwrap_or(value),
+                );
                 start = at + 1;
                 if byte == b'\n' {
                     return Some(&text[start..]);

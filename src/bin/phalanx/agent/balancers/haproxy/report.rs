@@ -145,7 +145,8 @@ impl Row {
 
     /// Whether the server's host name is one that can never resolve.
     pub(super) fn is_dummy(&self) -> bool {
-        self.host_name().is_some_and(|name| name.trim_end_matches('.').ends_with(".invalid"))
+        self.host_name()
+            .is_some_and(|name| name.trim_end_matches('.').ends_with(".invalid"))
     }
 
     /// Whether the server is one of a DNS template, whose servers DNS fills in another order at each balancer. `hosts`
@@ -191,9 +192,16 @@ impl Row {
         // The operational state is 0 for stopped and 2 for running.
         let running = if is_down { 0 } else { 2 };
         let Self {
-            id: (pool, name), numbers: [section, server], admin, weight, initial_weight, port, ..
+            id: (pool, name),
+            numbers: [section, server],
+            admin,
+            weight,
+            initial_weight,
+            port,
+            ..
         } = self;
-        let [host, record] = [&self.host_name, &self.srv_record].map(|text| text.as_deref().unwrap_or("-"));
+        let [host, record] =
+            [&self.host_name, &self.srv_record].map(|text| text.as_deref().unwrap_or("-"));
         let [forced_section, forced_server] = self.forced_numbers;
         let ip = self.ip.map_or_else(|| "-".into(), |ip| ip.to_string());
         format!(
@@ -225,7 +233,8 @@ impl Row {
             row.port = port.into();
         }
         // An `agent-check` that is off stays off while the server is out, or it would end the order.
-        let is_paused = self.has_agent_check() && !self.is_agent_check_on() && state != AdminState::Ready;
+        let is_paused =
+            self.has_agent_check() && !self.is_agent_check_on() && state != AdminState::Ready;
         row.unchecked_line(is_down, 0, if is_paused { CONFIGURED } else { 0 })
     }
 
@@ -247,7 +256,10 @@ impl Row {
 
 /// A server's line of `show stat`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "independent columns of the statistics")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "independent columns of the statistics"
+)]
 pub(super) struct Traffic {
     /// Active and queued requests or connections.
     pub(super) open: u64,
@@ -272,8 +284,16 @@ impl Traffic {
     pub(super) fn finding(&self) -> Option<Finding> {
         let reason = self.checked.clone()?;
         // HAProxy's codes for a connection that has failed or timed out.
-        let is_unreachable = self.is_down && ["L4CON", "L4TOUT"].iter().any(|code| reason.starts_with(code));
-        Some(Finding { is_up: !self.is_down, reason, is_unreachable, ..Finding::default() })
+        let is_unreachable = self.is_down
+            && ["L4CON", "L4TOUT"]
+                .iter()
+                .any(|code| reason.starts_with(code));
+        Some(Finding {
+            is_up: !self.is_down,
+            reason,
+            is_unreachable,
+            ..Finding::default()
+        })
     }
 
     /// Whether maintenance could end a connection, here or at a server to which HAProxy passes it on.
@@ -306,12 +326,20 @@ impl RuntimeState {
     pub(super) fn repeats(&self, earlier: &Self) -> bool {
         let decisive = |state: &Self, row: &Row| {
             let it = state.traffic_of(row);
-            (it.is_open, it.is_down, it.checked.is_some(), it.is_busy() && row.order() != AdminState::Ready)
+            (
+                it.is_open,
+                it.is_down,
+                it.checked.is_some(),
+                it.is_busy() && row.order() != AdminState::Ready,
+            )
         };
         self.continues(earlier)
             && self.low_level == earlier.low_level
             && self.rows == earlier.rows
-            && self.rows.iter().all(|row| decisive(self, row) == decisive(earlier, row))
+            && self
+                .rows
+                .iter()
+                .all(|row| decisive(self, row) == decisive(earlier, row))
     }
 
     /// Whether this state is of the same process as an earlier one. In a container, a restarted HAProxy has the same id.
@@ -321,7 +349,8 @@ impl RuntimeState {
 
     /// Says that the socket's level is too low for any order, if it is.
     pub(super) fn refusal(&self) -> Option<String> {
-        self.low_level.map(|level| format!("its stats socket has level {level}, and orders need level admin"))
+        self.low_level
+            .map(|level| format!("its stats socket has level {level}, and orders need level admin"))
     }
 
     /// The rows of each section that the agent manages.
@@ -376,17 +405,54 @@ web,slot2,0,0,0,MAINT,,,,,,
     #[test]
     fn the_answer_of_haproxy_is_read() {
         let report = RuntimeState::read(ANSWER);
-        assert_eq!((report.process, report.rows.len(), report.traffic.len()), (Some(29139), 4, 4));
+        assert_eq!(
+            (report.process, report.rows.len(), report.traffic.len()),
+            (Some(29139), 4, 4)
+        );
         let orders: Vec<_> = report.rows.iter().map(Row::order).collect();
-        assert_eq!(orders, [AdminState::Drain, AdminState::Ready, AdminState::Ready, AdminState::Maint]);
-        assert_eq!((report.rows[0].weight, report.rows[0].initial_weight), (7, 1));
-        assert_eq!(report.rows[2].address(), Some("[::1]:42003".parse().unwrap()));
+        assert_eq!(
+            orders,
+            [
+                AdminState::Drain,
+                AdminState::Ready,
+                AdminState::Ready,
+                AdminState::Maint
+            ]
+        );
+        assert_eq!(
+            (report.rows[0].weight, report.rows[0].initial_weight),
+            (7, 1)
+        );
+        assert_eq!(
+            report.rows[2].address(),
+            Some("[::1]:42003".parse().unwrap())
+        );
         let web = |server: &str| report.traffic[&place(server)].clone();
         let checked = Some("L7OK".into());
-        assert_eq!(web("web-1"), Traffic { open: 4, checked, ..Traffic::default() });
-        assert_eq!(web("web-2"), Traffic { is_open: true, ..Traffic::default() });
+        assert_eq!(
+            web("web-1"),
+            Traffic {
+                open: 4,
+                checked,
+                ..Traffic::default()
+            }
+        );
+        assert_eq!(
+            web("web-2"),
+            Traffic {
+                is_open: true,
+                ..Traffic::default()
+            }
+        );
         let reason = "L7STS: 503, \"busy\"\n\n# pxname".into();
-        assert_eq!(web("slot1").finding(), Some(Finding { is_up: false, reason, ..Finding::default() }));
+        assert_eq!(
+            web("slot1").finding(),
+            Some(Finding {
+                is_up: false,
+                reason,
+                ..Finding::default()
+            })
+        );
     }
 
     #[test]
@@ -395,21 +461,36 @@ web,slot2,0,0,0,MAINT,,,,,,
             let report = RuntimeState::read(answer);
             let found = |row: &Row| {
                 let traffic = report.traffic_of(row);
-                (traffic.finding().map(|finding| finding.is_up), traffic.is_judged(row))
+                (
+                    traffic.finding().map(|finding| finding.is_up),
+                    traffic.is_judged(row),
+                )
             };
             report.rows.iter().map(found).collect::<Vec<_>>()
         };
         assert_eq!(
             found(STARTED_3_4),
-            [(Some(true), true), (None, true), (None, true), (None, false), (None, true)]
+            [
+                (Some(true), true),
+                (None, true),
+                (None, true),
+                (None, false),
+                (None, true)
+            ]
         );
-        assert_eq!(found(CHECKED_3_4)[..2], [(Some(true), true), (Some(false), true)]);
+        assert_eq!(
+            found(CHECKED_3_4)[..2],
+            [(Some(true), true), (Some(false), true)]
+        );
     }
 
     #[test]
     fn a_check_does_not_change_the_lasting_part_of_a_row() {
         let lasting = |answer: &str| RuntimeState::read(answer).rows[0].lasting();
-        assert_eq!(lasting(ANSWER), lasting(&ANSWER.replace("2 8 7 1 9 15 3 4 6", "0 8 7 1 19 8 2 3 7")));
+        assert_eq!(
+            lasting(ANSWER),
+            lasting(&ANSWER.replace("2 8 7 1 9 15 3 4 6", "0 8 7 1 19 8 2 3 7"))
+        );
         assert!(Row::read(&lasting(ANSWER)).unwrap().has_checks());
     }
 }

@@ -50,7 +50,8 @@ impl HaProxySettings {
     }
 
     pub(super) fn sticky_timeout(&self) -> Duration {
-        self.sticky_timeout.map_or(STICKY_TIMEOUT, |given| given.span)
+        self.sticky_timeout
+            .map_or(STICKY_TIMEOUT, |given| given.span)
     }
 
     pub(super) fn has_pool(&self, pool: &str) -> bool {

@@ -24,8 +24,10 @@ impl SlotTables {
         if records == self.records {
             return false;
         }
-        self.sections =
-            records.iter().filter_map(|it| Some((it.key.clone(), it.value.decode().ok()?))).collect();
+        self.sections = records
+            .iter()
+            .filter_map(|it| Some((it.key.clone(), it.value.decode().ok()?)))
+            .collect();
         self.records = records;
         true
     }

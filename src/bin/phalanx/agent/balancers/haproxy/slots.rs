@@ -51,10 +51,17 @@ impl<'a> Slot<'a> {
             None if is_closed => None,
             None => row.address(),
         };
-        let tenant = notes.and_then(|notes| notes.tenant.as_ref()).or(by_address.get(&given).copied());
+        let tenant = notes
+            .and_then(|notes| notes.tenant.as_ref())
+            .or(by_address.get(&given).copied());
         // Until the slot is closed, a request may have begun since the report was read.
         let is_over = given.is_none() && is_closed && traffic.open == 0;
-        Self { row, traffic, tenant: if is_over { None } else { tenant.cloned() }, given }
+        Self {
+            row,
+            traffic,
+            tenant: if is_over { None } else { tenant.cloned() },
+            given,
+        }
     }
 
     /// HAProxy cannot set the address of a server that has none, and overrides that of one that it resolves.
@@ -77,7 +84,8 @@ impl<'a> Slot<'a> {
     }
 
     fn fits(&self, target: &DesiredBackend) -> bool {
-        self.tenant.as_ref() == Some(&target.name) && self.given.or(self.row.address()) == target.address
+        self.tenant.as_ref() == Some(&target.name)
+            && self.given.or(self.row.address()) == target.address
     }
 }
 
@@ -88,11 +96,17 @@ impl SpareServers {
 
     /// The name of the backend at a server; `None` for a free slot.
     pub(super) fn backend_at<'a>(&'a self, place: &'a ServerId) -> Option<&'a str> {
-        self.tenants.get(place).map_or(Some(&place.1), Option::as_deref)
+        self.tenants
+            .get(place)
+            .map_or(Some(&place.1), Option::as_deref)
     }
 
     /// The address that a server is to have, if its backend is `listed` at that one.
-    pub(super) fn address_for(&self, place: &ServerId, listed: Option<SocketAddr>) -> Option<SocketAddr> {
+    pub(super) fn address_for(
+        &self,
+        place: &ServerId,
+        listed: Option<SocketAddr>,
+    ) -> Option<SocketAddr> {
         self.left.get(place).copied().unwrap_or(listed)
     }
 
@@ -116,7 +130,11 @@ impl SpareServers {
         let mut sections = report.sections(settings);
         sections.retain(|_, rows| rows.iter().any(is_slot));
         // A backend without a pool is placed only if the choice is unambiguous.
-        let only = if sections.len() == 1 { sections.keys().next().copied() } else { None };
+        let only = if sections.len() == 1 {
+            sections.keys().next().copied()
+        } else {
+            None
+        };
         let mut listed: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for target in targets.values().filter(|target| target.address.is_some()) {
             let implied = if target.pool.is_none() { only } else { None };
@@ -132,7 +150,8 @@ impl SpareServers {
             let named: BTreeSet<_> = named.into_iter().map(Row::name).collect();
             let mut wanted = listed.remove(pool).unwrap_or_default();
             wanted.retain(|target| !named.contains(target.name.as_str()));
-            let by_address: BTreeMap<_, _> = wanted.iter().map(|it| (it.address, &it.name)).collect();
+            let by_address: BTreeMap<_, _> =
+                wanted.iter().map(|it| (it.address, &it.name)).collect();
             let mut slots: Vec<_> = slots
                 .into_iter()
                 .map(|row| Slot::new(row, report.traffic_of(row), notes(&row.id), &by_address))
@@ -140,10 +159,18 @@ impl SpareServers {
             let usable = slots.iter().filter(|slot| slot.is_usable()).count();
             // An entry that only the floor keeps gives way to a replacement.
             wanted.cold_sort_by_key(|target| target.is_leaving);
-            wanted.truncate(wanted.partition_point(|target| !target.is_leaving).max(usable));
+            wanted.truncate(
+                wanted
+                    .partition_point(|target| !target.is_leaving)
+                    .max(usable),
+            );
             let homes = self.homes(pool, &slots, &wanted, targets);
             release_for_exchange(&mut slots, &homes);
-            let why = if usable == 0 { UNRESOLVED } else { "has no free slot for it" };
+            let why = if usable == 0 {
+                UNRESOLVED
+            } else {
+                "has no free slot for it"
+            };
             for name in self.place(slots, &wanted, &homes) {
                 unplaced.insert(name, format!("{pool} {why}"));
             }
@@ -167,19 +194,37 @@ impl SpareServers {
             missing.remove(name);
         }
         // The shared list decides, and not this HAProxy's needs. Otherwise two agents could overwrite each other for ever.
-        let is_vacant = |name| targets.get(name).is_none_or(|it| !it.is_listed || !it.applies_in(pool));
-        let mut vacant: Vec<_> = (0..slots.len()).filter(|at| is_vacant(&table[*at])).collect();
+        let is_vacant = |name| {
+            targets
+                .get(name)
+                .is_none_or(|it| !it.is_listed || !it.applies_in(pool))
+        };
+        let mut vacant: Vec<_> = (0..slots.len())
+            .filter(|at| is_vacant(&table[*at]))
+            .collect();
         // A backend stays where it is. The others get unused slots first, which have no connection left.
-        let stays = |at: usize| slots[at].tenant.as_ref().is_some_and(|name| missing.contains(name));
+        let stays = |at: usize| {
+            slots[at]
+                .tenant
+                .as_ref()
+                .is_some_and(|name| missing.contains(name))
+        };
         vacant.cold_sort_by_key(|at| (!stays(*at), !slots[*at].is_free(), !table[*at].is_empty()));
         for at in vacant {
             let tenant = slots[at].tenant.as_ref().and_then(|name| missing.get(name));
-            let Some(name) = tenant.or(missing.first()).copied() else { break };
+            let Some(name) = tenant.or(missing.first()).copied() else {
+                break;
+            };
             missing.remove(name);
             table[at].clone_from(name);
             self.tables.edited.insert(pool.into());
         }
-        table.iter().cloned().zip(0..slots.len()).filter(|(name, _)| names.contains(name)).collect()
+        table
+            .iter()
+            .cloned()
+            .zip(0..slots.len())
+            .filter(|(name, _)| names.contains(name))
+            .collect()
     }
 
     /// Gives each backend the best slot that it can have now, and returns the names of those that get none.
@@ -220,7 +265,11 @@ impl SpareServers {
             self.left.remove(&slots[best].row.id);
             slots[best].tenant = Some(target.name.clone());
         }
-        self.tenants.extend(slots.into_iter().map(|slot| (slot.row.place(), slot.tenant)));
+        self.tenants.extend(
+            slots
+                .into_iter()
+                .map(|slot| (slot.row.place(), slot.tenant)),
+        );
         unplaced
     }
 }
@@ -237,12 +286,23 @@ struct SlotChoice<'a> {
 impl<'a> SlotChoice<'a> {
     fn new(slots: &[Slot<'_>], homes: &'a BTreeMap<String, usize>) -> Self {
         let reserved: BTreeSet<_> = homes.values().copied().collect();
-        let spare = (0..slots.len()).filter(|at| slots[*at].is_free() && !reserved.contains(at)).collect();
-        Self { homes, reserved, spare }
+        let spare = (0..slots.len())
+            .filter(|at| slots[*at].is_free() && !reserved.contains(at))
+            .collect();
+        Self {
+            homes,
+            reserved,
+            spare,
+        }
     }
 
     /// Takes the best slot for a backend that holds the slots `own` now.
-    fn take_best(&mut self, slots: &[Slot<'_>], target: &DesiredBackend, own: &[usize]) -> Option<usize> {
+    fn take_best(
+        &mut self,
+        slots: &[Slot<'_>],
+        target: &DesiredBackend,
+        own: &[usize],
+    ) -> Option<usize> {
         if let Some(&home) = self.homes.get(&target.name)
             && (slots[home].is_free() || slots[home].fits(target))
         {
@@ -265,7 +325,10 @@ impl<'a> SlotChoice<'a> {
 /// Lets the backends of a full section change places, at a moment when none of them has a connection or fails.
 fn release_for_exchange(slots: &mut [Slot<'_>], homes: &BTreeMap<String, usize>) {
     let home = |at: usize| Some((at, *homes.get(slots[at].tenant.as_ref()?)?));
-    let moves: BTreeMap<_, _> = (0..slots.len()).filter_map(home).filter(|(at, home)| at != home).collect();
+    let moves: BTreeMap<_, _> = (0..slots.len())
+        .filter_map(home)
+        .filter(|(at, home)| at != home)
+        .collect();
     let can_go = |(at, home): (&usize, _)| {
         slots[*at].traffic.is_open && slots[*at].traffic.open == 0 && moves.contains_key(home)
     };

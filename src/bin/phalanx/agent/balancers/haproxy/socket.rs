@@ -34,13 +34,24 @@ pub(super) async fn runtime_state(socket: &Path, known: &[Row]) -> io::Result<Ru
 /// Sends one command line and returns the whole reply.
 pub(super) async fn ask(socket: &Path, question: &str) -> io::Result<String> {
     let mut answer = String::new();
-    within(REPLY_MAX, exchange(socket, question, |lines| answer.push_str(lines))).await?;
+    within(
+        REPLY_MAX,
+        exchange(socket, question, |lines| answer.push_str(lines)),
+    )
+    .await?;
     Ok(answer)
 }
 
 /// The id of the process that has opened a socket, if the agent can see that.
 pub(super) async fn listener(socket: &Path) -> Option<u32> {
-    UnixStream::connect(socket).await.ok()?.peer_cred().ok()?.pid()?.try_into().ok()
+    UnixStream::connect(socket)
+        .await
+        .ok()?
+        .peer_cred()
+        .ok()?
+        .pid()?
+        .try_into()
+        .ok()
 }
 
 /// Sends one command line, and passes the reply on as its lines arrive.
@@ -50,7 +61,10 @@ async fn exchange(socket: &Path, question: &str, mut read: impl FnMut(&str)) -> 
     stream.write_all(format!("{question}\n").as_bytes()).await?;
     stream.shutdown().await?; // the master process waits for end of input
     while within(SILENCE_MAX, stream.read_buf(&mut bytes)).await? > 0 {
-        let end = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        let end = bytes
+            .iter()
+            .rposition(|byte| *byte == b'\n')
+            .map_or(0, |at| at + 1);
         read(&String::from_utf8_lossy(&bytes[..end])); // check results quote arbitrary bytes
         bytes.drain(..end);
     }

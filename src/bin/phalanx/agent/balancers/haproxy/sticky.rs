@@ -30,12 +30,18 @@ pub(super) struct StickyClients {
 impl StickyClients {
     /// Without the configuration, any section may be sticky.
     fn persistence(&self, pool: &str) -> Persistence {
-        self.sections.get(pool).map_or(Persistence::Sticky, |section| section.persistence)
+        self.sections
+            .get(pool)
+            .map_or(Persistence::Sticky, |section| section.persistence)
     }
 
     /// Whether maintenance may end connections, as it does with `on-marked-down shutdown-sessions`.
     pub(super) fn may_maintenance_cut(&self) -> bool {
-        self.sections.is_empty() || self.sections.values().any(|section| section.shuts_sessions_down)
+        self.sections.is_empty()
+            || self
+                .sections
+                .values()
+                .any(|section| section.shuts_sessions_down)
     }
 
     /// Notes which draining servers have had requests, and returns those for which a drain now means maintenance.
@@ -48,7 +54,11 @@ impl StickyClients {
     ) -> BTreeSet<ServerId> {
         let before = std::mem::take(&mut self.quiet);
         let mut sealed = BTreeSet::new();
-        for row in report.rows.iter().filter(|row| row.order() != AdminState::Ready) {
+        for row in report
+            .rows
+            .iter()
+            .filter(|row| row.order() != AdminState::Ready)
+        {
             let place = row.place();
             if self.persistence(row.pool()) == Persistence::None {
                 continue;
@@ -59,11 +69,17 @@ impl StickyClients {
                 }
                 continue;
             }
-            let Some(traffic) = report.traffic.get(&place) else { continue };
-            let known = before.get(&place).copied().filter(|(total, _)| *total == traffic.total);
+            let Some(traffic) = report.traffic.get(&place) else {
+                continue;
+            };
+            let known = before
+                .get(&place)
+                .copied()
+                .filter(|(total, _)| *total == traffic.total);
             let (total, since) = known.unwrap_or((traffic.total, clock::now()));
             // Without the configuration and without any sign of persistence, nobody is waited for.
-            let is_likely = self.sections.contains_key(row.pool()) || traffic.has_cookie || self.has_tables;
+            let is_likely =
+                self.sections.contains_key(row.pool()) || traffic.has_cookie || self.has_tables;
             if !traffic.is_busy() && (!is_likely || since.elapsed() >= timeout) {
                 sealed.insert(place.clone());
             }
@@ -80,15 +96,17 @@ impl StickyClients {
             _ if self.persistence(pool) == Persistence::Forced => Gate::Unknown(format!(
                 "`option persist` or `force-persist` lets clients through to {pool}/{name} in any state"
             )),
-            _ if row.may_be_readied() => {
-                Gate::Open(Some(format!("the agent-check of {pool}/{name} may still answer")))
-            }
-            _ if traffic.has_busy_tracker => {
-                Gate::Open(Some(format!("a server that tracks {pool}/{name} has connections")))
-            }
-            AdminState::Drain if self.persistence(pool) == Persistence::Sticky => Gate::Open(Some(format!(
-                "sticky clients get through to {pool}/{name} until none has come for {timeout:?}"
+            _ if row.may_be_readied() => Gate::Open(Some(format!(
+                "the agent-check of {pool}/{name} may still answer"
             ))),
+            _ if traffic.has_busy_tracker => Gate::Open(Some(format!(
+                "a server that tracks {pool}/{name} has connections"
+            ))),
+            AdminState::Drain if self.persistence(pool) == Persistence::Sticky => {
+                Gate::Open(Some(format!(
+                    "sticky clients get through to {pool}/{name} until none has come for {timeout:?}"
+                )))
+            }
             AdminState::Drain | AdminState::Maint => Gate::Closed,
         }
     }

@@ -16,7 +16,13 @@ impl HaProxy {
             let traffic = self.last.traffic_of(row);
             traffic.is_open && !traffic.is_backup && row.weight > 0
         };
-        let served: BTreeSet<_> = self.last.rows.iter().filter(is_active).map(Row::pool).collect();
+        let served: BTreeSet<_> = self
+            .last
+            .rows
+            .iter()
+            .filter(is_active)
+            .map(Row::pool)
+            .collect();
         let mut used = BTreeSet::new();
         for (row, (pool, name)) in self.backends() {
             if self.reconciler.wanted(&row.id).is_some() {
@@ -37,11 +43,19 @@ impl HaProxy {
             }
         }
         for (name, why) in &self.plan.unusable {
-            let Some(target) = self.bridge.targets().get(name).filter(|target| !target.is_ordered()) else {
+            let Some(target) = self
+                .bridge
+                .targets()
+                .get(name)
+                .filter(|target| !target.is_ordered())
+            else {
                 continue;
             };
             report.view.unused.remove(name);
-            for pool in target.pools().filter(|pool| !used.contains(&(pool, name.as_str()))) {
+            for pool in target
+                .pools()
+                .filter(|pool| !used.contains(&(pool, name.as_str())))
+            {
                 report.add_unused(name, Unused::new(pool, UnusedCause::Failing, why));
             }
         }
@@ -57,9 +71,13 @@ fn own_reason(row: &Row, traffic: &Traffic, is_served: bool) -> Option<(UnusedCa
         AdminState::Maint => aside("it is in maintenance by hand"),
         AdminState::Drain => aside("it is drained by hand"),
         AdminState::Ready if row.weight == 0 => aside("its weight is 0"),
-        AdminState::Ready if traffic.is_down => Some((UnusedCause::Failing, "its checks fail".into())),
+        AdminState::Ready if traffic.is_down => {
+            Some((UnusedCause::Failing, "its checks fail".into()))
+        }
         AdminState::Ready if !traffic.is_open => match &traffic.tracks {
-            Some((pool, name)) => aside(&format!("it tracks {pool}/{name}, which takes no requests")),
+            Some((pool, name)) => {
+                aside(&format!("it tracks {pool}/{name}, which takes no requests"))
+            }
             None if row.has_checks() && traffic.checked.is_none() => {
                 Some((UnusedCause::Failing, "it has not passed a check yet".into()))
             }

@@ -10,8 +10,7 @@ use crate::agent::{
     clock,
 };
 
-const IN_OTHER_POOLS: &str =
-    "the backend stays in another pool, and a connection does not show its pool; drain it by its name";
+const IN_OTHER_POOLS: &str = "the backend stays in another pool, and a connection does not show its pool; drain it by its name";
 
 impl Program {
     /// Takes a census, and looks for evidence that the program has loaded the offered file.
@@ -24,7 +23,11 @@ impl Program {
         if self.finder.has_run
             && let Some(contents) = self.missed_reload.take()
         {
-            self.load.fail(&contents, "nginx was starting during the last reload".into(), at);
+            self.load.fail(
+                &contents,
+                "nginx was starting during the last reload".into(),
+                at,
+            );
             self.load.set_file(None);
         }
         let evidence = self.evidence(&census.current).await;
@@ -34,30 +37,40 @@ impl Program {
             self.load.set_file(Some(self.uses()));
         }
         self.list_addresses(); // host names in the template may resolve to others by now
-        self.bridge.witness.count(census, self.is_written && self.load.is_loaded(), at);
+        self.bridge
+            .witness
+            .count(census, self.is_written && self.load.is_loaded(), at);
     }
 
     /// Fails unless the program reads this very file, nginx's `accepting` workers are new, and `loaded` shows the revision.
     async fn evidence(&self, accepting: &BTreeSet<u32>) -> Result<(), String> {
-        let Some(offer) = self.load.awaited() else { return Ok(()) };
+        let Some(offer) = self.load.awaited() else {
+            return Ok(());
+        };
         self.finder.check_reading()?;
         let mut is_shown = accepting.is_disjoint(&offer.workers);
         if let Some(url) = &self.settings.loaded {
             let body = url.get().await?;
-            is_shown &= revision_in(&offer.contents).is_some_and(|revision| body.contains(revision));
+            is_shown &=
+                revision_in(&offer.contents).is_some_and(|revision| body.contains(revision));
         }
         let target = self.settings.target.display();
         if is_shown {
             Ok(())
         } else {
-            Err(format!("the program has not loaded {target}; see the balancer's error log"))
+            Err(format!(
+                "the program has not loaded {target}; see the balancer's error log"
+            ))
         }
     }
 
     /// The backends that the current contents let the program use. One that only fails its checks may be a fallback.
     pub(super) fn uses(&self) -> BTreeSet<String> {
-        let used =
-            self.targets.iter().flatten().filter(|it| !it.is_ordered() || self.trials.ignores(&it.name));
+        let used = self
+            .targets
+            .iter()
+            .flatten()
+            .filter(|it| !it.is_ordered() || self.trials.ignores(&it.name));
         used.map(|target| target.name.clone()).collect()
     }
 
@@ -66,7 +79,9 @@ impl Program {
         let Some(targets) = &self.targets else {
             match &self.contents {
                 Ok(_) => self.bridge.report_unsteered(),
-                Err(fault) => self.bridge.report_silence(BalancerCondition::Outdated, fault),
+                Err(fault) => self
+                    .bridge
+                    .report_silence(BalancerCondition::Outdated, fault),
             }
             return;
         };
@@ -78,8 +93,14 @@ impl Program {
         for places in targets.chunk_by(|a, b| a.name == b.name) {
             let gate = self.gate(&places[0].name, lag.as_ref());
             report.count(&places[0].name, 0, &gate);
-            let is_partly_ordered = places.iter().any(|place| place.is_ordered() != places[0].is_ordered());
-            let gate = if is_partly_ordered { Gate::Unknown(IN_OTHER_POOLS.into()) } else { gate };
+            let is_partly_ordered = places
+                .iter()
+                .any(|place| place.is_ordered() != places[0].is_ordered());
+            let gate = if is_partly_ordered {
+                Gate::Unknown(IN_OTHER_POOLS.into())
+            } else {
+                gate
+            };
             for place in places.iter().map(DesiredBackend::in_pool) {
                 for scope in self.bridge.scopes.of(&place) {
                     report.count(scope, 0, &gate);
@@ -92,7 +113,8 @@ impl Program {
         let pools = self.source.pools();
         for target in targets {
             let pool = target.pool.as_deref().unwrap_or_default();
-            let is_selected = pool.is_empty() || pools.as_ref().is_none_or(|pools| pools.contains(pool));
+            let is_selected =
+                pool.is_empty() || pools.as_ref().is_none_or(|pools| pools.contains(pool));
             let is_left_out = target.is_unhealthy() && !self.trials.ignores(&target.name);
             if is_selected
                 && (is_left_out || !self.load.has_loaded(&target.name))
@@ -105,7 +127,8 @@ impl Program {
             } else if let Some(why) = &lag
                 && target.is_ordered() == self.load.is_live(&target.name)
             {
-                self.bridge.differ(&mut report, target, &format!("it is out of date: {why}"));
+                self.bridge
+                    .differ(&mut report, target, &format!("it is out of date: {why}"));
             }
         }
         report.add_fault(BalancerCondition::Outdated, lag);
@@ -119,18 +142,22 @@ impl Program {
         let process = self.settings.process.as_deref().unwrap_or_default();
         if self.finder.doubt == Some(SearchDoubt::Ambiguous) {
             let why = "several nginx run whose configurations the agent cannot read; set `pid-file`, or for a container run the agent as root";
-            self.bridge.report_silence(BalancerCondition::Unreachable, why);
+            self.bridge
+                .report_silence(BalancerCondition::Unreachable, why);
         } else if !self.finder.has_run {
             let why = format!(
                 "the agent has seen no process {process:?} that reads {}; for containers, see docs/containers.md",
                 self.settings.target.display()
             );
-            self.bridge.report_silence(BalancerCondition::Unreachable, why);
+            self.bridge
+                .report_silence(BalancerCondition::Unreachable, why);
         } else if self.finder.doubt == Some(SearchDoubt::Starting) {
             let why = format!("{process} is starting, and may have read an earlier file");
-            self.bridge.report_silence(BalancerCondition::Unreachable, why);
+            self.bridge
+                .report_silence(BalancerCondition::Unreachable, why);
         } else if self.is_written {
-            self.bridge.report_stopped(&format!("{process} does not run"));
+            self.bridge
+                .report_stopped(&format!("{process} does not run"));
         } else {
             let why = lag.unwrap_or_else(|| "its file is being written".into());
             self.bridge.report_silence(BalancerCondition::Outdated, why);
@@ -151,7 +178,10 @@ impl Program {
             lag.cloned().map_or(Gate::Open(None), Gate::Unknown)
         } else if self.trials.unaddressed.contains(name) {
             self.gate_without_address()
-        } else if settings.process.is_none() && settings.command.is_none() && settings.loaded.is_none() {
+        } else if settings.process.is_none()
+            && settings.command.is_none()
+            && settings.loaded.is_none()
+        {
             Gate::Unproven(
                 "nothing tells whether a program has loaded the file; set `process`, `command` or `loaded`"
                     .into(),
@@ -163,9 +193,12 @@ impl Program {
 
     /// Connections to an unknown address cannot be counted. But in nginx only old workers have any, until they exit.
     fn gate_without_address(&self) -> Gate {
-        const UNCOUNTED: &str =
-            "its address is not known, so its connections cannot be counted; list it with its address";
-        match (self.finder.is_nginx, self.bridge.witness.has_old_workers(), &self.settings.process) {
+        const UNCOUNTED: &str = "its address is not known, so its connections cannot be counted; list it with its address";
+        match (
+            self.finder.is_nginx,
+            self.bridge.witness.has_old_workers(),
+            &self.settings.process,
+        ) {
             (true, false, _) => Gate::Closed,
             (false, _, None) => Gate::Unproven(UNCOUNTED.into()),
             _ => Gate::Unknown(UNCOUNTED.into()),

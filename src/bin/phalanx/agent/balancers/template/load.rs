@@ -59,7 +59,9 @@ impl FileLoad {
         match &self.stage {
             // While nginx replaces its workers, those of a second reload could not be told from the first's.
             Stage::Offered(offer) => is_stale && offer.workers.is_empty(),
-            _ => failure.map_or(is_stale, |failure| failure.contents != contents || now >= failure.again),
+            _ => failure.map_or(is_stale, |failure| {
+                failure.contents != contents || now >= failure.again
+            }),
         }
     }
 
@@ -71,15 +73,35 @@ impl FileLoad {
         }
     }
 
-    pub(super) fn offer(&mut self, contents: String, workers: BTreeSet<u32>, grace: Duration, now: Instant) {
-        self.stage = Stage::Offered(Offer { contents, workers, since: now, grace });
+    pub(super) fn offer(
+        &mut self,
+        contents: String,
+        workers: BTreeSet<u32>,
+        grace: Duration,
+        now: Instant,
+    ) {
+        self.stage = Stage::Offered(Offer {
+            contents,
+            workers,
+            since: now,
+            grace,
+        });
     }
 
     /// Takes note that `check` or `command` has failed.
     pub(super) fn fail(&mut self, contents: &str, why: String, now: Instant) {
-        let tries = self.failure.as_ref().filter(|it| it.contents == contents).map_or(0, |it| it.tries);
+        let tries = self
+            .failure
+            .as_ref()
+            .filter(|it| it.contents == contents)
+            .map_or(0, |it| it.tries);
         let again = now + backoff::after(tries, RETRY, RETRY_MAX);
-        self.failure = Some(Failure { contents: contents.into(), why, tries: tries + 1, again });
+        self.failure = Some(Failure {
+            contents: contents.into(),
+            why,
+            tries: tries + 1,
+            again,
+        });
         self.stage = Stage::Unknown;
     }
 

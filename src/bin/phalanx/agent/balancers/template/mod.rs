@@ -120,8 +120,11 @@ impl Program {
             }
             drop(queries);
             self.bridge.log(self.lag().or(edit.err()));
-            let backends =
-                if self.load.is_under_way() { 0 } else { self.targets.as_ref().map_or(0, Vec::len) };
+            let backends = if self.load.is_under_way() {
+                0
+            } else {
+                self.targets.as_ref().map_or(0, Vec::len)
+            };
             if !self.bridge.wait(LOOKS.max(polling_pause(backends))).await {
                 break;
             }
@@ -146,7 +149,10 @@ impl Program {
         let age = last.end.elapsed();
         let is_wanted = is_asked
             || self.load.is_under_way()
-            || self.bridge.awaited_after().is_some_and(|after| age >= after)
+            || self
+                .bridge
+                .awaited_after()
+                .is_some_and(|after| age >= after)
             || (self.finder.is_missing() && (self.finder.has_run || age >= SEARCHES))
             || (self.missed_reload.is_some() && age >= SEARCHES)
             || self.finder.has_changed();
@@ -155,8 +161,13 @@ impl Program {
 
     /// Puts the backends that the template selects by name under the floor, as a pool with the template's name.
     fn report_pool(&mut self) {
-        let named = self.source.named().into_iter().map(|name| (name, PoolMember::Unchecked));
-        self.bridge.report_pools([(self.bridge.name.clone(), named.collect())].into());
+        let named = self
+            .source
+            .named()
+            .into_iter()
+            .map(|name| (name, PoolMember::Unchecked));
+        self.bridge
+            .report_pools([(self.bridge.name.clone(), named.collect())].into());
     }
 
     /// A marker that exists from the write until the program has loaded the file, so that an agent that dies in between
@@ -188,13 +199,18 @@ impl Program {
     fn have_verdicts_lapsed(&self) -> bool {
         let has_recovered = |written: &DesiredBackend| {
             written.is_unhealthy()
-                && self.bridge.targets().get(&written.name).is_some_and(|now| now.is_ready())
+                && self
+                    .bridge
+                    .targets()
+                    .get(&written.name)
+                    .is_some_and(|now| now.is_ready())
         };
         match self.contents {
             Ok(Some(_)) => false,
             Ok(None) => self.bridge.is_adrift(),
             Err(_) => {
-                !self.bridge.node.fleet.is_current() || self.targets.iter().flatten().any(has_recovered)
+                !self.bridge.node.fleet.is_current()
+                    || self.targets.iter().flatten().any(has_recovered)
             }
         }
     }
@@ -213,7 +229,9 @@ impl Program {
         if !self.is_written
             && let Some(lack) = self.lack()
         {
-            return Ok(Some(format!("{path} is not the agent's, and stays until {lack}")));
+            return Ok(Some(format!(
+                "{path} is not the agent's, and stays until {lack}"
+            )));
         }
         let is_stale = self.file.is_stale(old.as_deref(), contents.as_bytes());
         let was_cut_short = self.load.is_fresh() && self.pending().exists();
@@ -226,7 +244,8 @@ impl Program {
             return Ok(Some(format!("{path} was changed by hand")));
         }
         if self.load.is_fresh() {
-            self.load.offer(contents, BTreeSet::new(), TAKES_OVER, clock::now());
+            self.load
+                .offer(contents, BTreeSet::new(), TAKES_OVER, clock::now());
         }
         Ok(None)
     }
@@ -255,7 +274,11 @@ impl Program {
 
     fn rendered(&self, targets: &[DesiredBackend]) -> Result<Option<String>, String> {
         let cluster = &self.bridge.node.cluster;
-        self.source.render(targets, cluster.node_id().as_str(), &cluster.config().zone.unwrap_or_default())
+        self.source.render(
+            targets,
+            cluster.node_id().as_str(),
+            &cluster.config().zone.unwrap_or_default(),
+        )
     }
 
     /// Renders again if the fleet's state or the template has changed. Returns `false` if neither has.
@@ -277,22 +300,38 @@ impl Program {
 
     fn render(&mut self) -> Result<Option<String>, String> {
         let named = self.source.named();
-        let has = |target: &DesiredBackend| target.address.is_some() || named.contains(&target.name);
-        let mut targets: Vec<_> =
-            self.bridge.listed_targets(has).into_iter().map(Arc::unwrap_or_clone).collect();
-        let Some(contents) = self.rendered(&targets)? else { return Ok(None) };
-        if !self.bridge.is_observing() && (self.source.lack(&targets).is_none() || !self.file.is_foreign()) {
+        let has =
+            |target: &DesiredBackend| target.address.is_some() || named.contains(&target.name);
+        let mut targets: Vec<_> = self
+            .bridge
+            .listed_targets(has)
+            .into_iter()
+            .map(Arc::unwrap_or_clone)
+            .collect();
+        let Some(contents) = self.rendered(&targets)? else {
+            return Ok(None);
+        };
+        if !self.bridge.is_observing()
+            && (self.source.lack(&targets).is_none() || !self.file.is_foreign())
+        {
             let mut neutral = None;
             if targets.iter().any(DesiredBackend::is_unhealthy) {
-                let targets: Vec<_> = targets.iter().map(DesiredBackend::without_verdict).collect();
-                neutral = self.rendered(&targets)?.filter(|neutral| *neutral != contents);
+                let targets: Vec<_> = targets
+                    .iter()
+                    .map(DesiredBackend::without_verdict)
+                    .collect();
+                neutral = self
+                    .rendered(&targets)?
+                    .filter(|neutral| *neutral != contents);
             }
             self.file
                 .set_neutral(neutral.as_deref().map(str::as_bytes))
                 .map_err(|error| self.unwritable(&error))?;
         }
         targets.retain(has);
-        let unknown = named.iter().filter(|name| !self.bridge.targets().contains_key(*name));
+        let unknown = named
+            .iter()
+            .filter(|name| !self.bridge.targets().contains_key(*name));
         targets.extend(unknown.map(|name| DesiredBackend::named(name)));
         self.targets = Some(targets);
         self.list_addresses();
@@ -302,7 +341,9 @@ impl Program {
 
     /// Loads the file without the fleet's verdicts, if it has any.
     async fn lift_verdicts(&mut self) -> io::Result<()> {
-        let Some(neutral) = self.file.neutral() else { return Ok(()) };
+        let Some(neutral) = self.file.neutral() else {
+            return Ok(());
+        };
         if self.bridge.is_observing() {
             return Ok(());
         }
@@ -312,7 +353,13 @@ impl Program {
 
     /// Writes the file, checks it and runs the reload command. Their failure is a matter for `load`.
     async fn reload(&mut self, contents: &str) -> io::Result<()> {
-        let TemplateSettings { target, check, command, dir, .. } = self.settings.clone();
+        let TemplateSettings {
+            target,
+            check,
+            command,
+            dir,
+            ..
+        } = self.settings.clone();
         files::create_marker(&self.pending())?;
         let before = self.file.snapshot()?;
         self.file.settle(contents.as_bytes())?;
@@ -337,7 +384,10 @@ impl Program {
         // The command only signals nginx: new workers are the evidence.
         let workers = self.finder.accepting();
         // A command that tolerates a stopped nginx would succeed without reloading it.
-        if command.is_some() && self.finder.is_nginx && self.finder.doubt == Some(SearchDoubt::Starting) {
+        if command.is_some()
+            && self.finder.is_nginx
+            && self.finder.doubt == Some(SearchDoubt::Starting)
+        {
             let why = format!("{target}: the reload waits until nginx has started");
             self.load.fail(contents, why, clock::now());
             return Ok(());
@@ -345,15 +395,23 @@ impl Program {
         if let Some(command) = command
             && let Err(fault) = run_into_file(&command, &dir, &output).await
         {
-            self.load.fail(contents, format!("{target}: the reload failed: {fault}"), clock::now());
+            self.load.fail(
+                contents,
+                format!("{target}: the reload failed: {fault}"),
+                clock::now(),
+            );
             return Ok(());
         }
         tracing::info!(%target, "wrote the file and reloaded its program");
-        self.load.offer(contents.into(), workers, grace, clock::now());
+        self.load
+            .offer(contents.into(), workers, grace, clock::now());
         Ok(())
     }
 
     fn unwritable(&self, error: &io::Error) -> String {
-        format!("{}: cannot write the file ({error})", self.settings.target.display())
+        format!(
+            "{}: cannot write the file ({error})",
+            self.settings.target.display()
+        )
     }
 }

@@ -54,7 +54,9 @@ pub(super) fn config_place(process: HostProcess) -> Option<ConfigPlace> {
 /// Whether a process is about to become a master, and may have read the target already.
 pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
     let words = process.words();
-    let is_one_shot = words.iter().any(|word| ONE_SHOT_OPTIONS.contains(&word.as_str()));
+    let is_one_shot = words
+        .iter()
+        .any(|word| ONE_SHOT_OPTIONS.contains(&word.as_str()));
     if words.is_empty() || is_one_shot || words.join(" ").starts_with(TITLED) {
         return false;
     }
@@ -64,14 +66,22 @@ pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
 /// Finds the configuration that a process names in the `words` of its command line.
 fn config(process: HostProcess, words: &[String]) -> Option<NginxConfig> {
     let option = |name: &str| words.iter().skip_while(|word| *word != name).nth(1);
-    let prefix =
-        fs::read_link(process.path("cwd")).unwrap_or_default().join(option("-p").map_or("", String::as_str));
-    let beside_program =
-        fs::read_link(process.path("exe")).unwrap_or_default().with_file_name("../conf/nginx.conf");
+    let prefix = fs::read_link(process.path("cwd"))
+        .unwrap_or_default()
+        .join(option("-p").map_or("", String::as_str));
+    let beside_program = fs::read_link(process.path("exe"))
+        .unwrap_or_default()
+        .with_file_name("../conf/nginx.conf");
     let files = match option("-c") {
         Some(file) => vec![prefix.join(file)],
-        None => vec![prefix.join("conf/nginx.conf"), beside_program, "/etc/nginx/nginx.conf".into()],
+        None => vec![
+            prefix.join("conf/nginx.conf"),
+            beside_program,
+            "/etc/nginx/nginx.conf".into(),
+        ],
     };
-    let root = Some(process.path("root")).filter(|root| root.exists()).unwrap_or_else(|| "/".into());
+    let root = Some(process.path("root"))
+        .filter(|root| root.exists())
+        .unwrap_or_else(|| "/".into());
     NginxConfig::find(root, files)
 }

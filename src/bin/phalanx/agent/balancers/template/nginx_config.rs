@@ -32,12 +32,17 @@ pub(super) struct ConfigPlace {
 impl NginxConfig {
     /// The configuration whose main file is the first of the candidates that exists.
     pub(super) fn find(root: PathBuf, candidates: Vec<PathBuf>) -> Option<Self> {
-        let main = candidates.into_iter().find(|file| rooted(&root, file).exists())?;
+        let main = candidates
+            .into_iter()
+            .find(|file| rooted(&root, file).exists())?;
         Some(Self { root, main })
     }
 
     pub(super) fn into_place(self) -> Option<ConfigPlace> {
-        Some(ConfigPlace { root: identity(&self.root)?, main: self.main })
+        Some(ConfigPlace {
+            root: identity(&self.root)?,
+            main: self.main,
+        })
     }
 
     /// Whether the configuration includes the target or names its path; `None` if that depends on something unreadable.
@@ -52,7 +57,9 @@ impl NginxConfig {
         let mut followed = BTreeSet::new();
         let mut is_complete = true;
         for _ in 0..FILES_MAX {
-            let Some(file) = files.pop_front() else { return is_complete.then_some(false) };
+            let Some(file) = files.pop_front() else {
+                return is_complete.then_some(false);
+            };
             let Ok(bytes) = fs::read(&file) else {
                 is_complete = false;
                 continue;
@@ -88,7 +95,9 @@ fn identity(path: &Path) -> Option<(u64, u64)> {
 fn words(text: &str) -> Vec<&str> {
     let is_separator = |c: char| c.is_whitespace() || ";{}\"'".contains(c);
     let code = text.lines().filter_map(|line| line.split('#').next());
-    code.flat_map(|line| line.split(is_separator)).filter(|word| !word.is_empty()).collect()
+    code.flat_map(|line| line.split(is_separator))
+        .filter(|word| !word.is_empty())
+        .collect()
 }
 
 /// The files that an `include` of this path reads; `None` if its pattern is not understood.
@@ -101,7 +110,10 @@ fn included(path: &Path) -> Option<Vec<PathBuf>> {
         let text = part.to_string_lossy();
         paths = if text.contains(WILDCARDS) {
             let pattern = pattern(&text)?;
-            paths.iter().flat_map(|dir| entries_matching(dir, &pattern)).collect()
+            paths
+                .iter()
+                .flat_map(|dir| entries_matching(dir, &pattern))
+                .collect()
         } else {
             paths.iter().map(|dir| dir.join(part)).collect()
         };
@@ -119,15 +131,20 @@ fn pattern(part: &str) -> Option<Pattern> {
 }
 
 fn entries_matching(dir: &Path, pattern: &Pattern) -> Vec<PathBuf> {
-    let options = MatchOptions { require_literal_leading_dot: true, ..MatchOptions::new() };
+    let options = MatchOptions {
+        require_literal_leading_dot: true,
+        ..MatchOptions::new()
+    };
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let matching = entries.filter(|it| pattern.matches_with(&it.file_name().to_string_lossy(), options));
+    let matching =
+        entries.filter(|it| pattern.matches_with(&it.file_name().to_string_lossy(), options));
     matching.map(|entry| entry.path()).collect()
 }
 
 fn is_absent(path: &Path) -> bool {
     let error = fs::symlink_metadata(path).err();
-    error.is_some_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
+    error
+        .is_some_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
 }
 
 #[cfg(test)]
@@ -183,7 +200,11 @@ mod tests {
     fn an_unreadable_include_leaves_a_doubt_unless_another_has_the_target() {
         for doubt in ["include missing.conf;", "include [[:digit:]]*.conf;"] {
             assert_eq!(search(doubt, "web.conf"), None, "{doubt}");
-            assert_eq!(search(&format!("{doubt} include web.conf;"), "web.conf"), Some(true), "{doubt}");
+            assert_eq!(
+                search(&format!("{doubt} include web.conf;"), "web.conf"),
+                Some(true),
+                "{doubt}"
+            );
         }
     }
 }

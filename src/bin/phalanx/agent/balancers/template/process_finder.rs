@@ -59,8 +59,19 @@ pub(super) enum SearchDoubt {
 
 impl Finder {
     pub(super) fn new(settings: &TemplateSettings) -> Self {
-        let TemplateSettings { process, pid_file, target, .. } = settings.clone();
-        Self { name: process, is_nginx: settings.is_nginx(), pid_file, target, ..Self::default() }
+        let TemplateSettings {
+            process,
+            pid_file,
+            target,
+            ..
+        } = settings.clone();
+        Self {
+            name: process,
+            is_nginx: settings.is_nginx(),
+            pid_file,
+            target,
+            ..Self::default()
+        }
     }
 
     /// Whether the program has a name, and the last search has not found it.
@@ -70,7 +81,11 @@ impl Finder {
 
     /// Whether the oldest process or the newest has ended, as they do after a stop and after a reload.
     pub(super) fn has_changed(&self) -> bool {
-        self.found.first().into_iter().chain(self.found.last()).any(|process| !process.is_alive())
+        self.found
+            .first()
+            .into_iter()
+            .chain(self.found.last())
+            .any(|process| !process.is_alive())
     }
 
     /// Searches the processes, and returns the ids of nginx's workers that accept requests.
@@ -80,18 +95,30 @@ impl Finder {
     }
 
     fn titled(&self, title: &str) -> BTreeSet<u32> {
-        self.found.iter().filter(|process| process.title() == title).map(|process| process.id).collect()
+        self.found
+            .iter()
+            .filter(|process| process.title() == title)
+            .map(|process| process.id)
+            .collect()
     }
 
     pub(super) fn take_census(&mut self) -> Census {
-        let mut census =
-            Census { current: self.accepting(), old: self.titled(nginx::RETIRING), ..Census::default() };
+        let mut census = Census {
+            current: self.accepting(),
+            old: self.titled(nginx::RETIRING),
+            ..Census::default()
+        };
         if self.is_missing() {
             return census;
         }
         census.unseen = self.lack_of_sight();
         // nginx's master has no connections to backends, and only root may read its sockets.
-        let serving: Vec<_> = self.found.iter().copied().filter(|it| !nginx::is_master(*it)).collect();
+        let serving: Vec<_> = self
+            .found
+            .iter()
+            .copied()
+            .filter(|it| !nginx::is_master(*it))
+            .collect();
         // systemd's `ProcSubset=pid` hides `/proc/net`, and `ProtectProc` other users' processes.
         let open = match connections_of(&serving) {
             Ok(open) if !self.found.is_empty() => Ok(open),
@@ -100,7 +127,9 @@ impl Finder {
         match open {
             Ok(open) => census.open = open,
             Err(error) => {
-                census.fault = Some(format!("the agent cannot read the connections in /proc ({error})"));
+                census.fault = Some(format!(
+                    "the agent cannot read the connections in /proc ({error})"
+                ));
             }
         }
         census
@@ -117,16 +146,25 @@ impl Finder {
 
     /// Fails if a reload cannot give the target, as it is now, to the processes of the last search.
     pub(super) fn check_reading(&self) -> Result<(), String> {
-        let mount = self.found.first().and_then(|main| mounts::mounted_file(*main, &self.target));
+        let mount = self
+            .found
+            .first()
+            .and_then(|main| mounts::mounted_file(*main, &self.target));
         if mount == Some(MountedFile::Replaced) {
             return Err(mounts::remedy(&self.target));
         }
-        if self.pid_file.is_none() && self.has_other_file() { Err(self.not_included()) } else { Ok(()) }
+        if self.pid_file.is_none() && self.has_other_file() {
+            Err(self.not_included())
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether any process with the program's name has the target mounted by itself.
     pub(super) fn is_target_mounted(&self) -> bool {
-        self.namesakes().into_iter().any(|process| mounts::mounted_file(process, &self.target).is_some())
+        self.namesakes()
+            .into_iter()
+            .any(|process| mounts::mounted_file(process, &self.target).is_some())
     }
 
     fn has_other_file(&self) -> bool {
@@ -135,7 +173,10 @@ impl Finder {
     }
 
     fn not_included(&self) -> String {
-        format!("nginx does not include {} itself; include it, and not a copy", self.target.display())
+        format!(
+            "nginx does not include {} itself; include it, and not a copy",
+            self.target.display()
+        )
     }
 
     fn namesakes(&self) -> Vec<HostProcess> {
@@ -155,7 +196,11 @@ impl Finder {
     fn is_nginx_starting(&self) -> bool {
         in_any_listing(
             |name| self.is_own_name(name),
-            |listed| listed.iter().any(|process| nginx::is_starting(*process, &self.target)),
+            |listed| {
+                listed
+                    .iter()
+                    .any(|process| nginx::is_starting(*process, &self.target))
+            },
         )
     }
 
@@ -206,7 +251,9 @@ impl Finder {
             let masters = self.find_masters();
             let is_own = |process: &HostProcess| {
                 masters.contains(process)
-                    || process.parent().is_some_and(|parent| masters.contains(&parent))
+                    || process
+                        .parent()
+                        .is_some_and(|parent| masters.contains(&parent))
                     || (self.orphaned.contains(&process.group()) && nginx::is_orphan(*process))
             };
             self.found = self.found.iter().copied().filter(is_own).collect();
@@ -222,7 +269,10 @@ impl Finder {
 
     fn master_with_last_config(&self) -> Option<HostProcess> {
         let last = self.config.as_ref()?;
-        self.found.iter().copied().find(|process| nginx::config_place(*process).as_ref() == Some(last))
+        self.found
+            .iter()
+            .copied()
+            .find(|process| nginx::config_place(*process).as_ref() == Some(last))
     }
 
     /// The program's main processes. There are two while nginx upgrades its binary.
@@ -230,7 +280,10 @@ impl Finder {
         let ended = self.masters.iter().filter(|(master, _)| !master.is_alive());
         self.orphaned.extend(ended.map(|(_, group)| *group));
         self.masters.retain(|master, _| master.is_alive());
-        let named = self.pid_file.as_ref().map(|file| fs::read_to_string(file).unwrap_or_default());
+        let named = self
+            .pid_file
+            .as_ref()
+            .map(|file| fs::read_to_string(file).unwrap_or_default());
         let mut unreadable = Vec::new();
         for process in &self.found {
             let is_master = match &named {

@@ -14,8 +14,16 @@ const RELIED_ON: [(&str, &str, &str); 3] = [
         "idleConnTimeout",
         "idle connections hold each drain for 90 s, unless Traefik's own settings have it",
     ),
-    ("caddy", "keepalive", "idle connections hold each drain for 2 minutes"),
-    ("caddy", "stream_close_delay", "each reload closes the WebSockets of all backends"),
+    (
+        "caddy",
+        "keepalive",
+        "idle connections hold each drain for 2 minutes",
+    ),
+    (
+        "caddy",
+        "stream_close_delay",
+        "each reload closes the WebSockets of all backends",
+    ),
 ];
 
 const UNREADABLE: &str = "the agent cannot read nginx's configuration, so any second nginx on this host would hold up \
@@ -58,13 +66,21 @@ impl TryFrom<String> for LoadedUrl {
     type Error = &'static str;
 
     fn try_from(url: String) -> Result<Self, Self::Error> {
-        let rest =
-            url.strip_prefix("http://").filter(|rest| rest.bytes().all(|byte| byte.is_ascii_graphic()));
-        let (server, path) = rest.map(|rest| rest.split_once('/').unwrap_or((rest, ""))).unwrap_or_default();
-        let has_port = server.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+        let rest = url
+            .strip_prefix("http://")
+            .filter(|rest| rest.bytes().all(|byte| byte.is_ascii_graphic()));
+        let (server, path) = rest
+            .map(|rest| rest.split_once('/').unwrap_or((rest, "")))
+            .unwrap_or_default();
+        let has_port = server
+            .rsplit_once(':')
+            .is_some_and(|(_, port)| port.parse::<u16>().is_ok())
             && !server.contains('@');
         has_port
-            .then(|| Self { server: server.into(), path: format!("/{path}") })
+            .then(|| Self {
+                server: server.into(),
+                path: format!("/{path}"),
+            })
             .ok_or("loaded: use http://HOST:PORT/PATH")
     }
 }
@@ -88,7 +104,9 @@ fn name() -> String {
 
 impl TemplateSettings {
     pub(crate) fn paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
-        [&mut self.source, &mut self.target].into_iter().chain(&mut self.pid_file)
+        [&mut self.source, &mut self.target]
+            .into_iter()
+            .chain(&mut self.pid_file)
     }
 
     pub(in crate::agent) fn check(&self) -> Result<(), String> {
@@ -104,9 +122,10 @@ impl TemplateSettings {
 
     pub(super) fn is_nginx(&self) -> bool {
         let names_nginx = |text: &String| text.contains("nginx") || text.contains("openresty");
-        self.process
-            .as_deref()
-            .map_or_else(|| self.check.iter().chain(&self.command).any(names_nginx), nginx::is_name)
+        self.process.as_deref().map_or_else(
+            || self.check.iter().chain(&self.command).any(names_nginx),
+            nginx::is_name,
+        )
     }
 
     /// Says that the agent can never know whether the program has loaded a file, if that is so.
@@ -115,13 +134,18 @@ impl TemplateSettings {
             return None;
         }
         let process = self.process.as_ref()?;
-        Some(format!("nothing tells whether {process} has loaded the file; set `loaded` or `command`"))
+        Some(format!(
+            "nothing tells whether {process} has loaded the file; set `loaded` or `command`"
+        ))
     }
 
     pub(super) fn overwrites_source(&self) -> Option<String> {
         let is_same = self.source.canonicalize().ok()? == self.target.canonicalize().ok()?;
         is_same.then(|| {
-            format!("{}: source and target are one file, so it is not written", self.target.display())
+            format!(
+                "{}: source and target are one file, so it is not written",
+                self.target.display()
+            )
         })
     }
 
@@ -145,7 +169,10 @@ impl TemplateSettings {
             unwritable(&self.target),
         ];
         if !self.balancer {
-            return Examination { faults: Vec::new(), warnings: warnings.into_iter().flatten().collect() };
+            return Examination {
+                faults: Vec::new(),
+                warnings: warnings.into_iter().flatten().collect(),
+            };
         }
         warnings.extend([
             self.lack_of_evidence(),
@@ -157,19 +184,28 @@ impl TemplateSettings {
             }),
             census.fault,
         ]);
-        let lacking =
-            RELIED_ON.iter().filter(|(program, word, _)| *program == process && !text.contains(word));
-        warnings
-            .extend(lacking.map(|(_, word, loss)| Some(format!("the template lacks `{word}`, so {loss}"))));
+        let lacking = RELIED_ON
+            .iter()
+            .filter(|(program, word, _)| *program == process && !text.contains(word));
+        warnings.extend(
+            lacking.map(|(_, word, loss)| Some(format!("the template lacks `{word}`, so {loss}"))),
+        );
         if let Some(url) = &self.loaded {
             warnings.push(url.get().await.err());
         }
-        let mut faults = Vec::from_iter(finder.is_target_mounted().then(|| mounts::remedy(&self.target)));
+        let mut faults = Vec::from_iter(
+            finder
+                .is_target_mounted()
+                .then(|| mounts::remedy(&self.target)),
+        );
         if self.command.is_some() || self.loaded.is_some() {
             faults.extend(census.unseen);
         } else {
             warnings.push(census.unseen); // perhaps no balancer reads the file
         }
-        Examination { faults, warnings: warnings.into_iter().flatten().collect() }
+        Examination {
+            faults,
+            warnings: warnings.into_iter().flatten().collect(),
+        }
     }
 }

@@ -41,15 +41,24 @@ struct Version {
 
 impl TemplateSource {
     pub(super) fn new(path: PathBuf) -> Self {
-        let mut source = Self { path, live: None, latest: None };
-        source.live = source.look().ok().filter(|version| version.template.is_ok());
+        let mut source = Self {
+            path,
+            live: None,
+            latest: None,
+        };
+        source.live = source
+            .look()
+            .ok()
+            .filter(|version| version.template.is_ok());
         source
     }
 
     /// Reads a template, and fails unless it can be parsed.
     pub(super) fn parsed(path: &Path) -> Result<String, String> {
         let text = text_of(path)?;
-        Template::parse(&text).map(|_| text).map_err(|fault| format!("template {} {fault}", path.display()))
+        Template::parse(&text)
+            .map(|_| text)
+            .map_err(|fault| format!("template {} {fault}", path.display()))
     }
 
     /// Reads a template that may go live. An empty one does not keep the agent from starting, but is never rendered.
@@ -68,8 +77,8 @@ impl TemplateSource {
                 "template {shown}: it no longer uses any backend; restart the agent if that is meant"
             ));
         }
-        let is_edited =
-            latest.since.elapsed() >= SETTLED && self.live.as_ref().is_none_or(|it| it.text != latest.text);
+        let is_edited = latest.since.elapsed() >= SETTLED
+            && self.live.as_ref().is_none_or(|it| it.text != latest.text);
         if is_edited {
             self.live = Some(latest);
         }
@@ -84,7 +93,12 @@ impl TemplateSource {
             Some(before) if before.text == text => before,
             _ => {
                 let template = usable(&self.path, &text);
-                Arc::new(Version { text, since: clock::now(), template, exhausted: Mutex::default() })
+                Arc::new(Version {
+                    text,
+                    since: clock::now(),
+                    template,
+                    exhausted: Mutex::default(),
+                })
             }
         };
         self.latest = Some(Arc::clone(&latest));
@@ -98,11 +112,19 @@ impl TemplateSource {
         node: &str,
         zone: &str,
     ) -> Result<Option<String>, String> {
-        let Some(live) = &self.live else { return Ok(None) };
-        if let Some((_, error)) = lock(&live.exhausted).as_ref().filter(|(at, _)| at.elapsed() < REST) {
+        let Some(live) = &self.live else {
+            return Ok(None);
+        };
+        if let Some((_, error)) = lock(&live.exhausted)
+            .as_ref()
+            .filter(|(at, _)| at.elapsed() < REST)
+        {
             return Err(error.clone());
         }
-        let contents = live.template.as_ref()?.render(targets.iter().map(row).collect(), node, zone);
+        let contents =
+            live.template
+                .as_ref()?
+                .render(targets.iter().map(row).collect(), node, zone);
         let fault = match contents {
             Ok(contents) => return Ok(Some(contents)),
             Err(fault) => fault,
@@ -119,21 +141,28 @@ impl TemplateSource {
 
     /// The backends that the template selects by name.
     pub(super) fn named(&self) -> BTreeSet<String> {
-        self.facts().map(|facts| facts.named.clone()).unwrap_or_default()
+        self.facts()
+            .map(|facts| facts.named.clone())
+            .unwrap_or_default()
     }
 
     /// Names the backends that are missing for the template's loops to produce anything; `None` if none are.
     pub(super) fn lack(&self, targets: &[DesiredBackend]) -> Option<String> {
         let facts = self.facts().filter(|facts| facts.lists_backends())?;
-        let listed: BTreeSet<_> =
-            targets.iter().filter(|it| it.address.is_some()).map(|it| it.pool.as_deref()).collect();
+        let listed: BTreeSet<_> = targets
+            .iter()
+            .filter(|it| it.address.is_some())
+            .map(|it| it.pool.as_deref())
+            .collect();
         match facts
             .compared_pools
             .iter()
             .find(|pool| !pool.is_empty() && !listed.contains(&Some(pool.as_str())))
         {
             Some(pool) => Some(format!("pool {pool:?} has a backend in the shared list")),
-            None => listed.is_empty().then(|| "the shared list has a backend".into()),
+            None => listed
+                .is_empty()
+                .then(|| "the shared list has a backend".into()),
         }
     }
 
@@ -149,13 +178,21 @@ fn text_of(path: &Path) -> Result<String, String> {
         .and_then(|file| file.take(TEXT_LEN_MAX as u64 + 1).read_to_end(&mut bytes))
         .map_err(|error| format!("template {shown}: it cannot be read ({error})"))?;
     if bytes.len() > TEXT_LEN_MAX {
-        return Err(format!("template {shown}: it has more than {} MiB; use loops", TEXT_LEN_MAX >> 20));
+        return Err(format!(
+            "template {shown}: it has more than {} MiB; use loops",
+            TEXT_LEN_MAX >> 20
+        ));
     }
-    if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [_, 0, _, 0, ..] | [0, _, 0, _, ..]) {
+    if matches!(
+        bytes[..],
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [_, 0, _, 0, ..] | [0, _, 0, _, ..]
+    ) {
         return Err(format!("template {shown}: it is UTF-16; save it as UTF-8"));
     }
     String::from_utf8(bytes).map_err(|error| {
-        let line = error.as_bytes()[..error.utf8_error().valid_up_to()].split(|byte| *byte == b'\n').count();
+        let line = error.as_bytes()[..error.utf8_error().valid_up_to()]
+            .split(|byte| *byte == b'\n')
+            .count();
         format!("template {shown} line {line}: it has another encoding; save it as UTF-8")
     })
 }
@@ -163,7 +200,9 @@ fn text_of(path: &Path) -> Result<String, String> {
 fn usable(path: &Path, text: &str) -> Result<Template, String> {
     let shown = path.display();
     if text.trim().is_empty() {
-        return Err(format!("template {shown}: it is empty; see docs/templates.md"));
+        return Err(format!(
+            "template {shown}: it is empty; see docs/templates.md"
+        ));
     }
     Template::parse(text).map_err(|fault| format!("template {shown} {fault}"))
 }
@@ -171,25 +210,40 @@ fn usable(path: &Path, text: &str) -> Result<Template, String> {
 /// The value of `revision` in a rendered file, if it has that.
 pub(super) fn revision_in(contents: &str) -> Option<&str> {
     let at = |(start, _)| contents.get(start..start + REVISION_MARK.len() + 16);
-    let is_hash =
-        |revision: &&str| revision.bytes().skip(REVISION_MARK.len()).all(|byte| byte.is_ascii_hexdigit());
-    contents.match_indices(REVISION_MARK).filter_map(at).find(is_hash)
+    let is_hash = |revision: &&str| {
+        revision
+            .bytes()
+            .skip(REVISION_MARK.len())
+            .all(|byte| byte.is_ascii_hexdigit())
+    };
+    contents
+        .match_indices(REVISION_MARK)
+        .filter_map(at)
+        .find(is_hash)
 }
 
 /// The words with an address that a backend's drain removes from a file, or else those on the lines that it changes.
 pub(super) fn addresses_between<'a>(ready: &'a str, drained: &str) -> BTreeSet<&'a str> {
     fn words<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
-        let is_part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | ':' | '-' | '_' | '[' | ']');
+        let is_part =
+            |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | ':' | '-' | '_' | '[' | ']');
         let has_port = |word: &&str| {
-            word.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+            word.rsplit_once(':')
+                .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         };
         let words = lines.flat_map(|line| line.split(|c| !is_part(c)));
-        words.filter(|word| has_port(word) || word.parse::<std::net::Ipv4Addr>().is_ok()).collect()
+        words
+            .filter(|word| has_port(word) || word.parse::<std::net::Ipv4Addr>().is_ok())
+            .collect()
     }
     let kept: BTreeSet<_> = drained.lines().collect();
     let changed = words(ready.lines().filter(|line| !kept.contains(line)));
     let left = words(drained.lines());
-    let removed: BTreeSet<_> = changed.iter().copied().filter(|word| !left.contains(word)).collect();
+    let removed: BTreeSet<_> = changed
+        .iter()
+        .copied()
+        .filter(|word| !left.contains(word))
+        .collect();
     if removed.is_empty() { changed } else { removed }
 }
 
@@ -229,10 +283,13 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, LOOP).unwrap();
         let mut source = TemplateSource::new(file.path().into());
-        let rendered = |source: &TemplateSource| source.render(&[target("web")], "", "").unwrap().unwrap();
-        for (half, fault) in
-            [("", "it is empty"), ("upstream web {\n", "any backend"), (&LOOP[..LOOP.len() - 12], "endfor")]
-        {
+        let rendered =
+            |source: &TemplateSource| source.render(&[target("web")], "", "").unwrap().unwrap();
+        for (half, fault) in [
+            ("", "it is empty"),
+            ("upstream web {\n", "any backend"),
+            (&LOOP[..LOOP.len() - 12], "endfor"),
+        ] {
             fs::write(&file, half).unwrap();
             for _ in 0..2 {
                 assert!(source.refresh().unwrap_err().contains(fault), "{half}");
@@ -255,20 +312,41 @@ mod tests {
             fs::write(&file, text).unwrap();
             TemplateSource::new(file.path().into())
         };
-        assert!(source("{{ backends | join(' ', 'address') }}").lack(&[]).is_some());
-        assert!(source(LOOP).lack(&[target("web")]).unwrap().contains("\"api\""));
+        assert!(
+            source("{{ backends | join(' ', 'address') }}")
+                .lack(&[])
+                .is_some()
+        );
+        assert!(
+            source(LOOP)
+                .lack(&[target("web")])
+                .unwrap()
+                .contains("\"api\"")
+        );
         assert_eq!(source(LOOP).lack(&[target("web"), target("api")]), None);
-        assert!(source("{% for b in backends %}{% endfor %}").lack(&[]).is_some());
+        assert!(
+            source("{% for b in backends %}{% endfor %}")
+                .lack(&[])
+                .is_some()
+        );
         assert_eq!(source("{{ backends[\"db\"].state }}").lack(&[]), None);
     }
 
     #[test]
     fn a_file_in_another_encoding_is_refused_with_the_cause() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        for (bytes, cause) in [(&b"\xff\xfea\0"[..], "UTF-16"), (b"{\0{\0", "UTF-16"), (b"\n\xe9", "line 2")]
-        {
+        for (bytes, cause) in [
+            (&b"\xff\xfea\0"[..], "UTF-16"),
+            (b"{\0{\0", "UTF-16"),
+            (b"\n\xe9", "line 2"),
+        ] {
             fs::write(&file, bytes).unwrap();
-            assert!(TemplateSource::parsed(file.path()).unwrap_err().contains(cause), "{bytes:?}");
+            assert!(
+                TemplateSource::parsed(file.path())
+                    .unwrap_err()
+                    .contains(cause),
+                "{bytes:?}"
+            );
         }
     }
 }

@@ -36,18 +36,35 @@ impl Trials {
 impl Program {
     /// Renders the template with one backend in another state, or without it; `None` if that fails.
     fn render_with(&self, name: &str, state: Option<BackendState>) -> Option<String> {
-        self.render_among(TRIAL_OTHERS, name, state).or_else(|| self.render_among(usize::MAX, name, state))
+        self.render_among(TRIAL_OTHERS, name, state)
+            .or_else(|| self.render_among(usize::MAX, name, state))
     }
 
     /// Like `render_with`, with at most that many other backends.
-    fn render_among(&self, others: usize, name: &str, state: Option<BackendState>) -> Option<String> {
+    fn render_among(
+        &self,
+        others: usize,
+        name: &str,
+        state: Option<BackendState>,
+    ) -> Option<String> {
         let all = self.targets.iter().flatten();
-        let mut targets: Vec<_> =
-            all.clone().filter(|target| target.name != name).take(others).cloned().collect();
+        let mut targets: Vec<_> = all
+            .clone()
+            .filter(|target| target.name != name)
+            .take(others)
+            .cloned()
+            .collect();
         for own in all.filter(|target| target.name == name) {
-            let plain = DesiredBackend { weight: Some(1), why: String::new(), ..own.clone() };
+            let plain = DesiredBackend {
+                weight: Some(1),
+                why: String::new(),
+                ..own.clone()
+            };
             if let Some(state) = state {
-                targets.push(DesiredBackend { state, ..plain.clone() });
+                targets.push(DesiredBackend {
+                    state,
+                    ..plain.clone()
+                });
             }
             // With two more backends in its pool, the file cannot differ by `.only` alone.
             for filler in ["~1", "~2"] {
@@ -65,13 +82,19 @@ impl Program {
     }
 
     fn render_ready_and_drained(&self, name: &str) -> [Option<String>; 2] {
-        [BackendState::Ready, BackendState::Draining].map(|state| self.render_with(name, Some(state)))
+        [BackendState::Ready, BackendState::Draining]
+            .map(|state| self.render_with(name, Some(state)))
     }
 
     /// The addresses that the template itself has for a backend.
     fn written_addresses(&self, name: &str) -> BTreeSet<String> {
-        let [ready, drained] = self.render_ready_and_drained(name).map(Option::unwrap_or_default);
-        addresses_between(&ready, &drained).into_iter().map(Into::into).collect()
+        let [ready, drained] = self
+            .render_ready_and_drained(name)
+            .map(Option::unwrap_or_default);
+        addresses_between(&ready, &drained)
+            .into_iter()
+            .map(Into::into)
+            .collect()
     }
 
     /// Whether a backend stands in the file just the same when it is drained.
@@ -83,17 +106,29 @@ impl Program {
     fn update_trials(&mut self) {
         if self.trials.written.is_none() {
             let named = self.source.named().into_iter();
-            self.trials.written =
-                Some(named.map(|name| (name.clone(), self.written_addresses(&name))).collect());
+            self.trials.written = Some(
+                named
+                    .map(|name| (name.clone(), self.written_addresses(&name)))
+                    .collect(),
+            );
         }
         let before = std::mem::take(&mut self.trials.is_ignored);
         if self.settings.process.is_none() {
             return;
         }
-        for target in self.targets.iter().flatten().filter(|target| target.is_ordered()) {
-            let is_ignored =
-                before.get(&target.name).copied().unwrap_or_else(|| self.ignores_drain_of(&target.name));
-            self.trials.is_ignored.insert(target.name.clone(), is_ignored);
+        for target in self
+            .targets
+            .iter()
+            .flatten()
+            .filter(|target| target.is_ordered())
+        {
+            let is_ignored = before
+                .get(&target.name)
+                .copied()
+                .unwrap_or_else(|| self.ignores_drain_of(&target.name));
+            self.trials
+                .is_ignored
+                .insert(target.name.clone(), is_ignored);
         }
     }
 
@@ -107,9 +142,17 @@ impl Program {
         let mut addresses = Addresses::new();
         self.trials.unaddressed.clear();
         for DesiredBackend { name, address, .. } in self.targets.iter().flatten() {
-            let written =
-                self.trials.written.iter().filter_map(|all| all.get(name)).flatten().flat_map(resolved);
-            let own: Vec<_> = written.chain(*address).map(|address| (address, name.clone())).collect();
+            let written = self
+                .trials
+                .written
+                .iter()
+                .filter_map(|all| all.get(name))
+                .flatten()
+                .flat_map(resolved);
+            let own: Vec<_> = written
+                .chain(*address)
+                .map(|address| (address, name.clone()))
+                .collect();
             if own.is_empty() {
                 self.trials.unaddressed.insert(name.clone());
             }

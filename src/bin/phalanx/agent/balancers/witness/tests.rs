@@ -37,9 +37,12 @@ impl Model {
     }
 
     fn list(&mut self, backends: &[(u16, &str)]) {
-        self.witness
-            .ledger
-            .set_listed(backends.iter().map(|(port, name)| (address(*port), (*name).into())).collect());
+        self.witness.ledger.set_listed(
+            backends
+                .iter()
+                .map(|(port, name)| (address(*port), (*name).into()))
+                .collect(),
+        );
     }
 
     fn reload(&mut self) {
@@ -55,13 +58,20 @@ impl Model {
             open: self
                 .open
                 .iter()
-                .map(|(port, id)| UpstreamConnection { remote: address(*port), id: *id })
+                .map(|(port, id)| UpstreamConnection {
+                    remote: address(*port),
+                    id: *id,
+                })
                 .collect(),
             fault: self.fault.clone(),
             unseen: None,
         };
         self.witness.count(census, true, self.now);
-        let mut facts = DrainFacts { gate, open: self.witness.ledger.open(target), old_worker: None };
+        let mut facts = DrainFacts {
+            gate,
+            open: self.witness.ledger.open(target),
+            old_worker: None,
+        };
         self.witness.complete(target, &mut facts);
         decide(facts)
     }
@@ -80,20 +90,42 @@ impl Model {
 
 #[test]
 fn a_backend_is_drained_only_if_all_three_facts_hold() {
-    let gates =
-        [Gate::Closed, Gate::Unproven("weak".into()), Gate::Open(None), Gate::Unknown("silent".into())];
+    let gates = [
+        Gate::Closed,
+        Gate::Unproven("weak".into()),
+        Gate::Open(None),
+        Gate::Unknown("silent".into()),
+    ];
     for (gate, open) in gates.iter().flat_map(|gate| [(gate, 0), (gate, 1)]) {
         for old_worker in [None, Some((7, Duration::ZERO)), Some((7, QUIET))] {
             let is_idle = gate.is_closed() && open == 0;
-            let testimony = decide(DrainFacts { gate: gate.clone(), open, old_worker });
-            assert_eq!(matches!(testimony, Testimony::Drained { .. }), is_idle && old_worker.is_none());
-            let is_passed =
-                matches!(&testimony, Testimony::DrainedButFor(text) if text.contains("old worker 7"));
-            assert_eq!(is_passed, is_idle && old_worker == Some((7, QUIET)), "{testimony:?}");
+            let testimony = decide(DrainFacts {
+                gate: gate.clone(),
+                open,
+                old_worker,
+            });
+            assert_eq!(
+                matches!(testimony, Testimony::Drained { .. }),
+                is_idle && old_worker.is_none()
+            );
+            let is_passed = matches!(&testimony, Testimony::DrainedButFor(text) if text.contains("old worker 7"));
+            assert_eq!(
+                is_passed,
+                is_idle && old_worker == Some((7, QUIET)),
+                "{testimony:?}"
+            );
         }
     }
-    let weak = DrainFacts { gate: gates[1].clone(), ..DrainFacts::default() };
-    assert_eq!(decide(weak), Testimony::Drained { caveat: Some("weak".into()) });
+    let weak = DrainFacts {
+        gate: gates[1].clone(),
+        ..DrainFacts::default()
+    };
+    assert_eq!(
+        decide(weak),
+        Testimony::Drained {
+            caveat: Some("weak".into())
+        }
+    );
 }
 
 #[test]
@@ -107,7 +139,11 @@ fn an_old_worker_is_passed_after_30_s_without_a_connection_to_this_backend() {
     balancer.open.push((1, 3));
     assert_eq!(balancer.answer(), "Open");
     balancer.open.pop();
-    assert_eq!(balancer.unknown_for(), 29, "the time counts from the last connection");
+    assert_eq!(
+        balancer.unknown_for(),
+        29,
+        "the time counts from the last connection"
+    );
     balancer.old.clear();
     assert_eq!(balancer.answer(), "Drained");
 }
@@ -157,7 +193,8 @@ fn a_connection_stays_its_backends_when_another_gets_the_address() {
     assert_eq!(balancer.answer(), "Open");
     balancer.open = vec![(1, 2)];
     assert_eq!(balancer.answer(), "Drained");
-    let open = ["web-2", "api/web-2", "10.0.0.1:1", "10.0.0.1:2"].map(|it| balancer.witness.ledger.open(it));
+    let open = ["web-2", "api/web-2", "10.0.0.1:1", "10.0.0.1:2"]
+        .map(|it| balancer.witness.ledger.open(it));
     assert_eq!(open, [1, 1, 1, 0]);
 }
 
@@ -173,7 +210,10 @@ fn a_former_address_counts_while_an_old_worker_lives_and_across_a_restart_of_the
     balancer.answer();
 
     let saved = balancer.witness.ledger.saved();
-    assert_eq!(String::from_utf8_lossy(&saved), r#"[1,[["10.0.0.1:1","web-1"],["10.0.0.1:3","web-1"]]]"#);
+    assert_eq!(
+        String::from_utf8_lossy(&saved),
+        r#"[1,[["10.0.0.1:1","web-1"],["10.0.0.1:3","web-1"]]]"#
+    );
     balancer.witness.ledger = AddressLedger::restored(&saved);
     balancer.list(&[(3, "web-1")]);
     assert_eq!(balancer.answer(), "Open");

@@ -22,7 +22,8 @@ use tonic_prost::ProstCodec;
 use self::{
     request::{RateLimitDescriptor, RateLimitRequest},
     response::{
-        CurrentLimit, DescriptorStatus, LimitCode, LimitUnit, RateLimitResponse, ResponseHeader, WholeSeconds,
+        CurrentLimit, DescriptorStatus, LimitCode, LimitUnit, RateLimitResponse, ResponseHeader,
+        WholeSeconds,
     },
 };
 use super::{
@@ -53,14 +54,20 @@ const UNITS: [(LimitUnit, u64); 7] = [
 /// Serves one connection of an Envoy.
 pub(super) async fn serve(stream: TcpStream, limiter: Arc<Limiter>) -> hyper::Result<()> {
     let service = service_fn(|request: hyper::Request<Incoming>| {
-        let timeout =
-            request.headers().get("grpc-timeout").and_then(|text| grpc_timeout(text.to_str().ok()?));
-        let method = ShouldRateLimit { limiter: Arc::clone(&limiter), timeout };
+        let timeout = request
+            .headers()
+            .get("grpc-timeout")
+            .and_then(|text| grpc_timeout(text.to_str().ok()?));
+        let method = ShouldRateLimit {
+            limiter: Arc::clone(&limiter),
+            timeout,
+        };
         async move {
             if request.uri().path() != METHOD {
                 return Ok(Status::unimplemented(format!("call {METHOD}")).into_http());
             }
-            let mut grpc = Grpc::new(ProstCodec::default()).max_decoding_message_size(REQUEST_LEN_MAX);
+            let mut grpc =
+                Grpc::new(ProstCodec::default()).max_decoding_message_size(REQUEST_LEN_MAX);
             Ok::<_, Infallible>(grpc.unary(method, request).await)
         }
     });
@@ -102,7 +109,11 @@ impl UnaryService<RateLimitRequest> for ShouldRateLimit {
     fn call(&mut self, request: Request<RateLimitRequest>) -> Self::Future {
         let limiter = Arc::clone(&self.limiter);
         let timeout = self.timeout;
-        Box::pin(async move { decide(&limiter, request.get_ref(), timeout).await.map(Response::new) })
+        Box::pin(async move {
+            decide(&limiter, request.get_ref(), timeout)
+                .await
+                .map(Response::new)
+        })
     }
 }
 
@@ -112,19 +123,29 @@ async fn decide(
     timeout: Option<Duration>,
 ) -> Result<RateLimitResponse, Status> {
     if request.domain.is_empty() || request.descriptors.is_empty() {
-        return Err(Status::invalid_argument("give a domain and at least one descriptor"));
+        return Err(Status::invalid_argument(
+            "give a domain and at least one descriptor",
+        ));
     }
     let mut refunds = Vec::new();
     let mut charges = Vec::new();
     for descriptor in &request.descriptors {
-        let keys = if descriptor.is_negative_hits { &mut refunds } else { &mut charges };
+        let keys = if descriptor.is_negative_hits {
+            &mut refunds
+        } else {
+            &mut charges
+        };
         keys.push(charge(request, descriptor));
     }
     limiter.refund(&refunds);
     let mut decided = limiter.check(&charges, timeout).await.into_iter();
     let mut rulings = Vec::with_capacity(request.descriptors.len());
     for descriptor in &request.descriptors {
-        let ruling = if descriptor.is_negative_hits { None } else { decided.next().flatten() };
+        let ruling = if descriptor.is_negative_hits {
+            None
+        } else {
+            decided.next().flatten()
+        };
         rulings.push(ruling);
     }
     Ok(response(&rulings))
@@ -132,35 +153,68 @@ async fn decide(
 
 /// Translates a descriptor. An override with an unknown unit leaves the rules in force.
 fn charge(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> KeyCheck {
-    let entries = descriptor.entries.iter().map(|entry| (entry.key.as_str(), &entry.value));
+    let entries = descriptor
+        .entries
+        .iter()
+        .map(|entry| (entry.key.as_str(), &entry.value));
     let rate = descriptor.limit.and_then(|limit| {
-        let (_, seconds) = UNITS.into_iter().find(|(unit, _)| i32::from(*unit) == limit.unit)?;
-        Some(Rate::new(limit.requests_per_unit.into(), Duration::from_secs(seconds)))
+        let (_, seconds) = UNITS
+            .into_iter()
+            .find(|(unit, _)| i32::from(*unit) == limit.unit)?;
+        Some(Rate::new(
+            limit.requests_per_unit.into(),
+            Duration::from_secs(seconds),
+        ))
     });
     // Zero means "not set" in the request, but not in a descriptor.
-    let cost = descriptor.hits_addend.unwrap_or(request.hits_addend.max(1).into());
-    KeyCheck { key: key::of(&request.domain, entries), cost, rate }
+    let cost = descriptor
+        .hits_addend
+        .unwrap_or(request.hits_addend.max(1).into());
+    KeyCheck {
+        key: key::of(&request.domain, entries),
+        cost,
+        rate,
+    }
 }
 
 fn response(rulings: &[Option<Ruling>]) -> RateLimitResponse {
-    let retry_after = rulings.iter().flatten().filter_map(Ruling::retry_after).max();
+    let retry_after = rulings
+        .iter()
+        .flatten()
+        .filter_map(Ruling::retry_after)
+        .max();
     RateLimitResponse {
-        overall_code: if retry_after.is_some() { LimitCode::OverLimit } else { LimitCode::Ok }.into(),
+        overall_code: if retry_after.is_some() {
+            LimitCode::OverLimit
+        } else {
+            LimitCode::Ok
+        }
+        .into(),
         statuses: rulings.iter().map(Option::as_ref).map(status).collect(),
         response_headers_to_add: retry_after.map(retry_after_header).into_iter().collect(),
     }
 }
 
 fn retry_after_header(seconds: u64) -> ResponseHeader {
-    ResponseHeader { key: "retry-after".into(), value: seconds.to_string() }
+    ResponseHeader {
+        key: "retry-after".into(),
+        value: seconds.to_string(),
+    }
 }
 
 /// The result for one descriptor, from which Envoy makes its `X-RateLimit` headers.
 fn status(ruling: Option<&Ruling>) -> DescriptorStatus {
     let Some(ruling) = ruling else {
-        return DescriptorStatus { code: LimitCode::Ok.into(), ..DescriptorStatus::default() };
+        return DescriptorStatus {
+            code: LimitCode::Ok.into(),
+            ..DescriptorStatus::default()
+        };
     };
-    let code = if ruling.decision.is_allowed() { LimitCode::Ok } else { LimitCode::OverLimit };
+    let code = if ruling.decision.is_allowed() {
+        LimitCode::Ok
+    } else {
+        LimitCode::OverLimit
+    };
     let (requests_per_unit, unit) = per_unit(ruling.rate);
     DescriptorStatus {
         code: code.into(),
@@ -178,10 +232,12 @@ fn status(ruling: Option<&Ruling>) -> DescriptorStatus {
 
 /// Expresses a rate in the shortest unit that covers its period: `20/10s` is 120 a minute.
 fn per_unit(rate: Rate) -> (u32, LimitUnit) {
-    let covering = UNITS.into_iter().find(|(_, seconds)| Duration::from_secs(*seconds) >= rate.period());
+    let covering = UNITS
+        .into_iter()
+        .find(|(_, seconds)| Duration::from_secs(*seconds) >= rate.period());
     let (unit, seconds) = covering.unwrap_or(UNITS[UNITS.len() - 1]);
-    let count =
-        u128::from(rate.count()) * Duration::from_secs(seconds).as_nanos() / rate.period().as_nanos().max(1);
+    let count = u128::from(rate.count()) * Duration::from_secs(seconds).as_nanos()
+        / rate.period().as_nanos().max(1);
     (count.try_into().unwrap_or(u32::MAX), unit)
 }
 
@@ -191,10 +247,18 @@ mod tests {
 
     #[test]
     fn a_grpc_timeout_has_a_number_and_a_unit() {
-        for (text, millis) in
-            [("20m", Some(20)), ("2S", Some(2_000)), ("5000u", Some(5)), ("", None), ("20", None)]
-        {
-            assert_eq!(grpc_timeout(text), millis.map(Duration::from_millis), "{text}");
+        for (text, millis) in [
+            ("20m", Some(20)),
+            ("2S", Some(2_000)),
+            ("5000u", Some(5)),
+            ("", None),
+            ("20", None),
+        ] {
+            assert_eq!(
+                grpc_timeout(text),
+                millis.map(Duration::from_millis),
+                "{text}"
+            );
         }
     }
 }

@@ -13,28 +13,74 @@ use crate::agent::stick_tables::{
 
 /// Numbers of every encoded length.
 fn number() -> impl Strategy<Value = u64> {
-    prop_oneof![(any::<u64>(), 0..64).prop_map(|(bits, shift)| bits >> shift), 238..242_u64, Just(u64::MAX)]
+    prop_oneof![
+        (any::<u64>(), 0..64).prop_map(|(bits, shift)| bits >> shift),
+        238..242_u64,
+        Just(u64::MAX)
+    ]
 }
 
 fn table() -> impl Strategy<Value = TableLayout> {
     let key = prop::sample::select(&[(2, 4), (4, 4), (5, 16), (STRING, 300), (7, 9)]);
-    (key, any::<[u32; 3]>(), 1..4_u8).prop_map(|((key_type, key_len), [bits, expire, period], elements)| {
-        let types = (0..DATA_TYPES).filter(|id| bits & (1 << id) != 0).map(|id| {
-            let plain = StoredType { id, elements: 1, period: 0 };
-            let period = if plain.is_rate() { period } else { 0 };
-            StoredType { id, elements: if plain.is_array() { elements } else { 1 }, period }
-        });
-        let types = types.filter(|stored| stored.is_summed()).collect();
-        TableLayout { name: "/t".into(), key_type, key_len, expire, types }
-    })
+    (key, any::<[u32; 3]>(), 1..4_u8).prop_map(
+        |((key_type, key_len), [bits, expire, period], elements)| {
+            let types = (0..DATA_TYPES)
+                .filter(|id| bits & (1 << id) != 0)
+                .map(|id| {
+                    let plain = StoredType {
+                        id,
+                        elements: 1,
+                        period: 0,
+                    };
+                    let period = if plain.is_rate() { period } else { 0 };
+                    StoredType {
+                        id,
+                        elements: if plain.is_array() { elements } else { 1 },
+                        period,
+                    }
+                });
+            let types = types.filter(|stored| stored.is_summed()).collect();
+            TableLayout {
+                name: "/t".into(),
+                key_type,
+                key_len,
+                expire,
+                types,
+            }
+        },
+    )
 }
 
 fn table_and_update() -> impl Strategy<Value = (TableLayout, EntryUpdate)> {
     table().prop_flat_map(|table| {
-        let key = vec(any::<u8>(), if table.key_type == STRING { 0 } else { table.key_len }..=table.key_len);
-        let numbers = vec(number(), table.types.iter().map(|stored| stored.width()).sum::<usize>());
-        let update = (option::of(any::<u32>()), option::of(any::<u32>()), key, numbers)
-            .prop_map(|(id, lifetime, key, numbers)| EntryUpdate { id, lifetime, key: key.into(), numbers });
+        let key = vec(
+            any::<u8>(),
+            if table.key_type == STRING {
+                0
+            } else {
+                table.key_len
+            }..=table.key_len,
+        );
+        let numbers = vec(
+            number(),
+            table
+                .types
+                .iter()
+                .map(|stored| stored.width())
+                .sum::<usize>(),
+        );
+        let update = (
+            option::of(any::<u32>()),
+            option::of(any::<u32>()),
+            key,
+            numbers,
+        )
+            .prop_map(|(id, lifetime, key, numbers)| EntryUpdate {
+                id,
+                lifetime,
+                key: key.into(),
+                numbers,
+            });
         (Just(table), update)
     })
 }
@@ -92,13 +138,28 @@ proptest! {
 
 #[test]
 fn servers_tags_and_unknown_data_types_are_skipped() {
-    let stored = |id| StoredType { id, elements: 1, period: 0 };
+    let stored = |id| StoredType {
+        id,
+        elements: 1,
+        period: 0,
+    };
     let mut writer = PeerWriter::default();
-    writer
-        .define(1, &TableLayout { types: [0, 1, 2, SERVER_KEY, 20, 40].map(stored).into(), ..layout("/t") });
-    let Ok(Some(PeerMessage::Define(_, table))) = decode(&mut &writer.0[..], None) else { panic!() };
-    let bytes = [10, 129, 15, 0, 0, 0, 1, 8, 9, 0xf4, 0x94, 0x01, 3, 1, 1, b'a', 5, 77];
-    let Ok(Some(PeerMessage::Update(update))) = decode(&mut &bytes[..], Some(&table)) else { panic!() };
+    writer.define(
+        1,
+        &TableLayout {
+            types: [0, 1, 2, SERVER_KEY, 20, 40].map(stored).into(),
+            ..layout("/t")
+        },
+    );
+    let Ok(Some(PeerMessage::Define(_, table))) = decode(&mut &writer.0[..], None) else {
+        panic!()
+    };
+    let bytes = [
+        10, 129, 15, 0, 0, 0, 1, 8, 9, 0xf4, 0x94, 0x01, 3, 1, 1, b'a', 5, 77,
+    ];
+    let Ok(Some(PeerMessage::Update(update))) = decode(&mut &bytes[..], Some(&table)) else {
+        panic!()
+    };
     assert_eq!(update.numbers, [0x1234, 5]);
 }
 
@@ -119,7 +180,10 @@ fn each_kind_of_bad_input_is_refused() {
         (b"GET /".to_vec(), PeerFault::Hello),
         (b"HAProxyS 3.0\n".to_vec(), PeerFault::Hello),
         (b"HAProxyS 2.1".repeat(100), PeerFault::Hello),
-        (b"HAProxyS 2.1\nphalanx\n\x1b[2J 1 1\n".to_vec(), PeerFault::Name),
+        (
+            b"HAProxyS 2.1\nphalanx\n\x1b[2J 1 1\n".to_vec(),
+            PeerFault::Name,
+        ),
         (after_hello(&[10, 130, 255, 255, 127]), PeerFault::Invalid), // too long
         (after_hello(&[255; 20]), PeerFault::Invalid),                // an endless number
         (after_hello(&[10, 129, 0]), PeerFault::Invalid),             // an update without a table

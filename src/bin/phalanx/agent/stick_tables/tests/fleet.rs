@@ -12,15 +12,29 @@ use crate::agent::stick_tables::{
 
 pub(super) const HELLO: &[u8] = b"HAProxyS 2.1\nphalanx\nhaproxy 4711 1\n";
 pub(super) const PERIOD: u64 = 10_000;
-pub(super) const RATE: StoredType = StoredType { id: 10, elements: 1, period: 10_000 };
+pub(super) const RATE: StoredType = StoredType {
+    id: 10,
+    elements: 1,
+    period: 10_000,
+};
 pub(super) const EXPIRE: Millis = 60_000;
 pub(super) const TICK: Millis = 20;
 
 /// A table of integers with `conn_cur`, `http_req_cnt` and `http_req_rate`.
 pub(super) fn layout(name: &str) -> TableLayout {
-    let [open, requests] = [CONN_CUR, 9].map(|id| StoredType { id, elements: 1, period: 0 });
+    let [open, requests] = [CONN_CUR, 9].map(|id| StoredType {
+        id,
+        elements: 1,
+        period: 0,
+    });
     let expire = EXPIRE.try_into().unwrap();
-    TableLayout { name: name.into(), key_type: 2, key_len: 4, expire, types: vec![open, requests, RATE] }
+    TableLayout {
+        name: name.into(),
+        key_type: 2,
+        key_len: 4,
+        expire,
+        types: vec![open, requests, RATE],
+    }
 }
 
 /// The value that HAProxy reads from a rate `later` milliseconds after receiving it.
@@ -61,16 +75,25 @@ fn node(host: usize) -> NodeId {
 impl Simulation {
     pub(super) fn new(hosts: usize, max_keys: usize) -> Self {
         let (records, rng) = (BTreeMap::new(), fastrand::Rng::with_seed(1));
-        let mut fleet =
-            Self { hosts: Vec::new(), records, bytes_written: 0, arrival: 100, rng, max_keys, now: 0 };
+        let mut fleet = Self {
+            hosts: Vec::new(),
+            records,
+            bytes_written: 0,
+            arrival: 100,
+            rng,
+            max_keys,
+            now: 0,
+        };
         fleet.hosts = (0..hosts).map(|host| fleet.start_agent(host)).collect();
         fleet.pass(2 * TICK);
         fleet
     }
 
     pub(super) fn restart_agent(&mut self, host: usize) {
-        self.hosts[host] =
-            SimHost { sums: std::mem::take(&mut self.hosts[host].sums), ..self.start_agent(host) };
+        self.hosts[host] = SimHost {
+            sums: std::mem::take(&mut self.hosts[host].sums),
+            ..self.start_agent(host)
+        };
     }
 
     fn start_agent(&mut self, host: usize) -> SimHost {
@@ -98,16 +121,25 @@ impl Simulation {
         };
         let (age, numbers) = (self.now.abs_diff(*received), &update.numbers);
         let is_expired = age >= update.lifetime.unwrap().into();
-        if is_expired { [0; 3] } else { [numbers[0], numbers[1], read_rate(&numbers[2..], age)] }
+        if is_expired {
+            [0; 3]
+        } else {
+            [numbers[0], numbers[1], read_rate(&numbers[2..], age)]
+        }
     }
 
     pub(super) fn pass(&mut self, time: Millis) {
-        let alive: Vec<_> = (0..self.hosts.len()).filter(|host| self.hosts[*host].is_alive).collect();
+        let alive: Vec<_> = (0..self.hosts.len())
+            .filter(|host| self.hosts[*host].is_alive)
+            .collect();
         let members: Vec<_> = alive.iter().copied().map(node).collect();
         for _ in 0..time / TICK {
             self.now += TICK;
             self.hosts.iter_mut().for_each(|host| host.clock += TICK);
-            let expired = self.records.iter().filter(|(_, (_, expires))| *expires <= self.now);
+            let expired = self
+                .records
+                .iter()
+                .filter(|(_, (_, expires))| *expires <= self.now);
             for key in expired.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
                 self.write(key, None);
             }
@@ -118,14 +150,24 @@ impl Simulation {
     }
 
     fn tick(&mut self, host: usize, members: &[NodeId]) {
-        let SimHost { aggregator, clock, .. } = &mut self.hosts[host];
+        let SimHost {
+            aggregator, clock, ..
+        } = &mut self.hosts[host];
         for (key, record) in aggregator.tick(|node| members.contains(node), *clock) {
-            let expires = |ttl: std::time::Duration| self.now + Millis::try_from(ttl.as_millis()).unwrap();
-            let record = record.map(|record| (Value::encode(&record).unwrap(), expires(record.ttl())));
+            let expires =
+                |ttl: std::time::Duration| self.now + Millis::try_from(ttl.as_millis()).unwrap();
+            let record =
+                record.map(|record| (Value::encode(&record).unwrap(), expires(record.ttl())));
             self.write((host, key), record);
         }
         self.hosts[host].read(self.now);
-        for SimHost { aggregator, clock, in_transit, .. } in &mut self.hosts {
+        for SimHost {
+            aggregator,
+            clock,
+            in_transit,
+            ..
+        } in &mut self.hosts
+        {
             in_transit.retain(|(writer, key), value| {
                 let arrives = *writer == host && self.rng.u8(..100) < self.arrival;
                 if arrives {
@@ -140,7 +182,9 @@ impl Simulation {
     fn write(&mut self, key: (usize, String), record: Option<(Value, Millis)>) {
         let value = record.as_ref().map(|(value, _)| value);
         self.bytes_written += value.map_or(0, |value| value.as_bytes().len());
-        self.hosts.iter_mut().for_each(|host| _ = host.in_transit.insert(key.clone(), value.cloned()));
+        self.hosts
+            .iter_mut()
+            .for_each(|host| _ = host.in_transit.insert(key.clone(), value.cloned()));
         self.records.remove(&key);
         self.records.extend(record.map(|record| (key, record)));
     }
@@ -155,7 +199,9 @@ impl SimHost {
     pub(super) fn send(&mut self, write: impl FnOnce(&mut PeerWriter)) {
         let mut out = PeerWriter::default();
         write(&mut out);
-        self.aggregator.receive(self.session, &out.0, self.clock).unwrap();
+        self.aggregator
+            .receive(self.session, &out.0, self.clock)
+            .unwrap();
     }
 
     pub(super) fn disconnect(&mut self) {
@@ -174,10 +220,15 @@ impl SimHost {
 
     fn read(&mut self, now: Millis) {
         while let bytes @ [_, ..] = &self.aggregator.transmit(self.session, self.clock)[..] {
-            let (mut input, table) = (bytes.strip_prefix(b"200\n").unwrap_or(bytes), layout("/t_fleet"));
+            let (mut input, table) = (
+                bytes.strip_prefix(b"200\n").unwrap_or(bytes),
+                layout("/t_fleet"),
+            );
             while let Some(message) = decode(&mut input, Some(&table)).unwrap() {
                 match message {
-                    PeerMessage::Update(update) => _ = self.sums.insert(update.key.clone(), (now, update)),
+                    PeerMessage::Update(update) => {
+                        _ = self.sums.insert(update.key.clone(), (now, update))
+                    }
                     PeerMessage::Signal(PeerSignal::ResyncRequest) => self.resync_requests += 1,
                     _ => {}
                 }
@@ -188,5 +239,10 @@ impl SimHost {
 
 pub(super) fn entry(key: u32, open: u64, requests: u64) -> EntryUpdate {
     let numbers = vec![open, requests, 0, requests, 0];
-    EntryUpdate { id: None, lifetime: None, key: key.to_be_bytes().into(), numbers }
+    EntryUpdate {
+        id: None,
+        lifetime: None,
+        key: key.to_be_bytes().into(),
+        numbers,
+    }
 }

@@ -37,7 +37,10 @@ fn each_summand_decays_and_expires_at_its_own_time() {
         (5_000, 0, 0),
     ] {
         fleet.pass(time);
-        assert_eq!([fleet.sums(0, 1), fleet.sums(1, 1)], [[0, requests, rate]; 2]);
+        assert_eq!(
+            [fleet.sums(0, 1), fleet.sums(1, 1)],
+            [[0, requests, rate]; 2]
+        );
     }
     fleet.pass(6_000);
     assert_eq!(fleet.records.len(), 2, "only the clocks are left");
@@ -56,7 +59,10 @@ fn a_rate_that_arrives_late_has_decayed() {
 fn open_connections_and_tables_without_expire_outlive_their_records() {
     let mut fleet = Simulation::new(2, 10);
     fleet.hosts[0].count(1, 3, 1);
-    fleet.hosts[1].reconnect(&TableLayout { expire: 0, ..layout("/t") });
+    fleet.hosts[1].reconnect(&TableLayout {
+        expire: 0,
+        ..layout("/t")
+    });
     fleet.hosts[1].count(1, 0, 5);
     fleet.pass(2 * PAGE_RENEWAL + 2_000);
     assert_eq!([fleet.sums(0, 1), fleet.sums(1, 1)], [[3, 6, 0]; 2]);
@@ -78,7 +84,11 @@ fn a_node_that_joins_does_not_count_a_connection_that_has_closed() {
 #[test]
 fn a_dead_agent_leaves_the_sums_and_returns_if_it_was_only_cut_off() {
     let mut fleet = counted();
-    for (is_alive, time, requests) in [(false, TICK, 100), (false, 20_000, 100), (true, 2 * TICK, 130)] {
+    for (is_alive, time, requests) in [
+        (false, TICK, 100),
+        (false, 20_000, 100),
+        (true, 2 * TICK, 130),
+    ] {
         fleet.hosts[1].is_alive = is_alive;
         fleet.pass(time);
         assert_eq!(fleet.sums(0, 1)[1], requests);
@@ -104,10 +114,16 @@ fn a_partial_resync_is_repeated_and_only_a_finished_one_drops_entries() {
     let mut fleet = counted();
     fleet.hosts[1].reconnect(&layout("/t"));
     fleet.pass(TICK);
-    for (end, requests) in [(PeerSignal::ResyncPartial, 130), (PeerSignal::ResyncFinished, 100)] {
+    for (end, requests) in [
+        (PeerSignal::ResyncPartial, 130),
+        (PeerSignal::ResyncFinished, 100),
+    ] {
         fleet.hosts[1].send(|out| out.signal(end));
         fleet.pass(1_100);
-        assert_eq!((fleet.sums(0, 1)[1], fleet.hosts[1].resync_requests), (requests, 3));
+        assert_eq!(
+            (fleet.sums(0, 1)[1], fleet.hosts[1].resync_requests),
+            (requests, 3)
+        );
     }
 }
 
@@ -115,7 +131,11 @@ fn a_partial_resync_is_repeated_and_only_a_finished_one_drops_entries() {
 fn an_update_that_is_repeated_after_a_resync_keeps_its_expiry() {
     let mut fleet = Simulation::new(1, 10);
     for lifetime in [Some(1_000), None] {
-        let update = EntryUpdate { id: Some(9), lifetime, ..entry(1, 0, 5) };
+        let update = EntryUpdate {
+            id: Some(9),
+            lifetime,
+            ..entry(1, 0, 5)
+        };
         fleet.hosts[0].send(|out| out.update(&layout("/t"), &update));
     }
     for requests in [5, 0] {
@@ -162,7 +182,10 @@ fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
         fleet.pass(TICK);
         for ((key, seen), counts) in (0..).zip(&mut seen).zip(counts) {
             let sum = fleet.sums(0, key)[1];
-            assert!((*seen..=counts.iter().sum()).contains(&sum), "{sum} after {seen}, of {counts:?}");
+            assert!(
+                (*seen..=counts.iter().sum()).contains(&sum),
+                "{sum} after {seen}, of {counts:?}"
+            );
             *seen = sum;
         }
     }
@@ -178,15 +201,23 @@ fn a_full_table_drops_its_oldest_entries_but_no_open_connection() {
         assert!(fleet.records.len() < 40);
     }
     fleet.pass(7_000);
-    let counted: Vec<_> = (0..2_000).filter(|key| fleet.sums(0, *key)[1] == 1).collect();
-    assert_eq!(counted, [0].into_iter().chain(1_901..2_000).collect::<Vec<_>>());
+    let counted: Vec<_> = (0..2_000)
+        .filter(|key| fleet.sums(0, *key)[1] == 1)
+        .collect();
+    assert_eq!(
+        counted,
+        [0].into_iter().chain(1_901..2_000).collect::<Vec<_>>()
+    );
 }
 
 #[test]
 fn a_live_change_overtakes_a_resync() {
     let mut fleet = Simulation::new(1, 10_000);
     for key in 0..3_000 {
-        let update = EntryUpdate { lifetime: Some(9_000), ..entry(key, 0, 1) };
+        let update = EntryUpdate {
+            lifetime: Some(9_000),
+            ..entry(key, 0, 1)
+        };
         fleet.hosts[0].send(|out| out.update(&layout("/t"), &update));
     }
     fleet.hosts[0].count(2_999, 0, 2);
@@ -213,7 +244,9 @@ mod slow {
             fleet.pass(TICK);
         }
         let (changing, records) = (fleet.bytes_written / 10_000, fleet.records.len());
-        println!("{filling} B per new key, {changing} B per change, {idle} B/s when idle, {records} records");
+        println!(
+            "{filling} B per new key, {changing} B per change, {idle} B/s when idle, {records} records"
+        );
         assert!(filling < 30 && changing < 30 && idle < 50 && records < 600);
     }
 }

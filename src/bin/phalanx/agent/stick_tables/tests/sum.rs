@@ -8,11 +8,25 @@ use crate::agent::stick_tables::{
     sum::{EntrySum, Summand},
 };
 
-fn sum_of<const N: usize>(from: StoredType, to: StoredType, entries: &[([u64; N], u64)]) -> EntrySum {
+fn sum_of<const N: usize>(
+    from: StoredType,
+    to: StoredType,
+    entries: &[([u64; N], u64)],
+) -> EntrySum {
     let types = &[from];
-    let summands =
-        entries.iter().map(|(numbers, age)| Summand { types, numbers, age: *age, lifetime: 50_000 });
-    EntrySum::new(&TableLayout { types: vec![to], ..layout("/t_fleet") }, &summands.collect::<Vec<_>>())
+    let summands = entries.iter().map(|(numbers, age)| Summand {
+        types,
+        numbers,
+        age: *age,
+        lifetime: 50_000,
+    });
+    EntrySum::new(
+        &TableLayout {
+            types: vec![to],
+            ..layout("/t_fleet")
+        },
+        &summands.collect::<Vec<_>>(),
+    )
 }
 
 proptest! {
@@ -30,20 +44,46 @@ proptest! {
 
 #[test]
 fn a_rate_of_another_period_is_scaled() {
-    let sum = sum_of(StoredType { period: RATE.period / 10, ..RATE }, RATE, &[([500, 30, 40], 0)]);
+    let sum = sum_of(
+        StoredType {
+            period: RATE.period / 10,
+            ..RATE
+        },
+        RATE,
+        &[([500, 30, 40], 0)],
+    );
     assert_eq!(read_rate(&sum.numbers, 0), 500);
 }
 
 #[test]
 fn a_rate_whose_period_begins_in_a_moment_counts() {
-    assert_eq!(sum_of(RATE, RATE, &[([u32::MAX.into(), 3, 4], 0)]).numbers, [0, 3, 4]);
+    assert_eq!(
+        sum_of(RATE, RATE, &[([u32::MAX.into(), 3, 4], 0)]).numbers,
+        [0, 3, 4]
+    );
 }
 
 #[test]
 fn sums_saturate_where_haproxy_would_wrap_around() {
     let (large, max) = (3_000_000_000, u64::from(u32::MAX));
-    assert_eq!(read_rate(&sum_of(RATE, RATE, &[([0, large / 2, large / 2], 0); 2]).numbers, 0), max);
-    let [requests, bytes] = [9, 15].map(|id| StoredType { id, elements: 1, period: 0 });
-    assert_eq!(sum_of(requests, requests, &[([large], 0); 2]).numbers, [max]);
-    assert_eq!(sum_of(bytes, bytes, &[([large], 0); 2]).numbers, [2 * large]);
+    assert_eq!(
+        read_rate(
+            &sum_of(RATE, RATE, &[([0, large / 2, large / 2], 0); 2]).numbers,
+            0
+        ),
+        max
+    );
+    let [requests, bytes] = [9, 15].map(|id| StoredType {
+        id,
+        elements: 1,
+        period: 0,
+    });
+    assert_eq!(
+        sum_of(requests, requests, &[([large], 0); 2]).numbers,
+        [max]
+    );
+    assert_eq!(
+        sum_of(bytes, bytes, &[([large], 0); 2]).numbers,
+        [2 * large]
+    );
 }

@@ -39,19 +39,35 @@ impl Roll {
 
     pub(super) fn begin_round(&mut self, at: usize, now: Duration) {
         let turn = &mut self.turns[at];
-        let checks = turn.endpoints.iter().map(|endpoint| (at, endpoint.clone())).collect();
+        let checks = turn
+            .endpoints
+            .iter()
+            .map(|endpoint| (at, endpoint.clone()))
+            .collect();
         turn.begin_round(checks, now);
     }
 
     /// Ends a turn with a round over these earlier ones. Balancers without checks would not tell that one has died.
     pub(super) fn recheck(&mut self, at: usize, earlier: &[RollTurn], now: Duration) {
         let mut checks = VecDeque::new();
-        for RollTurn { backend, endpoints, .. } in earlier {
-            let Some(owner) = self.index_of(backend) else { continue };
+        for RollTurn {
+            backend, endpoints, ..
+        } in earlier
+        {
+            let Some(owner) = self.index_of(backend) else {
+                continue;
+            };
             checks.extend(endpoints.iter().map(|endpoint| (owner, endpoint.clone())));
         }
         let turn = &mut self.turns[at];
-        turn.enter(if checks.is_empty() { Stage::Done } else { Stage::Recheck }, now);
+        turn.enter(
+            if checks.is_empty() {
+                Stage::Done
+            } else {
+                Stage::Recheck
+            },
+            now,
+        );
         turn.begin_round(checks, now);
     }
 
@@ -61,7 +77,9 @@ impl Roll {
         if turn.stage == Stage::Recheck {
             turn.since = now; // the limit is for one check, since the last turn makes one for each backend
         }
-        let Some(round_began) = turn.pass_check() else { return };
+        let Some(round_began) = turn.pass_check() else {
+            return;
+        };
         match turn.stage {
             Stage::Ready => {
                 turn.obstacle = format!("--ready has not passed for {}", span(steady));
@@ -71,7 +89,11 @@ impl Roll {
                 }
             }
             // A check that began earlier could have missed a death at the end of that time.
-            Stage::Steady if turn.steady_since.is_some_and(|since| round_began >= since + steady) => {
+            Stage::Steady
+                if turn
+                    .steady_since
+                    .is_some_and(|since| round_began >= since + steady) =>
+            {
                 let first_use = self.first_use.remove(&at).unwrap_or_default();
                 if self.pace.can_review {
                     turn.enter(Stage::Asking(RollStep::Review), now);
@@ -121,11 +143,20 @@ impl Roll {
         }
     }
 
-    pub(super) fn on_taken_out(&mut self, at: usize, answer: Result<RollAnswer, Failure>, now: Duration) {
+    pub(super) fn on_taken_out(
+        &mut self,
+        at: usize,
+        answer: Result<RollAnswer, Failure>,
+        now: Duration,
+    ) {
         if answer.is_ok_and(|answer| answer.verdict == RollVerdict::Passed) {
             self.leave(at, "is drained again", now);
         } else {
-            self.leave(at, "could not be drained again, and may still get requests", now);
+            self.leave(
+                at,
+                "could not be drained again, and may still get requests",
+                now,
+            );
         }
     }
 

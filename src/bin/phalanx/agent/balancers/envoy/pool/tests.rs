@@ -26,13 +26,23 @@ fn write(pool: &mut EnvoyPool, is_counted: bool) -> Vec<i32> {
     let parting = pool.parting(&serving, |_| is_counted);
     let serving = serving.iter().filter_map(|target| target.address).collect();
     pool.set_written(serving, parting);
-    pool.written.iter().map(|(at, serves)| i32::from(at.port()) * if *serves { 1 } else { -1 }).collect()
+    pool.written
+        .iter()
+        .map(|(at, serves)| i32::from(at.port()) * if *serves { 1 } else { -1 })
+        .collect()
 }
 
 /// Envoy answers with the file's endpoints, as `edit` leaves them.
 fn answer(pool: &mut EnvoyPool, edit: impl Fn(&mut LoadedPool)) {
-    let endpoint =
-        |(at, serves): (&SocketAddr, &bool)| (*at, Endpoint { is_draining: !serves, ..Endpoint::default() });
+    let endpoint = |(at, serves): (&SocketAddr, &bool)| {
+        (
+            *at,
+            Endpoint {
+                is_draining: !serves,
+                ..Endpoint::default()
+            },
+        )
+    };
     let mut loaded = LoadedPool {
         is_read: true,
         is_checked: false,
@@ -101,7 +111,11 @@ fn an_endpoint_that_envoy_keeps_for_its_checks_is_marked_as_draining() {
     for _ in 0..2 {
         assert_eq!(write(&mut pool, false), [2]);
         answer(&mut pool, |loaded| {
-            *first(loaded) = Endpoint { is_kept: true, is_draining: true, ..Endpoint::default() }
+            *first(loaded) = Endpoint {
+                is_kept: true,
+                is_draining: true,
+                ..Endpoint::default()
+            }
         });
     }
     assert!(is_closed(&pool) && pool.is_settled());
@@ -121,6 +135,9 @@ fn failing_backends_are_left_out_unless_all_fail_or_envoy_checks_them_itself() {
             loaded.is_checked = true;
             first(loaded).is_up = Some(is_up);
         });
-        assert_eq!([false, true].map(|is_shared| pool.serving(is_shared).len()), [2, with_shared_health]);
+        assert_eq!(
+            [false, true].map(|is_shared| pool.serving(is_shared).len()),
+            [2, with_shared_health]
+        );
     }
 }

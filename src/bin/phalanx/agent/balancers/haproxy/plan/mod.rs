@@ -67,47 +67,84 @@ pub(super) struct Inputs<'a> {
 
 impl Reconciler {
     pub(super) fn new(notes: BTreeMap<ServerId, Notes>) -> Self {
-        let servers = notes.into_iter().map(|(place, gave)| (place, Box::new(ManagedServer::new(gave))));
-        Self { servers: servers.collect(), ..Self::default() }
+        let servers = notes
+            .into_iter()
+            .map(|(place, gave)| (place, Box::new(ManagedServer::new(gave))));
+        Self {
+            servers: servers.collect(),
+            ..Self::default()
+        }
     }
 
     /// The notes to save for the next start of HAProxy or the agent.
     pub(super) fn notes(&self) -> impl Iterator<Item = (&ServerId, &Notes)> {
-        let noted = self.servers.iter().filter(|(_, server)| server.gave != Notes::default());
+        let noted = self
+            .servers
+            .iter()
+            .filter(|(_, server)| server.gave != Notes::default());
         noted.map(|(place, server)| (place, &server.gave))
     }
 
     /// The state that an order has given a server.
     pub(super) fn ordered(&self, place: &ServerId) -> Option<AdminState> {
         let gave = &self.servers.get(place)?.gave;
-        gave.order.filter(|order| *order != AdminState::Ready && !gave.is_verdict)
+        gave.order
+            .filter(|order| *order != AdminState::Ready && !gave.is_verdict)
     }
 
     /// Whether the fleet's checks have taken a server out.
     pub(super) fn has_verdict(&self, place: &ServerId) -> bool {
-        self.servers.get(place).is_some_and(|server| server.gave.is_verdict)
+        self.servers
+            .get(place)
+            .is_some_and(|server| server.gave.is_verdict)
     }
 
     /// The state that an order asks of a server, and whether its connections are to be ended.
     pub(super) fn wanted(&self, place: &ServerId) -> Option<(AdminState, bool)> {
-        let wish = self.servers.get(place)?.wish.as_ref().filter(|wish| !wish.is_verdict)?;
-        Some((wish.order.filter(|order| *order != AdminState::Ready)?, wish.is_closing))
+        let wish = self
+            .servers
+            .get(place)?
+            .wish
+            .as_ref()
+            .filter(|wish| !wish.is_verdict)?;
+        Some((
+            wish.order.filter(|order| *order != AdminState::Ready)?,
+            wish.is_closing,
+        ))
     }
 
     /// The managed servers that have a backend, under its name.
-    pub(super) fn pool_servers(&self, report: &RuntimeState, settings: &HaProxySettings) -> Vec<PoolServer> {
+    pub(super) fn pool_servers(
+        &self,
+        report: &RuntimeState,
+        settings: &HaProxySettings,
+    ) -> Vec<PoolServer> {
         let hosts = tally(report.rows.iter().map(|row| (row.pool(), row.host_name())));
         let mut servers = Vec::with_capacity(report.rows.len());
-        for row in report.rows.iter().filter(|row| settings.has_pool(row.pool())) {
-            let Some(name) = self.slots.backend_at(&row.id) else { continue };
+        for row in report
+            .rows
+            .iter()
+            .filter(|row| settings.has_pool(row.pool()))
+        {
+            let Some(name) = self.slots.backend_at(&row.id) else {
+                continue;
+            };
             let mut server = PoolServer::default();
             server.pool = row.pool().into();
             server.name = name.into();
-            server.address = if row.is_unresolved() { None } else { row.address() };
+            server.address = if row.is_unresolved() {
+                None
+            } else {
+                row.address()
+            };
             server.weight = Some(row.weight);
             if !self.slots.has(&row.id) {
                 server.is_dynamic = row.is_dynamic(&hosts);
-                server.host = if server.is_dynamic { None } else { row.host_name().map(Into::into) };
+                server.host = if server.is_dynamic {
+                    None
+                } else {
+                    row.host_name().map(Into::into)
+                };
             }
             servers.push(server);
         }
@@ -126,7 +163,11 @@ impl Reconciler {
     }
 
     pub(super) fn is_slot(&self, row: &Row, settings: &HaProxySettings) -> bool {
-        SpareServers::is_spare(row, self.servers.get(&row.id).map(|server| &server.gave), settings)
+        SpareServers::is_spare(
+            row,
+            self.servers.get(&row.id).map(|server| &server.gave),
+            settings,
+        )
     }
 
     /// Takes note of the line from which a server has started. If the server `is_pinned` by a row of the state file to
@@ -154,7 +195,9 @@ impl Reconciler {
     pub(super) fn lift_verdicts(&mut self, report: &mut RuntimeState) -> Vec<SetServer> {
         let mut commands = Vec::new();
         for row in &mut report.rows {
-            let Some(server) = self.servers.get_mut(&row.id) else { continue };
+            let Some(server) = self.servers.get_mut(&row.id) else {
+                continue;
+            };
             if !server.gave.is_verdict {
                 continue;
             }
@@ -169,14 +212,22 @@ impl Reconciler {
     }
 
     /// Compares `report` with the targets, and updates its rows as if the commands had succeeded.
-    pub(super) fn settle(&mut self, report: &mut RuntimeState, inputs: &Inputs<'_>) -> ServerChanges {
+    pub(super) fn settle(
+        &mut self,
+        report: &mut RuntimeState,
+        inputs: &Inputs<'_>,
+    ) -> ServerChanges {
         let mut wishes = self.wishes(report, inputs);
-        let mut plan =
-            ServerChanges { unusable: std::mem::take(&mut self.unplaced), ..ServerChanges::default() };
+        let mut plan = ServerChanges {
+            unusable: std::mem::take(&mut self.unplaced),
+            ..ServerChanges::default()
+        };
         self.servers.retain(|place, _| wishes.contains_key(place));
         for row in &mut report.rows {
             let place = row.place();
-            let Some(wish) = wishes.remove(&place) else { continue };
+            let Some(wish) = wishes.remove(&place) else {
+                continue;
+            };
             let server = self.servers.entry(place.clone()).or_default();
             // A server from `add server` may have been deleted and added again, which looks like a manual `ready`.
             if inputs.config.lacks(&place) && wish.order > Some(row.order()) {
@@ -189,7 +240,11 @@ impl Reconciler {
             server.gave.avoids_warning =
                 server.gave.order == Some(has) && inputs.config.start_for(row, has) != has;
             let backend = self.slots.backend_at(&place);
-            server.gave.tenant = if wish.is_slot { backend.map(Into::into) } else { None };
+            server.gave.tenant = if wish.is_slot {
+                backend.map(Into::into)
+            } else {
+                None
+            };
             if wish.is_closing && traffic.is_some_and(|traffic| traffic.open > 0) {
                 plan.commands.push(ServerChange::Close.apply_to(row));
             }
@@ -198,7 +253,11 @@ impl Reconciler {
             if wish.is_slot && row.is_unresolved() {
                 note(&mut plan.unusable, name, &format!("{pool} {UNRESOLVED}"));
             } else if !differences.is_empty() {
-                note(&mut plan.differences, name, &format!("{pool}/{server} {}", differences.join(" and ")));
+                note(
+                    &mut plan.differences,
+                    name,
+                    &format!("{pool}/{server} {}", differences.join(" and ")),
+                );
             }
         }
         plan
@@ -206,27 +265,50 @@ impl Reconciler {
 
     /// Plans as an agent that has just started would, and returns the commands as differences. Changes no server.
     pub(super) fn rehearse(&mut self, report: &RuntimeState, inputs: &Inputs<'_>) -> ServerChanges {
-        let mut trial =
-            Self::new(self.notes().map(|(place, notes)| (place.clone(), notes.clone())).collect());
+        let mut trial = Self::new(
+            self.notes()
+                .map(|(place, notes)| (place.clone(), notes.clone()))
+                .collect(),
+        );
         trial.slots.tables = std::mem::take(&mut self.slots.tables);
         trial.fill_slots(report, inputs.targets, inputs.settings);
-        let mut plan = trial.settle(&mut report.clone(), &Inputs { is_new: true, ..*inputs });
+        let mut plan = trial.settle(
+            &mut report.clone(),
+            &Inputs {
+                is_new: true,
+                ..*inputs
+            },
+        );
         for command in plan.commands.drain(..) {
-            let name = trial.slots.backend_at(&command.place).unwrap_or(&command.place.1);
-            note(&mut plan.differences, name, &format!("the agent would send `{command}`"));
+            let name = trial
+                .slots
+                .backend_at(&command.place)
+                .unwrap_or(&command.place.1);
+            note(
+                &mut plan.differences,
+                name,
+                &format!("the agent would send `{command}`"),
+            );
         }
         self.slots = trial.slots;
         plan
     }
 
     /// The desired state of each managed server.
-    fn wishes(&self, report: &RuntimeState, inputs: &Inputs<'_>) -> BTreeMap<ServerId, DesiredServer> {
+    fn wishes(
+        &self,
+        report: &RuntimeState,
+        inputs: &Inputs<'_>,
+    ) -> BTreeMap<ServerId, DesiredServer> {
         let sections = tally(report.rows.iter().map(Row::name));
         let mut wishes = BTreeMap::new();
         for (pool, rows) in report.sections(inputs.settings) {
             let scoped: Vec<_> = rows.iter().map(|row| self.target_of(row, inputs)).collect();
             let targets: Vec<_> = scoped.iter().map(Option::as_deref).collect();
-            let weights = targets.iter().flatten().filter_map(|target| weight_in(pool, target));
+            let weights = targets
+                .iter()
+                .flatten()
+                .filter_map(|target| weight_in(pool, target));
             let scaled = weights_up_to(WEIGHT_MAX, weights);
             let mut services = Vec::new();
             for (row, target) in rows.iter().copied().zip(targets.iter().copied()) {
@@ -234,7 +316,9 @@ impl Reconciler {
                 // An order applies in every section that has the backend's name, its address and weight only in its pool.
                 let listed = target.filter(|target| target.applies_in(pool));
                 let is_slot = self.slots.has(&place);
-                let address = self.slots.address_for(&place, listed.and_then(|target| target.address));
+                let address = self
+                    .slots
+                    .address_for(&place, listed.and_then(|target| target.address));
                 let is_closing = target.is_some_and(|target| target.is_closing);
                 let is_sealed =
                     target.is_some_and(|target| target.is_sealed) || inputs.sealed.contains(&place);
@@ -248,10 +332,15 @@ impl Reconciler {
                 } else {
                     order
                 };
-                let gave = self.servers.get(&place).and_then(|server| server.gave.order);
-                let is_by_hand = !is_slot && row.order() != AdminState::Ready && gave != Some(row.order());
-                let is_ordered =
-                    is_by_hand || order.is_some_and(|order| order != AdminState::Ready) || row.weight == 0;
+                let gave = self
+                    .servers
+                    .get(&place)
+                    .and_then(|server| server.gave.order);
+                let is_by_hand =
+                    !is_slot && row.order() != AdminState::Ready && gave != Some(row.order());
+                let is_ordered = is_by_hand
+                    || order.is_some_and(|order| order != AdminState::Ready)
+                    || row.weight == 0;
                 if !is_free && (is_slot || !row.is_dormant()) {
                     let is_unique = is_slot || sections[row.name()] == 1;
                     services.push(SectionServer {
@@ -262,10 +351,19 @@ impl Reconciler {
                         is_ordered,
                     });
                 }
-                let weight = target.and_then(|target| weight_in(pool, target)).map(&scaled);
+                let weight = target
+                    .and_then(|target| weight_in(pool, target))
+                    .map(&scaled);
                 wishes.insert(
                     place,
-                    DesiredServer { is_slot, order, is_verdict: false, is_closing, weight, address },
+                    DesiredServer {
+                        is_slot,
+                        order,
+                        is_verdict: false,
+                        is_closing,
+                        weight,
+                        address,
+                    },
                 );
             }
             let excluded = (inputs.judge)(&services);
@@ -281,14 +379,20 @@ impl Reconciler {
     fn target_of<'a>(&self, row: &Row, inputs: &Inputs<'a>) -> Option<Cow<'a, DesiredBackend>> {
         let name = self.slots.backend_at(&row.id)?;
         let target = inputs.targets.get(name).map(|target| &**target);
-        let scoped = inputs.scopes.applied(&(row.pool().into(), name.into()), target);
+        let scoped = inputs
+            .scopes
+            .applied(&(row.pool().into(), name.into()), target);
         scoped.map(Cow::Owned).or(target.map(Cow::Borrowed))
     }
 }
 
 /// A backend's weight in a section. The listed weight applies only in the listed pools, and that of a scope in any.
 fn weight_in(pool: &str, target: &DesiredBackend) -> Option<u32> {
-    let listed = if target.applies_in(pool) { target.weight } else { None };
+    let listed = if target.applies_in(pool) {
+        target.weight
+    } else {
+        None
+    };
     target.scope_weight.or(listed)
 }
 
@@ -302,21 +406,31 @@ fn apply_health(
         if *is_excluded && let Some(wish) = wishes.get_mut(&row.id) {
             // `maint` also keeps sticky clients away, but stops HAProxy's checks. Forcing the server's `health` down
             // would be undone by those checks, and read back as their result until then.
-            wish.order = Some(if traffic.is_judged(row) { AdminState::Drain } else { AdminState::Maint });
+            wish.order = Some(if traffic.is_judged(row) {
+                AdminState::Drain
+            } else {
+                AdminState::Maint
+            });
             wish.is_verdict = true;
         }
     }
 }
 
 /// Lets the servers that are to go to maintenance drain first, unless their connections are to be ended.
-fn spare_connections(report: &RuntimeState, rows: &[&Row], wishes: &mut BTreeMap<ServerId, DesiredServer>) {
+fn spare_connections(
+    report: &RuntimeState,
+    rows: &[&Row],
+    wishes: &mut BTreeMap<ServerId, DesiredServer>,
+) {
     for row in rows {
         let may_have_connections = match row.order() {
             AdminState::Ready => true,
             AdminState::Drain => report.traffic_of(row).is_busy(),
             AdminState::Maint => false,
         };
-        let Some(wish) = wishes.get_mut(&row.id) else { continue };
+        let Some(wish) = wishes.get_mut(&row.id) else {
+            continue;
+        };
         if may_have_connections && wish.order == Some(AdminState::Maint) && !wish.is_closing {
             wish.order = Some(AdminState::Drain);
         }
@@ -327,7 +441,9 @@ fn spare_connections(report: &RuntimeState, rows: &[&Row], wishes: &mut BTreeMap
 const fn order_for(state: BackendState, is_sealed: bool) -> Option<AdminState> {
     match state {
         BackendState::Draining | BackendState::Drained if !is_sealed => Some(AdminState::Drain),
-        BackendState::Draining | BackendState::Drained | BackendState::Disabled => Some(AdminState::Maint),
+        BackendState::Draining | BackendState::Drained | BackendState::Disabled => {
+            Some(AdminState::Maint)
+        }
         _ => None,
     }
 }

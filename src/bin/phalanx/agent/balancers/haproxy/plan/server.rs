@@ -80,7 +80,11 @@ fn step<T: Copy + PartialEq + fmt::Debug>(
     let Some(wants) = wants else {
         let is_ours = *gave == Some(has);
         *gave = None;
-        return if is_ours && own != has { Step::Give(own) } else { Step::Keep };
+        return if is_ours && own != has {
+            Step::Give(own)
+        } else {
+            Step::Keep
+        };
     };
     if wants == has {
         *gave = Some(wants);
@@ -90,7 +94,11 @@ fn step<T: Copy + PartialEq + fmt::Debug>(
         return Step::Differ;
     }
     if gave.is_some_and(|gave| gave != has) {
-        tracing::info!(?has, ?wants, "replacing a value in HAProxy that phalanx did not set");
+        tracing::info!(
+            ?has,
+            ?wants,
+            "replacing a value in HAProxy that phalanx did not set"
+        );
     }
     *gave = Some(wants);
     Step::Give(wants)
@@ -98,7 +106,10 @@ fn step<T: Copy + PartialEq + fmt::Debug>(
 
 impl ManagedServer {
     pub(super) fn new(gave: Notes) -> Self {
-        Self { gave, ..Self::default() }
+        Self {
+            gave,
+            ..Self::default()
+        }
     }
 
     /// Appends the commands for one server and returns its differences. `is_new` after a start of HAProxy or the agent.
@@ -135,7 +146,9 @@ impl ManagedServer {
             StateOwner::LaxOperator if !is_news && !is_repeated => {
                 differences.push(by_hand(row.order()).into());
             }
-            StateOwner::LaxOperator | StateOwner::Agent => self.give_state(row, wish.order, is_restored, out),
+            StateOwner::LaxOperator | StateOwner::Agent => {
+                self.give_state(row, wish.order, is_restored, out)
+            }
         }
         self.note_for_next_start(row, wish);
         differences
@@ -165,7 +178,11 @@ impl ManagedServer {
             gave.address = Some(has);
         }
         // A free slot is in maintenance, wherever it points.
-        let own = if wish.is_slot { has } else { gave.configured.unwrap_or(has) };
+        let own = if wish.is_slot {
+            has
+        } else {
+            gave.configured.unwrap_or(has)
+        };
         let difference = match step(has, wish.address, own, &mut gave.address, is_news) {
             Step::Keep => None,
             Step::Give(address) => {
@@ -186,7 +203,12 @@ impl ManagedServer {
 
     /// Switches the server's `agent-check` off while an order keeps it out, because the answer `ready` would end that.
     /// Returns whether it is to be off.
-    fn settle_agent_check(&mut self, row: &mut Row, wish: &DesiredServer, out: &mut Vec<SetServer>) -> bool {
+    fn settle_agent_check(
+        &mut self,
+        row: &mut Row,
+        wish: &DesiredServer,
+        out: &mut Vec<SetServer>,
+    ) -> bool {
         let is_paused = row.has_agent_check()
             && !wish.is_verdict
             && wish.order.is_some_and(|order| order != AdminState::Ready);
@@ -207,7 +229,13 @@ impl ManagedServer {
         is_news: bool,
         out: &mut Vec<SetServer>,
     ) -> Option<String> {
-        match step(row.weight, wish.weight, row.initial_weight, &mut self.gave.weight, is_news) {
+        match step(
+            row.weight,
+            wish.weight,
+            row.initial_weight,
+            &mut self.gave.weight,
+            is_news,
+        ) {
             Step::Keep => None,
             Step::Give(weight) => {
                 out.push(ServerChange::Weight(weight).apply_to(row));
@@ -234,8 +262,12 @@ impl ManagedServer {
 
     /// HAProxy restores the IP address only of a server that has a host name.
     fn would_start_at_wrong_address(&self, row: &Row) -> bool {
-        let Some(given) = self.gave.address else { return false };
-        let Some(configured) = self.gave.configured else { return self.gave.is_held };
+        let Some(given) = self.gave.address else {
+            return false;
+        };
+        let Some(configured) = self.gave.configured else {
+            return self.gave.is_held;
+        };
         given.ip() != configured.ip() && row.host_name().is_none()
     }
 
@@ -251,12 +283,17 @@ impl ManagedServer {
             return StateOwner::Agent;
         }
         // After a start, the state may be from the state file, or from a command whose note was lost.
-        let is_back = self.replaced.is_some_and(|(state, at)| state == has && at.elapsed() < RELOAD_MAX);
-        if is_new && (is_back || has == wants || (is_maint && (gave.is_held || gave.avoids_warning))) {
+        let is_back = self
+            .replaced
+            .is_some_and(|(state, at)| state == has && at.elapsed() < RELOAD_MAX);
+        if is_new
+            && (is_back || has == wants || (is_maint && (gave.is_held || gave.avoids_warning)))
+        {
             return StateOwner::Agent;
         }
         // The state of a slot's previous backend, or of none, does not bind the next.
-        let is_placed = !wish.is_slot || (gave.address == wish.address && row.address() == wish.address);
+        let is_placed =
+            !wish.is_slot || (gave.address == wish.address && row.address() == wish.address);
         if is_placed && has != AdminState::Ready && has >= wants {
             StateOwner::StrictOperator
         } else {

@@ -15,7 +15,11 @@ fn settings() -> HaProxySettings {
 }
 
 fn target(name: &str, state: BackendState) -> DesiredBackend {
-    DesiredBackend { name: name.into(), state, ..DesiredBackend::default() }
+    DesiredBackend {
+        name: name.into(),
+        state,
+        ..DesiredBackend::default()
+    }
 }
 
 /// A model of an HAProxy that accepts every command.
@@ -45,8 +49,12 @@ impl Model {
 
     fn settle(&mut self, targets: &[DesiredBackend]) -> (Vec<String>, Vec<String>) {
         let is_new = std::mem::take(&mut self.is_new);
-        let targets = &targets.iter().map(|target| (target.name.clone(), target.clone().into())).collect();
-        self.reconciler.fill_slots(&self.report, targets, &settings());
+        let targets = &targets
+            .iter()
+            .map(|target| (target.name.clone(), target.clone().into()))
+            .collect();
+        self.reconciler
+            .fill_slots(&self.report, targets, &settings());
         let is_excluded = |service: &SectionServer<'_>| {
             !service.is_ordered && service.target.is_some_and(DesiredBackend::is_unhealthy)
         };
@@ -64,9 +72,15 @@ impl Model {
                 judge: &judge,
             },
         );
-        let differences =
-            plan.differences.into_iter().chain(plan.unusable).map(|(name, text)| format!("{name}: {text}"));
-        (plan.commands.iter().map(ToString::to_string).collect(), differences.collect())
+        let differences = plan
+            .differences
+            .into_iter()
+            .chain(plan.unusable)
+            .map(|(name, text)| format!("{name}: {text}"));
+        (
+            plan.commands.iter().map(ToString::to_string).collect(),
+            differences.collect(),
+        )
     }
 
     fn traffic(&mut self, server: &str) -> &mut report::Traffic {
@@ -82,7 +96,13 @@ impl Model {
 const NOTHING: (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
 
 fn commands(commands: &[&str]) -> (Vec<String>, Vec<String>) {
-    (commands.iter().map(|command| format!("set server web/{command}")).collect(), Vec::new())
+    (
+        commands
+            .iter()
+            .map(|command| format!("set server web/{command}"))
+            .collect(),
+        Vec::new(),
+    )
 }
 
 #[test]
@@ -96,11 +116,27 @@ fn an_order_is_given_once_and_taken_back_when_it_has_ended() {
         (BackendState::Broken, "drain", "maint"),
     ] {
         let targets = [target("web-1", state), target("web-2", state)];
-        let text = [format!("web-1 state {checked}"), format!("web-2 state {unchecked}")];
-        assert_eq!(haproxy.settle(&targets), commands(&text.each_ref().map(String::as_str)), "{state}");
+        let text = [
+            format!("web-1 state {checked}"),
+            format!("web-2 state {unchecked}"),
+        ];
+        assert_eq!(
+            haproxy.settle(&targets),
+            commands(&text.each_ref().map(String::as_str)),
+            "{state}"
+        );
         assert_eq!(haproxy.settle(&targets), NOTHING, "{state}");
-        let back = ["web-1 state drain", "web-1 health stopping", "web-1 state ready", "web-2 state ready"];
-        assert_eq!(haproxy.settle(&[]), commands(&back[if checked == "maint" { 0 } else { 2 }..]), "{state}");
+        let back = [
+            "web-1 state drain",
+            "web-1 health stopping",
+            "web-1 state ready",
+            "web-2 state ready",
+        ];
+        assert_eq!(
+            haproxy.settle(&[]),
+            commands(&back[if checked == "maint" { 0 } else { 2 }..]),
+            "{state}"
+        );
     }
     assert_eq!(haproxy.settle(&[]), NOTHING);
 }
@@ -110,9 +146,18 @@ fn a_sealed_server_goes_to_maintenance_and_keeps_its_connections() {
     let mut haproxy = Model::new();
     haproxy.settle(&[]);
     haproxy.traffic("web-2").open = 1;
-    let sealed = DesiredBackend { is_sealed: true, ..target("web-2", BackendState::Draining) };
-    assert_eq!(haproxy.settle(std::slice::from_ref(&sealed)), commands(&["web-2 state maint"]));
-    let (sent, _) = haproxy.settle(&[DesiredBackend { is_closing: true, ..sealed }]);
+    let sealed = DesiredBackend {
+        is_sealed: true,
+        ..target("web-2", BackendState::Draining)
+    };
+    assert_eq!(
+        haproxy.settle(std::slice::from_ref(&sealed)),
+        commands(&["web-2 state maint"])
+    );
+    let (sent, _) = haproxy.settle(&[DesiredBackend {
+        is_closing: true,
+        ..sealed
+    }]);
     assert_eq!(sent, ["shutdown sessions server web/web-2"]);
 }
 
@@ -125,7 +170,11 @@ fn what_an_operator_sets_by_hand_is_shown_and_stays() {
     assert_eq!(haproxy.settle(&[]), shown("is in maintenance by hand"));
     haproxy.is_new = true; // HAProxy restarts, and keeps it
     let draining = [target("web-1", BackendState::Draining)];
-    assert_eq!(haproxy.settle(&draining), shown("is in maintenance by hand"), "it is stricter");
+    assert_eq!(
+        haproxy.settle(&draining),
+        shown("is in maintenance by hand"),
+        "it is stricter"
+    );
     assert_eq!(haproxy.settle(&[]), shown("is in maintenance by hand"));
 
     haproxy.set("web-1", AdminState::Ready);
@@ -133,7 +182,11 @@ fn what_an_operator_sets_by_hand_is_shown_and_stays() {
     haproxy.set("web-1", AdminState::Ready);
     assert_eq!(haproxy.settle(&draining), shown("takes requests"));
     assert_eq!(haproxy.settle(&[]), NOTHING);
-    assert_eq!(haproxy.settle(&draining), commands(&["web-1 state drain"]), "another order");
+    assert_eq!(
+        haproxy.settle(&draining),
+        commands(&["web-1 state drain"]),
+        "another order"
+    );
 }
 
 #[test]
@@ -165,7 +218,11 @@ fn a_server_goes_to_maintenance_only_once_that_can_cut_nothing() {
     let disabled = [target("web-1", BackendState::Disabled)];
     assert_eq!(haproxy.settle(&disabled), commands(&["web-1 state drain"]));
     for (open, has_busy_tracker) in [(1, false), (0, true)] {
-        *haproxy.traffic("web-1") = report::Traffic { open, has_busy_tracker, ..report::Traffic::default() };
+        *haproxy.traffic("web-1") = report::Traffic {
+            open,
+            has_busy_tracker,
+            ..report::Traffic::default()
+        };
         assert_eq!(haproxy.settle(&disabled), NOTHING);
     }
     haproxy.report.traffic.clear();
@@ -188,7 +245,10 @@ fn a_restarted_agent_reverts_only_its_own_orders() {
     let mut haproxy = Model::new();
     haproxy.set("web-1", AdminState::Drain);
     haproxy.set("web-2", AdminState::Drain);
-    let notes = Notes { order: Some(AdminState::Drain), ..Notes::default() };
+    let notes = Notes {
+        order: Some(AdminState::Drain),
+        ..Notes::default()
+    };
     haproxy.reconciler = Reconciler::new([(place("web-1"), notes)].into());
     let (commands, differences) = haproxy.settle(&[]);
     assert_eq!(commands[0], "set server web/web-1 state ready");
@@ -215,7 +275,10 @@ fn weights_and_addresses_of_the_shared_list_are_given() {
     let text = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 weight 50"]);
     assert_eq!(haproxy.settle(std::slice::from_ref(&listed)), text);
     listed.weight = None;
-    assert_eq!(haproxy.settle(std::slice::from_ref(&listed)), commands(&["web-1 weight 1"]));
+    assert_eq!(
+        haproxy.settle(std::slice::from_ref(&listed)),
+        commands(&["web-1 weight 1"])
+    );
     listed.pool = Some("mail".into());
     listed.weight = Some(7);
     assert_eq!(
@@ -229,18 +292,28 @@ fn weights_and_addresses_of_the_shared_list_are_given() {
 fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
     let mut haproxy = Model::new();
     haproxy.settle(&[]);
-    let stays =
-        DesiredBackend { address: haproxy.report.rows[1].address(), ..target("web-2", BackendState::Ready) };
-    let moved =
-        DesiredBackend { address: "10.0.0.1:80".parse().ok(), ..target("web-1", BackendState::Ready) };
+    let stays = DesiredBackend {
+        address: haproxy.report.rows[1].address(),
+        ..target("web-2", BackendState::Ready)
+    };
+    let moved = DesiredBackend {
+        address: "10.0.0.1:80".parse().ok(),
+        ..target("web-1", BackendState::Ready)
+    };
     let targets = [moved, stays];
     haproxy.settle(&targets);
-    let notes: BTreeMap<_, _> =
-        haproxy.reconciler.notes().map(|(place, it)| (place.clone(), it.clone())).collect();
+    let notes: BTreeMap<_, _> = haproxy
+        .reconciler
+        .notes()
+        .map(|(place, it)| (place.clone(), it.clone()))
+        .collect();
     assert!(notes[&place("web-1")].is_held && !notes[&place("web-2")].is_held);
 
     // HAProxy starts with that, and then the agent as well.
-    for reconciler in [std::mem::take(&mut haproxy.reconciler), Reconciler::new(notes)] {
+    for reconciler in [
+        std::mem::take(&mut haproxy.reconciler),
+        Reconciler::new(notes),
+    ] {
         haproxy.reconciler = reconciler;
         haproxy.report.rows[0].set_address("127.0.0.1:42001".parse().unwrap());
         haproxy.set("web-1", AdminState::Maint);
@@ -266,5 +339,8 @@ fn a_manual_drain_outlasts_an_outage_of_the_backend() {
     haproxy.settle(&[]);
     haproxy.set("web-1", AdminState::Drain);
     haproxy.settle(&[target("web-1", BackendState::Down)]);
-    assert_eq!(haproxy.settle(&[]).1, ["web-1: web/web-1 is drained by hand"]);
+    assert_eq!(
+        haproxy.settle(&[]).1,
+        ["web-1: web/web-1 is drained by hand"]
+    );
 }

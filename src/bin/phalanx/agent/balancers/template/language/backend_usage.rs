@@ -51,14 +51,19 @@ impl TemplateFacts {
     }
 
     fn read(&mut self, run: &[TagToken<'_>], head: Option<&ForTag<'_, '_>>) {
-        let tests = tokens::clauses(run).into_iter().filter_map(|(clause, _)| PoolTest::of(clause));
-        self.compared_pools.extend(tests.filter_map(|test| test.literal_pools()).flatten());
+        let tests = tokens::clauses(run)
+            .into_iter()
+            .filter_map(|(clause, _)| PoolTest::of(clause));
+        self.compared_pools
+            .extend(tests.filter_map(|test| test.literal_pools()).flatten());
         for at in 0..run.len() {
             match &run[at..] {
                 [TagToken::Word("revision"), ..] => self.reads_revision = true,
-                [TagToken::Word("backends"), key @ TagToken::Group('[', inner), ..]
-                    if !is_position(inner) =>
-                {
+                [
+                    TagToken::Word("backends"),
+                    key @ TagToken::Group('[', inner),
+                    ..,
+                ] if !is_position(inner) => {
                     self.looks_up = true;
                     self.named.extend(key.field().map(Into::into));
                 }
@@ -66,7 +71,9 @@ impl TemplateFacts {
                     let head = head.filter(|head| head.list.as_ptr() == run[at..].as_ptr());
                     self.lists.push(limit_of(filters, head));
                 }
-                rest => self.compared_pools.extend(selected_pools(rest).into_iter().flatten()),
+                rest => self
+                    .compared_pools
+                    .extend(selected_pools(rest).into_iter().flatten()),
             }
         }
     }
@@ -80,13 +87,20 @@ fn is_position(key: &[TagToken<'_>]) -> bool {
 }
 
 /// The pools that `backends` is limited to by the filters after it, and by the condition of the loop that goes over it.
-fn limit_of(mut filters: &[TagToken<'_>], head: Option<&ForTag<'_, '_>>) -> Option<BTreeSet<String>> {
+fn limit_of(
+    mut filters: &[TagToken<'_>],
+    head: Option<&ForTag<'_, '_>>,
+) -> Option<BTreeSet<String>> {
     let mut limits = Vec::new();
     while let [TagToken::Filter(name), rest @ ..] = filters
         && KEEP_BACKENDS.contains(name)
     {
         limits.extend(selected_pools(filters));
-        filters = if let [TagToken::Group('(', _), rest @ ..] = rest { rest } else { rest };
+        filters = if let [TagToken::Group('(', _), rest @ ..] = rest {
+            rest
+        } else {
+            rest
+        };
     }
     if let [TagToken::Word("if"), ..] = filters {
         limits.extend(head.and_then(ForTag::possible_pools));
@@ -96,8 +110,22 @@ fn limit_of(mut filters: &[TagToken<'_>], head: Option<&ForTag<'_, '_>>) -> Opti
 
 /// The pools that a `selectattr` at the start of these tokens names.
 fn selected_pools(tokens: &[TagToken<'_>]) -> Option<BTreeSet<String>> {
-    let [TagToken::Filter("selectattr"), TagToken::Group('(', arguments), ..] = tokens else { return None };
-    let [field, TagToken::Sign(","), test, TagToken::Sign(","), pools @ ..] = &arguments[..] else {
+    let [
+        TagToken::Filter("selectattr"),
+        TagToken::Group('(', arguments),
+        ..,
+    ] = tokens
+    else {
+        return None;
+    };
+    let [
+        field,
+        TagToken::Sign(","),
+        test,
+        TagToken::Sign(","),
+        pools @ ..,
+    ] = &arguments[..]
+    else {
         return None;
     };
     match (field.literal()?, test.literal()?) {

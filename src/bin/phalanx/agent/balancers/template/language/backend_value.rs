@@ -58,7 +58,13 @@ pub(in super::super) struct TemplateRow {
 impl TemplateRow {
     pub(super) fn sample() -> Self {
         let [name, zone, pool] = [SAMPLE, SAMPLE, SAMPLE_POOL].map(String::from);
-        Self { name, zone, pool, address: Some(([192, 0, 2, 1], 80).into()), ..Self::default() }
+        Self {
+            name,
+            zone,
+            pool,
+            address: Some(([192, 0, 2, 1], 80).into()),
+            ..Self::default()
+        }
     }
 }
 
@@ -78,17 +84,29 @@ pub(super) struct RowTable {
 impl RowTable {
     pub(super) fn new(mut rows: Vec<TemplateRow>, optional: BTreeSet<String>) -> Self {
         let mut up = BTreeMap::new();
-        for row in rows.iter().filter(|row| !row.is_down && row.address.is_some()) {
+        for row in rows
+            .iter()
+            .filter(|row| !row.is_down && row.address.is_some())
+        {
             *up.entry(row.pool.clone()).or_default() += 1;
         }
         rows.push(TemplateRow::default());
-        Self { rows, up, optional, missed: Mutex::default() }
+        Self {
+            rows,
+            up,
+            optional,
+            missed: Mutex::default(),
+        }
     }
 
     /// Describes the last label that was asked for in vain.
     pub(super) fn missed_label(&self) -> Option<String> {
         let (row, label) = lock(&self.missed).take()?;
-        Some(format!("backend {:?} has no label {:?}", self.rows[row].name, label.to_string()))
+        Some(format!(
+            "backend {:?} has no label {:?}",
+            self.rows[row].name,
+            label.to_string()
+        ))
     }
 }
 
@@ -144,26 +162,40 @@ impl BackendItem {
     }
 
     pub(super) fn parts(&self) -> impl Iterator<Item = Self> {
-        self.rows.iter().map(|row| Self { rows: vec![*row], ..self.clone() })
+        self.rows.iter().map(|row| Self {
+            rows: vec![*row],
+            ..self.clone()
+        })
     }
 
     pub(super) fn chosen(&self) -> Self {
-        Self { is_chosen: true, ..self.clone() }
+        Self {
+            is_chosen: true,
+            ..self.clone()
+        }
     }
 
     pub(super) fn marked(&self, mark: &SplitMark) -> Self {
-        Self { is_taken: Some(Arc::clone(mark)), ..self.chosen() }
+        Self {
+            is_taken: Some(Arc::clone(mark)),
+            ..self.chosen()
+        }
     }
 
     /// Both as one, if `part` is another part of this backend.
     pub(super) fn joined(&self, part: &Self) -> Option<Self> {
         let is_other_part = self.backend == part.backend && !self.rows.contains(&part.rows[0]);
-        is_other_part.then(|| Self { rows: [&self.rows[..], &part.rows].concat(), ..self.clone() })
+        is_other_part.then(|| Self {
+            rows: [&self.rows[..], &part.rows].concat(),
+            ..self.clone()
+        })
     }
 
     /// Returns true only for the first of a backend's marked parts that it is asked about.
     pub(super) fn take_once(&self) -> bool {
-        self.is_taken.as_ref().is_none_or(|is_taken| !is_taken.swap(true, Ordering::Relaxed))
+        self.is_taken
+            .as_ref()
+            .is_none_or(|is_taken| !is_taken.swap(true, Ordering::Relaxed))
     }
 
     fn first(&self) -> &TemplateRow {
@@ -172,8 +204,13 @@ impl BackendItem {
 
     /// The row that gives the state. A drain in one pool must not be hidden by the others.
     fn worst(&self) -> &TemplateRow {
-        let down = self.rows.iter().map(|row| &self.table.rows[*row]).filter(|row| row.is_down);
-        down.min_by_key(|row| row.is_unhealthy).unwrap_or_else(|| self.first())
+        let down = self
+            .rows
+            .iter()
+            .map(|row| &self.table.rows[*row])
+            .filter(|row| row.is_down);
+        down.min_by_key(|row| row.is_unhealthy)
+            .unwrap_or_else(|| self.first())
     }
 }
 
@@ -204,7 +241,9 @@ impl Object for BackendItem {
                 (!self.worst().is_down && self.rows.iter().any(is_alone)).into()
             }
             ("pools", _) => {
-                let TemplateRow { pool, other_pools, .. } = &rows[self.backend];
+                let TemplateRow {
+                    pool, other_pools, ..
+                } = &rows[self.backend];
                 [pool]
                     .into_iter()
                     .chain(other_pools)
@@ -236,10 +275,20 @@ impl Object for LabelsOf {
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
-        Enumerator::Values(self.0.first().labels.keys().map(|key| key.as_str().into()).collect())
+        Enumerator::Values(
+            self.0
+                .first()
+                .labels
+                .keys()
+                .map(|key| key.as_str().into())
+                .collect(),
+        )
     }
 }
 
 pub(super) fn unknown_field(name: &str) -> String {
-    format!("the field {name:?} is undefined; use one of .{}", FIELDS.join(", ."))
+    format!(
+        "the field {name:?} is undefined; use one of .{}",
+        FIELDS.join(", .")
+    )
 }

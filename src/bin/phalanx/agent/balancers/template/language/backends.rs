@@ -40,7 +40,9 @@ impl TemplateBackends {
         let mut addressed = Vec::new();
         let mut by_name = BTreeMap::new();
         let mut start = 0;
-        for own in table.rows[..known].chunk_by(|a, b| a.name == b.name && a.other_pools.contains(&b.pool)) {
+        for own in
+            table.rows[..known].chunk_by(|a, b| a.name == b.name && a.other_pools.contains(&b.pool))
+        {
             let item = Value::from_object(BackendItem::new(&table, start..start + own.len()));
             start += own.len();
             if own[0].address.is_some() {
@@ -48,13 +50,21 @@ impl TemplateBackends {
             }
             by_name.entry(own[0].name.clone()).or_insert(item);
         }
-        Self { table, list: Arc::new(PoolBackends::new(addressed)), by_name, asked: Mutex::default() }
+        Self {
+            table,
+            list: Arc::new(PoolBackends::new(addressed)),
+            by_name,
+            asked: Mutex::default(),
+        }
     }
 
     /// The list within `backends`, or any other value as it is.
     pub(super) fn list_of(value: &Value) -> Value {
         let all = value.downcast_object_ref::<Self>();
-        all.map_or_else(|| value.clone(), |all| Value::from_dyn_object(Arc::clone(&all.list)))
+        all.map_or_else(
+            || value.clone(),
+            |all| Value::from_dyn_object(Arc::clone(&all.list)),
+        )
     }
 
     pub(super) fn rows(&self) -> usize {
@@ -62,16 +72,28 @@ impl TemplateBackends {
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        self.by_name.get(name).and_then(BackendItem::of).is_some_and(BackendItem::has_address)
+        self.by_name
+            .get(name)
+            .and_then(BackendItem::of)
+            .is_some_and(BackendItem::has_address)
     }
 
     /// Takes note of a name, or a list of names, that the rendering compares pools with.
     pub(super) fn note_pools(state: &State<'_, '_>, pools: &Value) {
-        let Some(all) = state.lookup("backends").and_then(|all| all.downcast_object::<Self>()) else {
+        let Some(all) = state
+            .lookup("backends")
+            .and_then(|all| all.downcast_object::<Self>())
+        else {
             return;
         };
-        let listed = pools.as_object().and_then(minijinja::value::DynObject::try_iter).into_iter().flatten();
-        let names = listed.chain([pools.clone()]).filter_map(|pool| Some(plain(pool.as_str()?).into_owned()));
+        let listed = pools
+            .as_object()
+            .and_then(minijinja::value::DynObject::try_iter)
+            .into_iter()
+            .flatten();
+        let names = listed
+            .chain([pools.clone()])
+            .filter_map(|pool| Some(plain(pool.as_str()?).into_owned()));
         lock(&all.asked).pools.extend(names);
     }
 
@@ -89,7 +111,10 @@ impl TemplateBackends {
             return item.clone();
         }
         lock(&self.asked).names.insert(name.into());
-        Value::from_object(BackendItem::new(&self.table, self.rows()..self.table.rows.len()))
+        Value::from_object(BackendItem::new(
+            &self.table,
+            self.rows()..self.table.rows.len(),
+        ))
     }
 }
 

@@ -47,7 +47,12 @@ pub(super) fn fuel(rows: usize) -> u64 {
 
 /// Fails if the time is up.
 pub(super) fn check_time(state: &mut State<'_, '_>) -> Result<(), Error> {
-    if state.get_or_insert_extension_with(|| Begun(clock::now())).0.elapsed() > TIME_MAX {
+    if state
+        .get_or_insert_extension_with(|| Begun(clock::now()))
+        .0
+        .elapsed()
+        > TIME_MAX
+    {
         return Err(exhausted(format!("it takes more than {TIME_MAX:?}")));
     }
     Ok(())
@@ -64,7 +69,9 @@ pub(super) fn charge(state: &State<'_, '_>, value: &Value) -> Result<(), Error> 
 
 fn charge_at(state: &State<'_, '_>, value: &Value, depth: usize) -> Result<(), Error> {
     if depth > DEPTH_MAX {
-        return Err(exhausted(format!("a value has more than {DEPTH_MAX} levels")));
+        return Err(exhausted(format!(
+            "a value has more than {DEPTH_MAX} levels"
+        )));
     }
     charge_bytes(state, value.as_str().map_or(0, str::len))?;
     if value.as_object().is_none() || BackendItem::of(value).is_some() {

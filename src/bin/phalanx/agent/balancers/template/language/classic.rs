@@ -45,15 +45,20 @@ impl<'a> Translator<'a> {
         let mut whole = String::new();
         let mut tags = String::new();
         let mut is_bare = true;
-        while let Some(start) =
-            rest.as_bytes().windows(2).position(|two| matches!(two, b"{{" | b"{%" | b"{#"))
+        while let Some(start) = rest
+            .as_bytes()
+            .windows(2)
+            .position(|two| matches!(two, b"{{" | b"{%" | b"{#"))
         {
             let before = &rest[..start];
             let open = &rest[start..start + 2];
             let inner = &rest[start + 2..];
             let (tag, after) = match open {
-                "{{" => up_to(inner, "}}").and_then(|(inner, after)| Some((self.print(inner)?, after)))?,
-                "{%" => up_to(inner, "%}").and_then(|(inner, after)| Some((self.tag(inner)?, after)))?,
+                "{{" => up_to(inner, "}}")
+                    .and_then(|(inner, after)| Some((self.print(inner)?, after)))?,
+                "{%" => {
+                    up_to(inner, "%}").and_then(|(inner, after)| Some((self.tag(inner)?, after)))?
+                }
                 _ => ("{# #}".into(), inner.split_once("#}")?.1),
             };
             is_bare &= before.trim().is_empty() && open != "{{";
@@ -86,7 +91,9 @@ impl<'a> Translator<'a> {
                 self.blocks.push(None);
                 format!("if {}", self.condition(condition)?)
             }
-            ("elif", condition) if is_in_condition => format!("elif {}", self.condition(condition)?),
+            ("elif", condition) if is_in_condition => {
+                format!("elif {}", self.condition(condition)?)
+            }
             ("else", "") if is_in_condition => "elif true".into(), // further branches may follow
             ("endif" | "endfor", "") if is_in_condition == (tag == "endif") => {
                 self.blocks.pop().map(|_| tag.into())?
@@ -123,7 +130,11 @@ impl<'a> Translator<'a> {
                 jinja.extend([operator, &self.value(depth)?]);
             }
             let Some(operator) = self.take(&["and", "or"]) else {
-                return Some(if is_joined { format!("not not ({jinja})") } else { jinja });
+                return Some(if is_joined {
+                    format!("not not ({jinja})")
+                } else {
+                    jinja
+                });
             };
             jinja.extend([" ", operator, " "]);
             is_joined = true;
@@ -140,7 +151,10 @@ impl<'a> Translator<'a> {
             return self.take(&[")"]).map(|_| format!("({inner})"));
         }
         if word.starts_with('"') || word.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Some(format!("\"{}\"", word.trim_matches('"').replace('\\', "\\\\")));
+            return Some(format!(
+                "\"{}\"",
+                word.trim_matches('"').replace('\\', "\\\\")
+            ));
         }
         let mut backend = match self.blocks.iter().rposition(|block| *block == Some(word)) {
             Some(block) => format!("b{block}"),
@@ -148,19 +162,30 @@ impl<'a> Translator<'a> {
                 self.take(&["["])?;
                 let name = self.value(depth + 1)?;
                 self.take(&["]"])?;
-                format!("backends[{name}{}]", if name.starts_with('"') { "" } else { " ~ ''" })
+                format!(
+                    "backends[{name}{}]",
+                    if name.starts_with('"') { "" } else { " ~ ''" }
+                )
             }
             None => return matches!(word, "node" | "zone" | "revision").then(|| word.into()),
         };
         self.take(&["."])?;
         let field = self.take(&FIELDS)?;
         // Even port 0 is true.
-        _ = write!(backend, ".{field}{}", if field == "port" { "|string" } else { "" });
+        _ = write!(
+            backend,
+            ".{field}{}",
+            if field == "port" { "|string" } else { "" }
+        );
         Some(backend)
     }
 
     fn take(&mut self, one_of: &[&str]) -> Option<&'a str> {
-        if one_of.contains(self.words.front()?) { self.words.pop_front() } else { None }
+        if one_of.contains(self.words.front()?) {
+            self.words.pop_front()
+        } else {
+            None
+        }
     }
 }
 

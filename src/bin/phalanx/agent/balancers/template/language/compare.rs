@@ -22,23 +22,37 @@ const TESTS: [(&str, &[&str]); 7] = [
 pub(super) fn add_to(environment: &mut Environment<'static>) {
     for (operator, names) in TESTS {
         for name in names {
-            environment.add_test(*name, move |state: &State<'_, '_>, left: &Value, right: &Value| {
-                holds(state, left, operator, right)
-            });
+            environment.add_test(
+                *name,
+                move |state: &State<'_, '_>, left: &Value, right: &Value| {
+                    holds(state, left, operator, right)
+                },
+            );
         }
     }
-    environment
-        .add_test("contains", |state: &State<'_, '_>, all: &Value, one: &Value| is_in(state, one, all));
+    environment.add_test(
+        "contains",
+        |state: &State<'_, '_>, all: &Value, one: &Value| is_in(state, one, all),
+    );
     environment.add_test("startingwith", starts_with);
     environment.add_test("endingwith", ends_with);
     environment.add_filter("__compare", compare);
 }
 
 /// Evaluates an operator. A trial takes note of what it compares the sample's pool with.
-fn compare(state: &State<'_, '_>, left: &Value, operator: &str, right: &Value) -> Result<bool, Error> {
+fn compare(
+    state: &State<'_, '_>,
+    left: &Value,
+    operator: &str,
+    right: &Value,
+) -> Result<bool, Error> {
     if matches!(operator, "==" | "in") {
         for (side, other) in [(left, right), (right, left)] {
-            let pool = if side.kind() == ValueKind::Seq { side.get_item_by_index(0)? } else { side.clone() };
+            let pool = if side.kind() == ValueKind::Seq {
+                side.get_item_by_index(0)?
+            } else {
+                side.clone()
+            };
             if pool.as_str() == Some(SAMPLE_POOL) {
                 TemplateBackends::note_pools(state, other);
             }
@@ -47,7 +61,12 @@ fn compare(state: &State<'_, '_>, left: &Value, operator: &str, right: &Value) -
     holds(state, left, operator, right)
 }
 
-fn holds(state: &State<'_, '_>, left: &Value, operator: &str, right: &Value) -> Result<bool, Error> {
+fn holds(
+    state: &State<'_, '_>,
+    left: &Value,
+    operator: &str,
+    right: &Value,
+) -> Result<bool, Error> {
     match operator {
         "==" => return is_equal(state, left, right),
         "!=" => return Ok(!is_equal(state, left, right)?),
@@ -57,7 +76,11 @@ fn holds(state: &State<'_, '_>, left: &Value, operator: &str, right: &Value) -> 
         _ => {}
     }
     let order = unescaped(state, left)?.cmp(&unescaped(state, right)?);
-    Ok(if order.is_eq() { operator.ends_with('=') } else { order.is_lt() == operator.starts_with('<') })
+    Ok(if order.is_eq() {
+        operator.ends_with('=')
+    } else {
+        order.is_lt() == operator.starts_with('<')
+    })
 }
 
 /// Single values of different types are equal if they print alike, so `port == "80"` holds as it did in 0.1.0.
@@ -68,13 +91,18 @@ fn is_equal(state: &State<'_, '_>, left: &Value, right: &Value) -> Result<bool, 
         (Undefined, _) => is_equal(state, &"".into(), right),
         (_, Undefined) => is_equal(state, left, &"".into()),
         (Number, Number) => Ok(left == right),
-        (Bool | Number | String, Bool | Number | String) => Ok(text(state, left)? == text(state, right)?),
+        (Bool | Number | String, Bool | Number | String) => {
+            Ok(text(state, left)? == text(state, right)?)
+        }
         _ => Ok(unescaped(state, left)? == unescaped(state, right)?),
     }
 }
 
 fn is_in(state: &State<'_, '_>, one: &Value, all: &Value) -> Result<bool, Error> {
-    if let Some((backends, name)) = all.downcast_object_ref::<TemplateBackends>().zip(one.as_str()) {
+    if let Some((backends, name)) = all
+        .downcast_object_ref::<TemplateBackends>()
+        .zip(one.as_str())
+    {
         return Ok(backends.has(name));
     }
     if all.kind() == ValueKind::Seq {
@@ -89,11 +117,19 @@ fn is_in(state: &State<'_, '_>, one: &Value, all: &Value) -> Result<bool, Error>
     if one.is_undefined() || all.is_undefined() {
         return Ok(false);
     }
-    let all = if all.kind() == ValueKind::String { unescaped(state, all)? } else { all.clone() };
+    let all = if all.kind() == ValueKind::String {
+        unescaped(state, all)?
+    } else {
+        all.clone()
+    };
     minijinja::tests::is_in(state, &unescaped(state, one)?, &all)
 }
 
-pub(super) fn starts_with(state: &State<'_, '_>, whole: &Value, ends: &Value) -> Result<bool, Error> {
+pub(super) fn starts_with(
+    state: &State<'_, '_>,
+    whole: &Value,
+    ends: &Value,
+) -> Result<bool, Error> {
     has_any(state, whole, ends, |whole, end| whole.starts_with(end))
 }
 
@@ -115,5 +151,7 @@ fn has_any(
     if ends.as_object().is_none() {
         return Ok(has(&whole, &text(state, ends)?));
     }
-    Ok(unescaped(state, ends)?.try_iter()?.any(|end| end.as_str().is_some_and(|end| has(&whole, end))))
+    Ok(unescaped(state, ends)?
+        .try_iter()?
+        .any(|end| end.as_str().is_some_and(|end| has(&whole, end))))
 }

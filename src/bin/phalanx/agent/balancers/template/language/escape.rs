@@ -16,9 +16,17 @@ use super::{
 /// JSON grows with its indentation before minijinja charges for it.
 const INDENT_MAX: usize = 16;
 
-pub(super) fn print(out: &mut Output<'_>, state: &mut State<'_, '_>, value: &Value) -> Result<(), Error> {
+pub(super) fn print(
+    out: &mut Output<'_>,
+    state: &mut State<'_, '_>,
+    value: &Value,
+) -> Result<(), Error> {
     let is_escaped = !matches!(state.auto_escape(), AutoEscape::None);
-    let printed = if is_escaped { printed(state, value)? } else { text(state, value)? };
+    let printed = if is_escaped {
+        printed(state, value)?
+    } else {
+        text(state, value)?
+    };
     Ok(out.write_str(&printed)?)
 }
 
@@ -51,13 +59,23 @@ fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
         // An `if` without `else` gives an undefined value that counts as empty, and only minijinja can tell.
         ValueKind::Undefined => filters::string(state, value),
         ValueKind::String => Ok(plain(value.as_str().unwrap_or_default()).as_ref().into()),
-        ValueKind::Seq | ValueKind::Iterable => {
-            value.try_iter()?.map(|item| without_marks(state, &item)).collect()
-        }
+        ValueKind::Seq | ValueKind::Iterable => value
+            .try_iter()?
+            .map(|item| without_marks(state, &item))
+            .collect(),
         ValueKind::Map if BackendItem::of(value).is_none() => {
-            let pair =
-                |key: Value| Ok((without_marks(state, &key)?, without_marks(state, &value.get_item(&key)?)?));
-            Ok(Value::from_pairs(value.try_iter()?.map(pair).collect::<Result<Vec<_>, Error>>()?))
+            let pair = |key: Value| {
+                Ok((
+                    without_marks(state, &key)?,
+                    without_marks(state, &value.get_item(&key)?)?,
+                ))
+            };
+            Ok(Value::from_pairs(
+                value
+                    .try_iter()?
+                    .map(pair)
+                    .collect::<Result<Vec<_>, Error>>()?,
+            ))
         }
         _ => Ok(value.clone()),
     }
@@ -68,14 +86,25 @@ fn joined(state: &State<'_, '_>, pieces: &[Value]) -> Result<Value, Error> {
     let is_safe = pieces.iter().any(Value::is_safe);
     let mut whole = String::new();
     for piece in pieces {
-        let text = if is_safe { printed(state, piece)? } else { text(state, piece)? };
+        let text = if is_safe {
+            printed(state, piece)?
+        } else {
+            text(state, piece)?
+        };
         budget::charge_bytes(state, text.len())?;
         whole += &text;
     }
-    Ok(if is_safe { Value::from_safe_string(whole) } else { whole.into() })
+    Ok(if is_safe {
+        Value::from_safe_string(whole)
+    } else {
+        whole.into()
+    })
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "minijinja passes named arguments by value")]
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "minijinja passes named arguments by value"
+)]
 pub(super) fn join(
     state: &State<'_, '_>,
     items: &Value,
@@ -117,14 +146,22 @@ pub(super) fn replace(
         }
         let (with_marks, after) = percent_encoding::split_at_plain(rest, piece.len());
         rest = after;
-        pieces.push(if value.is_safe() { Value::from_safe_string(with_marks.into()) } else { piece.into() });
+        pieces.push(if value.is_safe() {
+            Value::from_safe_string(with_marks.into())
+        } else {
+            piece.into()
+        });
     }
     joined(state, &pieces)
 }
 
 /// Keeps a slice of a safe string safe.
 pub(super) fn slice_of(slice: Value, whole: &Value) -> Value {
-    if whole.is_safe() { Value::from_safe_string(slice.to_string()) } else { slice }
+    if whole.is_safe() {
+        Value::from_safe_string(slice.to_string())
+    } else {
+        slice
+    }
 }
 
 pub(super) fn safe(text: &str) -> Value {
@@ -132,7 +169,9 @@ pub(super) fn safe(text: &str) -> Value {
 }
 
 pub(super) fn force(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
-    Ok(Value::from_safe_string(percent_encoding::encoded(&marked(&text(state, value)?))))
+    Ok(Value::from_safe_string(percent_encoding::encoded(&marked(
+        &text(state, value)?,
+    ))))
 }
 
 /// Quotes a single value for JSON, YAML or JavaScript, also escaping characters that are special to shells and HTML.
@@ -141,7 +180,10 @@ pub(super) fn json(state: &mut State<'_, '_>, value: &Value) -> Result<Value, Er
         return state.apply_filter("tojson", std::slice::from_ref(value));
     }
     let is_plain = |c: char| c == ' ' || c.is_ascii_graphic() && !"\"\\$`'<>&".contains(c);
-    Ok(Value::from_safe_string(format!("\"{}\"", with_unicode_escapes(&text(state, value)?, is_plain))))
+    Ok(Value::from_safe_string(format!(
+        "\"{}\"",
+        with_unicode_escapes(&text(state, value)?, is_plain)
+    )))
 }
 
 /// Writes any value as JSON of its own type. minijinja escapes the characters that are special to HTML, but not to shells.
@@ -153,10 +195,15 @@ pub(super) fn tojson(
 ) -> Result<Value, Error> {
     let indent = indent.or(named.get("indent")?);
     if indent.as_ref().and_then(Value::as_usize) > Some(INDENT_MAX) {
-        return Err(Error::new(ErrorKind::InvalidOperation, format!("indent by at most {INDENT_MAX}")));
+        return Err(Error::new(
+            ErrorKind::InvalidOperation,
+            format!("indent by at most {INDENT_MAX}"),
+        ));
     }
     let json = filters::tojson(&unescaped(state, value)?, indent, named)?.to_string();
-    Ok(Value::from_safe_string(with_unicode_escapes(&json, |c| c <= '~' && !"$`".contains(c))))
+    Ok(Value::from_safe_string(with_unicode_escapes(&json, |c| {
+        c <= '~' && !"$`".contains(c)
+    })))
 }
 
 fn with_unicode_escapes(text: &str, is_plain: impl Fn(char) -> bool) -> String {

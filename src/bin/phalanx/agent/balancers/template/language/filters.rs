@@ -63,11 +63,15 @@ pub(super) fn environment() -> Environment<'static> {
     environment.add_filter("tojson", escape::tojson);
     environment.add_filter("urlencode", escape::force);
 
-    environment.add_filter("__by_pool", |list: &Value| pools::by_pool(&TemplateBackends::list_of(list)));
+    environment.add_filter("__by_pool", |list: &Value| {
+        pools::by_pool(&TemplateBackends::list_of(list))
+    });
     environment.add_filter("__charged", charged);
     environment.add_filter("__filter", filter);
     environment.add_filter("__in_pool", in_pool);
-    environment.add_filter("__once", |part: &Value| BackendItem::of(part).is_none_or(BackendItem::take_once));
+    environment.add_filter("__once", |part: &Value| {
+        BackendItem::of(part).is_none_or(BackendItem::take_once)
+    });
     environment.add_filter("__percent", percent);
     environment.add_filter("__slice_of", escape::slice_of);
     environment.add_filter("__timed", timed);
@@ -83,11 +87,19 @@ fn is_true(value: &Value) -> bool {
 fn default(value: Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error> {
     let arguments = arguments.into_values();
     let (given, named): (&[Value], Kwargs) = from_args(&arguments)?;
-    let if_false = given.get(1).map(Value::is_true).or(named.get("boolean")?).unwrap_or_default();
+    let if_false = given
+        .get(1)
+        .map(Value::is_true)
+        .or(named.get("boolean")?)
+        .unwrap_or_default();
     named.assert_all_used()?;
     let is_missing = value.is_undefined() || value.as_str() == Some("") && !value.is_safe();
     let other = || given.first().cloned().unwrap_or_else(|| "".into());
-    Ok(if is_missing || if_false && !value.is_true() { other() } else { value })
+    Ok(if is_missing || if_false && !value.is_true() {
+        other()
+    } else {
+        value
+    })
 }
 
 fn filter(
@@ -100,16 +112,25 @@ fn filter(
 }
 
 /// Applies a filter. A missing label stays missing, so that it is false in a condition and an error when it is printed.
-fn apply(state: &mut State<'_, '_>, name: &str, input: &Value, rest: &[Value]) -> Result<Value, Error> {
+fn apply(
+    state: &mut State<'_, '_>,
+    name: &str,
+    input: &Value,
+    rest: &[Value],
+) -> Result<Value, Error> {
     if input.is_undefined() && !matches!(name, "bool" | "d" | "default") {
         return Ok(input.clone());
     }
     let len = input.as_str().map_or(0, str::len);
     let input = match (name, rest) {
-        ("selectattr", [field, test, pool]) if selects_one_pool(field, test) => in_pool(state, input, pool)?,
+        ("selectattr", [field, test, pool]) if selects_one_pool(field, test) => {
+            in_pool(state, input, pool)?
+        }
         ("lines" | "split", _) => {
             budget::charge_bytes(state, len.saturating_mul(size_of::<Value>()))?; // the list that it may become
-            input.as_str().map_or_else(|| input.clone(), |text| without_marks(text, input))
+            input
+                .as_str()
+                .map_or_else(|| input.clone(), |text| without_marks(text, input))
         }
         ("trim", [these]) => {
             budget::charge_bytes(state, len.saturating_mul(these.len().unwrap_or(0)))?; // each pair of characters
@@ -125,7 +146,11 @@ fn apply(state: &mut State<'_, '_>, name: &str, input: &Value, rest: &[Value]) -
 /// A string that has values in it counts as a value as a whole once its marks are undone.
 fn without_marks(text: &str, string: &Value) -> Value {
     let plain = plain(text);
-    if plain == text { string.clone() } else { plain.as_ref().into() }
+    if plain == text {
+        string.clone()
+    } else {
+        plain.as_ref().into()
+    }
 }
 
 fn selects_one_pool(field: &Value, test: &Value) -> bool {
@@ -137,7 +162,10 @@ fn selects_one_pool(field: &Value, test: &Value) -> bool {
 
 /// Narrows backends to a pool. A trial takes note of it.
 fn in_pool(state: &State<'_, '_>, list: &Value, pool: &Value) -> Result<Value, Error> {
-    if state.lookup("revision").is_some_and(|revision| revision.as_str() == Some(SAMPLE)) {
+    if state
+        .lookup("revision")
+        .is_some_and(|revision| revision.as_str() == Some(SAMPLE))
+    {
         TemplateBackends::note_pools(state, pool);
     }
     let list = TemplateBackends::list_of(list);
@@ -149,24 +177,41 @@ fn in_pool(state: &State<'_, '_>, list: &Value, pool: &Value) -> Result<Value, E
 
 /// Evaluates `"…" % values`, which minijinja lacks.
 fn percent(state: &mut State<'_, '_>, format: &Value, values: &Value) -> Result<Value, Error> {
-    let values = if values.is_tuple() { values.try_iter()?.collect() } else { vec![values.clone()] };
+    let values = if values.is_tuple() {
+        values.try_iter()?.collect()
+    } else {
+        vec![values.clone()]
+    };
     apply(state, "format", format, &values)
 }
 
 /// Passes on the list of a loop, unless the time is up.
 fn timed(state: &mut State<'_, '_>, list: &Value) -> Result<Value, Error> {
     budget::check_time(state)?;
-    if list.is_undefined() { minijinja::filters::string(state, list) } else { Ok(list.clone()) }
+    if list.is_undefined() {
+        minijinja::filters::string(state, list)
+    } else {
+        Ok(list.clone())
+    }
 }
 
 fn charged(state: &mut State<'_, '_>, value: Value) -> Result<Value, Error> {
     budget::check_time(state)?;
     budget::charge(state, &value)?;
     // Lazy lists can wrap one another deeply enough to overflow the stack, without showing any depth.
-    if value.kind() == ValueKind::Iterable { value.try_iter()?.checked().collect() } else { Ok(value) }
+    if value.kind() == ValueKind::Iterable {
+        value.try_iter()?.checked().collect()
+    } else {
+        Ok(value)
+    }
 }
 
-fn method(state: &mut State<'_, '_>, value: &Value, name: &str, arguments: &[Value]) -> Result<Value, Error> {
+fn method(
+    state: &mut State<'_, '_>,
+    value: &Value,
+    name: &str,
+    arguments: &[Value],
+) -> Result<Value, Error> {
     use ValueKind::{Map, String, Undefined};
 
     match (value.kind(), name, arguments) {

@@ -11,7 +11,12 @@ use super::{
 };
 
 /// Joins the tags and the texts between them.
-pub(super) fn source(text: &str, tags: &[Tag<'_>], gaps: &[Range<usize>], loops: &Loops<'_, '_>) -> String {
+pub(super) fn source(
+    text: &str,
+    tags: &[Tag<'_>],
+    gaps: &[Range<usize>],
+    loops: &Loops<'_, '_>,
+) -> String {
     let mut out = Source(text[gaps[0].clone()].into());
     for (number, (tag, gap)) in tags.iter().zip(&gaps[1..]).enumerate() {
         let start = out.0.len();
@@ -25,7 +30,10 @@ pub(super) fn source(text: &str, tags: &[Tag<'_>], gaps: &[Range<usize>], loops:
         // The tag's own line breaks, and that of a line without output.
         let breaks = text[tag.span.start..gap.start].matches('\n').count();
         let written = out.0[start..].matches('\n').count();
-        out.put(&"\n".repeat(breaks.saturating_sub(written))).put(" ").put(tag.close).put(&text[gap.clone()]);
+        out.put(&"\n".repeat(breaks.saturating_sub(written)))
+            .put(" ")
+            .put(tag.close)
+            .put(&text[gap.clone()]);
     }
     out.0
 }
@@ -41,7 +49,11 @@ impl Source {
     /// A loop sees a backend once for each pool if its body reads `.pool`, and otherwise at most once.
     fn for_tag(&mut self, head: &ForTag<'_, '_>) -> &mut Self {
         let selects_by_pool = head.selects_by_pool();
-        self.put("for ").operand(head.target).put(" in (").expression(head.list).put(")|__timed");
+        self.put("for ")
+            .operand(head.target)
+            .put(" in (")
+            .expression(head.list)
+            .put(")|__timed");
         if let Some(pool) = head.required_pool() {
             self.put("|__in_pool(").operand(pool).put(")");
         }
@@ -59,14 +71,27 @@ impl Source {
 
     /// Only assignments can build a value step by step, so each is charged for all that the value holds.
     fn set_tag(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
-        let Some(at) = tokens.iter().position(|token| *token == TagToken::Sign("=")) else {
+        let Some(at) = tokens
+            .iter()
+            .position(|token| *token == TagToken::Sign("="))
+        else {
             return self.put("set ").expression(tokens);
         };
         let target = &tokens[..at];
-        self.put("set ").operand(target).put(" = (").expression(&tokens[at + 1..]).put(")|__charged");
-        if tokens::runs(target).into_iter().flatten().any(|token| matches!(token, TagToken::Field(_))) {
+        self.put("set ")
+            .operand(target)
+            .put(" = (")
+            .expression(&tokens[at + 1..])
+            .put(")|__charged");
+        if tokens::runs(target)
+            .into_iter()
+            .flatten()
+            .any(|token| matches!(token, TagToken::Field(_)))
+        {
             // A namespace may hold itself now, which would overflow the stack later.
-            self.put(" %}{% set __ = [").operand(target).put("]|__charged");
+            self.put(" %}{% set __ = [")
+                .operand(target)
+                .put("]|__charged");
         }
         self
     }
@@ -74,9 +99,17 @@ impl Source {
     fn expression(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
         for (clause, end) in tokens::clauses(tokens) {
             match Compared::of(clause) {
-                Some(Compared { left, operator, right }) => {
+                Some(Compared {
+                    left,
+                    operator,
+                    right,
+                }) => {
                     self.put("(").side(left).put(")");
-                    self.put("|__compare('").put(operator).put("', ").side(right).put(") ")
+                    self.put("|__compare('")
+                        .put(operator)
+                        .put("', ")
+                        .side(right)
+                        .put(") ")
                 }
                 None => self.operand(clause),
             };
@@ -88,8 +121,9 @@ impl Source {
     /// A side of a comparison is missing if it calculates with something missing, or takes an item of it.
     fn side(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
         self.operand(tokens);
-        let is_index =
-            |token: &TagToken<'_>| matches!(token, TagToken::Group('[', _)) && token.field().is_none();
+        let is_index = |token: &TagToken<'_>| {
+            matches!(token, TagToken::Group('[', _)) && token.field().is_none()
+        };
         if !tokens.iter().any(|token| is_sign(token) || is_index(token)) {
             return self;
         }
@@ -118,17 +152,34 @@ impl Source {
                 slice @ TagToken::Group('[', bounds),
                 rest @ ..,
             ] if bounds.contains(&TagToken::Sign(":")) => {
-                self.put("(").token(whole).token(slice).put("|__slice_of(").token(whole).put("))");
+                self.put("(")
+                    .token(whole)
+                    .token(slice)
+                    .put("|__slice_of(")
+                    .token(whole)
+                    .put("))");
                 rest
             }
             [format @ TagToken::Text(_), TagToken::Sign("%"), rest @ ..] => {
-                let len =
-                    (1..rest.len()).find(|at| matches!(rest[*at], TagToken::Sign(_))).unwrap_or(rest.len());
-                self.token(format).put("|__percent(").operand(&rest[..len]).put(")");
+                let len = (1..rest.len())
+                    .find(|at| matches!(rest[*at], TagToken::Sign(_)))
+                    .unwrap_or(rest.len());
+                self.token(format)
+                    .put("|__percent(")
+                    .operand(&rest[..len])
+                    .put(")");
                 &rest[len..]
             }
-            [TagToken::Filter(name), TagToken::Group('(', arguments), rest @ ..] => {
-                self.put("|__filter('").put(name).put("', ").expression(arguments).put(")");
+            [
+                TagToken::Filter(name),
+                TagToken::Group('(', arguments),
+                rest @ ..,
+            ] => {
+                self.put("|__filter('")
+                    .put(name)
+                    .put("', ")
+                    .expression(arguments)
+                    .put(")");
                 rest
             }
             [token, rest @ ..] => {
@@ -159,13 +210,19 @@ fn is_sign(token: &TagToken<'_>) -> bool {
 
 /// The variable that a term begins with, and its fields. `None` if the term has a default.
 fn input_of<'t, 'a>(term: &'t [TagToken<'a>]) -> Option<&'t [TagToken<'a>]> {
-    if term.iter().any(|token| matches!(token, TagToken::Filter("default" | "d"))) {
+    if term
+        .iter()
+        .any(|token| matches!(token, TagToken::Filter("default" | "d")))
+    {
         return None;
     }
     match term {
         [TagToken::Group('(', inner), ..] if tokens::clauses(inner).len() == 1 => input_of(inner),
         [TagToken::Word(_), rest @ ..] => {
-            let fields = rest.iter().take_while(|token| token.field().is_some()).count();
+            let fields = rest
+                .iter()
+                .take_while(|token| token.field().is_some())
+                .count();
             let is_call = matches!(rest.get(fields), Some(TagToken::Group('(', _)));
             let len = if is_call { fields } else { fields + 1 };
             (len > 0).then_some(&term[..len])

@@ -25,7 +25,11 @@ pub(super) fn gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
 /// The gaps without the white space of lines that produce no output.
 pub(super) fn kept_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
     let mut gaps = gaps(text, tags);
-    let mut line = Line { first_gap: 0, start: 0, is_kept: false };
+    let mut line = Line {
+        first_gap: 0,
+        start: 0,
+        is_kept: false,
+    };
     for at in 0..gaps.len() {
         let gap = trimmed(text, gaps[at].clone(), tags[..at].last(), tags.get(at));
         let data = &text[gap.clone()];
@@ -33,7 +37,11 @@ pub(super) fn kept_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
             line.is_kept |= !head.trim().is_empty();
             line.end(&mut gaps[..=at], gap.start + head.len() + 1);
             let tail = data.rsplit('\n').next().unwrap_or_default();
-            line = Line { first_gap: at, start: gap.end - tail.len(), is_kept: !tail.trim().is_empty() };
+            line = Line {
+                first_gap: at,
+                start: gap.end - tail.len(),
+                is_kept: !tail.trim().is_empty(),
+            };
         } else {
             line.is_kept |= !data.trim().is_empty();
         }

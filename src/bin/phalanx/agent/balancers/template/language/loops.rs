@@ -25,9 +25,14 @@ pub(super) fn loops<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Loops<'t, 'a>, String
     let blocks = blocks(tags)?;
     let macros = macros_that_read_pools(&blocks);
     let mut loops = Loops::new();
-    for block in blocks.iter().filter(|block| block.head.keyword() == Some("for")) {
+    for block in blocks
+        .iter()
+        .filter(|block| block.head.keyword() == Some("for"))
+    {
         if let Some(mut head) = ForTag::of(&block.head.tokens[1..]) {
-            head.shows_pool = head.variable().is_some_and(|item| shows_pool(block.body, item, &macros));
+            head.shows_pool = head
+                .variable()
+                .is_some_and(|item| shows_pool(block.body, item, &macros));
             loops.insert(block.number, head);
         }
     }
@@ -50,19 +55,30 @@ impl<'t, 'a> ForTag<'t, 'a> {
     }
 
     pub(super) fn variable(&self) -> Option<&'a str> {
-        if let [TagToken::Word(name)] = self.target { Some(name) } else { None }
+        if let [TagToken::Word(name)] = self.target {
+            Some(name)
+        } else {
+            None
+        }
     }
 
     /// Whether the condition reads the `pool` of the loop's variable.
     pub(super) fn selects_by_pool(&self) -> bool {
-        self.variable()
-            .is_some_and(|item| tokens::runs(self.condition).iter().any(|run| reads_pool_of(run, item)))
+        self.variable().is_some_and(|item| {
+            tokens::runs(self.condition)
+                .iter()
+                .any(|run| reads_pool_of(run, item))
+        })
     }
 
     /// The one pool that the condition demands, if it is a string or a variable's field, known before the loop begins.
     pub(super) fn required_pool(&self) -> Option<&'t [TagToken<'a>]> {
         let item = self.variable()?;
-        let field = if self.selects_by_pool() { "pool" } else { "pools" };
+        let field = if self.selects_by_pool() {
+            "pool"
+        } else {
+            "pools"
+        };
         let is_known = |pool: &[TagToken<'_>]| match pool {
             [TagToken::Text(_)] => true,
             [TagToken::Word(name), fields @ ..] => {
@@ -70,7 +86,9 @@ impl<'t, 'a> ForTag<'t, 'a> {
             }
             _ => false,
         };
-        let tests = conjuncts(self.condition).into_iter().filter_map(PoolTest::of);
+        let tests = conjuncts(self.condition)
+            .into_iter()
+            .filter_map(PoolTest::of);
         let mut pools = tests
             .filter(|test| test.is_about(item) && test.field == field && !test.is_list)
             .map(|test| test.pools);
@@ -94,10 +112,16 @@ pub(super) struct PoolTest<'t, 'a> {
 
 impl<'t, 'a> PoolTest<'t, 'a> {
     pub(super) fn of(clause: &'t [TagToken<'a>]) -> Option<Self> {
-        let Compared { left, operator, right } = Compared::of(clause)?;
+        let Compared {
+            left,
+            operator,
+            right,
+        } = Compared::of(clause)?;
         match operator {
-            "==" => Self::with(left, "pool", right, false).or_else(|| Self::with(right, "pool", left, false)),
-            "in" => Self::with(left, "pool", right, true).or_else(|| Self::with(right, "pools", left, false)),
+            "==" => Self::with(left, "pool", right, false)
+                .or_else(|| Self::with(right, "pool", left, false)),
+            "in" => Self::with(left, "pool", right, true)
+                .or_else(|| Self::with(right, "pools", left, false)),
             _ => None,
         }
     }
@@ -109,7 +133,12 @@ impl<'t, 'a> PoolTest<'t, 'a> {
         is_list: bool,
     ) -> Option<Self> {
         let (last, backend) = side.split_last()?;
-        (last.field() == Some(field)).then_some(Self { backend, field, pools, is_list })
+        (last.field() == Some(field)).then_some(Self {
+            backend,
+            field,
+            pools,
+            is_list,
+        })
     }
 
     fn is_about(&self, item: &str) -> bool {
@@ -142,10 +171,13 @@ fn possible_pools(condition: &[TagToken<'_>], item: &str) -> Option<BTreeSet<Str
     }
     let mut pools = BTreeSet::new();
     for alternative in condition.split(|token| *token == TagToken::Word("or")) {
-        let limits =
-            alternative.split(|token| *token == TagToken::Word("and")).filter_map(|part| match part {
+        let limits = alternative
+            .split(|token| *token == TagToken::Word("and"))
+            .filter_map(|part| match part {
                 [TagToken::Group('(', _)] => possible_pools(part, item),
-                _ => PoolTest::of(part).filter(|test| test.is_about(item) && is_plain(part))?.literal_pools(),
+                _ => PoolTest::of(part)
+                    .filter(|test| test.is_about(item) && is_plain(part))?
+                    .literal_pools(),
             });
         let limits: Vec<_> = limits.collect();
         if limits.is_empty() {
@@ -159,7 +191,10 @@ fn possible_pools(condition: &[TagToken<'_>], item: &str) -> Option<BTreeSet<Str
 /// The clauses that must all hold for a condition to hold.
 fn conjuncts<'t, 'a>(condition: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
     let condition = unwrapped(condition);
-    if condition.iter().any(|token| matches!(token, TagToken::Word("or" | "if"))) {
+    if condition
+        .iter()
+        .any(|token| matches!(token, TagToken::Word("or" | "if")))
+    {
         return Vec::new();
     }
     let mut found = Vec::new();
@@ -181,7 +216,11 @@ fn is_plain(part: &[TagToken<'_>]) -> bool {
 fn unwrapped<'t, 'a>(condition: &'t [TagToken<'a>]) -> &'t [TagToken<'a>] {
     match condition {
         [TagToken::Group('(', inner)]
-        | [TagToken::Word("not"), TagToken::Word("not"), TagToken::Group('(', inner)] => unwrapped(inner),
+        | [
+            TagToken::Word("not"),
+            TagToken::Word("not"),
+            TagToken::Group('(', inner),
+        ] => unwrapped(inner),
         _ => condition,
     }
 }
@@ -190,7 +229,9 @@ fn split_at_word<'t, 'a>(
     tokens: &'t [TagToken<'a>],
     word: &str,
 ) -> Option<(&'t [TagToken<'a>], &'t [TagToken<'a>])> {
-    let at = tokens.iter().position(|token| matches!(token, TagToken::Word(other) if *other == word))?;
+    let at = tokens
+        .iter()
+        .position(|token| matches!(token, TagToken::Word(other) if *other == word))?;
     Some((&tokens[..at], &tokens[at + 1..]))
 }
 
@@ -204,17 +245,21 @@ fn reads_pool_of(run: &[TagToken<'_>], item: &str) -> bool {
 fn shows_pool(body: &[Tag<'_>], item: &str, macros: &BTreeSet<&str>) -> bool {
     let is_handed_on = |run: &[TagToken<'_>]| {
         let is_item = |at: &usize| matches!(run[*at], TagToken::Word(name) if name == item);
-        (0..run.len()).filter(is_item).any(|at| matches!(run.get(at + 1), None | Some(TagToken::Sign(","))))
+        (0..run.len())
+            .filter(is_item)
+            .any(|at| matches!(run.get(at + 1), None | Some(TagToken::Sign(","))))
     };
     let runs = || body.iter().flat_map(Tag::runs);
-    runs().any(|run| reads_pool_of(run, item)) || runs().any(is_handed_on) && reads_any_pool(body, macros)
+    runs().any(|run| reads_pool_of(run, item))
+        || runs().any(is_handed_on) && reads_any_pool(body, macros)
 }
 
 /// Whether a body reads a `pool`, itself or through one of these macros.
 fn reads_any_pool(body: &[Tag<'_>], macros: &BTreeSet<&str>) -> bool {
     let mut tokens = body.iter().flat_map(Tag::runs).flatten();
     tokens.any(|token| {
-        token.field() == Some("pool") || matches!(token, TagToken::Word(name) if macros.contains(name))
+        token.field() == Some("pool")
+            || matches!(token, TagToken::Word(name) if macros.contains(name))
     })
 }
 
@@ -254,9 +299,14 @@ fn blocks<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Vec<Block<'t, 'a>>, String> {
             Some("if" | "for" | "macro") => open.push((at, branches)),
             Some("elif") => branches += 1,
             Some(end @ ("endif" | "endfor" | "endmacro")) => {
-                match open.pop_if(|(number, _)| tags[*number].keyword() == end.strip_prefix("end")) {
+                match open.pop_if(|(number, _)| tags[*number].keyword() == end.strip_prefix("end"))
+                {
                     Some((number, before)) => {
-                        blocks.push(Block { number, head: &tags[number], body: &tags[number + 1..at] });
+                        blocks.push(Block {
+                            number,
+                            head: &tags[number],
+                            body: &tags[number + 1..at],
+                        });
                         branches = before;
                     }
                     None => is_nested_well = false,
@@ -271,7 +321,10 @@ fn blocks<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Vec<Block<'t, 'a>>, String> {
     // minijinja names a wrong end, but for a missing one only the end of the file.
     if is_nested_well && let Some((number, _)) = open.pop() {
         let block = tags[number].keyword().unwrap_or_default();
-        return Err(format!("line {}: {{% {block} %}} has no {{% end{block} %}}", tags[number].line));
+        return Err(format!(
+            "line {}: {{% {block} %}} has no {{% end{block} %}}",
+            tags[number].line
+        ));
     }
     Ok(blocks)
 }

@@ -37,7 +37,8 @@ use minijinja::{Environment, Error, ErrorKind, Value};
 
 pub(super) use self::{backend_usage::TemplateFacts, backend_value::TemplateRow};
 use self::{
-    backend_value::SAMPLE, backends::TemplateBackends, budget::BoundedOutput, unknown_names::OwnWords,
+    backend_value::SAMPLE, backends::TemplateBackends, budget::BoundedOutput,
+    unknown_names::OwnWords,
 };
 
 /// The beginning of the value of `revision`.
@@ -69,27 +70,44 @@ impl Template {
             let compiler = thread::Builder::new().stack_size(COMPILER_STACK);
             let compiling = compiler.spawn_scoped(scope, || Self::compile(text));
             let compiling = compiling.map_err(|error| format!("cannot be compiled ({error})"))?;
-            compiling.join().map_err(|_| "cannot be compiled; please report this bug")?
+            compiling
+                .join()
+                .map_err(|_| "cannot be compiled; please report this bug")?
         })
     }
 
     fn compile(text: &str) -> Result<Self, String> {
         let mut environment = filters::environment();
         let classic = classic::translate(text);
-        let text = classic.as_deref().unwrap_or_else(|| text.trim_start_matches('\u{feff}'));
+        let text = classic
+            .as_deref()
+            .unwrap_or_else(|| text.trim_start_matches('\u{feff}'));
         let tags = tokens::tags(text)?;
         let loops = loops::loops(&tags)?;
-        let gaps = if classic.is_some() { lines::gaps(text, &tags) } else { lines::kept_gaps(text, &tags) };
+        let gaps = if classic.is_some() {
+            lines::gaps(text, &tags)
+        } else {
+            lines::kept_gaps(text, &tags)
+        };
         let source = hooks::source(text, &tags, &gaps, &loops);
         let words = OwnWords::of(&tags);
         words.check_tags(&tags, &environment)?;
-        environment.add_template_owned(NAME, source).map_err(|error| located(&error))?;
-        let undeclared =
-            environment.get_template(NAME).map_err(|error| located(&error))?.undeclared_variables(false);
+        environment
+            .add_template_owned(NAME, source)
+            .map_err(|error| located(&error))?;
+        let undeclared = environment
+            .get_template(NAME)
+            .map_err(|error| located(&error))?
+            .undeclared_variables(false);
         words.check_names(&tags, &undeclared.into_iter().collect())?;
         let optional = words.optional.into_iter().map(Into::into).collect();
         let facts = TemplateFacts::of(&tags, &loops);
-        let mut template = Self { environment, is_classic: classic.is_some(), optional, facts };
+        let mut template = Self {
+            environment,
+            is_classic: classic.is_some(),
+            optional,
+            facts,
+        };
         if !template.is_classic {
             template.try_out()?;
         }
@@ -101,7 +119,11 @@ impl Template {
         for rows in [Vec::new(), vec![TemplateRow::sample()]] {
             let backends = Arc::new(TemplateBackends::new(rows, self.optional.clone()));
             // Any other fault may be due to the sample, which has no labels, for example.
-            if let Err(RenderFault { text, is_exhausted: true }) = self.run(&backends, [SAMPLE; 3]) {
+            if let Err(RenderFault {
+                text,
+                is_exhausted: true,
+            }) = self.run(&backends, [SAMPLE; 3])
+            {
                 return Err(text);
             }
             let asked = backends.take_asked();
@@ -123,7 +145,10 @@ impl Template {
         for row in &rows {
             unlisted.remove(&row.name);
         }
-        rows.extend(unlisted.into_iter().map(|name| TemplateRow { name, ..TemplateRow::default() }));
+        rows.extend(unlisted.into_iter().map(|name| TemplateRow {
+            name,
+            ..TemplateRow::default()
+        }));
         let backends = Arc::new(TemplateBackends::new(rows, self.optional.clone()));
         let contents = self.run(&backends, [node, zone, ""])?;
         if !self.facts.reads_revision {
@@ -131,7 +156,14 @@ impl Template {
         }
         let mut hasher = DefaultHasher::new();
         contents.hash(&mut hasher);
-        self.run(&backends, [node, zone, &format!("{REVISION_MARK}{:016x}", hasher.finish())])
+        self.run(
+            &backends,
+            [
+                node,
+                zone,
+                &format!("{REVISION_MARK}{:016x}", hasher.finish()),
+            ],
+        )
     }
 
     fn run(
@@ -149,10 +181,12 @@ impl Template {
         let context = minijinja::context! { backends => list, node, zone, revision };
         let mut output = BoundedOutput::default();
         let template = environment.get_template(NAME);
-        let rendered =
-            template.and_then(|template| template.render_captured_to(context, &mut output).map(drop));
+        let rendered = template
+            .and_then(|template| template.render_captured_to(context, &mut output).map(drop));
         rendered.map_err(|error| explained(&error, backends))?;
-        Ok(percent_encoding::encoded(&String::from_utf8_lossy(&output.0)))
+        Ok(percent_encoding::encoded(&String::from_utf8_lossy(
+            &output.0,
+        )))
     }
 }
 
@@ -173,7 +207,12 @@ impl RenderCause {
             ErrorKind::WriteFailure => Self::OutputTooLong,
             ErrorKind::UndefinedError => Self::UndefinedValue,
             // minijinja has no kind of its own for arithmetic with an undefined value.
-            _ if error.detail().is_some_and(|detail| detail.contains("undefined")) => Self::UndefinedOperand,
+            _ if error
+                .detail()
+                .is_some_and(|detail| detail.contains("undefined")) =>
+            {
+                Self::UndefinedOperand
+            }
             _ => Self::Other,
         }
     }
@@ -183,10 +222,16 @@ fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
     let cause = RenderCause::of(error);
     let is_exhausted = matches!(cause, RenderCause::OutOfFuel | RenderCause::OutputTooLong);
     let line = error.line().unwrap_or(1);
-    let label = backends.table.missed_label().map(|missed| format!(" ({missed})")).unwrap_or_default();
+    let label = backends
+        .table
+        .missed_label()
+        .map(|missed| format!(" ({missed})"))
+        .unwrap_or_default();
     let text = match cause {
         RenderCause::OutOfFuel => {
-            let excess = error.detail().unwrap_or("it takes too many steps or too much memory");
+            let excess = error
+                .detail()
+                .unwrap_or("it takes too many steps or too much memory");
             format!("line {line}: {excess}; see the limits in docs/template-language.md")
         }
         RenderCause::OutputTooLong => {
@@ -196,7 +241,9 @@ fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
             )
         }
         RenderCause::UndefinedValue => {
-            format!("line {line}: a value is undefined{label}; test it first, or add `| default(…)`")
+            format!(
+                "line {line}: a value is undefined{label}; test it first, or add `| default(…)`"
+            )
         }
         RenderCause::UndefinedOperand => located(error) + &label,
         RenderCause::Other => located(error),
@@ -205,6 +252,13 @@ fn explained(error: &Error, backends: &TemplateBackends) -> RenderFault {
 }
 
 fn located(error: &Error) -> String {
-    let detail = error.detail().map(|detail| format!(": {detail}")).unwrap_or_default();
-    format!("line {}: {}{detail}", error.line().unwrap_or(1), error.kind())
+    let detail = error
+        .detail()
+        .map(|detail| format!(": {detail}"))
+        .unwrap_or_default();
+    format!(
+        "line {}: {}{detail}",
+        error.line().unwrap_or(1),
+        error.kind()
+    )
 }

@@ -13,7 +13,9 @@ pub(super) fn marked(value: &str) -> String {
     let mut word = String::with_capacity(value.len());
     for byte in value.bytes() {
         match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b':' | b'[' | b']' => word.push(byte.into()),
+            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b':' | b'[' | b']' => {
+                word.push(byte.into())
+            }
             b'.' | b'-' if !word.is_empty() => word.push(byte.into()),
             _ => word.extend(char::from_u32(FIRST + u32::from(byte))),
         }
@@ -53,7 +55,9 @@ pub(super) fn encoded(text: &str) -> String {
     for c in text.chars() {
         match byte_of(c) {
             None => out.push(c),
-            Some(byte @ (b'.' | b'-')) if out.ends_with(|c: char| c.is_ascii_alphanumeric() || c == '_') => {
+            Some(byte @ (b'.' | b'-'))
+                if out.ends_with(|c: char| c.is_ascii_alphanumeric() || c == '_') =>
+            {
                 out.push(byte.into());
             }
             Some(byte) => _ = write!(out, "%{byte:02X}"),

@@ -16,8 +16,16 @@ use minijinja::{
 use super::backend_value::{BackendItem, SplitMark};
 
 /// The filters that return some of the backends that they are given.
-pub(super) const KEEP_BACKENDS: [&str; 8] =
-    ["list", "reject", "rejectattr", "reverse", "select", "selectattr", "sort", "unique"];
+pub(super) const KEEP_BACKENDS: [&str; 8] = [
+    "list",
+    "reject",
+    "rejectattr",
+    "reverse",
+    "select",
+    "selectattr",
+    "sort",
+    "unique",
+];
 
 /// A list of backends.
 #[derive(Debug)]
@@ -30,7 +38,11 @@ pub(super) struct PoolBackends {
 
 impl PoolBackends {
     pub(super) fn new(whole: Vec<Value>) -> Self {
-        Self { parts: split(&whole), whole, by_pool: OnceLock::new() }
+        Self {
+            parts: split(&whole),
+            whole,
+            by_pool: OnceLock::new(),
+        }
     }
 
     pub(super) fn whole(&self) -> &[Value] {
@@ -41,11 +53,20 @@ impl PoolBackends {
         let index = self.by_pool.get_or_init(|| {
             let mut pools = BTreeMap::<_, Vec<_>>::new();
             for part in self.parts.iter().filter_map(BackendItem::of) {
-                pools.entry(part.pool().to_owned()).or_default().push(Value::from_object(part.chosen()));
+                pools
+                    .entry(part.pool().to_owned())
+                    .or_default()
+                    .push(Value::from_object(part.chosen()));
             }
-            pools.into_iter().map(|(pool, members)| (pool, members.into())).collect()
+            pools
+                .into_iter()
+                .map(|(pool, members)| (pool, members.into()))
+                .collect()
         });
-        index.get(pool).cloned().unwrap_or_else(|| Vec::<Value>::new().into())
+        index
+            .get(pool)
+            .cloned()
+            .unwrap_or_else(|| Vec::<Value>::new().into())
     }
 }
 
@@ -77,23 +98,42 @@ pub(super) fn apply(
         return Ok(whole);
     }
     let parts = parts(&arguments[0])?;
-    if !parts.iter().filter_map(BackendItem::of).any(BackendItem::has_several_pools) {
+    if !parts
+        .iter()
+        .filter_map(BackendItem::of)
+        .any(BackendItem::has_several_pools)
+    {
         return Ok(whole);
     }
     arguments[0] = parts.into();
     let parts = items(&state.apply_filter(filter, &arguments)?)?;
-    Ok(Value::from_object(PoolBackends { whole: items(&whole)?, parts, by_pool: OnceLock::new() }))
+    Ok(Value::from_object(PoolBackends {
+        whole: items(&whole)?,
+        parts,
+        by_pool: OnceLock::new(),
+    }))
 }
 
-fn apply_by_pool(state: &mut State<'_, '_>, filter: &str, mut arguments: Vec<Value>) -> Result<Value, Error> {
-    let chosen =
-        |part: Value| BackendItem::of(&part).map(BackendItem::chosen).map_or(part, Value::from_object);
+fn apply_by_pool(
+    state: &mut State<'_, '_>,
+    filter: &str,
+    mut arguments: Vec<Value>,
+) -> Result<Value, Error> {
+    let chosen = |part: Value| {
+        BackendItem::of(&part)
+            .map(BackendItem::chosen)
+            .map_or(part, Value::from_object)
+    };
     arguments[0] = parts(&arguments[0])?.into_iter().map(chosen).collect();
     if filter == "groupby" {
         set_case_sensitive(&mut arguments)?;
     }
     let result = state.apply_filter(filter, &arguments)?;
-    if matches!(filter, "selectattr" | "rejectattr") { Ok(merge(items(&result)?).into()) } else { Ok(result) }
+    if matches!(filter, "selectattr" | "rejectattr") {
+        Ok(merge(items(&result)?).into())
+    } else {
+        Ok(result)
+    }
 }
 
 /// Whether a filter's arguments name the field `pool`.
@@ -103,10 +143,15 @@ fn goes_by_pool(filter: &str, arguments: &[Value]) -> bool {
         "join" => arguments.get(2),
         _ => None,
     };
-    let named =
-        arguments.last().filter(|last| last.is_kwargs()).and_then(|named| named.get_attr("attribute").ok());
-    let mut paths =
-        positional.into_iter().chain(&named).filter_map(Value::as_str).flat_map(|paths| paths.split(','));
+    let named = arguments
+        .last()
+        .filter(|last| last.is_kwargs())
+        .and_then(|named| named.get_attr("attribute").ok());
+    let mut paths = positional
+        .into_iter()
+        .chain(&named)
+        .filter_map(Value::as_str)
+        .flat_map(|paths| paths.split(','));
     paths.any(|path| path.trim() == "pool")
 }
 
@@ -133,7 +178,9 @@ pub(super) fn in_pool(list: &Value, pool: &str) -> Result<Value, Error> {
         return Ok(list.pool(pool));
     }
     let narrowed = |part: Value| match BackendItem::of(&part) {
-        Some(item) if !item.is_chosen() => (item.pool() == pool).then(|| Value::from_object(item.chosen())),
+        Some(item) if !item.is_chosen() => {
+            (item.pool() == pool).then(|| Value::from_object(item.chosen()))
+        }
         _ => Some(part),
     };
     Ok(merge(parts(list)?.into_iter().filter_map(narrowed).collect()).into())
@@ -178,8 +225,9 @@ fn merge(parts: Vec<Value>) -> Vec<Value> {
     let mut items = Vec::<Value>::new();
     for part in parts {
         if let Some(last) = items.last_mut()
-            && let Some(joined) =
-                BackendItem::of(last).zip(BackendItem::of(&part)).and_then(|(last, part)| last.joined(part))
+            && let Some(joined) = BackendItem::of(last)
+                .zip(BackendItem::of(&part))
+                .and_then(|(last, part)| last.joined(part))
         {
             *last = Value::from_object(joined);
         } else {

@@ -14,21 +14,35 @@ fn row(name: &str, pool: &str, port: u16) -> TemplateRow {
 }
 
 fn drained(row: TemplateRow) -> TemplateRow {
-    TemplateRow { state: BackendState::Drained, is_down: true, ..row }
+    TemplateRow {
+        state: BackendState::Drained,
+        is_down: true,
+        ..row
+    }
 }
 
 fn fleet() -> Vec<TemplateRow> {
     let labels = [("path".into(), "/a b".into())].into();
     vec![
-        TemplateRow { zone: "fra".into(), weight: 3, labels, ..row("w", "web", 80) },
+        TemplateRow {
+            zone: "fra".into(),
+            weight: 3,
+            labels,
+            ..row("w", "web", 80)
+        },
         drained(row("x;\n$", "web", 81)),
         row("m", "mail", 25),
-        TemplateRow { address: None, ..drained(row("db", "", 0)) },
+        TemplateRow {
+            address: None,
+            ..drained(row("db", "", 0))
+        },
     ]
 }
 
 fn render(text: &str, rows: Vec<TemplateRow>) -> Result<String, String> {
-    Template::parse(text)?.render(rows, "lb-1", "fra").map_err(|fault| fault.text)
+    Template::parse(text)?
+        .render(rows, "lb-1", "fra")
+        .map_err(|fault| fault.text)
 }
 
 #[track_caller]
@@ -44,18 +58,39 @@ const UNCHANGED: &[(&str, &str)] = &[
         "a { {# c #}\r\n  {% for b in backends if b.pool == \"web\" %} {# c #}\r\n {{ b.name }}{% if b.down %} down{% endif %}\r\n\t{% endfor %}\r\n\r\n}\n",
         "a { \r\n w\r\n x%3B%0A%24 down\r\n\r\n}\n",
     ),
-    ("{% for b in backends if b.down == b.weight %}a{% endfor %}", ""),
+    (
+        "{% for b in backends if b.down == b.weight %}a{% endfor %}",
+        "",
+    ),
     ("a\n {% if zone %}b{% endif %}\n {# c #} ", "a\n b\n"),
-    ("{% for b in backends %}{{ b.down }},{{ b.only }};{% endfor %}", ",true;true,;,true;"),
-    (r#"{% for b in backends if b.port == "80" or b.down == "true" %}{{ b.port }}{% endfor %}"#, "8081"),
-    (r#"{% for b in backends if b.down == "" and b.weight != 3 %}{{ b.host }}{% endfor %}"#, "10.0.0.1"),
-    (r#"{{ backends["w"].port | json }}{{ backends["w"].down | json }}"#, r#""80""""#),
+    (
+        "{% for b in backends %}{{ b.down }},{{ b.only }};{% endfor %}",
+        ",true;true,;,true;",
+    ),
+    (
+        r#"{% for b in backends if b.port == "80" or b.down == "true" %}{{ b.port }}{% endfor %}"#,
+        "8081",
+    ),
+    (
+        r#"{% for b in backends if b.down == "" and b.weight != 3 %}{{ b.host }}{% endfor %}"#,
+        "10.0.0.1",
+    ),
+    (
+        r#"{{ backends["w"].port | json }}{{ backends["w"].down | json }}"#,
+        r#""80""""#,
+    ),
     (
         r#"{{ backends["db"].state }} {{ backends["no"].state }} {{ backends["no"].weight }}"#,
         "drained ready 1",
     ),
-    (r#"<{{ backends["no"].name }}{{ backends["db"].port }}{{ backends[node].name }}>"#, "<no>"),
-    ("{% for b in backends if b.down %}{{ b.name | json }}{% endfor %}", r#""x;\u000a\u0024""#),
+    (
+        r#"<{{ backends["no"].name }}{{ backends["db"].port }}{{ backends[node].name }}>"#,
+        "<no>",
+    ),
+    (
+        "{% for b in backends if b.down %}{{ b.name | json }}{% endfor %}",
+        r#""x;\u000a\u0024""#,
+    ),
 ];
 
 /// Templates and their output in 0.1.0, which Jinja would refuse or render otherwise.
@@ -64,10 +99,22 @@ const CLASSIC: &[(&str, &str)] = &[
         r#"{{ "%}} \n\" }} {{ "-rf ../é" }} {{ ".." }} { } {"#,
         "%25%7D%7D%20%5Cn%5C %2Drf%20..%2F%C3%A9 %2E. { } {",
     ),
-    ("{{ \"é\\\u{1f600}\" | json }}", r#""\u00e9\u005c\ud83d\ude00""#),
-    (r#"{{ zone or "none" }} {{ 007 }} {{ 1 == 01 }}{{ not zone | json }}"#, r#"true 007 """#),
-    ("{% if 0 %}a{% else %}b{% else %}c{% elif 1 %}d{% endif %}", "a"),
-    ("{% for loop in backendsif loop.down %}{{ loop.port }}{% endfor %}", "81"),
+    (
+        "{{ \"é\\\u{1f600}\" | json }}",
+        r#""\u00e9\u005c\ud83d\ude00""#,
+    ),
+    (
+        r#"{{ zone or "none" }} {{ 007 }} {{ 1 == 01 }}{{ not zone | json }}"#,
+        r#"true 007 """#,
+    ),
+    (
+        "{% if 0 %}a{% else %}b{% else %}c{% elif 1 %}d{% endif %}",
+        "a",
+    ),
+    (
+        "{% for loop in backendsif loop.down %}{{ loop.port }}{% endfor %}",
+        "81",
+    ),
     ("a {#- c -#} b{{ backends[0].zone }}", "a  b"),
     ("\u{feff}{# c #}\na", "\u{feff}\na"),
 ];
@@ -77,7 +124,10 @@ fn templates_of_the_first_release_render_as_they_did() {
     assert_all(&fleet(), UNCHANGED);
     assert_all(&fleet(), CLASSIC);
     for (text, file) in UNCHANGED {
-        assert_all(&fleet(), &[(&format!("{{% set newer = 1 %}}\n{text}"), file)]);
+        assert_all(
+            &fleet(),
+            &[(&format!("{{% set newer = 1 %}}\n{text}"), file)],
+        );
     }
 }
 
@@ -86,9 +136,18 @@ fn everyday_jinja_renders_as_its_users_expect() {
     assert_all(
         &fleet(),
         &[
-            ("[{% for b in backends %}{{ b.port }}{{ ', ' if not loop.last }}{% endfor %}]", "[80, 81, 25]"),
-            ("a\n{%- for b in backends %}\n {{ b.port }}\n{%- endfor %}\nb\n", "a\n 80\n 81\n 25\nb\n"),
-            ("{% for b in backends if b.pool == 'no' %}a{% else %}b{% endfor %}", "b"),
+            (
+                "[{% for b in backends %}{{ b.port }}{{ ', ' if not loop.last }}{% endfor %}]",
+                "[80, 81, 25]",
+            ),
+            (
+                "a\n{%- for b in backends %}\n {{ b.port }}\n{%- endfor %}\nb\n",
+                "a\n 80\n 81\n 25\nb\n",
+            ),
+            (
+                "{% for b in backends if b.pool == 'no' %}a{% else %}b{% endfor %}",
+                "b",
+            ),
             (
                 "{% for p, all in backends | groupby('pool') %}{{ p }}{{ all | length }}{% endfor %}",
                 "mail1web2",
@@ -105,18 +164,30 @@ fn everyday_jinja_renders_as_its_users_expect() {
                 "{% for b in backends if b.down == false and b.state in ['ready'] %}{{ b.zone or '?' }}{% endfor %}",
                 "fra?",
             ),
-            ("\u{feff}{# a\n b #}\n{% raw %}\n{{ env \"A\" }}\n{% endraw %}\n", "{{ env \"A\" }}\n"),
+            (
+                "\u{feff}{# a\n b #}\n{% raw %}\n{{ env \"A\" }}\n{% endraw %}\n",
+                "{{ env \"A\" }}\n",
+            ),
             (
                 "{% set n = namespace(sum=0) %}{% for b in backends %}{% set n.sum = n.sum + b.weight %}{% endfor %}{{ n.sum }}",
                 "5",
             ),
-            ("{% for k, v in {'z': 1, 'a': 2}.items() %}{{ k }}{{ v }}{% endfor %}", "z1a2"),
+            (
+                "{% for k, v in {'z': 1, 'a': 2}.items() %}{{ k }}{{ v }}{% endfor %}",
+                "z1a2",
+            ),
             (
                 "{{ backends[-1].name }} {{ 'w' in backends }} {{ no | default(1) }}{{ x if x is defined }}",
                 "m true 1",
             ),
-            ("{% for b in backends if b.labels.path or b.labels['a'] == 'b' %}{{ b.name }}{% endfor %}", "w"),
-            ("{{ backends | selectattr('labels.path', 'eq', '/a b') | join(attribute='name') }}", "w"),
+            (
+                "{% for b in backends if b.labels.path or b.labels['a'] == 'b' %}{{ b.name }}{% endfor %}",
+                "w",
+            ),
+            (
+                "{{ backends | selectattr('labels.path', 'eq', '/a b') | join(attribute='name') }}",
+                "w",
+            ),
         ],
     );
 }
@@ -124,16 +195,40 @@ fn everyday_jinja_renders_as_its_users_expect() {
 #[test]
 fn values_are_escaped_and_literals_are_not() {
     for (text, file) in [
-        ("{{ v }} {{ v | safe }} {{ v | upper }}", "%2Fa%20b /a b %2FA%20B"),
+        (
+            "{{ v }} {{ v | safe }} {{ v | upper }}",
+            "%2Fa%20b /a b %2FA%20B",
+        ),
         ("{{ v | replace('/', '/') }}", "/a%20b"),
         ("{{ 'x; ' ~ v + ' y' }}", "x; %2Fa%20b y"),
-        ("{{ [v, ';'] | join(' ') }} {{ [';', ';'] | join(v) }}", "%2Fa%20b ; ;%2Fa%20b;"),
-        ("{{ [v, v] | map('lower') | join(';\n') | indent(1) }}", "%2Fa%20b;\n %2Fa%20b"),
-        ("{{ '%s: %d;' | format(v, 1) }} {{ v | format }}", "%2Fa%20b: 1; %2Fa%20b"),
-        ("{{ '%s;%d' % (v, 1) }} {{ '%s;' % v }} {{ 'a b,'[:-1] }}", "%2Fa%20b;1 %2Fa%20b; a b"),
-        ("{{ v | replace(' ', ', ') }} {{ 'a ?' | replace('?', v) }}", "%2Fa, b a %2Fa%20b"),
-        ("{{ v.split('a') | last }} {{ v[:1] }} {{ no | default(v) }}", "%20b %2F %2Fa%20b"),
-        ("{% macro m(a, end=';') %}{{ a }} {{ end }}{% endmacro %}{{ m(v) }}", "%2Fa%20b ;"),
+        (
+            "{{ [v, ';'] | join(' ') }} {{ [';', ';'] | join(v) }}",
+            "%2Fa%20b ; ;%2Fa%20b;",
+        ),
+        (
+            "{{ [v, v] | map('lower') | join(';\n') | indent(1) }}",
+            "%2Fa%20b;\n %2Fa%20b",
+        ),
+        (
+            "{{ '%s: %d;' | format(v, 1) }} {{ v | format }}",
+            "%2Fa%20b: 1; %2Fa%20b",
+        ),
+        (
+            "{{ '%s;%d' % (v, 1) }} {{ '%s;' % v }} {{ 'a b,'[:-1] }}",
+            "%2Fa%20b;1 %2Fa%20b; a b",
+        ),
+        (
+            "{{ v | replace(' ', ', ') }} {{ 'a ?' | replace('?', v) }}",
+            "%2Fa, b a %2Fa%20b",
+        ),
+        (
+            "{{ v.split('a') | last }} {{ v[:1] }} {{ no | default(v) }}",
+            "%20b %2F %2Fa%20b",
+        ),
+        (
+            "{% macro m(a, end=';') %}{{ a }} {{ end }}{% endmacro %}{{ m(v) }}",
+            "%2Fa%20b ;",
+        ),
         (
             "{% set t %}< {{ v }}{% endset %}{{ t }}{% filter upper %} a {{ v }}{% endfilter %}",
             "< %2Fa%20b A %2FA%20B",
@@ -142,16 +237,32 @@ fn values_are_escaped_and_literals_are_not() {
             "{% set u = 'http://h' ~ v %}{{ u }} {{ u | tojson }} {{ u == 'http://h/a b' }}",
             r#"http://h%2Fa%20b "http://h/a b" true"#,
         ),
-        ("{{ {'a': [backends[1].name, false]} | json }}", r#"{"a": ["x;\n\u0024", false]}"#),
+        (
+            "{{ {'a': [backends[1].name, false]} | json }}",
+            r#"{"a": ["x;\n\u0024", false]}"#,
+        ),
     ] {
-        assert_all(&fleet(), &[(&format!("{{% set v = backends['w'].labels.path %}}{text}"), file)]);
+        assert_all(
+            &fleet(),
+            &[(
+                &format!("{{% set v = backends['w'].labels.path %}}{text}"),
+                file,
+            )],
+        );
     }
 }
 
 #[test]
 fn a_backend_appears_for_each_pool_only_where_the_template_looks_at_pools() {
-    let both = |pool, other: &str| TemplateRow { other_pools: vec![other.into()], ..row("a", pool, 1) };
-    let rows = [both("web", "api"), drained(both("api", "web")), row("b", "api", 2)];
+    let both = |pool, other: &str| TemplateRow {
+        other_pools: vec![other.into()],
+        ..row("a", pool, 1)
+    };
+    let rows = [
+        both("web", "api"),
+        drained(both("api", "web")),
+        row("b", "api", 2),
+    ];
     for (list, file) in [
         ("backends", "a-b+"),
         ("backends if b.pool == 'web'", "a+"),
@@ -161,7 +272,10 @@ fn a_backend_appears_for_each_pool_only_where_the_template_looks_at_pools() {
         ("backends | rejectattr('down')", "b+"),
         ("backends | rejectattr('down') if b.pool == 'web'", "a+"),
         ("backends | rejectattr('down') if 'api' in b.pools", "b+"),
-        ("backends | selectattr('pool', 'eq', 'web') if 'api' in b.pools", "a+"),
+        (
+            "backends | selectattr('pool', 'eq', 'web') if 'api' in b.pools",
+            "a+",
+        ),
         ("backends | selectattr('pool', 'ne', 'db')", "a-b+"),
     ] {
         let body = "{{ b.name }}{% if b.down %}-{% else %}+{% endif %}{% endfor %}";
@@ -174,7 +288,10 @@ fn a_backend_appears_for_each_pool_only_where_the_template_looks_at_pools() {
                 "{% for g in backends | groupby('pool') %}{{ g.list | join('', 'name') }} {% endfor %}{{ backends | length }}",
                 "ab a 2",
             ),
-            ("{% for b in backends %}{% if b.pool == \"api\" %}{{ b.name }}{% endif %}{% endfor %}", "ab"),
+            (
+                "{% for b in backends %}{% if b.pool == \"api\" %}{{ b.name }}{% endif %}{% endfor %}",
+                "ab",
+            ),
             (
                 "{% macro m(x) %}{{ x.pool }} {% endmacro %}{% for b in backends %}{{ m(b) }}{% endfor %}",
                 "web api api ",
@@ -189,16 +306,29 @@ fn a_backend_appears_for_each_pool_only_where_the_template_looks_at_pools() {
 
 #[test]
 fn a_line_elsewhere_does_not_change_what_an_expression_means() {
-    let both = |pool, other: &str| TemplateRow { other_pools: vec![other.into()], ..row("a", pool, 1) };
-    let rows = [both("web", "api"), drained(both("api", "web")), row("b", "api", 2)];
+    let both = |pool, other: &str| TemplateRow {
+        other_pools: vec![other.into()],
+        ..row("a", pool, 1)
+    };
+    let rows = [
+        both("web", "api"),
+        drained(both("api", "web")),
+        row("b", "api", 2),
+    ];
     for (text, file) in [
         ("{{ up | join(',', 'name') }} {{ up | length }}", "b 1"),
-        ("{% for b in up | sort(attribute='name') %}{{ b.name }}{% endfor %}", "b"),
+        (
+            "{% for b in up | sort(attribute='name') %}{{ b.name }}{% endfor %}",
+            "b",
+        ),
         (
             "{% for p, all in up | groupby('pool') %}{{ p }}={{ all | join('', 'name') }} {% endfor %}",
             "api=b web=a ",
         ),
-        ("{% for b in up | reverse %}{{ b.pool }}/{{ b.name }} {% endfor %}", "api/b web/a "),
+        (
+            "{% for b in up | reverse %}{{ b.pool }}/{{ b.name }} {% endfor %}",
+            "api/b web/a ",
+        ),
     ] {
         let text = format!("{{% set up = backends | rejectattr('down') | list %}}{text}");
         let with_pool = format!("{text}{{{{ backends['b'].pool }}}}");
@@ -233,16 +363,31 @@ fn a_missing_label_is_false_in_any_condition() {
 
 #[test]
 fn a_label_that_says_false_is_false_through_bool() {
-    for (label, file) in [("false", ""), ("No", ""), ("0", ""), ("", ""), ("true", "true"), ("spare", "true")]
-    {
+    for (label, file) in [
+        ("false", ""),
+        ("No", ""),
+        ("0", ""),
+        ("", ""),
+        ("true", "true"),
+        ("spare", "true"),
+    ] {
         let rows = [TemplateRow {
             labels: [("on".into(), label.into())].into(),
             zone: label.into(),
             ..row("a", "", 1)
         }];
-        assert_all(&rows, &[("{{ backends[0].labels.on | bool }}{{ backends[0].labels.no | bool }}", file)]);
+        assert_all(
+            &rows,
+            &[(
+                "{{ backends[0].labels.on | bool }}{{ backends[0].labels.no | bool }}",
+                file,
+            )],
+        );
         let of_first_release = "{{ backends[\"a\"].zone or backends[\"a\"].why }}";
-        assert_all(&rows, &[(of_first_release, if label.is_empty() { "" } else { "true" })]);
+        assert_all(
+            &rows,
+            &[(of_first_release, if label.is_empty() { "" } else { "true" })],
+        );
     }
 }
 
@@ -255,39 +400,83 @@ fn the_hooks_leave_the_rest_of_jinja_alone() {
                 "{{ 1 + 2 * 3 == 7 and not 2 ** 2 != 4 }} {{ 1 < 2 < 3 }} {{ 1.5e1 }} {{ 7 % 4 - 1 }}",
                 "true true 15.0 2",
             ),
-            ("{{ 'a' not in ['b'] }} {{ 1 is not in [2] }} {{ {'k': {'}}': 1}}['k']['}}'] }}", "true true 1"),
-            ("{{ 'a' \"b\\\"\" }} {{ 'x%sx' % 1 ~ '%}' }} {{ 'a' if 1 >= 2 else 'b' }}", "ab\" x1x%} b"),
-            ("{% set a, b = 1, 'x' %}{% with c = a == 1 %}{{ b }}{{ c }}{% endwith %}", "xtrue"),
-            ("{% for i in [[1], [[2]]] recursive %}{{ loop(i) if i is sequence else i }}{% endfor %}", "12"),
-            ("{% macro m() %}<{{ caller(1) }}>{% endmacro %}{% call(n) m() %}{{ n }} {% endcall %}", "<1 >"),
+            (
+                "{{ 'a' not in ['b'] }} {{ 1 is not in [2] }} {{ {'k': {'}}': 1}}['k']['}}'] }}",
+                "true true 1",
+            ),
+            (
+                "{{ 'a' \"b\\\"\" }} {{ 'x%sx' % 1 ~ '%}' }} {{ 'a' if 1 >= 2 else 'b' }}",
+                "ab\" x1x%} b",
+            ),
+            (
+                "{% set a, b = 1, 'x' %}{% with c = a == 1 %}{{ b }}{{ c }}{% endwith %}",
+                "xtrue",
+            ),
+            (
+                "{% for i in [[1], [[2]]] recursive %}{{ loop(i) if i is sequence else i }}{% endfor %}",
+                "12",
+            ),
+            (
+                "{% macro m() %}<{{ caller(1) }}>{% endmacro %}{% call(n) m() %}{{ n }} {% endcall %}",
+                "<1 >",
+            ),
             (
                 "{% if zone %}{% set z = 1 %}{% endif %}{{ z }}{% set l = backends[0].labels %}{{ l.path | safe }}",
                 "1/a b",
             ),
-            ("{ {%- if 1 -%} \n } {#- c -#} {% endif %} {% raw -%} {% if {%- endraw %}", "{} {% if"),
-            ("{{ 'web' ~ backends['w'].labels.path | replace('/', '-') | replace(' b', '') }}", "web-a"),
-            ("{{ backends[0].later is defined }}{{ backends[0].later | default(1) }}", "1"),
+            (
+                "{ {%- if 1 -%} \n } {#- c -#} {% endif %} {% raw -%} {% if {%- endraw %}",
+                "{} {% if",
+            ),
+            (
+                "{{ 'web' ~ backends['w'].labels.path | replace('/', '-') | replace(' b', '') }}",
+                "web-a",
+            ),
+            (
+                "{{ backends[0].later is defined }}{{ backends[0].later | default(1) }}",
+                "1",
+            ),
         ],
     );
     let misspelt = "{% set l = backends[0].labels %}\n{{ 1 if backends[0].dwn }}";
     assert!(
-        render(misspelt, fleet()).unwrap_err().starts_with("line 2: invalid operation: the field \"dwn\"")
+        render(misspelt, fleet())
+            .unwrap_err()
+            .starts_with("line 2: invalid operation: the field \"dwn\"")
     );
 }
 
 #[test]
 fn a_mistake_is_found_with_its_line_before_its_code_runs() {
     for (text, said) in [
-        ("{{ zon }}", "one of node, revision, zone, backends should be; it is undefined"),
+        (
+            "{{ zon }}",
+            "one of node, revision, zone, backends should be; it is undefined",
+        ),
         (
             "{% for b in backends %}{{ b.nam }}{% endfor %}",
             "the field \"nam\" is undefined; use one of .address,",
         ),
-        ("{% for b in backends %}{{ loop.lst }}{% endfor %}", "\"lst\""),
-        ("{% for b in backends %}{% endfor %}{{ b.name }}", "\"b\" where"),
-        ("{% for p, all in backends | groupby('pool') %}{{ all[0].nam }}{% endfor %}", "\"nam\""),
-        ("{% set up = backends | list %}{{ up | rejectattr('dwn') }}", "\"dwn\""),
-        ("{% macro m(x) %}{{ x.nam }}{% endmacro %}{{ m(backends['a']) }}", "\"nam\""),
+        (
+            "{% for b in backends %}{{ loop.lst }}{% endfor %}",
+            "\"lst\"",
+        ),
+        (
+            "{% for b in backends %}{% endfor %}{{ b.name }}",
+            "\"b\" where",
+        ),
+        (
+            "{% for p, all in backends | groupby('pool') %}{{ all[0].nam }}{% endfor %}",
+            "\"nam\"",
+        ),
+        (
+            "{% set up = backends | list %}{{ up | rejectattr('dwn') }}",
+            "\"dwn\"",
+        ),
+        (
+            "{% macro m(x) %}{{ x.nam }}{% endmacro %}{{ m(backends['a']) }}",
+            "\"nam\"",
+        ),
         ("{% macro m() %}{{ zon }}{% endmacro %}", "\"zon\""),
         ("{{ zone | uper }}", "no filter \"uper\""),
         ("{{ zone is od }}", "no test \"od\""),
@@ -298,33 +487,58 @@ fn a_mistake_is_found_with_its_line_before_its_code_runs() {
         ("{{ (1 }}", ") is missing"),
         ("{{ 'a }}", "a string has no end"),
     ] {
-        let fault = Template::parse(&format!("{{% if false %}}\n\n{text}\n{{% endif %}}")).err().unwrap();
-        assert!(fault.starts_with("line 3: ") && fault.contains(said), "{text}: {fault}");
+        let fault = Template::parse(&format!("{{% if false %}}\n\n{text}\n{{% endif %}}"))
+            .err()
+            .unwrap();
+        assert!(
+            fault.starts_with("line 3: ") && fault.contains(said),
+            "{text}: {fault}"
+        );
     }
 }
 
 #[test]
 fn printing_a_missing_label_names_the_line_and_the_backend() {
-    for value in ["v", "v - 1", "v ~ ''", "[v] | join", "[v] | tojson", "v | json", "v | upper", "v | safe"] {
+    for value in [
+        "v",
+        "v - 1",
+        "v ~ ''",
+        "[v] | join",
+        "[v] | tojson",
+        "v | json",
+        "v | upper",
+        "v | safe",
+    ] {
         let text = format!("{{% set v = backends['m'].labels.path %}}\n\n{{{{ {value} }}}}\n");
         let fault = render(&text, fleet()).unwrap_err();
-        assert!(fault.starts_with("line 3: ") && fault.contains("\"m\" has no label \"path\""), "{fault}");
+        assert!(
+            fault.starts_with("line 3: ") && fault.contains("\"m\" has no label \"path\""),
+            "{fault}"
+        );
     }
 }
 
 #[test]
 fn endless_work_is_refused() {
     let repeated = |step: &str| {
-        format!("{{% set n = namespace(v='x' * 9999) %}}{{% for i in range(99999) %}}{step}{{% endfor %}}")
+        format!(
+            "{{% set n = namespace(v='x' * 9999) %}}{{% for i in range(99999) %}}{step}{{% endfor %}}"
+        )
     };
     for (text, said) in [
-        (repeated("{% for j in range(99999) %}{% endfor %}"), "it takes"),
+        (
+            repeated("{% for j in range(99999) %}{% endfor %}"),
+            "it takes",
+        ),
         (repeated("{% set n.v = n.v ~ n.v %}"), "it takes"),
         (repeated("{% set n.v = [n.v, n.v] %}"), "it takes"),
         (repeated("{% set n.v = n %}"), "levels"),
         (repeated("{{ n.v | trim('y' * 99999 ~ 'x') }}"), "steps"),
         (repeated("{{ n.v }}"), "64 MiB"),
-        ("{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}".into(), "recursion"),
+        (
+            "{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}".into(),
+            "recursion",
+        ),
         (format!("{{{{ {}1 }}}}", "not ".repeat(20_000)), "split it"),
     ] {
         let fault = render(&text, Vec::new()).unwrap_err();
@@ -343,7 +557,9 @@ async fn a_rendering_ends_when_its_time_is_up() {
 
 #[tokio::test(start_paused = true)]
 async fn ten_thousand_backends_in_a_thousand_pools_are_within_the_limits() {
-    let rows = (0..10_000).map(|n| row(&format!("b{n}"), &format!("p{}", n % 1_000), n)).collect();
+    let rows = (0..10_000)
+        .map(|n| row(&format!("b{n}"), &format!("p{}", n % 1_000), n))
+        .collect();
     let text = "{% for p in backends | map(attribute='pool') | unique %}\n\
         {% for b in backends if b.pool == p %}\nserver {{ b.address }};\n{% endfor %}\n{% endfor %}";
     assert_eq!(render(text, rows).unwrap().lines().count(), 10_000);
@@ -353,7 +569,11 @@ async fn ten_thousand_backends_in_a_thousand_pools_are_within_the_limits() {
 fn the_pools_of_a_template_are_unknown_unless_it_plainly_selects_them() {
     let joined = |names: BTreeSet<String>| names.into_iter().collect::<String>();
     for (list, pools, compared) in [
-        ("backends if (b.pool == \"a\" or \"b\" == b.pool) and not b.down", Some("ab"), "ab"),
+        (
+            "backends if (b.pool == \"a\" or \"b\" == b.pool) and not b.down",
+            Some("ab"),
+            "ab",
+        ),
         ("backends | sort if b.pool in ['a', 'b']", Some("ab"), "ab"),
         ("backends | selectattr('pool', 'eq', 'a')", Some("a"), "a"),
         ("backends if 'a' in b.pools", Some("a"), "a"),
@@ -362,11 +582,17 @@ fn the_pools_of_a_template_are_unknown_unless_it_plainly_selects_them() {
         ("backends if b.pool in 'ab'", None, "ab"),
         ("backends if b.pool == 'a' ~ 'b'", None, "ab"),
         ("backends if b.pool == zone", None, ""),
-        ("backends if b.pool == 'a' and backends['x'].down", None, "a"),
+        (
+            "backends if b.pool == 'a' and backends['x'].down",
+            None,
+            "a",
+        ),
         ("backends | rejectattr('pool', 'eq', 'a')", None, ""),
         ("backends | groupby('pool')", None, ""),
     ] {
-        let facts = Template::parse(&format!("{{% for b in {list} %}}{{% endfor %}}")).unwrap().facts;
+        let facts = Template::parse(&format!("{{% for b in {list} %}}{{% endfor %}}"))
+            .unwrap()
+            .facts;
         assert_eq!(facts.pools().map(joined).as_deref(), pools, "{list}");
         assert_eq!(joined(facts.compared_pools), compared, "{list}");
     }

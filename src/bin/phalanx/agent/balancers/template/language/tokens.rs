@@ -36,7 +36,9 @@ pub(super) struct Tag<'a> {
 impl<'a> TagToken<'a> {
     /// The text of a single string without escapes.
     pub(super) fn literal(&self) -> Option<&'a str> {
-        let Self::Text(quoted) = self else { return None };
+        let Self::Text(quoted) = self else {
+            return None;
+        };
         let text = &quoted[1..quoted.len() - 1];
         (!text.contains(['\\', '"', '\''])).then_some(text)
     }
@@ -122,7 +124,11 @@ impl<'t, 'a> Compared<'t, 'a> {
                 (left, Word("in")) => (left, "in"),
                 _ => return None,
             };
-            Some(Self { left, operator, right: &clause[at + 1..] })
+            Some(Self {
+                left,
+                operator,
+                right: &clause[at + 1..],
+            })
         });
         let first = found.next()?;
         let is_whole = !first.left.is_empty() && !first.right.is_empty();
@@ -140,15 +146,27 @@ pub(super) const fn closing(bracket: char) -> &'static str {
 
 /// Finds all tags. Errors name the line.
 pub(super) fn tags(text: &str) -> Result<Vec<Tag<'_>>, String> {
-    let mut scanner = Scanner { text, at: 0, tokens: 0 };
+    let mut scanner = Scanner {
+        text,
+        at: 0,
+        tokens: 0,
+    };
     let mut tags = Vec::<Tag<'_>>::new();
     let mut line = 1;
     loop {
         let last = tags.last();
         let is_raw = last.and_then(Tag::keyword) == Some("raw");
-        let Some(start) = scanner.next_tag(is_raw) else { return Ok(tags) };
-        line += text[last.map_or(0, |last| last.span.start)..start].matches('\n').count();
-        tags.push(scanner.tag(start, line).map_err(|fault| format!("line {line}: {fault}"))?);
+        let Some(start) = scanner.next_tag(is_raw) else {
+            return Ok(tags);
+        };
+        line += text[last.map_or(0, |last| last.span.start)..start]
+            .matches('\n')
+            .count();
+        tags.push(
+            scanner
+                .tag(start, line)
+                .map_err(|fault| format!("line {line}: {fault}"))?,
+        );
     }
 }
 
@@ -179,36 +197,57 @@ impl<'a> Scanner<'a> {
     fn next_tag(&self, is_raw: bool) -> Option<usize> {
         let rest = self.rest();
         let is_tag = |start: &usize| match rest[start + 1..].split_at_checked(1) {
-            Some(("%", inner)) if is_raw => {
-                inner.trim_start_matches(['-', '+']).trim_start().starts_with("endraw")
-            }
+            Some(("%", inner)) if is_raw => inner
+                .trim_start_matches(['-', '+'])
+                .trim_start()
+                .starts_with("endraw"),
             Some(("{" | "%" | "#", _)) => !is_raw,
             _ => false,
         };
-        rest.match_indices('{').map(|(start, _)| start).find(is_tag).map(|start| self.at + start)
+        rest.match_indices('{')
+            .map(|(start, _)| start)
+            .find(is_tag)
+            .map(|start| self.at + start)
     }
 
     fn tag(&mut self, start: usize, line: usize) -> Result<Tag<'a>, String> {
         self.at = start;
         self.tokens = 0;
-        let open = self.take(if self.rest()[2..].starts_with(['-', '+']) { 3 } else { 2 });
+        let open = self.take(if self.rest()[2..].starts_with(['-', '+']) {
+            3
+        } else {
+            2
+        });
         let (tokens, close) = match &open[..2] {
             "{{" => self.tokens_up_to("}}", 0)?,
             "{%" => self.tokens_up_to("%}", 0)?,
             _ => (Vec::new(), self.end_comment()?),
         };
-        Ok(Tag { open, close, tokens, span: start..self.at, line })
+        Ok(Tag {
+            open,
+            close,
+            tokens,
+            span: start..self.at,
+            line,
+        })
     }
 
     fn end_comment(&mut self) -> Result<&'a str, String> {
-        let (comment, _) = self.rest().split_once("#}").ok_or("syntax error: #} is missing")?;
+        let (comment, _) = self
+            .rest()
+            .split_once("#}")
+            .ok_or("syntax error: #} is missing")?;
         let control = usize::from(comment.ends_with(['-', '+']));
         self.at += comment.len() - control;
         Ok(self.take(control + 2))
     }
 
     /// Reads up to the end of a tag or a bracket. Returns the tokens, and that end as it is written.
-    fn tokens_up_to(&mut self, close: &str, depth: usize) -> Result<(Vec<TagToken<'a>>, &'a str), String> {
+    fn tokens_up_to(
+        &mut self,
+        close: &str,
+        depth: usize,
+    ) -> Result<(Vec<TagToken<'a>>, &'a str), String> {
         let mut tokens = Vec::new();
         loop {
             self.take_while(char::is_whitespace);
@@ -221,7 +260,9 @@ impl<'a> Scanner<'a> {
                 return Err(too_many_parts());
             }
             match self.rest().chars().next() {
-                None | Some(')' | ']' | '}') => return Err(format!("syntax error: {close} is missing")),
+                None | Some(')' | ']' | '}') => {
+                    return Err(format!("syntax error: {close} is missing"));
+                }
                 Some(first) => tokens.push(self.token(first, depth)?),
             }
         }
@@ -234,9 +275,9 @@ impl<'a> Scanner<'a> {
                 self.at += 1;
                 TagToken::Group(first, self.tokens_up_to(closing(first), depth + 1)?.0)
             }
-            '"' | '\'' => {
-                TagToken::Text(self.take(strings_len(rest).ok_or("syntax error: a string has no end")?))
-            }
+            '"' | '\'' => TagToken::Text(
+                self.take(strings_len(rest).ok_or("syntax error: a string has no end")?),
+            ),
             '.' => TagToken::Field(self.name_after_sign()),
             '|' => TagToken::Filter(self.name_after_sign()),
             '0'..='9' => TagToken::Word(self.take(number_len(rest))),

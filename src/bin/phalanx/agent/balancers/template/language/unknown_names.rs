@@ -52,8 +52,10 @@ impl<'a> OwnWords<'a> {
         let mut words = Self::default();
         for tag in tags {
             if let Some("set" | "macro") = tag.keyword() {
-                let target =
-                    tag.tokens[1..].split(|token| *token == TagToken::Sign("=")).next().unwrap_or_default();
+                let target = tag.tokens[1..]
+                    .split(|token| *token == TagToken::Sign("="))
+                    .next()
+                    .unwrap_or_default();
                 words.names.extend(target.iter().filter_map(word_of));
             }
             for run in tag.runs() {
@@ -68,14 +70,17 @@ impl<'a> OwnWords<'a> {
     fn read(&mut self, token: &TagToken<'a>, rest: &[TagToken<'a>]) {
         use TagToken::{Filter, Group, Sign, Word};
 
-        let Some(word) = word_of(token).or(token.field()).or(token.literal()) else { return };
+        let Some(word) = word_of(token).or(token.field()).or(token.literal()) else {
+            return;
+        };
         match rest {
             [Sign("=" | ":"), ..] => _ = self.keys.insert(word),
             [Word("is"), Word("defined" | "undefined"), ..]
             | [Word("is"), Word("not"), Word("defined" | "undefined"), ..]
             | [Filter("default" | "d"), ..] => _ = self.optional.insert(word),
             [Sign(","), test, ..]
-                if matches!(test.literal(), Some("defined" | "undefined")) || *test == Word("default") =>
+                if matches!(test.literal(), Some("defined" | "undefined"))
+                    || *test == Word("default") =>
             {
                 self.optional.insert(word);
             }
@@ -86,14 +91,25 @@ impl<'a> OwnWords<'a> {
     }
 
     /// Fails at the first filter, test, method or field that does not exist.
-    pub(super) fn check_tags(&self, tags: &[Tag<'_>], environment: &Environment<'_>) -> Result<(), String> {
+    pub(super) fn check_tags(
+        &self,
+        tags: &[Tag<'_>],
+        environment: &Environment<'_>,
+    ) -> Result<(), String> {
         for tag in tags {
             if let Some("extends" | "from" | "import" | "include") = tag.keyword() {
-                return Err(format!("line {}: a template cannot load another file; use a macro", tag.line));
+                return Err(format!(
+                    "line {}: a template cannot load another file; use a macro",
+                    tag.line
+                ));
             }
-            let mut places =
-                tag.runs().into_iter().flat_map(|run| (0..run.len()).map(move |at| run.split_at(at)));
-            if let Some(fault) = places.find_map(|(before, rest)| self.fault(before, rest, environment)) {
+            let mut places = tag
+                .runs()
+                .into_iter()
+                .flat_map(|run| (0..run.len()).map(move |at| run.split_at(at)));
+            if let Some(fault) =
+                places.find_map(|(before, rest)| self.fault(before, rest, environment))
+            {
                 return Err(format!("line {}: {fault}", tag.line));
             }
         }
@@ -110,31 +126,44 @@ impl<'a> OwnWords<'a> {
         use TagToken::{Field, Filter, Group, Word};
 
         match (before, rest) {
-            (_, [Word(name), ..]) if name.starts_with("__") => {
-                Some(format!("names that begin with __ are reserved; rename {name}"))
-            }
+            (_, [Word(name), ..]) if name.starts_with("__") => Some(format!(
+                "names that begin with __ are reserved; rename {name}"
+            )),
             (_, [Filter(name), ..])
                 if name.starts_with("__") || !is_filter(&environment.empty_state(), name) =>
             {
-                Some(format!("there is no filter {name:?}; see docs/template-language.md"))
+                Some(format!(
+                    "there is no filter {name:?}; see docs/template-language.md"
+                ))
             }
             ([.., Word("is")] | [.., Word("is"), Word("not")], [Word(name), ..]) => {
                 let is_known = *name == "not" || is_test(&environment.empty_state(), name);
-                (!is_known).then(|| format!("there is no test {name:?}; see docs/template-language.md"))
+                (!is_known)
+                    .then(|| format!("there is no test {name:?}; see docs/template-language.md"))
             }
             (_, [Field(name), Group('(', _), ..]) => (!METHODS.contains(name)).then(|| {
-                format!("there is no method {name:?}; use a filter, or one of {}", METHODS.join(", "))
+                format!(
+                    "there is no method {name:?}; use a filter, or one of {}",
+                    METHODS.join(", ")
+                )
             }),
             ([.., labels], [Field(_), ..]) if labels.field() == Some("labels") => None,
             ([.., Word("backends")], [Field(name), ..])
                 if !self.optional.contains(name) && !is_index(name) =>
             {
-                Some(format!(".{name} of a list is undefined; use a loop, or backends[\"NAME\"]"))
+                Some(format!(
+                    ".{name} of a list is undefined; use a loop, or backends[\"NAME\"]"
+                ))
             }
             (_, [Field(name), ..]) => self.field_fault(name),
-            (_, [Filter("selectattr" | "rejectattr" | "groupby"), Group('(', path), ..]) => {
-                self.field_fault(path.first()?.literal()?.split('.').next()?)
-            }
+            (
+                _,
+                [
+                    Filter("selectattr" | "rejectattr" | "groupby"),
+                    Group('(', path),
+                    ..,
+                ],
+            ) => self.field_fault(path.first()?.literal()?.split('.').next()?),
             ([.., Word("attribute"), TagToken::Sign("=")], [path, ..]) => {
                 self.field_fault(path.literal()?.split(['.', ',']).next()?.trim())
             }
@@ -149,24 +178,43 @@ impl<'a> OwnWords<'a> {
     }
 
     /// Fails at the first use of a name that minijinja finds undeclared, unless it is ours or the template's.
-    pub(super) fn check_names(&self, tags: &[Tag<'_>], undeclared: &BTreeSet<String>) -> Result<(), String> {
+    pub(super) fn check_names(
+        &self,
+        tags: &[Tag<'_>],
+        undeclared: &BTreeSet<String>,
+    ) -> Result<(), String> {
         let is_unknown = |name: &&str| {
-            let is_known = VARIABLES.contains(name) || FUNCTIONS.contains(name) || self.names.contains(name);
+            let is_known =
+                VARIABLES.contains(name) || FUNCTIONS.contains(name) || self.names.contains(name);
             undeclared.contains(*name) && !is_known && !self.optional.contains(name)
         };
         let mut loop_names = Vec::new();
         for tag in tags {
             match tag.keyword() {
                 Some("for") => {
-                    loop_names.push(tag.tokens.split(|token| *token == TagToken::Word("in")).next());
+                    loop_names.push(
+                        tag.tokens
+                            .split(|token| *token == TagToken::Word("in"))
+                            .next(),
+                    );
                 }
                 Some("endfor") => _ = loop_names.pop(),
                 _ => {}
             }
             let is_of_loop = |name: &&str| {
-                loop_names.iter().flatten().copied().flatten().any(|it| word_of(it) == Some(name))
+                loop_names
+                    .iter()
+                    .flatten()
+                    .copied()
+                    .flatten()
+                    .any(|it| word_of(it) == Some(name))
             };
-            let mut words = tag.runs().into_iter().flatten().filter_map(word_of).filter(is_unknown);
+            let mut words = tag
+                .runs()
+                .into_iter()
+                .flatten()
+                .filter_map(word_of)
+                .filter(is_unknown);
             if let Some(name) = words.find(|name| !is_of_loop(name)) {
                 let line = tag.line;
                 let known = VARIABLES.join(", ");
@@ -180,7 +228,11 @@ impl<'a> OwnWords<'a> {
 }
 
 fn word_of<'a>(token: &TagToken<'a>) -> Option<&'a str> {
-    if let TagToken::Word(word) = token { Some(word) } else { None }
+    if let TagToken::Word(word) = token {
+        Some(word)
+    } else {
+        None
+    }
 }
 
 fn is_index(name: &str) -> bool {

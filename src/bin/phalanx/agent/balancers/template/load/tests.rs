@@ -26,9 +26,12 @@ fn a_backend_is_live_until_a_look_after_the_evidence_and_the_grace() {
     let (mut load, now) = loaded();
     load.may_use(names(&["b", "c"]));
     load.offer("bc".into(), [7].into(), SECOND, now);
-    for (evidence, at) in
-        [(Err(String::new()), now), (Ok(()), now), (Ok(()), now + SECOND / 2), (Ok(()), now + SECOND)]
-    {
+    for (evidence, at) in [
+        (Err(String::new()), now),
+        (Ok(()), now),
+        (Ok(()), now + SECOND / 2),
+        (Ok(()), now + SECOND),
+    ] {
         assert!(load.is_under_way() && load.is_live("a") && load.is_live("c"));
         load.look(evidence, at);
         load.set_file(Some(names(&["b", "c"])));

@@ -12,13 +12,18 @@ fn all() -> Vec<String> {
 }
 
 fn at_stage(roll: &Roll, stages: &[Stage]) -> Vec<String> {
-    let turns = roll.turns.iter().filter(|turn| stages.contains(&turn.stage));
+    let turns = roll
+        .turns
+        .iter()
+        .filter(|turn| stages.contains(&turn.stage));
     turns.map(|turn| turn.backend.clone()).collect()
 }
 
 /// The condition of exit code 0.
 fn has_succeeded(roll: &Roll) -> bool {
-    roll.turns.iter().all(|turn| matches!(turn.stage, Stage::Done | Stage::Skipped))
+    roll.turns
+        .iter()
+        .all(|turn| matches!(turn.stage, Stage::Done | Stage::Skipped))
 }
 
 /// Asserts that success means that every rolled backend was last seen ready and in use, unless another order keeps it out.
@@ -26,15 +31,24 @@ fn check_success(model: &Model, roll: &Roll, case: &str) {
     if !has_succeeded(roll) {
         return;
     }
-    for (name, backend) in model.backends.iter().filter(|(_, it)| it.runs > 0 && !it.has_foreign_drain) {
-        assert!(backend.passed_at.is_some() && backend.is_seen_in_use, "{case}: {name}");
+    for (name, backend) in model
+        .backends
+        .iter()
+        .filter(|(_, it)| it.runs > 0 && !it.has_foreign_drain)
+    {
+        assert!(
+            backend.passed_at.is_some() && backend.is_seen_in_use,
+            "{case}: {name}"
+        );
         assert!(!backend.was_undrained_by_other, "{case}: {name}");
     }
 }
 
 /// The times from zero to `last`, in ticks.
 fn times_to(last: Duration) -> impl Iterator<Item = Duration> {
-    (0..).map(|ticks| TICK * ticks).take_while(move |time| *time <= last)
+    (0..)
+        .map(|ticks| TICK * ticks)
+        .take_while(move |time| *time <= last)
 }
 
 fn messages(roll: &Roll) -> Vec<&str> {
@@ -45,8 +59,13 @@ fn messages(roll: &Roll) -> Vec<&str> {
 fn each_backend_is_drained_run_ready_and_in_use_in_this_order() {
     let mut model = Model::new();
     let roll = model.roll(&all(), 1, None);
-    let steps: Vec<_> = roll.finished.iter().map(|step| (step.turn, step.name)).collect();
-    let expected = (0..4).flat_map(|turn| ["drain", "run", "ready", "use"].map(|name| (turn, name)));
+    let steps: Vec<_> = roll
+        .finished
+        .iter()
+        .map(|step| (step.turn, step.name))
+        .collect();
+    let expected =
+        (0..4).flat_map(|turn| ["drain", "run", "ready", "use"].map(|name| (turn, name)));
     assert_eq!(steps, expected.collect::<Vec<_>>());
     assert_eq!(model.most_out, 1);
     assert_eq!(model.runs(), [1; 4]);
@@ -70,7 +89,10 @@ fn interrupt_and_go_on(at_once: usize, number: usize, interruption: Interruption
     let mut rest = all();
     if interruption != Interruption::ClientKilled {
         let named = at_stage(&roll, &[Stage::Out]);
-        assert!(model.out().iter().all(|name| named.contains(name)), "{case}: a backend is out in silence");
+        assert!(
+            model.out().iter().all(|name| named.contains(name)),
+            "{case}: a backend is out in silence"
+        );
         for name in at_stage(&roll, &[Stage::Untouched]) {
             assert_eq!(model.backends[&name].runs, 0, "{case}");
         }
@@ -85,7 +107,10 @@ fn interrupt_and_go_on(at_once: usize, number: usize, interruption: Interruption
     let next = model.roll(&rest, at_once, None);
     assert_eq!(messages(&next), [""; 0], "{case}");
     assert_eq!(model.out(), [""; 0], "{case}");
-    assert!(model.runs().iter().all(|runs| (1..=2).contains(runs)), "{case}");
+    assert!(
+        model.runs().iter().all(|runs| (1..=2).contains(runs)),
+        "{case}"
+    );
     assert!(model.most_out <= 2, "{case}");
 }
 
@@ -94,7 +119,10 @@ fn a_backend_that_never_becomes_ready_stays_drained_and_stops_the_roll() {
     let mut model = Model::new();
     model.never_ready = ["web-2"].into();
     let roll = model.roll(&all(), 1, None);
-    assert_eq!(messages(&roll), ["web-2 is not ready within 20s, and stays drained"]);
+    assert_eq!(
+        messages(&roll),
+        ["web-2 is not ready within 20s, and stays drained"]
+    );
     assert_eq!(model.out(), ["web-2"]);
     assert_eq!(model.runs(), [1, 1, 0, 0]);
 }
@@ -117,14 +145,22 @@ fn a_drain_that_does_not_end_is_withdrawn() {
     let mut model = Model::new();
     model.never_drained = true;
     let roll = model.roll(&all(), 1, None);
-    assert_eq!(messages(&roll), ["web-1 is not drained within 20s (not yet)"]);
+    assert_eq!(
+        messages(&roll),
+        ["web-1 is not drained within 20s (not yet)"]
+    );
     assert_eq!(at_stage(&roll, &[Stage::Untouched]), NAMES);
     assert_eq!(model.out(), [""; 0]);
 }
 
 #[test]
 fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
-    let pace = Pace { at_once: 1, steady: STEADY, limit: SECOND * 3, can_review: false }; // it ends during the steady time
+    let pace = Pace {
+        at_once: 1,
+        steady: STEADY,
+        limit: SECOND * 3,
+        can_review: false,
+    }; // it ends during the steady time
     let mut roll = Roll::new(std::iter::once("host".into()), pace);
     roll.turns[0].endpoints = ["web", "api"].map(|name| endpoint(name, "")).into();
     roll.turns[0].enter(Stage::Ready, Duration::ZERO);
@@ -155,7 +191,10 @@ fn a_release_that_dies_within_the_steady_time_takes_out_only_the_first_backend()
             assert_eq!(model.runs(), [1, 0, 0, 0], "{case}");
             assert!(model.backends["web-1"].drained_since.is_some(), "{case}");
             let said = messages(&roll);
-            assert!(said[0].starts_with("the release seems bad: web-1 failed"), "{case}: {said:?}");
+            assert!(
+                said[0].starts_with("the release seems bad: web-1 failed"),
+                "{case}: {said:?}"
+            );
             assert_eq!(said[1..], ["web-1 is drained again"], "{case}");
         }
     }
@@ -176,7 +215,11 @@ fn a_release_that_dies_later_stops_the_roll_within_a_turn_and_is_never_a_success
             check_success(&model, &roll, &case);
             let first_death = model.backends["web-1"].dies_at.unwrap();
             assert_eq!(has_succeeded(&roll), first_death > model.now, "{case}");
-            assert!(model.now <= first_death + turn_takes, "{case}: it ends at {:?}", model.now);
+            assert!(
+                model.now <= first_death + turn_takes,
+                "{case}: it ends at {:?}",
+                model.now
+            );
         }
     }
 }
@@ -202,7 +245,10 @@ fn a_roll_whose_drain_somebody_ends_at_any_point_is_no_success_and_one_beside_a_
             let case = format!("at action {number}, {at_once} at once");
             let mut model = Model::new();
             let roll = model.roll(&all(), at_once, Some((number, Interruption::Undrain)));
-            let was_undrained = model.backends.values().any(|backend| backend.was_undrained_by_other);
+            let was_undrained = model
+                .backends
+                .values()
+                .any(|backend| backend.was_undrained_by_other);
             assert_eq!(has_succeeded(&roll), !was_undrained, "{case}");
 
             let mut model = Model::new();
@@ -218,11 +264,17 @@ fn a_roll_whose_drain_somebody_ends_at_any_point_is_no_success_and_one_beside_a_
 fn with_an_older_agent_a_roll_succeeds_and_still_stops_a_bad_release() {
     let mut model = Model::new();
     model.is_agent_older = true;
-    assert_eq!(at_stage(&model.roll(&all(), 1, None), &[Stage::Done]), NAMES);
+    assert_eq!(
+        at_stage(&model.roll(&all(), 1, None), &[Stage::Done]),
+        NAMES
+    );
     model.lifetime = Some(STEADY);
     let roll = model.roll(&all(), 1, None);
     assert_eq!(model.runs(), [2, 1, 1, 1]);
-    assert_eq!(messages(&roll)[1], "web-1 could not be drained again, and may still get requests");
+    assert_eq!(
+        messages(&roll)[1],
+        "web-1 could not be drained again, and may still get requests"
+    );
 }
 
 #[test]
@@ -232,8 +284,17 @@ fn a_signal_during_a_deploy_warns_of_its_remote_command() {
     for number in 0..whole.actions {
         let mut model = Model::new();
         let roll = model.roll(&all(), 1, Some((number, Interruption::Signal)));
-        let has = |words| messages(&roll).iter().any(|message| message.contains(words));
-        assert_eq!(has("may still be running"), has("--run was interrupted"), "{:?}", messages(&roll));
+        let has = |words| {
+            messages(&roll)
+                .iter()
+                .any(|message| message.contains(words))
+        };
+        assert_eq!(
+            has("may still be running"),
+            has("--run was interrupted"),
+            "{:?}",
+            messages(&roll)
+        );
         assert!(!has("the release seems bad"), "{:?}", messages(&roll));
     }
 }

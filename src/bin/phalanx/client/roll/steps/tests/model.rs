@@ -35,7 +35,10 @@ pub(super) enum Interruption {
 }
 
 #[derive(Clone, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "facts that vary independently")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "facts that vary independently"
+)]
 pub(super) struct ModelBackend {
     pub(super) drained_since: Option<Duration>,
     used_from: Duration,
@@ -58,7 +61,11 @@ pub(super) struct ModelBackend {
 
 impl ModelBackend {
     fn address(&self, now: Duration) -> &'static str {
-        if self.moves_at.is_some_and(|at| at <= now) { "new" } else { "old" }
+        if self.moves_at.is_some_and(|at| at <= now) {
+            "new"
+        } else {
+            "old"
+        }
     }
 
     fn is_dead(&self, now: Duration) -> bool {
@@ -90,7 +97,12 @@ pub(super) struct Model {
 
 impl Model {
     pub(super) fn new() -> Self {
-        Self { backends: NAMES.map(|name| (name.into(), ModelBackend::default())).into(), ..Self::default() }
+        Self {
+            backends: NAMES
+                .map(|name| (name.into(), ModelBackend::default()))
+                .into(),
+            ..Self::default()
+        }
     }
 
     /// Rolls the backends, those with a drain first, with an interruption before the action of that number.
@@ -102,7 +114,12 @@ impl Model {
     ) -> Roll {
         let mut names = names.to_vec();
         names.sort_by_key(|name| self.backends[name].drained_since.is_none());
-        let pace = Pace { at_once, steady: STEADY, limit: LIMIT, can_review: !self.is_agent_older };
+        let pace = Pace {
+            at_once,
+            steady: STEADY,
+            limit: LIMIT,
+            can_review: !self.is_agent_older,
+        };
         let mut roll = Roll::new(names.into_iter(), pace);
         self.interruption = None;
         self.actions = 0;
@@ -124,8 +141,14 @@ impl Model {
 
     /// The backends that the roll keeps from taking requests.
     pub(super) fn out(&self) -> Vec<String> {
-        let is_out = |backend: &ModelBackend| backend.drained_since.is_some() || self.now < backend.used_from;
-        self.backends.iter().filter(|(_, backend)| is_out(backend)).map(|(name, _)| name.clone()).collect()
+        let is_out = |backend: &ModelBackend| {
+            backend.drained_since.is_some() || self.now < backend.used_from
+        };
+        self.backends
+            .iter()
+            .filter(|(_, backend)| is_out(backend))
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     pub(super) fn runs(&self) -> Vec<usize> {
@@ -139,7 +162,10 @@ impl Model {
                 roll.interrupt();
                 for (at, command) in &mut self.commands {
                     if command.0 > self.now {
-                        self.backends.get_mut(&roll.turns[*at].backend).unwrap().works_from = Duration::MAX;
+                        self.backends
+                            .get_mut(&roll.turns[*at].backend)
+                            .unwrap()
+                            .works_from = Duration::MAX;
                     }
                     *command = (self.now, Err("was interrupted".into()));
                 }
@@ -149,7 +175,9 @@ impl Model {
                     backend.was_undrained_by_other = backend.drained_since.take().is_some();
                 }
             }
-            Interruption::Maintenance => self.backends.get_mut("web-2").unwrap().has_foreign_drain = true,
+            Interruption::Maintenance => {
+                self.backends.get_mut("web-2").unwrap().has_foreign_drain = true
+            }
             _ => {}
         }
     }
@@ -164,7 +192,9 @@ impl Model {
         let action = roll.next(now);
         self.commands.retain(|at, _| roll.turns[*at].is_busy);
         match action {
-            Action::Ask(at, step) => roll.on_answer(at, step, self.ask(step, &roll.turns[at].backend), now),
+            Action::Ask(at, step) => {
+                roll.on_answer(at, step, self.ask(step, &roll.turns[at].backend), now)
+            }
             Action::Renew => roll.on_renewal(self.ask(RollStep::Renew, NAMES[0]), now),
             Action::Run(at, endpoint) => self.run(at, &endpoint.name),
             Action::Check(at, endpoint) => self.check(at, &endpoint),
@@ -178,44 +208,79 @@ impl Model {
     }
 
     fn run(&mut self, at: usize, name: &str) {
-        assert_ne!(self.interruption, Some(Interruption::Signal), "a command starts after a signal");
-        let has_first = self.backends.values().any(|it| it.runs > 0 && it.drained_since.is_none());
-        assert!(has_first || self.commands.is_empty(), "the first backend goes alone");
+        assert_ne!(
+            self.interruption,
+            Some(Interruption::Signal),
+            "a command starts after a signal"
+        );
+        let has_first = self
+            .backends
+            .values()
+            .any(|it| it.runs > 0 && it.drained_since.is_none());
+        assert!(
+            has_first || self.commands.is_empty(),
+            "the first backend goes alone"
+        );
         let backend = self.backends.get_mut(name).unwrap();
-        let is_drained = backend.drained_since.is_some_and(|since| self.now >= since + TAKES);
-        assert!(is_drained || backend.was_undrained_by_other, "{name} is not drained");
+        let is_drained = backend
+            .drained_since
+            .is_some_and(|since| self.now >= since + TAKES);
+        assert!(
+            is_drained || backend.was_undrained_by_other,
+            "{name} is not drained"
+        );
         backend.runs += 1;
-        backend.works_from =
-            if self.never_ready.contains(name) { Duration::MAX } else { self.now + TAKES * 2 };
+        backend.works_from = if self.never_ready.contains(name) {
+            Duration::MAX
+        } else {
+            self.now + TAKES * 2
+        };
         backend.moves_at = self.moves_after.map(|after| self.now + after);
         backend.passed_at = None;
         backend.is_seen_in_use = false;
-        let result = if self.failing_run { Err("failed".into()) } else { Ok(()) };
+        let result = if self.failing_run {
+            Err("failed".into())
+        } else {
+            Ok(())
+        };
         self.commands.insert(at, (self.now + TAKES, result));
     }
 
     fn check(&mut self, at: usize, endpoint: &RollEndpoint) {
         let now = self.now;
         let backend = self.backends.get_mut(&endpoint.name).unwrap();
-        let works =
-            backend.works_from <= now && !backend.is_dead(now) && endpoint.address == backend.address(now);
+        let works = backend.works_from <= now
+            && !backend.is_dead(now)
+            && endpoint.address == backend.address(now);
         backend.passed_at = works.then_some(now);
-        self.commands.insert(at, (now, if works { Ok(()) } else { Err("failed".into()) }));
+        self.commands
+            .insert(at, (now, if works { Ok(()) } else { Err("failed".into()) }));
     }
 
     fn ask(&mut self, step: RollStep, name: &str) -> Result<RollAnswer, Failure> {
         let is_new = matches!(step, RollStep::Addresses | RollStep::Review);
-        assert!(!(is_new && self.is_agent_older), "an older agent is asked for {step:?}");
-        let needs_claim = !matches!(step, RollStep::Withdraw | RollStep::InUse | RollStep::Review);
+        assert!(
+            !(is_new && self.is_agent_older),
+            "an older agent is asked for {step:?}"
+        );
+        let needs_claim = !matches!(
+            step,
+            RollStep::Withdraw | RollStep::InUse | RollStep::Review
+        );
         match self.interruption {
-            Some(Interruption::LostClaim) if needs_claim => Ok(RollAnswer::new(RollVerdict::Stopped, "lost")),
+            Some(Interruption::LostClaim) if needs_claim => {
+                Ok(RollAnswer::new(RollVerdict::Stopped, "lost"))
+            }
             Some(Interruption::AgentKilled) => Err(Failure::unheard("it hung up")),
             Some(Interruption::AnswerLost) => {
                 self.answer(step, name);
                 self.interruption = Some(Interruption::AgentKilled);
                 Err(Failure::unheard("it hung up"))
             }
-            _ if self.is_agent_older && step == RollStep::Drain && self.backends[name].is_returned => {
+            _ if self.is_agent_older
+                && step == RollStep::Drain
+                && self.backends[name].is_returned =>
+            {
                 Err(Failure::new("it has no turn"))
             }
             _ => Ok(self.answer(step, name)),
@@ -253,8 +318,12 @@ impl Model {
                 backend.is_returned = false;
                 true
             }
-            RollStep::Drained => !self.never_drained && now >= backend.drained_since.unwrap() + TAKES,
-            RollStep::Withdraw if backend.was_inherited => return RollAnswer::new(RollVerdict::Skipped, ""),
+            RollStep::Drained => {
+                !self.never_drained && now >= backend.drained_since.unwrap() + TAKES
+            }
+            RollStep::Withdraw if backend.was_inherited => {
+                return RollAnswer::new(RollVerdict::Skipped, "");
+            }
             RollStep::Withdraw => {
                 assert!(backend.works_from <= now, "{name} is not ready");
                 backend.drained_since = None;
@@ -263,7 +332,10 @@ impl Model {
             RollStep::Undrain => {
                 let moved_at = backend.moves_at.filter(|at| Some(*at) <= backend.passed_at);
                 let since = backend.works_from.max(moved_at.unwrap_or_default());
-                assert!(since.saturating_add(STEADY) <= now, "{name} is not ready at its address");
+                assert!(
+                    since.saturating_add(STEADY) <= now,
+                    "{name} is not ready at its address"
+                );
                 backend.drained_since = None;
                 backend.used_from = now + TAKES;
                 backend.dies_at = self.lifetime.map(|lifetime| now + lifetime); // the first balancer is at once
@@ -277,21 +349,32 @@ impl Model {
             }
             _ => true,
         };
-        if passes { answer } else { RollAnswer::new(RollVerdict::Waiting, "not yet") }
+        if passes {
+            answer
+        } else {
+            RollAnswer::new(RollVerdict::Waiting, "not yet")
+        }
     }
 
     /// The answer by which the agent stops a roll whose drain has ended, or whose earlier backends are down.
     fn stop(&mut self, step: RollStep, name: &str) -> Option<RollAnswer> {
         let now = self.now;
         let mut answer = RollAnswer::new(RollVerdict::Stopped, "stopped");
-        if matches!(step, RollStep::Drained | RollStep::Addresses | RollStep::Undrain) {
+        if matches!(
+            step,
+            RollStep::Drained | RollStep::Addresses | RollStep::Undrain
+        ) {
             answer.is_undrained = self.backends[name].was_undrained_by_other;
             return answer.is_undrained.then_some(answer);
         }
-        if !matches!(step, RollStep::Room | RollStep::Review) || !self.has_checks || self.is_agent_older {
+        if !matches!(step, RollStep::Room | RollStep::Review)
+            || !self.has_checks
+            || self.is_agent_older
+        {
             return None;
         }
-        answer.turns = self.turns(|_, it| it.is_returned && it.is_dead(now) && !it.has_foreign_drain);
+        answer.turns =
+            self.turns(|_, it| it.is_returned && it.is_dead(now) && !it.has_foreign_drain);
         for turn in &answer.turns {
             let backend = self.backends.get_mut(&turn.backend).unwrap();
             backend.is_returned = false;
@@ -302,10 +385,15 @@ impl Model {
 
     fn turns(&self, is_meant: impl Fn(&str, &ModelBackend) -> bool) -> Vec<RollTurn> {
         let mut turns = Vec::new();
-        for (name, backend) in self.backends.iter().filter(|(name, backend)| is_meant(name, backend)) {
+        for (name, backend) in self
+            .backends
+            .iter()
+            .filter(|(name, backend)| is_meant(name, backend))
+        {
             let mut turn = RollTurn::default();
             turn.backend.clone_from(name);
-            turn.endpoints.push(endpoint(name, backend.address(self.now)));
+            turn.endpoints
+                .push(endpoint(name, backend.address(self.now)));
             turns.push(turn);
         }
         turns

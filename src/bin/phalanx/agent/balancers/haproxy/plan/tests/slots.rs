@@ -14,7 +14,10 @@ fn with_slots(count: usize) -> Model {
         )
         .unwrap();
     }
-    Model { report: RuntimeState::read(&answer), ..Model::new() }
+    Model {
+        report: RuntimeState::read(&answer),
+        ..Model::new()
+    }
 }
 
 fn listed(backends: &[(&str, u16)]) -> Vec<DesiredBackend> {
@@ -33,13 +36,23 @@ impl Model {
             self.traffic(row.name()).is_open = row.order() == AdminState::Ready;
         }
         self.settle(targets);
-        let port =
-            |row: &Row| if row.order() == AdminState::Ready { row.address().unwrap().port() } else { 0 };
+        let port = |row: &Row| {
+            if row.order() == AdminState::Ready {
+                row.address().unwrap().port()
+            } else {
+                0
+            }
+        };
         self.report.rows.iter().map(port).collect()
     }
 
     fn table(&mut self) -> &mut Vec<String> {
-        self.reconciler.slots.tables.sections.entry("web".into()).or_default()
+        self.reconciler
+            .slots
+            .tables
+            .sections
+            .entry("web".into())
+            .or_default()
     }
 }
 
@@ -48,7 +61,12 @@ fn a_backend_gets_a_free_slot_through_drain_and_gives_it_back_once_nothing_is_op
     let mut haproxy = with_slots(1);
     let opening = |port| {
         let address = format!("slot1 addr 10.0.0.9 port {port}");
-        commands(&[&address, "slot1 state drain", "slot1 health stopping", "slot1 state ready"])
+        commands(&[
+            &address,
+            "slot1 state drain",
+            "slot1 health stopping",
+            "slot1 state ready",
+        ])
     };
     assert_eq!(haproxy.settle(&listed(&[("a", 1)])), opening(1));
     let next = listed(&[("b\n", 2)]);
@@ -88,7 +106,10 @@ fn a_backend_gets_to_a_new_address_through_another_slot_and_serves_all_the_way()
     let mut haproxy = with_slots(2);
     haproxy.step(&listed(&[("a", 1)]));
     let moved = listed(&[("a", 2)]);
-    assert_eq!([(); 4].map(|()| haproxy.step(&moved)), [[1, 2], [0, 2], [2, 2], [2, 0]]);
+    assert_eq!(
+        [(); 4].map(|()| haproxy.step(&moved)),
+        [[1, 2], [0, 2], [2, 2], [2, 0]]
+    );
 }
 
 #[test]
@@ -99,7 +120,12 @@ fn after_a_lost_write_of_the_table_the_backends_change_places_and_none_is_ever_o
         haproxy.step(&all);
         haproxy.table()[..3].rotate_left(1);
         let steps = [(); 9].map(|()| haproxy.step(&all));
-        assert!(steps.iter().all(|ports| (1..=3).all(|port| ports.contains(&port))), "{steps:?}");
+        assert!(
+            steps
+                .iter()
+                .all(|ports| (1..=3).all(|port| ports.contains(&port))),
+            "{steps:?}"
+        );
         assert_eq!(steps[8], [2, 3, 1, 0, 0][..3 + spare], "{steps:?}");
     }
 }
