@@ -1,4 +1,5 @@
-//! Three axum servers, each with its own node, hold a client to one limit. The example prints their addresses for `wrk`.
+//! Three axum servers, each with its own node, hold a client to one limit. The example prints their
+//! addresses for `wrk`.
 
 use std::net::SocketAddr;
 
@@ -143,8 +144,8 @@ mod tests {
                         .map_or(0, |count| count.parse::<u32>().unwrap());
                 }
             }
-            // A quarter of the burst may pass without asking, and on a busy host the answers to all 24 connections may be late.
-            // Three separate limits would allow 1,200.
+            // A quarter of the burst may pass without asking, and on a busy host the answers to all
+            // 24 connections may be late. Three separate limits would allow 1,200.
             let (allowed, most) = (
                 f64::from(sent - denied),
                 100.0 + 25.0 + 24.0 + 100.0 * begun.elapsed().as_secs_f64(),

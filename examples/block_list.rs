@@ -1,7 +1,8 @@
-//! A block list for a fleet of proxies. A client that probes one proxy for secrets is refused by all for a minute, also by
-//! one that joins later.
+//! A block list for a fleet of proxies. A client that probes one proxy for secrets is refused by
+//! all for a minute, also by one that joins later.
 //!
-//! `start_proxy` and `guard` are the parts to copy. The rest runs three proxies on this host, and plays the client.
+//! `start_proxy` and `guard` are the parts to copy. The rest runs three proxies on this host, and
+//! plays the client.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;

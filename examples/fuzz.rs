@@ -1,5 +1,6 @@
-//! Runs the targets of `phalanx::fuzzing` on random mutations of the corpus, without external tools.
-//! `cargo run --features fuzzing --example fuzz -- run --seconds 60`. With coverage: `fuzz/README.md`.
+//! Runs the targets of `phalanx::fuzzing` on random mutations of the corpus, without external
+//! tools. `cargo run --features fuzzing --example fuzz -- run --seconds 60`. With coverage:
+//! `fuzz/README.md`.
 
 use std::{
     fs,

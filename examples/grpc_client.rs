@@ -1,7 +1,8 @@
 //! A gRPC client on tonic that balances its calls over the pool `grpc`. It reads `cluster.toml`.
 //!
-//! It calls the standard health service for each line of its input, and prints the outcome. The line `watch` opens a stream,
-//! and a drain waits until that has ended. Any generated client works the same way.
+//! It calls the standard health service for each line of its input, and prints the outcome. The
+//! line `watch` opens a stream, and a drain waits until that has ended. Any generated client works
+//! the same way.
 
 use std::time::Duration;
 
@@ -52,14 +53,16 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     Ok(cluster.stop().await?)
 }
 
-/// Takes the place of tonic's `Channel`. A client that is made `with_origin` sends that host to the backends.
+/// Takes the place of tonic's `Channel`. A client that is made `with_origin` sends that host to the
+/// backends.
 pub(crate) fn channel(
     pool: &Pool,
 ) -> BoxCloneService<Request<Body>, Response<PoolBody<Incoming>>, Status> {
     let mut connector = HttpConnector::new();
     connector.set_connect_timeout(Some(Duration::from_secs(1)));
     connector.set_nodelay(true);
-    // These end a stream to a lost host. Pings of HTTP/2 would too, but gRPC's servers allow only one in five minutes.
+    // These end a stream to a lost host. Pings of HTTP/2 would too, but gRPC's servers allow only
+    // one in five minutes.
     connector.set_keepalive(Some(Duration::from_secs(10)));
     connector.set_keepalive_interval(Some(Duration::from_secs(5)));
     connector.set_keepalive_retries(Some(4));

@@ -1,5 +1,6 @@
-//! A complete proxy on hyper for the pool `web`, with the pool `backup` for when all of that is drained or down. It reads
-//! `cluster.toml`, and on Unix takes the commands of `phalanx` at `proxy.sock`.
+//! A complete proxy on hyper for the pool `web`, with the pool `backup` for when all of that is
+//! drained or down. It reads `cluster.toml`, and on Unix takes the commands of `phalanx` at
+//! `proxy.sock`.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
@@ -59,7 +60,8 @@ struct Proxy {
     /// The pools in the order of preference.
     pools: [(Pool, Upstreams); 2],
     limit: LimitLayer,
-    /// Turns true at SIGTERM. Each connection has a receiver, so that the process can wait for them.
+    /// Turns true at SIGTERM. Each connection has a receiver, so that the process can wait for
+    /// them.
     is_stopping: watch::Sender<bool>,
 }
 
@@ -131,7 +133,8 @@ async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxEr
         )
     } else {
         let mut http1 = Client::builder(TokioExecutor::new());
-        // Shorter than a backend's own limit, or a POST could meet a connection that is closing. It needs the timer.
+        // Shorter than a backend's own limit, or a POST could meet a connection that is closing. It
+        // needs the timer.
         http1
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(Duration::from_secs(4));
@@ -143,7 +146,8 @@ async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxEr
     Ok((pool, upstreams))
 }
 
-/// Accepts the next connection. An error, such as a lack of file descriptors, must not end the proxy.
+/// Accepts the next connection. An error, such as a lack of file descriptors, must not end the
+/// proxy.
 async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
         match listener.accept().await {

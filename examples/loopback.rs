@@ -1,5 +1,6 @@
-//! Runs many nodes in one process, and measures the time to form a cluster and to broadcast one record at a time.
-//! `cargo run --release --example loopback -- 64` exits 0 only if every node saw every other and every broadcast.
+//! Runs many nodes in one process, and measures the time to form a cluster and to broadcast one
+//! record at a time. `cargo run --release --example loopback -- 64` exits 0 only if every node saw
+//! every other and every broadcast.
 
 #![expect(clippy::disallowed_methods, reason = "it measures")]
 
@@ -86,7 +87,8 @@ async fn run(nodes: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// Starts the nodes with the first as their seed. Each reports on the channel when it receives a record.
+/// Starts the nodes with the first as their seed. Each reports on the channel when it receives a
+/// record.
 async fn start(nodes: usize) -> Result<(Vec<Cluster>, Receiver<(usize, String, Instant)>), Error> {
     let authority = Authority::generate("loopback")?;
     let (send, news) = mpsc::channel();

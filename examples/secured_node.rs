@@ -1,8 +1,8 @@
-//! One node of a secured cluster, as a program to copy. It reads its certificate from files, joins through seeds, prints
-//! the changes of members, shares a map, and leaves the cluster on Ctrl-C.
+//! One node of a secured cluster, as a program to copy. It reads its certificate from files, joins
+//! through seeds, prints the changes of members, shares a map, and leaves the cluster on Ctrl-C.
 //!
-//! Install the `phalanx` command with `cargo install --path . --features cli`. Then make a certificate authority (CA),
-//! and a certificate for each node:
+//! Install the `phalanx` command with `cargo install --path . --features cli`. Then make a
+//! certificate authority (CA), and a certificate for each node:
 //!
 //! ```sh
 //! phalanx ca init edge --dir certs/ca
@@ -19,10 +19,11 @@
 //! CERTS=certs/lb-3 LISTEN=127.0.0.1:7003 SEEDS=127.0.0.1:7001 cargo run --example secured_node
 //! ```
 //!
-//! Type `alice web-7` into one terminal, and all three print `session alice is at web-7`. Type `alice` alone, and they
-//! print `session alice has ended`.
+//! Type `alice web-7` into one terminal, and all three print `session alice is at web-7`. Type
+//! `alice` alone, and they print `session alice has ended`.
 //!
-//! A stranger knows the cluster's name and its public `ca.pem`, but has a certificate from another CA:
+//! A stranger knows the cluster's name and its public `ca.pem`, but has a certificate from another
+//! CA:
 //!
 //! ```sh
 //! phalanx ca init edge --dir certs/other-ca
@@ -31,12 +32,13 @@
 //! CERTS=certs/stranger LISTEN=127.0.0.1:7004 SEEDS=127.0.0.1:7001 cargo run --example secured_node
 //! ```
 //!
-//! lb-1 refuses the handshake, and both log `unknown_ca`. The stranger sees no member and no session.
+//! lb-1 refuses the handshake, and both log `unknown_ca`. The stranger sees no member and no
+//! session.
 //!
 //! Finally, press Ctrl-C at lb-3. The other two members print `node-leave lb-3`.
 //!
-//! A copy of this program needs the crates `phalanx`, `futures-util`, `tracing-subscriber`, and `tokio` with the
-//! features `macros`, `rt-multi-thread` and `signal`.
+//! A copy of this program needs the crates `phalanx`, `futures-util`, `tracing-subscriber`, and
+//! `tokio` with the features `macros`, `rt-multi-thread` and `signal`.
 
 use std::{env, error::Error, io, net::SocketAddr, path::PathBuf, thread, time::Duration};
 
@@ -57,7 +59,8 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     // The stream of events is opened before the start, so that it has the first joins too.
     tokio::spawn(print_events(cluster.events()));
     tokio::spawn(print_sessions(sessions.changes()));
-    // A server would also call `wait_synced` before it takes requests, so that it has its peers' sessions.
+    // A server would also call `wait_synced` before it takes requests, so that it has its peers'
+    // sessions.
     cluster.start().await?;
 
     // A read from the terminal cannot be cancelled, so on the runtime it would hold up the exit.

@@ -1,8 +1,8 @@
-//! Cluster membership and shared state for load balancers: SWIM failure detection and replicated records, over QUIC
-//! with mutual TLS.
+//! Cluster membership and shared state for load balancers: SWIM failure detection and replicated
+//! records, over QUIC with mutual TLS.
 //!
-//! A node runs inside your program, identified by its certificate; there is no server and no leader. Every node has the
-//! member list and all shared state, so reads are served from memory.
+//! A node runs inside your program, identified by its certificate; there is no server and no
+//! leader. Every node has the member list and all shared state, so reads are served from memory.
 //!
 //! # Where to start
 //!
@@ -56,8 +56,9 @@
 //! }
 //! ```
 //!
-//! For a real node, copy `examples/secured_node.rs` from the repository. It reads its certificate from files, and stops
-//! cleanly. The manual, in `docs/`, explains the concepts and how to run a fleet.
+//! For a real node, copy `examples/secured_node.rs` from the repository. It reads its certificate
+//! from files, and stops cleanly. The manual, in `docs/`, explains the concepts and how to run a
+//! fleet.
 //!
 #![doc = include_str!("../docs/features.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -109,7 +110,8 @@ pub use self::{
         provider::SeedSource,
     },
 };
-// The paths that the names of `certs`, `state` and `stats` have had since their release. They stay for good.
+// The paths that the names of `certs`, `state` and `stats` have had since their release. They stay
+// for good.
 #[cfg(feature = "authority")]
 #[doc(hidden)]
 pub use self::identity::{
@@ -139,7 +141,8 @@ pub use self::{
 };
 
 pub mod certs {
-    //! Certificates: a node's [`Identity`], the private CA that issues it, enrolment by token, and roles.
+    //! Certificates: a node's [`Identity`], the private CA that issues it, enrolment by token, and
+    //! roles.
     //!
     //! | to | use |
     //! |---|---|
@@ -163,7 +166,8 @@ pub mod certs {
 }
 
 pub mod state {
-    //! The records beneath a [`Map`](crate::Map). A record ([`SyncableState`]) has a [`StateType`], a key and a [`Value`].
+    //! The records beneath a [`Map`](crate::Map). A record ([`SyncableState`]) has a [`StateType`],
+    //! a key and a [`Value`].
     //!
     //! | to | use |
     //! |---|---|
@@ -185,15 +189,15 @@ pub mod state {
 pub mod stats {
     //! A node's statistics, its explanations of members' statuses, and its log.
     //!
-    //! [`Cluster::stats`](crate::Cluster::stats) returns [`Stats`], and [`Cluster::explain`](crate::Cluster::explain)
-    //! returns an [`Explanation`].
+    //! [`Cluster::stats`](crate::Cluster::stats) returns [`Stats`], and
+    //! [`Cluster::explain`](crate::Cluster::explain) returns an [`Explanation`].
     //!
     //! # Logging
     //!
     //! A node logs through `tracing`. The manual explains the levels, and the fields of a warning.
     //!
-    //! Programs can rely on the following lines and spans. All have the field `node`. Lines and spans about a peer add `peer`, and
-    //! its `zone` if it has one.
+    //! Programs can rely on the following lines and spans. All have the field `node`. Lines and
+    //! spans about a peer add `peer`, and its `zone` if it has one.
     //!
     //! | target, level | line or span | further fields |
     //! |---|---|---|
@@ -205,12 +209,12 @@ pub mod stats {
     //! | | span `message` | |
     //! | | `connection closed` | `code`, `name`, `reason`, `by_peer` |
     //!
-    //! `examples/opentelemetry` in the repository exports the spans. A `tracing` layer may read from the cluster, but deadlocks if
-    //! it changes the cluster's settings.
+    //! `examples/opentelemetry` in the repository exports the spans. A `tracing` layer may read
+    //! from the cluster, but deadlocks if it changes the cluster's settings.
     //!
-    //! An agent also logs each order and its end at level `info`, and `phalanx events` lists them with the kind `order`.
-    //! Their fields are `what`, `who`, `node_id`, `why`, `timestamp` and `text`. An agent that starts does not log the orders
-    //! that it finds in force.
+    //! An agent also logs each order and its end at level `info`, and `phalanx events` lists them
+    //! with the kind `order`. Their fields are `what`, `who`, `node_id`, `why`, `timestamp` and
+    //! `text`. An agent that starts does not log the orders that it finds in force.
 
     pub use crate::{
         driver::{CloseInfo, Explanation},

@@ -10,12 +10,13 @@ use serde::Serialize;
 
 use crate::{Config, NetStats, NodeId, NodeInfo, NodeStatus, ProtoCounters, Status};
 
-/// A node's statistics, which [`Cluster::stats`](crate::Cluster::stats) returns. They can be serialised with serde.
+/// A node's statistics, which [`Cluster::stats`](crate::Cluster::stats) returns. They can be
+/// serialised with serde.
 ///
 /// Protocol and transport counters restart with each start, and are zero while the node is stopped.
 ///
-/// Only the counters that `docs/metrics.md` lists as stable keep their name and meaning. The others describe the
-/// implementation, and may be deprecated and then removed in a breaking release.
+/// Only the counters that `docs/metrics.md` lists as stable keep their name and meaning. The others
+/// describe the implementation, and may be deprecated and then removed in a breaking release.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Stats {
@@ -53,9 +54,9 @@ pub struct MembershipStats {
     pub dead_count: usize,
     /// Nodes that left and are not forgotten yet.
     pub left_count: usize,
-    /// The address at which a peer sees this node, if its IP is not the advertised one. Behind NAT, set
-    /// [`Config::advertise_address`]. The difference is harmless if the advertised address also works, as with a
-    /// forwarded port.
+    /// The address at which a peer sees this node, if its IP is not the advertised one. Behind NAT,
+    /// set [`Config::advertise_address`]. The difference is harmless if the advertised address also
+    /// works, as with a forwarded port.
     pub seen_at: Option<SocketAddr>,
     /// The counts for each zone. Nodes without a zone are under the empty name.
     pub zones: BTreeMap<String, ZoneStats>,
@@ -73,7 +74,8 @@ pub struct ZoneStats {
     pub dead_count: usize,
     /// Nodes that left and are not forgotten yet.
     pub left_count: usize,
-    /// Whether none of its nodes answers. See [`EventKind::ZoneUnreachable`](crate::EventKind::ZoneUnreachable).
+    /// Whether none of its nodes answers. See
+    /// [`EventKind::ZoneUnreachable`](crate::EventKind::ZoneUnreachable).
     pub unreachable: bool,
 }
 
@@ -111,7 +113,8 @@ pub struct IdentityStats {
     pub days_left: Option<i64>,
     /// Polls of the watched files (`tls.watch`).
     pub looks: u64,
-    /// Identities reloaded from files or by [`Cluster::reload_identity`](crate::Cluster::reload_identity).
+    /// Identities reloaded from files or by
+    /// [`Cluster::reload_identity`](crate::Cluster::reload_identity).
     pub renewals: u64,
     /// Reloads that failed.
     pub failed_renewals: u64,

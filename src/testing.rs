@@ -1,7 +1,7 @@
 //! Clusters for the tests of your program.
 //!
-//! They consist of whole nodes, with certificates and QUIC. The network is in memory and time is paused, so a simulated
-//! minute takes milliseconds. This module needs the feature `testing`.
+//! They consist of whole nodes, with certificates and QUIC. The network is in memory and time is
+//! paused, so a simulated minute takes milliseconds. This module needs the feature `testing`.
 //!
 //! # Examples
 //! ```
@@ -66,16 +66,19 @@ const SYNC_LIMIT: Duration = Duration::from_secs(15);
 ///
 /// Needs the feature `testing`.
 ///
-/// It needs a current-thread runtime, which is the default of `#[tokio::test]`. It is fast only with paused time.
-/// Network faults come from a fixed seed, so tests repeat, apart from the randomness of QUIC and TLS.
+/// It needs a current-thread runtime, which is the default of `#[tokio::test]`. It is fast only
+/// with paused time. Network faults come from a fixed seed, so tests repeat, apart from the
+/// randomness of QUIC and TLS.
 ///
-/// Until it is dropped, every node that starts on its thread is on its network, and has no real socket.
+/// Until it is dropped, every node that starts on its thread is on its network, and has no real
+/// socket.
 ///
-/// Attach [tables](crate::lb) inside the test, so that they follow simulated time. Subscribers run on their own threads, so
-/// wait for them with [`until`](Self::until).
+/// Attach [tables](crate::lb) inside the test, so that they follow simulated time. Subscribers run
+/// on their own threads, so wait for them with [`until`](Self::until).
 ///
-/// The wall clock is the machine's and barely advances during a test. All nodes therefore look freshly started, and
-/// compare their state more often than they later would. They share one version clock, so the later write always wins.
+/// The wall clock is the machine's and barely advances during a test. All nodes therefore look
+/// freshly started, and compare their state more often than they later would. They share one
+/// version clock, so the later write always wins.
 pub struct TestCluster {
     network: Arc<Network>,
     nodes: Vec<Cluster>,
@@ -84,8 +87,8 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts up to 250 nodes and waits until they see one another and are [synced](Cluster::wait_synced), which takes
-    /// about three virtual seconds.
+    /// Starts up to 250 nodes and waits until they see one another and are
+    /// [synced](Cluster::wait_synced), which takes about three virtual seconds.
     ///
     /// # Errors
     /// Fails like [`Cluster::start`].
@@ -96,8 +99,8 @@ impl TestCluster {
         Self::start_with(nodes, |_, config| config).await
     }
 
-    /// Starts nodes as [`start`](Self::start) does, but `configure` can change each node's configuration, given its
-    /// index.
+    /// Starts nodes as [`start`](Self::start) does, but `configure` can change each node's
+    /// configuration, given its index.
     ///
     /// # Errors
     /// Fails like [`Cluster::new`] and [`Cluster::start`].
@@ -143,7 +146,8 @@ impl TestCluster {
                 all.iter().all(|node| node.cluster_size() == nodes)
             })
             .await;
-        // Otherwise chance would decide whether the survivors of an early crash can found the cluster.
+        // Otherwise chance would decide whether the survivors of an early crash can found the
+        // cluster.
         for node in &cluster.nodes {
             let _ = node.wait_synced(SYNC_LIMIT).await;
         }
@@ -179,8 +183,9 @@ impl TestCluster {
         *lock(&self.parts) = parts;
     }
 
-    /// Delays the packets between zones, which are given by node index, by `one_way`. Other packets take a millisecond. Nodes
-    /// that are not listed form one more zone. Replaces the delays of an earlier call, and leaves [`Config::zone`] alone.
+    /// Delays the packets between zones, which are given by node index, by `one_way`. Other packets
+    /// take a millisecond. Nodes that are not listed form one more zone. Replaces the delays of an
+    /// earlier call, and leaves [`Config::zone`] alone.
     pub fn delay(&self, zones: &[&[usize]], one_way: Duration) {
         let zone = |node: usize| zones.iter().position(|zone| zone.contains(&node));
         let count = zones
@@ -198,10 +203,12 @@ impl TestCluster {
         );
     }
 
-    /// Limits the rate between zones, which are given as for [`delay`](Self::delay). Replaces the limit of an earlier call.
+    /// Limits the rate between zones, which are given as for [`delay`](Self::delay). Replaces the
+    /// limit of an earlier call.
     ///
-    /// Each pair of zones has one link for each direction, which their nodes share. Up to 1,000 packets wait for a link, and
-    /// further ones are dropped. The rate includes the headers of IP and UDP; at a rate of 0 nothing passes.
+    /// Each pair of zones has one link for each direction, which their nodes share. Up to 1,000
+    /// packets wait for a link, and further ones are dropped. The rate includes the headers of IP
+    /// and UDP; at a rate of 0 nothing passes.
     pub fn limit_rate(&self, zones: &[&[usize]], bits_per_second: u64) {
         let mut zone_of = BTreeMap::new();
         for (zone, nodes) in zones.iter().enumerate() {

@@ -1,8 +1,8 @@
 //! One cluster across three data centres 80 ms apart, one of which is cut off and reconnected.
 //! `cargo run --release --example multi_datacenter`
 //!
-//! Six nodes run in this process, with all packets passing through a relay. Each step is printed once it is observed.
-//! The program fails if one takes over 30 s.
+//! Six nodes run in this process, with all packets passing through a relay. Each step is printed
+//! once it is observed. The program fails if one takes over 30 s.
 
 #![expect(
     clippy::disallowed_methods,

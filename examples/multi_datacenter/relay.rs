@@ -14,7 +14,8 @@ use crate::links::{Links, PACKET_MAX, Way};
 /// The links between the sites, and the nodes at each site.
 pub(crate) struct Network {
     pub(crate) links: Links,
-    /// The site of each node's socket. Only the ports differ, since macOS has no IPv4 loopback address but 127.0.0.1.
+    /// The site of each node's socket. Only the ports differ, since macOS has no IPv4 loopback
+    /// address but 127.0.0.1.
     sites: Mutex<HashMap<SocketAddr, u8>>,
 }
 
@@ -83,7 +84,8 @@ impl Network {
     }
 }
 
-/// Receives a packet. Skips the errors by which Windows reports that an earlier packet met a closed port.
+/// Receives a packet. Skips the errors by which Windows reports that an earlier packet met a closed
+/// port.
 async fn receive(socket: &UdpSocket, packet: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
     loop {
         match socket.recv_from(packet).await {

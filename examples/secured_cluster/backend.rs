@@ -1,5 +1,5 @@
-//! A backend is a TCP server that answers one line with another. It knows nothing of the cluster, and counts
-//! what reaches it.
+//! A backend is a TCP server that answers one line with another. It knows nothing of the cluster,
+//! and counts what reaches it.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -15,7 +15,8 @@ use crate::{Fault, notes::now, story::SOON};
 
 pub(crate) const REQUEST: &str = "hello\n";
 pub(crate) const ANSWER: &str = "ok\n";
-/// The time that a request takes. It also paces the clients, so that 32 nodes fit on a small machine.
+/// The time that a request takes. It also paces the clients, so that 32 nodes fit on a small
+/// machine.
 const WORK: Duration = Duration::from_millis(100);
 
 pub(crate) struct Backend {

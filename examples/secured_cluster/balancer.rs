@@ -1,5 +1,5 @@
-//! A node acts as a balancer: it sends requests through a [`Pool`], which follows the fleet's list of backends
-//! and its drains. No request is repeated, so each failure counts as a loss.
+//! A node acts as a balancer: it sends requests through a [`Pool`], which follows the fleet's list
+//! of backends and its drains. No request is repeated, so each failure counts as a loss.
 
 use std::{
     sync::{

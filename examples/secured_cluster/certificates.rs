@@ -1,5 +1,5 @@
-//! Makes what a cluster needs on disk: an authority, an identity and a configuration file for each node, and
-//! what the two intruders bring. Starts nothing.
+//! Makes what a cluster needs on disk: an authority, an identity and a configuration file for each
+//! node, and what the two intruders bring. Starts nothing.
 
 use std::{
     collections::BTreeMap,
@@ -45,8 +45,8 @@ impl Certificates {
         self.dir.join(AUTHORITY)
     }
 
-    /// An identity and a configuration file for each node. All of them share one list of seeds, the first
-    /// two: a node's own address in it does no harm.
+    /// An identity and a configuration file for each node. All of them share one list of seeds, the
+    /// first two: a node's own address in it does no harm.
     pub(crate) fn make_nodes(
         &self,
         nodes: &[(String, u16)],
@@ -66,8 +66,8 @@ impl Certificates {
         nodes.iter().map(config).collect()
     }
 
-    /// An identity for each node. The authority has them on record before their files are there, so whatever is
-    /// in use can be renewed and revoked.
+    /// An identity for each node. The authority has them on record before their files are there, so
+    /// whatever is in use can be renewed and revoked.
     fn issue(&self, ids: &[&str]) -> Result<(), Fault> {
         let mut identities = Vec::new();
         for id in ids {
@@ -80,8 +80,9 @@ impl Certificates {
         Ok(())
     }
 
-    /// A stranger: its certificate has the right cluster's name in it, but is of another authority. It trusts
-    /// both authorities, or it would itself turn away from the cluster before that can refuse it.
+    /// A stranger: its certificate has the right cluster's name in it, but is of another authority.
+    /// It trusts both authorities, or it would itself turn away from the cluster before that can
+    /// refuse it.
     pub(crate) fn make_stranger(&self, id: &str) -> Result<PathBuf, Fault> {
         let other = Authority::generate(self.authority.cluster_name())?;
         let paths = other
@@ -91,7 +92,8 @@ impl Certificates {
         self.write_config(id, id, 0, "")
     }
 
-    /// An impostor: the cluster's own authority has issued its certificate, but it says it were another node.
+    /// An impostor: the cluster's own authority has issued its certificate, but it says it were
+    /// another node.
     pub(crate) fn make_impostor(
         &self,
         id: &str,

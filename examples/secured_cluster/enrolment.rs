@@ -17,7 +17,8 @@ use crate::{
 
 const ISSUER: &str = "issuer";
 const NEWCOMER: &str = "lb-new";
-/// The node's key, certificate and roots go into its state directory. It learns its seeds from the issuer.
+/// The node's key, certificate and roots go into its state directory. It learns its seeds from the
+/// issuer.
 const SETTINGS: &str = "\
 [cluster]
 enabled = true

@@ -1,5 +1,6 @@
-//! The processes: starts them, hears what they note, ends them. Whatever becomes of this process, none
-//! outlives it: they are killed when the fleet is dropped, and end by themselves when their input does.
+//! The processes: starts them, hears what they note, ends them. Whatever becomes of this process,
+//! none outlives it: they are killed when the fleet is dropped, and end by themselves when their
+//! input does.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -135,7 +136,8 @@ impl Fleet {
         Ok(at)
     }
 
-    /// Waits until a node's process has ended; whether it ended by itself and said that all was well.
+    /// Waits until a node's process has ended; whether it ended by itself and said that all was
+    /// well.
     pub(crate) async fn ended(&mut self, name: &str, limit: Duration) -> bool {
         let Some(process) = self.processes.get_mut(name) else {
             return false;

@@ -1,7 +1,7 @@
-//! A secured cluster, end to end: certificates, separate processes, shared state, a crash, a return, a
-//! goodbye, two intruders who stay outside, and a host that enrols. At the end the nodes send requests through a
-//! pool, and a backend is drained and shut down without the loss of one. Narrates what it sees and exits 0 only
-//! if it saw all of it.
+//! A secured cluster, end to end: certificates, separate processes, shared state, a crash, a
+//! return, a goodbye, two intruders who stay outside, and a host that enrols. At the end the nodes
+//! send requests through a pool, and a backend is drained and shut down without the loss of one.
+//! Narrates what it sees and exits 0 only if it saw all of it.
 //!
 //! ```sh
 //! cargo demo                                      # builds sooner, with little optimisation
@@ -10,11 +10,11 @@
 //!
 //! The program to copy is `examples/secured_node.rs`.
 //!
-//! Where to look: `node.rs` is a whole program around a [`phalanx::Cluster`], and `balancer.rs` adds a
-//! [`phalanx::lb::pool::Pool`] to it. `certificates.rs` makes the authority, the identities and the configuration
-//! files. `story.rs`, `trials.rs`, `enrolment.rs` and `traffic.rs` are the acts, and `backend.rs` is the server
-//! behind the pool. The rest (`fleet.rs`, `notes.rs`, `report.rs`, `options.rs`) starts processes, hears them
-//! and prints.
+//! Where to look: `node.rs` is a whole program around a [`phalanx::Cluster`], and `balancer.rs`
+//! adds a [`phalanx::lb::pool::Pool`] to it. `certificates.rs` makes the authority, the identities
+//! and the configuration files. `story.rs`, `trials.rs`, `enrolment.rs` and `traffic.rs` are the
+//! acts, and `backend.rs` is the server behind the pool. The rest (`fleet.rs`, `notes.rs`,
+//! `report.rs`, `options.rs`) starts processes, hears them and prints.
 
 mod backend;
 mod balancer;
@@ -139,7 +139,8 @@ fn tell_story(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, Fault> {
     Ok(code)
 }
 
-/// Ends the process should everything else fail to. The nodes see the end of their input and end as well.
+/// Ends the process should everything else fail to. The nodes see the end of their input and end as
+/// well.
 fn watch_over(report: Report, temporary: Option<PathBuf>) -> mpsc::Sender<()> {
     let (ended, wait) = mpsc::channel();
     thread::spawn(move || {

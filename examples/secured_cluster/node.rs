@@ -1,6 +1,6 @@
-//! One node: a whole program around a `Cluster`. It reads its configuration, serves until it is told to end,
-//! tells every event, and takes a few commands on its input. Under control it tells in JSON lines, else in
-//! words.
+//! One node: a whole program around a `Cluster`. It reads its configuration, serves until it is
+//! told to end, tells every event, and takes a few commands on its input. Under control it tells in
+//! JSON lines, else in words.
 
 use std::{
     collections::BTreeSet,
@@ -264,7 +264,8 @@ pub(crate) async fn asked_to_end() {
     let _ = tokio::signal::ctrl_c().await;
 }
 
-/// The lines of the input. On a thread of its own that nobody waits for: a read cannot be called off.
+/// The lines of the input. On a thread of its own that nobody waits for: a read cannot be called
+/// off.
 fn read_input() -> mpsc::Receiver<String> {
     let (lines, input) = mpsc::channel(64);
     thread::spawn(move || {

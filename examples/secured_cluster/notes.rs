@@ -1,5 +1,5 @@
-//! What a node under control tells the process that started it: one JSON line each, with the time at which it
-//! happened. Data only, and the one clock of the example.
+//! What a node under control tells the process that started it: one JSON line each, with the time
+//! at which it happened. Data only, and the one clock of the example.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,8 +8,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// A note, and when: microseconds since 1970. All processes are on one machine, so their times can be
-/// compared.
+/// A note, and when: microseconds since 1970. All processes are on one machine, so their times can
+/// be compared.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Line {
     pub(crate) at: u64,

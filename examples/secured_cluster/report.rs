@@ -1,5 +1,5 @@
-//! The timeline, and what has to be seen before the example may say that all is well. Prints, decides nothing
-//! else.
+//! The timeline, and what has to be seen before the example may say that all is well. Prints,
+//! decides nothing else.
 
 use std::{
     collections::BTreeSet,

@@ -1,5 +1,5 @@
-//! The acts of a cluster's life: joining, sharing state, a crash, a return, a goodbye. The intruders are in
-//! `trials`, a new host in `enrolment`, and a drain under traffic in `traffic`.
+//! The acts of a cluster's life: joining, sharing state, a crash, a return, a goodbye. The
+//! intruders are in `trials`, a new host in `enrolment`, and a drain under traffic in `traffic`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +23,8 @@ const CLUSTER: &str = "edge";
 pub(crate) const SOON: Duration = Duration::from_secs(5);
 /// All nodes see one another so long after the last start.
 const JOIN_MAX: Duration = Duration::from_secs(5);
-/// For a death to be confirmed: with default settings the suspect has from 3 to 18 s to prove itself.
+/// For a death to be confirmed: with default settings the suspect has from 3 to 18 s to prove
+/// itself.
 const DEATH_MAX: Duration = Duration::from_secs(22);
 
 pub(crate) struct Story {
@@ -105,7 +106,8 @@ impl Story {
         let names: Vec<_> = self.nodes.iter().map(|(name, _)| name.clone()).collect();
         for (index, (name, socket)) in names.iter().zip(sockets).enumerate() {
             if index == 2 {
-                // The two seeds first: who asks before they listen has to ask again, a second later.
+                // The two seeds first: who asks before they listen has to ask again, a second
+                // later.
                 let seeds: BTreeSet<_> = names[..2].iter().cloned().collect();
                 let serves = |note: &Note| matches!(note, Note::Serves { .. });
                 self.fleet
@@ -225,9 +227,9 @@ impl Story {
         );
     }
 
-    /// Has a node write `TYPE KEY VALUE` and waits until all of `everyone` were told: how long that took in
-    /// microseconds, from before the call to the last node's event, and the record. Of the own type the other
-    /// nodes' providers must have been handed it as well.
+    /// Has a node write `TYPE KEY VALUE` and waits until all of `everyone` were told: how long that
+    /// took in microseconds, from before the call to the last node's event, and the record. Of the
+    /// own type the other nodes' providers must have been handed it as well.
     pub(crate) async fn broadcast(
         &mut self,
         origin: &str,

@@ -1,5 +1,5 @@
-//! The last act drains a backend under traffic and shuts it down. The backends count the requests that arrive,
-//! and the balancers those that they send and lose.
+//! The last act drains a backend under traffic and shuts it down. The backends count the requests
+//! that arrive, and the balancers those that they send and lose.
 
 use crate::{
     Fault,
@@ -190,7 +190,8 @@ fn is_order(note: &Note) -> bool {
     matches!(note, Note::Record { record, .. } if record.state_type == "drain" && record.key.starts_with("web-1"))
 }
 
-/// Reads the end of a drain from a note: the number of nodes that confirmed it, or the library's error.
+/// Reads the end of a drain from a note: the number of nodes that confirmed it, or the library's
+/// error.
 fn drain_outcome(note: &Note) -> Option<Result<usize, String>> {
     match note {
         Note::Drained { confirmations } => Some(Ok(*confirmations)),

@@ -1,4 +1,5 @@
-//! The methods of `Cluster` for direct messages between programs. Validates arguments and delegates to the driver.
+//! The methods of `Cluster` for direct messages between programs. Validates arguments and delegates
+//! to the driver.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,29 +18,32 @@ const SEND_MAX: Duration = Duration::from_secs(10);
 
 /// # Direct messages
 ///
-/// A *channel* is a name of 1 to 64 bytes, with one reader per node. A message has at most 1 MiB and is delivered **at
-/// most once**: it is never resent if it may have arrived, and the error says whether it may have. Messages can be
-/// reordered; to keep an order, await each send.
+/// A *channel* is a name of 1 to 64 bytes, with one reader per node. A message has at most 1 MiB
+/// and is delivered **at most once**: it is never resent if it may have arrived, and the error says
+/// whether it may have. Messages can be reordered; to keep an order, await each send.
 ///
-/// Messages share the nodes' connection, which is dialled if needed. Membership and state are sent ahead of messages
-/// that are larger than 16 KiB. A transfer may take up to 20 s. Only members can send, and the certificate
-/// authenticates the sender.
+/// Messages share the nodes' connection, which is dialled if needed. Membership and state are sent
+/// ahead of messages that are larger than 16 KiB. A transfer may take up to 20 s. Only members can
+/// send, and the certificate authenticates the sender.
 ///
-/// A channel queues up to 256 messages and 4 MiB from each peer, and up to 1,024 messages and 16 MiB in total. When the
-/// queue is full, senders get [`DirectFault::Busy`](crate::DirectFault::Busy).
+/// A channel queues up to 256 messages and 4 MiB from each peer, and up to 1,024 messages and
+/// 16 MiB in total. When the queue is full, senders get
+/// [`DirectFault::Busy`](crate::DirectFault::Busy).
 ///
-/// At most 64 requests of one channel, and 512 messages of all channels, are in flight to one node. Further calls wait
-/// within their time limit. This also holds for a node's messages to itself. If the peer runs version 0.1.2 or earlier,
-/// the limit is 64 for all channels together.
+/// At most 64 requests of one channel, and 512 messages of all channels, are in flight to one node.
+/// Further calls wait within their time limit. This also holds for a node's messages to itself. If
+/// the peer runs version 0.1.2 or earlier, the limit is 64 for all channels together.
 impl Cluster {
-    /// Sends a message to an alive or suspected node. Returns once that node has queued it for the channel's handler,
-    /// which runs unless it is removed or the process ends first. Use [`request`](Self::request) to get its result.
+    /// Sends a message to an alive or suspected node. Returns once that node has queued it for the
+    /// channel's handler, which runs unless it is removed or the process ends first. Use
+    /// [`request`](Self::request) to get its result.
     ///
     /// # Errors
-    /// - [`Error::Direct`] if the message was not accepted within 10 s. It gives the reason, and says whether the
-    ///   message may have arrived.
+    /// - [`Error::Direct`] if the message was not accepted within 10 s. It gives the reason, and
+    ///   says whether the message may have arrived.
     /// - [`Error::TooLarge`] if the message has more than 1 MiB.
-    /// - [`Error::InvalidChannel`] unless the channel's name has 1 to 64 bytes without control characters.
+    /// - [`Error::InvalidChannel`] unless the channel's name has 1 to 64 bytes without control
+    ///   characters.
     /// - [`Error::NotRunning`] if the node is not running.
     ///
     /// # Examples
@@ -80,8 +84,9 @@ impl Cluster {
     /// Dropping the future cancels the request, unless the handler has already been called.
     ///
     /// # Errors
-    /// Fails like [`send`](Self::send), with `limit` as the time limit, and also if the handler fails. A retry is safe
-    /// unless [`DirectFault::may_have_arrived`](crate::DirectFault::may_have_arrived) returns true.
+    /// Fails like [`send`](Self::send), with `limit` as the time limit, and also if the handler
+    /// fails. A retry is safe unless
+    /// [`DirectFault::may_have_arrived`](crate::DirectFault::may_have_arrived) returns true.
     ///
     /// # Examples
     /// ```
@@ -118,7 +123,8 @@ impl Cluster {
         self.deliver(to, channel, true, message.into(), limit).await
     }
 
-    /// Serialises a value, and sends it to an [`on_value`](Self::on_value) handler as [`send`](Self::send) does.
+    /// Serialises a value, and sends it to an [`on_value`](Self::on_value) handler as
+    /// [`send`](Self::send) does.
     ///
     /// # Errors
     /// Fails like [`send`](Self::send) and [`Value::encode`], whose limit is 256 KiB.
@@ -151,15 +157,18 @@ impl Cluster {
         Value::from_bytes(self.request(to, channel, value, limit).await?)?.decode()
     }
 
-    /// Calls `handler` with the sender and payload of each message on a channel. Its answer or error text is returned
-    /// to a [`request`](Self::request), and discarded for a [`send`](Self::send).
+    /// Calls `handler` with the sender and payload of each message on a channel. Its answer or
+    /// error text is returned to a [`request`](Self::request), and discarded for a
+    /// [`send`](Self::send).
     ///
-    /// Up to 64 of its futures run at a time, on a dedicated thread and runtime, so blocking or panicking affects only
-    /// this channel. The handler lasts across restarts, until [`Subscription::unsubscribe`].
+    /// Up to 64 of its futures run at a time, on a dedicated thread and runtime, so blocking or
+    /// panicking affects only this channel. The handler lasts across restarts, until
+    /// [`Subscription::unsubscribe`].
     ///
     /// # Errors
     /// - [`Error::HandlerExists`] if the channel has a reader.
-    /// - [`Error::InvalidChannel`] unless the channel's name has 1 to 64 bytes without control characters.
+    /// - [`Error::InvalidChannel`] unless the channel's name has 1 to 64 bytes without control
+    ///   characters.
     /// - [`Error::System`] if no thread can be spawned.
     ///
     /// # Examples
@@ -183,8 +192,9 @@ impl Cluster {
         self.driver().handle_channel(channel, Box::new(work))
     }
 
-    /// Registers a handler as [`on_message`](Self::on_message) does, but decodes each message and serialises each
-    /// answer. A message that cannot be decoded never reaches the handler, and fails the sender's request.
+    /// Registers a handler as [`on_message`](Self::on_message) does, but decodes each message and
+    /// serialises each answer. A message that cannot be decoded never reaches the handler, and
+    /// fails the sender's request.
     ///
     /// # Errors
     /// Fails like [`on_message`](Self::on_message).
@@ -230,14 +240,15 @@ impl Cluster {
         })
     }
 
-    /// Returns a stream of a channel's messages in order of arrival. Unlike [`on_message`](Self::on_message), it needs
-    /// no thread.
+    /// Returns a stream of a channel's messages in order of arrival. Unlike
+    /// [`on_message`](Self::on_message), it needs no thread.
     ///
     /// The stream lasts across restarts, and ends when the last handle is dropped.
     ///
     /// # Errors
     /// - [`Error::HandlerExists`] if the channel has a reader.
-    /// - [`Error::InvalidChannel`] unless the channel's name has 1 to 64 bytes without control characters.
+    /// - [`Error::InvalidChannel`] unless the channel's name has 1 to 64 bytes without control
+    ///   characters.
     ///
     /// # Examples
     /// See [`send`](Self::send).

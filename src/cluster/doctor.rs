@@ -1,4 +1,5 @@
-//! Diagnoses a configuration file without starting a node. Binds the node's port briefly, and contacts only issuers.
+//! Diagnoses a configuration file without starting a node. Binds the node's port briefly, and
+//! contacts only issuers.
 
 use std::{
     net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket},
@@ -53,11 +54,12 @@ pub struct Diagnosis {
 }
 
 impl Diagnosis {
-    /// Runs the checks of [`Config::load`], `Cluster::new` and `Cluster::start` on a file and the `PHALANX_*`
-    /// environment variables, continuing past the first failure.
+    /// Runs the checks of [`Config::load`], `Cluster::new` and `Cluster::start` on a file and the
+    /// `PHALANX_*` environment variables, continuing past the first failure.
     ///
-    /// It asks a node's issuers whether they would take its token or renew its certificate, which can take five seconds.
-    /// Only a real start shows whether seeds answer, and whether another node uses the same id.
+    /// It asks a node's issuers whether they would take its token or renew its certificate, which
+    /// can take five seconds. Only a real start shows whether seeds answer, and whether another
+    /// node uses the same id.
     ///
     /// # Examples
     /// See [`Diagnosis`].
@@ -276,7 +278,8 @@ fn try_writing(probe: &Path) -> std::io::Result<()> {
     Replacement::anew(probe, 0o600).map(drop)
 }
 
-/// Warns of invalid entries in the seeds file. A missing file is only a warning too: it may be written later.
+/// Warns of invalid entries in the seeds file. A missing file is only a warning too: it may be
+/// written later.
 fn seeds_file_warnings(path: &Path) -> Vec<String> {
     let name = shown::path(path);
     let lines = match read_bounded(path, SEEDS_FILE_LEN_MAX) {
@@ -356,7 +359,8 @@ fn seed_out_of_reach(seed: &str, bound: IpAddr) -> Option<String> {
 fn advertised_loopback(config: &Config, advertise: Advertise, seeds: Vec<Seed>) -> Option<String> {
     let bound = config.bind_address;
     let is_elsewhere = |seed: &Seed| matches!(seed, Seed::Address(seed) if !is_loopback(seed.ip()));
-    let is_reported = matches!(advertise.host, Host::Ip(_)) && seeds.iter().any(is_elsewhere); // by `Config::warnings`
+    // By `Config::warnings`.
+    let is_reported = matches!(advertise.host, Host::Ip(_)) && seeds.iter().any(is_elsewhere);
     if is_loopback(bound) || is_reported {
         return None;
     }

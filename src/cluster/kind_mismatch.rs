@@ -1,7 +1,8 @@
-//! Notices calls that name a type with the wrong kind. A plain name always means a shared type, so it misses a per-node one.
+//! Notices calls that name a type with the wrong kind. A plain name always means a shared type, so
+//! it misses a per-node one.
 //!
-//! Released programs may use one name for both kinds. So a call fails only if it clearly means the other kind, and is
-//! otherwise logged.
+//! Released programs may use one name for both kinds. So a call fails only if it clearly means the
+//! other kind, and is otherwise logged.
 
 use super::Cluster;
 use crate::util::{clock, sync::lock};

@@ -13,11 +13,12 @@ use crate::{
 
 /// # Starting and stopping
 impl Cluster {
-    /// Creates a stopped node. It reads the certificate files or the token that the configuration names, and does no
-    /// other I/O.
+    /// Creates a stopped node. It reads the certificate files or the token that the configuration
+    /// names, and does no other I/O.
     ///
     /// # Errors
-    /// Returns [`Error::Config`] with every fault of the configuration and of the certificate files.
+    /// Returns [`Error::Config`] with every fault of the configuration and of the certificate
+    /// files.
     ///
     /// # Examples
     /// ```
@@ -36,21 +37,24 @@ impl Cluster {
         })))
     }
 
-    /// Binds the socket and joins through the seeds. Returns once a peer is connected, all seeds have failed, or 2 s
-    /// have passed. Seeds that do not answer are retried in the background indefinitely.
+    /// Binds the socket and joins through the seeds. Returns once a peer is connected, all seeds
+    /// have failed, or 2 s have passed. Seeds that do not answer are retried in the background
+    /// indefinitely.
     ///
-    /// A node with a [token](Config::token_file) and no certificate enrols first, and an enrolled node renews a certificate
-    /// that has expired. That takes ten seconds longer if no issuer answers.
+    /// A node with a [token](Config::token_file) and no certificate enrols first, and an enrolled
+    /// node renews a certificate that has expired. That takes ten seconds longer if no issuer
+    /// answers.
     ///
-    /// The threads of callbacks, providers, handlers and tables start with the first call, so a program that forks must
-    /// do so before it. Callbacks and tables get their threads even if `enabled` is false.
+    /// The threads of callbacks, providers, handlers and tables start with the first call, so a
+    /// program that forks must do so before it. Callbacks and tables get their threads even if
+    /// `enabled` is false.
     ///
-    /// Returns `None` if `enabled` is false or the node is already starting or running. A stopped node can be started
-    /// again: it keeps its subscriptions, providers and tags, and fetches the state from its peers. Dropping the future
-    /// cancels the start, and frees the port at once.
+    /// Returns `None` if `enabled` is false or the node is already starting or running. A stopped
+    /// node can be started again: it keeps its subscriptions, providers and tags, and fetches the
+    /// state from its peers. Dropping the future cancels the start, and frees the port at once.
     ///
-    /// The runtime must keep running. A runtime with a single thread runs only within `block_on`, and peers declare the
-    /// node dead once that has returned.
+    /// The runtime must keep running. A runtime with a single thread runs only within `block_on`,
+    /// and peers declare the node dead once that has returned.
     ///
     /// # Errors
     /// After any error, the node is stopped.
@@ -62,19 +66,21 @@ impl Cluster {
     /// - [`Error::NoThread`] if a thread cannot be spawned.
     /// - [`Error::StoppedWhileStarting`] if [`stop`](Self::stop) was called meanwhile.
     ///
-    /// tokio reveals that a runtime lacks I/O or timers only by a panic. `start` catches it, but the program's panic
-    /// hook sees it first. With a hook that exits, or with `panic = "abort"`, such a runtime ends the process.
+    /// tokio reveals that a runtime lacks I/O or timers only by a panic. `start` catches it, but
+    /// the program's panic hook sees it first. With a hook that exits, or with `panic = "abort"`,
+    /// such a runtime ends the process.
     pub async fn start(&self) -> Result<Option<Started>, Error> {
         self.driver().start().await
     }
 
-    /// Waits until this node has the state that two of its peers had when it joined. In a cluster of two nodes, one
-    /// peer is enough. If [`Limits`](crate::lb::Limits) were attached before the start, it also waits for the buckets
-    /// that it is to keep.
+    /// Waits until this node has the state that two of its peers had when it joined. In a cluster
+    /// of two nodes, one peer is enough. If [`Limits`](crate::lb::Limits) were attached before the
+    /// start, it also waits for the buckets that it is to keep.
     ///
-    /// The first node of a cluster is synced after about three seconds if it has no seeds but itself, remembers no
-    /// peers and has not been contacted. A node whose seeds do not answer never assumes that it is the first. After a
-    /// [hand-over](Self::take_over), the inherited state is enough if no peer answers for 2 s.
+    /// The first node of a cluster is synced after about three seconds if it has no seeds but
+    /// itself, remembers no peers and has not been contacted. A node whose seeds do not answer
+    /// never assumes that it is the first. After a [hand-over](Self::take_over), the inherited
+    /// state is enough if no peer answers for 2 s.
     ///
     /// [`is_synced`](Self::is_synced) checks without waiting, as does a `limit` of zero.
     ///
@@ -103,8 +109,8 @@ impl Cluster {
         self.driver().wait_synced(limit).await
     }
 
-    /// Returns whether [`wait_synced`](Self::wait_synced) would succeed at once. Use this as a load balancer's
-    /// readiness check.
+    /// Returns whether [`wait_synced`](Self::wait_synced) would succeed at once. Use this as a load
+    /// balancer's readiness check.
     ///
     /// A node that is not running is not synced, and neither is one with `enabled = false`.
     #[must_use]
@@ -114,11 +120,11 @@ impl Cluster {
 
     /// Announces that the node leaves, sends the pending writes, and closes every connection.
     ///
-    /// This takes at most about 4 s. A node with [`Limits`](crate::lb::Limits) first sends its peers the buckets that
-    /// they lack, which usually adds one round trip, and at most 10 s.
+    /// This takes at most about 4 s. A node with [`Limits`](crate::lb::Limits) first sends its
+    /// peers the buckets that they lack, which usually adds one round trip, and at most 10 s.
     ///
-    /// It is safe to call this more than once, and every call returns once the node has stopped. The stop continues if
-    /// the future is dropped, and can be awaited on any executor.
+    /// It is safe to call this more than once, and every call returns once the node has stopped.
+    /// The stop continues if the future is dropped, and can be awaited on any executor.
     ///
     /// # Errors
     /// This method currently never fails.
@@ -127,8 +133,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns whether the node is running. That begins with the `ClusterStarted` event, before `start` returns, and
-    /// ends when `stop` begins to announce the leave.
+    /// Returns whether the node is running. That begins with the `ClusterStarted` event, before
+    /// `start` returns, and ends when `stop` begins to announce the leave.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.status() == Status::Running
@@ -140,8 +146,8 @@ impl Cluster {
         self.driver().status()
     }
 
-    /// Contacts further seeds once, and returns how many of them admitted this node. The addresses have the format of
-    /// [`Config::seeds`]. Failures are logged.
+    /// Contacts further seeds once, and returns how many of them admitted this node. The addresses
+    /// have the format of [`Config::seeds`]. Failures are logged.
     ///
     /// # Errors
     /// - [`Error::Config`] with every invalid address.
@@ -168,27 +174,32 @@ impl Cluster {
         self.driver().join(seeds).await
     }
 
-    /// Adds a source of seeds to the configured ones. It takes effect at once and lasts across restarts.
+    /// Adds a source of seeds to the configured ones. It takes effect at once and lasts across
+    /// restarts.
     pub fn add_seed_source(&self, source: Arc<dyn SeedSource>) {
         self.driver().add_seed_source(source);
     }
 
-    /// Starts the node in a program that upgrades gracefully. Call it in place of [`start`](Self::start).
+    /// Starts the node in a program that upgrades gracefully. Call it in place of
+    /// [`start`](Self::start).
     ///
-    /// If another process runs the node, this process takes the node over. It later hands the node to the next process
-    /// that calls this method with the same `socket`. The new process uses the same certificate and, if `bind-port` is
-    /// the same or 0, the same port. Peers see a restart, never a leave or a death.
+    /// If another process runs the node, this process takes the node over. It later hands the node
+    /// to the next process that calls this method with the same `socket`. The new process uses the
+    /// same certificate and, if `bind-port` is the same or 0, the same port. Peers see a restart,
+    /// never a leave or a death.
     ///
-    /// `socket` is the path of a Unix socket that only the processes' user can open. The old process passes on all
-    /// state and the buckets of rate limits, so no write is lost. It then refuses writes as if stopped, while reads and
-    /// [tables](crate::lb) keep the last state so that it can finish its requests. It learns of that from
-    /// [`handed_over`](Self::handed_over), and should call [`stop`](Self::stop) before it exits. If the new process fails
-    /// to start, the old one resumes.
+    /// `socket` is the path of a Unix socket that only the processes' user can open. The old
+    /// process passes on all state and the buckets of rate limits, so no write is lost. It then
+    /// refuses writes as if stopped, while reads and [tables](crate::lb) keep the last state so
+    /// that it can finish its requests. It learns of that from [`handed_over`](Self::handed_over),
+    /// and should call [`stop`](Self::stop) before it exits. If the new process fails to start, the
+    /// old one resumes.
     ///
-    /// If both processes have a [`Fleet`](crate::lb::Fleet), the old process goes on obeying drains, and drains wait
-    /// for its open requests. For that it listens at the path of `socket`, followed by `.old-` and six digits. It
-    /// learns of no other change, so it keeps its last list of backends and their last health. If it does not count its
-    /// requests, drains wait until it calls `stop`. A process of version 0.1.1 or earlier does none of this.
+    /// If both processes have a [`Fleet`](crate::lb::Fleet), the old process goes on obeying
+    /// drains, and drains wait for its open requests. For that it listens at the path of `socket`,
+    /// followed by `.old-` and six digits. It learns of no other change, so it keeps its last list
+    /// of backends and their last health. If it does not count its requests, drains wait until it
+    /// calls `stop`. A process of version 0.1.1 or earlier does none of this.
     ///
     /// # Errors
     /// - The errors of [`start`](Self::start).
@@ -212,8 +223,8 @@ impl Cluster {
 
     /// Waits until another process has [taken the node over](Self::take_over).
     ///
-    /// It returns at once if that has happened since the last start. It never returns if the node stops without a
-    /// hand-over. The future can be awaited on any executor.
+    /// It returns at once if that has happened since the last start. It never returns if the node
+    /// stops without a hand-over. The future can be awaited on any executor.
     ///
     /// # Examples
     /// ```

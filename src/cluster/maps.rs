@@ -9,14 +9,16 @@ use crate::{Error, Map, NodeMap, StateType};
 ///
 /// A map shares values of your own type among all nodes.
 impl Cluster {
-    /// Opens the shared map of this name, before or after [`start`](Self::start). Its entries are the records of
-    /// [`StateType::shared`] with that name, which nodes without the map store and spread too.
+    /// Opens the shared map of this name, before or after [`start`](Self::start). Its entries are
+    /// the records of [`StateType::shared`] with that name, which nodes without the map store and
+    /// spread too.
     ///
-    /// The first call decodes the stored entries before it returns, so open a large map before the start. The map stays
-    /// open for as long as the cluster exists, so further calls are cheap. It does not keep the node alive.
+    /// The first call decodes the stored entries before it returns, so open a large map before the
+    /// start. The map stays open for as long as the cluster exists, so further calls are cheap. It
+    /// does not keep the node alive.
     ///
-    /// The values of all maps are decoded on one background thread, or on the runtime as long as decoding is quick. So
-    /// `T` must not block in its `Deserialize` or `Drop`.
+    /// The values of all maps are decoded on one background thread, or on the runtime as long as
+    /// decoding is quick. So `T` must not block in its `Deserialize` or `Drop`.
     ///
     /// # Errors
     /// - [`Error::InvalidStateType`] unless the name has 1 to 64 bytes without control characters.
@@ -35,12 +37,12 @@ impl Cluster {
         Map::open(&self.0.maps, self.driver(), of)
     }
 
-    /// Opens a map in which each node writes its own entries. They are the records of [`StateType::per_node`] with this
-    /// name. The notes on [`map`](Self::map) apply here too.
+    /// Opens a map in which each node writes its own entries. They are the records of
+    /// [`StateType::per_node`] with this name. The notes on [`map`](Self::map) apply here too.
     ///
     /// # Errors
-    /// Fails like [`map`](Self::map), except that it returns [`Error::WrongKind`] if this node knows the name as
-    /// shared.
+    /// Fails like [`map`](Self::map), except that it returns [`Error::WrongKind`] if this node
+    /// knows the name as shared.
     ///
     /// # Examples
     /// See [`NodeMap`].

@@ -7,10 +7,11 @@ use crate::{NodeId, NodeInfo, NodeStatus, driver::Core};
 
 /// # Membership queries
 ///
-/// Most of these methods are shorthands for a look at [`members`](Self::members). Only `all_nodes` and `is_dead` also
-/// know the nodes that are no longer members.
+/// Most of these methods are shorthands for a look at [`members`](Self::members). Only `all_nodes`
+/// and `is_dead` also know the nodes that are no longer members.
 impl Cluster {
-    /// Returns every known node. Nodes that are dead or have left are included until they are forgotten.
+    /// Returns every known node. Nodes that are dead or have left are included until they are
+    /// forgotten.
     #[must_use]
     pub fn all_nodes(&self) -> BTreeMap<NodeId, NodeInfo> {
         self.read(Core::nodes)

@@ -11,11 +11,12 @@ use crate::{
 ///
 /// A node that is not running knows no members.
 impl Cluster {
-    /// Returns a snapshot of the alive and suspect members, this node included. It copies nothing, and never waits for
-    /// the protocol.
+    /// Returns a snapshot of the alive and suspect members, this node included. It copies nothing,
+    /// and never waits for the protocol.
     ///
-    /// The snapshot changes before the event that reports the change. [`alive_nodes`](Self::alive_nodes),
-    /// [`cluster_size`](Self::cluster_size), [`is_alive`](Self::is_alive) and [`is_suspected`](Self::is_suspected) read it too.
+    /// The snapshot changes before the event that reports the change.
+    /// [`alive_nodes`](Self::alive_nodes), [`cluster_size`](Self::cluster_size),
+    /// [`is_alive`](Self::is_alive) and [`is_suspected`](Self::is_suspected) read it too.
     ///
     /// # Examples
     /// See [`Membership`].
@@ -26,8 +27,9 @@ impl Cluster {
 
     /// Returns a stream of all future events. The stream ends when the last handle is dropped.
     ///
-    /// Up to 1,024 events are buffered. If the reader falls further behind, events are dropped, and a `Lagged` event
-    /// gives their number. Events about records never cause other events to be dropped.
+    /// Up to 1,024 events are buffered. If the reader falls further behind, events are dropped, and
+    /// a `Lagged` event gives their number. Events about records never cause other events to be
+    /// dropped.
     ///
     /// # Examples
     /// ```
@@ -49,10 +51,12 @@ impl Cluster {
     /// Calls `callback` with every event, in order. It suits code that cannot await the stream of
     /// [`events`](Self::events).
     ///
-    /// The callback runs on its own thread, so it may block or panic without harm to the node. Events are buffered and
-    /// dropped as for the stream. Events from before the first [`start`](Self::start) are delivered at that start.
+    /// The callback runs on its own thread, so it may block or panic without harm to the node.
+    /// Events are buffered and dropped as for the stream. Events from before the first
+    /// [`start`](Self::start) are delivered at that start.
     ///
-    /// The callback may call any method, including [`Subscription::unsubscribe`]. It stays subscribed across restarts.
+    /// The callback may call any method, including [`Subscription::unsubscribe`]. It stays
+    /// subscribed across restarts.
     ///
     /// # Examples
     /// ```
@@ -68,20 +72,22 @@ impl Cluster {
         self.driver().subscribe(Box::new(callback))
     }
 
-    /// Returns this node's id, which comes from the configuration or the certificate. If neither names one, it is a
-    /// UUID that was generated when the handle was created.
+    /// Returns this node's id, which comes from the configuration or the certificate. If neither
+    /// names one, it is a UUID that was generated when the handle was created.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.driver().node_id()
     }
 
-    /// Returns this node as its peers see it. A stopped node has its configured values and the status `Left`.
+    /// Returns this node as its peers see it. A stopped node has its configured values and the
+    /// status `Left`.
     #[must_use]
     pub fn local_node(&self) -> NodeInfo {
         self.driver().local_node()
     }
 
-    /// Replaces this node's tags and announces them. A stopped node announces them at its next start.
+    /// Replaces this node's tags and announces them. A stopped node announces them at its next
+    /// start.
     ///
     /// # Errors
     /// - [`Error::TooLarge`] if there are more than 64 tags, or more than 4 KiB in all.
@@ -92,11 +98,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Removes a node from every member list until it rejoins. It must be dead, have left, or be in an unreachable
-    /// zone.
+    /// Removes a node from every member list until it rejoins. It must be dead, have left, or be in
+    /// an unreachable zone.
     ///
-    /// All nodes also drop its per-node records, such as its entries of a [`NodeMap`](crate::NodeMap). That works even if
-    /// the node has long gone from the member lists. A node that returns with its records shares them again.
+    /// All nodes also drop its per-node records, such as its entries of a
+    /// [`NodeMap`](crate::NodeMap). That works even if the node has long gone from the member
+    /// lists. A node that returns with its records shares them again.
     ///
     /// # Errors
     /// - [`Error::NotForgettable`] if the node may be alive, or is unknown and has left no records.

@@ -3,7 +3,8 @@
 pub(crate) mod doctor;
 mod kind_mismatch;
 
-// rustdoc shows the methods in the order of these modules. The blank lines keep rustfmt from sorting them.
+// rustdoc shows the methods in the order of these modules. The blank lines keep rustfmt from
+// sorting them.
 mod lifecycle;
 
 mod members;
@@ -39,11 +40,11 @@ use crate::{
 
 /// A handle to one node of a cluster. Clones are cheap and refer to the same node.
 ///
-/// Methods can be called from any thread and never panic. Only starting the node needs a tokio runtime. Methods that
-/// are not `async` never wait for the network.
+/// Methods can be called from any thread and never panic. Only starting the node needs a tokio
+/// runtime. Methods that are not `async` never wait for the network.
 ///
-/// Dropping the last handle without [`stop`](Self::stop) closes the socket, which peers see as a crash. A callback or
-/// provider that holds a clone keeps the node alive.
+/// Dropping the last handle without [`stop`](Self::stop) closes the socket, which peers see as a
+/// crash. A callback or provider that holds a clone keeps the node alive.
 ///
 /// | section | main methods |
 /// |---|---|

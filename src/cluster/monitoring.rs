@@ -35,8 +35,9 @@ impl Cluster {
         self.driver().explain(node)
     }
 
-    /// Returns whether this node is connected to its cluster or cut off from most of it. While isolated, a program can
-    /// keep using its state but should be slower to act on it. A stopped node reports `Connected`.
+    /// Returns whether this node is connected to its cluster or cut off from most of it. While
+    /// isolated, a program can keep using its state but should be slower to act on it. A stopped
+    /// node reports `Connected`.
     ///
     /// # Examples
     /// ```
@@ -51,8 +52,8 @@ impl Cluster {
         self.read(Core::view)
     }
 
-    /// Updates the [`metrics`](crate::metrics) recorder now, for instance before a scrape. A running node also does so
-    /// every 5 seconds.
+    /// Updates the [`metrics`](crate::metrics) recorder now, for instance before a scrape. A
+    /// running node also does so every 5 seconds.
     ///
     /// Needs the feature `metrics`.
     #[cfg(feature = "metrics")]

@@ -4,7 +4,8 @@ use crate::{Cluster, Error, NodeId, RolesStatus, StateType};
 
 /// # Roles
 impl Cluster {
-    /// Returns each member's grants and setting of [`Roles`](crate::Roles), and the obstacles to enforcing them.
+    /// Returns each member's grants and setting of [`Roles`](crate::Roles), and the obstacles to
+    /// enforcing them.
     ///
     /// # Errors
     /// Returns [`Error::NotRunning`] if the node is not running.
@@ -24,11 +25,12 @@ impl Cluster {
             .ok_or(Error::NotRunning)
     }
 
-    /// Checks whether roles let this node write a type, without writing. The check succeeds if the node is not running.
+    /// Checks whether roles let this node write a type, without writing. The check succeeds if the
+    /// node is not running.
     ///
     /// # Errors
-    /// Returns [`Error::Forbidden`] if roles are enforced, the type is guarded, and this node's certificate lacks the
-    /// grant.
+    /// Returns [`Error::Forbidden`] if roles are enforced, the type is guarded, and this node's
+    /// certificate lacks the grant.
     ///
     /// # Examples
     /// ```
@@ -42,9 +44,9 @@ impl Cluster {
             .unwrap_or(Ok(()))
     }
 
-    /// Takes a peer's [disputed](RolesStatus::disputed) orders, writes them again in this node's name, and returns
-    /// their number. Name only a peer that you trust: whatever it holds becomes an order. One call adopts up to 1 MiB
-    /// of them.
+    /// Takes a peer's [disputed](RolesStatus::disputed) orders, writes them again in this node's
+    /// name, and returns their number. Name only a peer that you trust: whatever it holds becomes
+    /// an order. One call adopts up to 1 MiB of them.
     ///
     /// # Errors
     /// - [`Error::Forbidden`] if roles are enforced, and this node lacks the grant for the write.
@@ -64,7 +66,8 @@ impl Cluster {
             .ok_or(Error::NotRunning)?
     }
 
-    /// The node and the certificate's serial number that signed the record or tombstone under a key.
+    /// The node and the certificate's serial number that signed the record or tombstone under a
+    /// key.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn signer_of(&self, state_type: &StateType, key: &str) -> Option<(NodeId, String)> {
         self.driver()

@@ -5,22 +5,24 @@ use crate::{Config, Error, Identity, Updated};
 
 /// # Settings and certificates
 impl Cluster {
-    /// Returns the current configuration. Neither its `Debug` output nor its serialised form contains a secret.
+    /// Returns the current configuration. Neither its `Debug` output nor its serialised form
+    /// contains a secret.
     #[must_use]
     pub fn config(&self) -> Config {
         self.driver().config()
     }
 
-    /// Applies a new configuration, entirely or not at all, now and for later starts. Returns the changes.
+    /// Applies a new configuration, entirely or not at all, now and for later starts. Returns the
+    /// changes.
     ///
-    /// The node id can never change. `enabled`, `bind-address`, `bind-port`, `state-dir`, `zone`, `sign`, `sign-types`,
-    /// `roles`, `guard-types`, `tls.names` and `tls.shared-certificate` can change only while the node is stopped.
-    /// Every setting is replaced, including tags from [`set_tags`](Self::set_tags), so start from
-    /// [`config`](Self::config) to change only a few.
+    /// The node id can never change. `enabled`, `bind-address`, `bind-port`, `state-dir`, `zone`,
+    /// `sign`, `sign-types`, `roles`, `guard-types`, `tls.names` and `tls.shared-certificate` can
+    /// change only while the node is stopped. Every setting is replaced, including tags from
+    /// [`set_tags`](Self::set_tags), so start from [`config`](Self::config) to change only a few.
     ///
     /// Certificate files are read again, and a new identity is applied as by
-    /// [`reload_identity`](Self::reload_identity). If the configured identity is unchanged, the one in use stays, even
-    /// if it was reloaded since.
+    /// [`reload_identity`](Self::reload_identity). If the configured identity is unchanged, the one
+    /// in use stays, even if it was reloaded since.
     ///
     /// # Errors
     /// - [`Error::Config`] with every fault, as from [`new`](Self::new).
@@ -46,13 +48,14 @@ impl Cluster {
 
     /// Replaces the certificate, trust roots and revocation lists without a restart.
     ///
-    /// New handshakes use them at once, and peers that fail verification are disconnected. A trusted CA's current list
-    /// is kept if `identity` has none. This node's signed records ([`Config::sign`]) are signed and sent again, with
-    /// unchanged versions.
+    /// New handshakes use them at once, and peers that fail verification are disconnected. A
+    /// trusted CA's current list is kept if `identity` has none. This node's signed records
+    /// ([`Config::sign`]) are signed and sent again, with unchanged versions.
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] if the identity names another node, is not currently valid, or has an older
-    /// revocation list than the previous one. The old identity stays in use, and an event reports the failure.
+    /// Returns [`Error::Identity`] if the identity names another node, is not currently valid, or
+    /// has an older revocation list than the previous one. The old identity stays in use, and an
+    /// event reports the failure.
     ///
     /// # Examples
     /// ```
@@ -66,19 +69,20 @@ impl Cluster {
         self.driver().reload_identity(identity)
     }
 
-    /// Makes this running node an issuer until it stops: it enrols hosts that show a [`Token`](crate::Token), and
-    /// renews their certificates. `socket` must receive the packets for the issuer's address. Add
-    /// [`Issuer::tag`](crate::Issuer::tag) to the node's tags. Run two issuers, on hosts that take no public traffic.
+    /// Makes this running node an issuer until it stops: it enrols hosts that show a
+    /// [`Token`](crate::Token), and renews their certificates. `socket` must receive the packets
+    /// for the issuer's address. Add [`Issuer::tag`](crate::Issuer::tag) to the node's tags. Run
+    /// two issuers, on hosts that take no public traffic.
     ///
     /// Needs the feature `authority`.
     ///
-    /// The node needs a revocation list, and a [`Config::state_dir`], where it records the keys that it has certified
-    /// for each token.
+    /// The node needs a revocation list, and a [`Config::state_dir`], where it records the keys
+    /// that it has certified for each token.
     ///
     /// # Errors
     /// - [`Error::NotRunning`] if the node is not running.
-    /// - [`Error::Identity`] if the node lacks the list or the directory, or if peers would refuse the issuer's
-    ///   certificates.
+    /// - [`Error::Identity`] if the node lacks the list or the directory, or if peers would refuse
+    ///   the issuer's certificates.
     /// - [`Error::File`] if the directory cannot be written.
     ///
     /// # Examples
@@ -129,8 +133,8 @@ impl Cluster {
         self.driver().serve_issuer(issuer, socket)
     }
 
-    /// Returns whether the node's certificate was revoked, and it has enrolled again under another id or zone. Its
-    /// files are ready, but only a new handle can use them.
+    /// Returns whether the node's certificate was revoked, and it has enrolled again under another
+    /// id or zone. Its files are ready, but only a new handle can use them.
     ///
     /// Needs the feature `authority`.
     ///

@@ -1,4 +1,5 @@
-//! The methods of `Cluster` that read and write shared state. An attached table validates the writes to its types.
+//! The methods of `Cluster` that read and write shared state. An attached table validates the
+//! writes to its types.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,28 +13,31 @@ use crate::{
 
 /// # Records
 ///
-/// All shared state consists of records. A [`map`](Self::map) is the simpler way to use them. Use these methods to write
-/// batches, to see versions and writers, or to replicate a table that your program already has.
+/// All shared state consists of records. A [`map`](Self::map) is the simpler way to use them. Use
+/// these methods to write batches, to see versions and writers, or to replicate a table that your
+/// program already has.
 impl Cluster {
-    /// Writes a record with the next version and starts to spread it. Returns the record, or `None` if the node is not
-    /// running.
+    /// Writes a record with the next version and starts to spread it. Returns the record, or `None`
+    /// if the node is not running.
     ///
-    /// A [`Value`] is written as it is. If `value`'s `Serialize` panics, the panic reaches the caller and nothing is written.
+    /// A [`Value`] is written as it is. If `value`'s `Serialize` panics, the panic reaches the
+    /// caller and nothing is written.
     ///
-    /// The value is written in serde's compact forms, which every release reads. Serde cannot read an address or a UUID
-    /// back from those forms within a type that has the attribute `tag`, `flatten` or `untagged`. Write such a value
-    /// with a [`Map`](crate::Map).
+    /// The value is written in serde's compact forms, which every release reads. Serde cannot read
+    /// an address or a UUID back from those forms within a type that has the attribute `tag`,
+    /// `flatten` or `untagged`. Write such a value with a [`Map`](crate::Map).
     ///
     /// # Errors
-    /// - [`Error::InvalidStateType`] unless the type's name has 1 to 64 bytes without control characters.
+    /// - [`Error::InvalidStateType`] unless the type's name has 1 to 64 bytes without control
+    ///   characters.
     /// - [`Error::TypeDisabled`] if a `sync-*` setting has turned the type off.
     /// - [`Error::InvalidKey`] unless the key has 1 to 512 bytes.
     /// - The errors of [`Value::encode`].
     /// - [`Error::Forbidden`] if roles are enforced, and this node lacks the grant for the write.
-    /// - [`Error::Unreadable`] if this node has a [table](crate::lb) and no provider for the type, and the table cannot
-    ///   read the value.
-    /// - [`Error::WrongKind`] if this node's provider or map of that name is per-node and the type is shared, or the
-    ///   reverse.
+    /// - [`Error::Unreadable`] if this node has a [table](crate::lb) and no provider for the type,
+    ///   and the table cannot read the value.
+    /// - [`Error::WrongKind`] if this node's provider or map of that name is per-node and the type
+    ///   is shared, or the reverse.
     /// - [`Error::TooManyTypes`] if its type would be the 257th.
     /// - [`Error::Overloaded`] if more than 16 MiB wait to be spread (12 MiB for `conntrack`).
     ///
@@ -83,7 +87,8 @@ impl Cluster {
         self.write_checked(&state_type, &key, value, options)
     }
 
-    /// Writes a record whose type and key have passed their checks, whether or not a table can read its value.
+    /// Writes a record whose type and key have passed their checks, whether or not a table can read
+    /// its value.
     pub(crate) fn write_checked(
         &self,
         state_type: &StateType,
@@ -100,10 +105,12 @@ impl Cluster {
         written.transpose()
     }
 
-    /// Writes a record as [`broadcast`](Self::broadcast) does, with a time to live or with priority over other records.
+    /// Writes a record as [`broadcast`](Self::broadcast) does, with a time to live or with priority
+    /// over other records.
     ///
     /// # Errors
-    /// Fails like [`broadcast`](Self::broadcast), except that an urgent record never fails with `Overloaded`.
+    /// Fails like [`broadcast`](Self::broadcast), except that an urgent record never fails with
+    /// `Overloaded`.
     ///
     /// # Examples
     /// ```
@@ -122,15 +129,16 @@ impl Cluster {
         self.broadcast_with(state_type, key, value, base)
     }
 
-    /// Writes a record as [`broadcast`](Self::broadcast) does, and then waits up to `limit` for every alive node that
-    /// shares the type to acknowledge the record. Returns which nodes did and which did not. A timeout is not an error.
+    /// Writes a record as [`broadcast`](Self::broadcast) does, and then waits up to `limit` for
+    /// every alive node that shares the type to acknowledge the record. Returns which nodes did and
+    /// which did not. A timeout is not an error.
     ///
-    /// A node that has just started and not found its cluster yet lists itself as missing: it may have peers, and a
-    /// record that only it stores would be lost with it.
+    /// A node that has just started and not found its cluster yet lists itself as missing: it may
+    /// have peers, and a record that only it stores would be lost with it.
     ///
     /// # Errors
-    /// Fails like [`broadcast`](Self::broadcast). Returns [`Error::NotRunning`] if the node is not running or stops
-    /// during the wait. In the second case, the record has been written.
+    /// Fails like [`broadcast`](Self::broadcast). Returns [`Error::NotRunning`] if the node is not
+    /// running or stops during the wait. In the second case, the record has been written.
     ///
     /// # Examples
     /// ```
@@ -166,11 +174,12 @@ impl Cluster {
             .map(Spread::from)
     }
 
-    /// Asks every alive node that shares the type whether it stores the record under `key`, until all do or `limit` is
-    /// over. For a per-node type this means the local node's record.
+    /// Asks every alive node that shares the type whether it stores the record under `key`, until
+    /// all do or `limit` is over. For a per-node type this means the local node's record.
     ///
-    /// If the record was removed, the nodes that confirm the removal lack it, and the others count as silent. If this node knows
-    /// nothing of the key, it asks nobody, and reports that all lack it.
+    /// If the record was removed, the nodes that confirm the removal lack it, and the others count
+    /// as silent. If this node knows nothing of the key, it asks nobody, and reports that all lack
+    /// it.
     ///
     /// # Errors
     /// - [`Error::NotRunning`] if the node is not running or stops during the wait.
@@ -208,16 +217,16 @@ impl Cluster {
         self.driver().holders(&state_type, key, limit).await
     }
 
-    /// Writes a batch of records with the versions that they carry. Returns how many were accepted, or 0 if the node is
-    /// not running.
+    /// Writes a batch of records with the versions that they carry. Returns how many were accepted,
+    /// or 0 if the node is not running.
     ///
-    /// A record is not accepted if a newer version is stored. A batch of more than 4,096 records is written in slices,
-    /// so other writes may come between them.
+    /// A record is not accepted if a newer version is stored. A batch of more than 4,096 records is
+    /// written in slices, so other writes may come between them.
     ///
-    /// A shared record older than `tombstone-ttl-ms` may have been deleted since. It is written only after the [initial
-    /// sync](Self::wait_synced), and not at all if the cluster lacks its key and has forgotten deletions of its type. A
-    /// record's age follows from its version if that came from [`next_version`](Self::next_version), and otherwise from
-    /// its timestamp.
+    /// A shared record older than `tombstone-ttl-ms` may have been deleted since. It is written
+    /// only after the [initial sync](Self::wait_synced), and not at all if the cluster lacks its
+    /// key and has forgotten deletions of its type. A record's age follows from its version if that
+    /// came from [`next_version`](Self::next_version), and otherwise from its timestamp.
     ///
     /// # Errors
     /// After an error, nothing was written.
@@ -253,17 +262,19 @@ impl Cluster {
         self.driver().broadcast_many(states)
     }
 
-    /// Writes a batch as [`broadcast_many`](Self::broadcast_many) does, but waits for space instead of returning
-    /// [`Error::Overloaded`]. It then waits until every record has been passed to the network. Returns how many were
-    /// accepted. To learn which nodes have a record, use [`holders`](Self::holders).
+    /// Writes a batch as [`broadcast_many`](Self::broadcast_many) does, but waits for space instead
+    /// of returning [`Error::Overloaded`]. It then waits until every record has been passed to the
+    /// network. Returns how many were accepted. To learn which nodes have a record, use
+    /// [`holders`](Self::holders).
     ///
-    /// It writes slices of 512 records, so other writes may come between them. Dropping the future skips the slices not
-    /// yet written.
+    /// It writes slices of 512 records, so other writes may come between them. Dropping the future
+    /// skips the slices not yet written.
     ///
     /// # Errors
     /// - [`Error::Timeout`] after `limit`. It says how many records were written.
     /// - [`Error::NotRunning`] if the node is not running or stops during the wait.
-    /// - The errors of [`broadcast_many`](Self::broadcast_many), except `Overloaded`. Nothing was written then.
+    /// - The errors of [`broadcast_many`](Self::broadcast_many), except `Overloaded`. Nothing was
+    ///   written then.
     pub async fn broadcast_many_flushed(
         &self,
         states: Vec<SyncableState>,
@@ -296,21 +307,24 @@ impl Cluster {
         Ok(())
     }
 
-    /// Removes a record on all nodes. For a per-node type, it removes only this node's record. Returns the record, or
-    /// `None` if there was none or the node is not running. Before the [initial sync](Self::wait_synced), an older
-    /// record that has yet to arrive is removed when the sync completes.
+    /// Removes a record on all nodes. For a per-node type, it removes only this node's record.
+    /// Returns the record, or `None` if there was none or the node is not running. Before the
+    /// [initial sync](Self::wait_synced), an older record that has yet to arrive is removed when
+    /// the sync completes.
     ///
-    /// After the sync, removing an absent key writes nothing. So another node's earlier write that is still on its way
-    /// survives. [`Map::remove`](crate::Map::remove) has no such race.
+    /// After the sync, removing an absent key writes nothing. So another node's earlier write that
+    /// is still on its way survives. [`Map::remove`](crate::Map::remove) has no such race.
     ///
     /// With a backend's name as the key, this also removes drain orders given through
     /// [`lb::Drains`](crate::lb::Drains).
     ///
     /// # Errors
-    /// - The errors of [`broadcast`](Self::broadcast) for an invalid or disabled type, and for an invalid key.
+    /// - The errors of [`broadcast`](Self::broadcast) for an invalid or disabled type, and for an
+    ///   invalid key.
     /// - [`Error::Forbidden`] if roles are enforced, and this node lacks the grant for the write.
-    /// - [`Error::WrongKind`] if the call names a shared type, but the record exists under a per-node type of that
-    ///   name, or the reverse. A plain name means a shared type, unless it is one of the constants of [`StateType`].
+    /// - [`Error::WrongKind`] if the call names a shared type, but the record exists under a
+    ///   per-node type of that name, or the reverse. A plain name means a shared type, unless it is
+    ///   one of the constants of [`StateType`].
     pub fn remove(
         &self,
         state_type: impl Into<StateType>,
@@ -350,7 +364,8 @@ impl Cluster {
         record
     }
 
-    /// Returns the number of stored records of each type. For per-node types this includes the records of dead nodes.
+    /// Returns the number of stored records of each type. For per-node types this includes the
+    /// records of dead nodes.
     ///
     /// # Examples
     /// ```
@@ -367,8 +382,8 @@ impl Cluster {
 
     /// Returns all live records of a type, from every node, in no particular order.
     ///
-    /// The result is not a snapshot, because it is read page by page. [`for_each`](Self::for_each) reads the same way,
-    /// without holding all records at once.
+    /// The result is not a snapshot, because it is read page by page. [`for_each`](Self::for_each)
+    /// reads the same way, without holding all records at once.
     #[must_use]
     pub fn states(&self, state_type: &StateType) -> Vec<SyncableState> {
         let mut states = Vec::new();
@@ -378,8 +393,9 @@ impl Cluster {
 
     /// Calls `visit` with each live record of a type, from every node, in no particular order.
     ///
-    /// Records are copied page by page while the protocol continues. A record that exists throughout is visited once,
-    /// with its old or new value if it changes. `visit` runs outside all locks and may use this handle.
+    /// Records are copied page by page while the protocol continues. A record that exists
+    /// throughout is visited once, with its old or new value if it changes. `visit` runs outside
+    /// all locks and may use this handle.
     ///
     /// # Examples
     /// ```
@@ -401,18 +417,22 @@ impl Cluster {
         }
     }
 
-    /// Returns a stream of a type's existing records, each as a `Put`, followed by every change in order.
+    /// Returns a stream of a type's existing records, each as a `Put`, followed by every change in
+    /// order.
     ///
-    /// Existing records are read page by page as the stream is polled. A record that changes meanwhile appears with the
-    /// value that it has when its page is read; one that disappears may appear only as `Removed` or `Expired`. Folding
-    /// the stream gives the same result as [`states`](Self::states).
+    /// Existing records are read page by page as the stream is polled. A record that changes
+    /// meanwhile appears with the value that it has when its page is read; one that disappears may
+    /// appear only as `Removed` or `Expired`. Folding the stream gives the same result as
+    /// [`states`](Self::states).
     ///
-    /// While 1,024 changes wait, further ones are merged by key. A slow reader then skips versions, but still gets the
-    /// newest state of each key, removals included. Once it has caught up, `Lagged` says how many changes it has skipped.
-    /// Its copy is right at that point, so it should just read on. A stream that nobody reads can grow to a copy of the type.
+    /// While 1,024 changes wait, further ones are merged by key. A slow reader then skips versions,
+    /// but still gets the newest state of each key, removals included. Once it has caught up,
+    /// `Lagged` says how many changes it has skipped. Its copy is right at that point, so it should
+    /// just read on. A stream that nobody reads can grow to a copy of the type.
     ///
-    /// The stream lasts across restarts, and ends when the last handle is dropped. Each restart yields all records again,
-    /// and after its sync a `Removed` for each record that has vanished meanwhile.
+    /// The stream lasts across restarts, and ends when the last handle is dropped. Each restart
+    /// yields all records again, and after its sync a `Removed` for each record that has vanished
+    /// meanwhile.
     ///
     /// # Examples
     /// ```
@@ -441,19 +461,23 @@ impl Cluster {
         self.driver().watch(state_type)
     }
 
-    /// Registers a provider for the type that it [names](StateProvider::provider_type), before or after `start`.
+    /// Registers a provider for the type that it [names](StateProvider::provider_type), before or
+    /// after `start`.
     ///
-    /// The provider first receives the known records of its type. They include this node's own records, unless the
-    /// provider has them already. It is then asked for its records. All calls run on the provider's own thread.
+    /// The provider first receives the known records of its type. They include this node's own
+    /// records, unless the provider has them already. It is then asked for its records. All calls
+    /// run on the provider's own thread.
     ///
     /// # Errors
     /// - [`Error::ProviderExists`] if the type has a provider.
-    /// - [`Error::InvalidStateType`] unless the type's name has 1 to 64 bytes without control characters.
+    /// - [`Error::InvalidStateType`] unless the type's name has 1 to 64 bytes without control
+    ///   characters.
     pub fn register_provider(&self, provider: Arc<dyn StateProvider>) -> Result<(), Error> {
         self.driver().register_provider(provider, check_type)
     }
 
-    /// Removes a type's provider, and returns whether there was one. A call that is in progress still completes.
+    /// Removes a type's provider, and returns whether there was one. A call that is in progress
+    /// still completes.
     #[expect(
         clippy::must_use_candidate,
         reason = "most callers do not ask whether there was one"
@@ -462,12 +486,13 @@ impl Cluster {
         self.driver().unregister_provider(state_type)
     }
 
-    /// Turns the sharing of `HEALTH`, `CIRCUIT_BREAKER`, `DRAIN` or `CONNTRACK` on or off, like the `sync-*` settings.
-    /// Returns whether anything changed, in which case an event is published. The setting lasts across restarts.
+    /// Turns the sharing of `HEALTH`, `CIRCUIT_BREAKER`, `DRAIN` or `CONNTRACK` on or off, like the
+    /// `sync-*` settings. Returns whether anything changed, in which case an event is published.
+    /// The setting lasts across restarts.
     ///
-    /// Turning a type off withdraws this node's observations everywhere and drops the local copies; peers keep its
-    /// drain orders and flows. Turning it on fetches the records from the peers and delivers them to the provider
-    /// again.
+    /// Turning a type off withdraws this node's observations everywhere and drops the local copies;
+    /// peers keep its drain orders and flows. Turning it on fetches the records from the peers and
+    /// delivers them to the provider again.
     ///
     /// # Errors
     /// Returns [`Error::NotSwitchable`] for any other type.
@@ -484,11 +509,12 @@ impl Cluster {
         self.driver().set_sync(state_type, on)
     }
 
-    /// Returns a version greater than any that this handle has written or seen, even while stopped. Versions never lag
-    /// the wall clock, so they also exceed those of earlier processes. They stay below 2^53, to fit a JSON number.
+    /// Returns a version greater than any that this handle has written or seen, even while stopped.
+    /// Versions never lag the wall clock, so they also exceed those of earlier processes. They stay
+    /// below 2^53, to fit a JSON number.
     ///
-    /// A peer's version that is over a day ahead of the wall clock is ignored here. A new write to that key still
-    /// replaces the peer's record, because its version is raised above the peer's.
+    /// A peer's version that is over a day ahead of the wall clock is ignored here. A new write to
+    /// that key still replaces the peer's record, because its version is raised above the peer's.
     #[must_use]
     pub fn next_version(&self) -> u64 {
         self.driver().next_version()

@@ -8,7 +8,8 @@ use crate::util::shown;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Seed {
     Address(SocketAddr),
-    /// A name, resolved at each attempt. Includes IPv6 addresses with an interface name (`fe80::1%eth0`).
+    /// A name, resolved at each attempt. Includes IPv6 addresses with an interface name
+    /// (`fe80::1%eth0`).
     Host(String, u16),
     /// The SRV records of a name, from the given name server or the system's.
     #[cfg(feature = "srv")]
@@ -33,8 +34,9 @@ pub(crate) enum Host {
 }
 
 impl Seed {
-    /// Parses `ip:port`, `[ipv6]:port` (with a scope id or interface name), `host:port`, or with the feature `srv`
-    /// `dns+srv://name` and `dns+srv://server:port/name`. `Err` is a fault and its remedy.
+    /// Parses `ip:port`, `[ipv6]:port` (with a scope id or interface name), `host:port`, or with
+    /// the feature `srv` `dns+srv://name` and `dns+srv://server:port/name`. `Err` is a fault and
+    /// its remedy.
     pub(crate) fn parse(text: &str) -> Result<Self, (String, String)> {
         if let Ok(address) = text.parse::<SocketAddr>() {
             check_target(address.ip(), Some(address.port()))?;
@@ -229,8 +231,9 @@ impl Advertise {
         }
     }
 
-    /// Chooses among the addresses of the name. In order of weight: the socket receives its family; it is not link-local; it
-    /// is a loopback only if the socket is bound to one; it is the `current` one; it has the socket's own family.
+    /// Chooses among the addresses of the name. In order of weight: the socket receives its family;
+    /// it is not link-local; it is a loopback only if the socket is bound to one; it is the
+    /// `current` one; it has the socket's own family.
     pub(crate) fn best_of(
         found: impl Iterator<Item = IpAddr>,
         bound: IpAddr,

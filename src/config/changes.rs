@@ -4,7 +4,8 @@ use crate::ConfigChange;
 
 use super::{Config, keys};
 
-/// Keys that need a restart: they determine the socket, the stored state, or settings that peers compare.
+/// Keys that need a restart: they determine the socket, the stored state, or settings that peers
+/// compare.
 const FIXED: [&str; 11] = [
     "enabled",
     "bind-address",

@@ -1,4 +1,5 @@
-//! Validates a `Config` and loads its identity, reporting all faults at once. Resolves no names and reads no clock.
+//! Validates a `Config` and loads its identity, reporting all faults at once. Resolves no names and
+//! reads no clock.
 
 mod certificate;
 mod contradictions;

@@ -1,4 +1,5 @@
-//! The settings of a node that enrols: where its token is, where its files go, and whether it needs the token now.
+//! The settings of a node that enrols: where its token is, where its files go, and whether it needs
+//! the token now.
 
 #[cfg(feature = "authority")]
 use std::sync::Arc;
@@ -25,7 +26,8 @@ pub(crate) struct PendingEnrolment {
 }
 
 impl Config {
-    /// Sets the default files of a node that enrols, or has enrolled, without naming any: those in `state-dir/tls`.
+    /// Sets the default files of a node that enrols, or has enrolled, without naming any: those in
+    /// `state-dir/tls`.
     pub(crate) fn with_default_files(mut self) -> Self {
         let names_none = [&self.tls.ca, &self.tls.cert, &self.tls.key]
             .into_iter()

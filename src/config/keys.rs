@@ -1,4 +1,5 @@
-//! The table of configuration keys, and the conversion of TOML and environment values into their fields.
+//! The table of configuration keys, and the conversion of TOML and environment values into their
+//! fields.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +20,8 @@ use crate::{
 /// A fault and its remedy.
 pub(super) type FaultAndRemedy = (String, &'static str);
 
-/// Every key, and the field it sets. The only list of keys; the environment's names are made from it.
+/// Every key, and the field it sets. The only list of keys; the environment's names are made from
+/// it.
 const KEYS: [(&str, ConfigField); 45] = [
     ("enabled", ConfigField::Flag(|config| &mut config.enabled)),
     ("node-id", ConfigField::Text(|config| &mut config.node_id)),

@@ -1,4 +1,5 @@
-//! Reads a `Config` from TOML and `PHALANX_*` variables. Checks syntax and types; `check` validates the values.
+//! Reads a `Config` from TOML and `PHALANX_*` variables. Checks syntax and types; `check` validates
+//! the values.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -27,14 +28,14 @@ const FILE_LEN_MAX: u64 = 1 << 20;
 const SYNTAX_FAULTS_MAX: usize = 10;
 
 impl Config {
-    /// Reads the `[cluster]` table of a TOML text. It ignores other tables and the environment, and keeps paths
-    /// relative.
+    /// Reads the `[cluster]` table of a TOML text. It ignores other tables and the environment, and
+    /// keeps paths relative.
     ///
     /// The values are checked later, by [`Cluster::new`](crate::Cluster::new).
     ///
     /// # Errors
-    /// Returns [`Error::Config`] with every unknown key, wrong type and syntax error, each with its line. The error
-    /// then lists invalid values too.
+    /// Returns [`Error::Config`] with every unknown key, wrong type and syntax error, each with its
+    /// line. The error then lists invalid values too.
     ///
     /// # Examples
     /// ```
@@ -58,7 +59,8 @@ impl Config {
 
     /// Reads a file, then applies the `PHALANX_*` environment variables on top.
     ///
-    /// Paths in the file are relative to the file. Paths in variables are relative to the working directory.
+    /// Paths in the file are relative to the file. Paths in variables are relative to the working
+    /// directory.
     ///
     /// # Errors
     /// - [`Error::File`] if the file cannot be read, is over 1 MiB or is not UTF-8.
@@ -80,8 +82,8 @@ impl Config {
     /// Overrides settings with the `PHALANX_*` environment variables.
     ///
     /// # Errors
-    /// Returns [`Error::Config`] with every misspelt variable and invalid value. Unrelated variables only cause a
-    /// warning.
+    /// Returns [`Error::Config`] with every misspelt variable and invalid value. Unrelated
+    /// variables only cause a warning.
     ///
     /// # Examples
     /// ```
@@ -102,8 +104,8 @@ impl Config {
         config.unless_faulty(FaultList(faults))
     }
 
-    /// Returns the configuration together with its syntax and type faults; a faulty setting keeps its default. Fails
-    /// only if the file cannot be read.
+    /// Returns the configuration together with its syntax and type faults; a faulty setting keeps
+    /// its default. Fails only if the file cannot be read.
     pub(crate) fn load_leniently(
         path: &Path,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
@@ -148,8 +150,8 @@ impl Config {
         self.unless_faulty(faults)
     }
 
-    /// Fails if there are faults, adding those of individual values. Contradictions are not checked while keys are
-    /// unread.
+    /// Fails if there are faults, adding those of individual values. Contradictions are not checked
+    /// while keys are unread.
     fn unless_faulty(self, mut faults: FaultList) -> Result<Self, Error> {
         if faults.0.is_empty() {
             return Ok(self);
@@ -383,7 +385,8 @@ fn is_ours(name: &OsStr) -> bool {
     name.as_encoded_bytes().starts_with(b"PHALANX_") && name != "PHALANX_SOCKET"
 }
 
-/// Whether a variable is a misspelt setting: its name is close to one, and its value has that setting's syntax.
+/// Whether a variable is a misspelt setting: its name is close to one, and its value has that
+/// setting's syntax.
 fn is_misspelt(name: &str, value: &str) -> bool {
     let letters: Vec<char> = name
         .trim_start_matches("PHALANX_")
@@ -405,7 +408,8 @@ fn is_misspelt(name: &str, value: &str) -> bool {
     put.is_ok() && config.faults_of_values().is_empty()
 }
 
-/// Whether Kubernetes sets this variable for a service: `PHALANX_SERVICE_HOST`, `PHALANX_PORT_9946_TCP_ADDR`.
+/// Whether Kubernetes sets this variable for a service: `PHALANX_SERVICE_HOST`,
+/// `PHALANX_PORT_9946_TCP_ADDR`.
 fn is_of_kubernetes(name: &str, value: &str) -> bool {
     let is_port = |end: &str| {
         ["_TCP", "_UDP", "_SCTP"]

@@ -1,5 +1,5 @@
-//! Detects settings in the wrong TOML table. They cause warnings, not errors, because the embedding program may use
-//! tables and tags of the same names.
+//! Detects settings in the wrong TOML table. They cause warnings, not errors, because the embedding
+//! program may use tables and tags of the same names.
 
 use toml::de::{DeTable, DeValue};
 

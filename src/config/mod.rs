@@ -1,4 +1,5 @@
-//! A node's settings, with their units, defaults and trade-offs. `load` reads them, and `check` validates them.
+//! A node's settings, with their units, defaults and trade-offs. `load` reads them, and `check`
+//! validates them.
 
 mod address;
 mod changes;
@@ -45,19 +46,20 @@ use crate::{Identity, Roles, util::shown};
 
 /// The settings of a node.
 ///
-/// In code, start from [`with_identity`](Self::with_identity). To read a file, call [`load`](Self::load). A node needs
-/// [`enabled`](Self::enabled), [`seeds`](Self::seeds) unless it is the first, and a certificate from
-/// [`tls`](Self::tls), [`identity`](Self::identity) or [`token_file`](Self::token_file). The other defaults suit a
-/// fleet in one or a few data centres.
+/// In code, start from [`with_identity`](Self::with_identity). To read a file, call
+/// [`load`](Self::load). A node needs [`enabled`](Self::enabled), [`seeds`](Self::seeds) unless it
+/// is the first, and a certificate from [`tls`](Self::tls), [`identity`](Self::identity) or
+/// [`token_file`](Self::token_file). The other defaults suit a fleet in one or a few data centres.
 ///
-/// In a file the settings go into the `[cluster]` table under their serde names: kebab-case, with intervals in whole
-/// milliseconds (`gossip-interval-ms`). Environment variables override the file: `PHALANX_BIND_PORT`, `PHALANX_TLS_CA`,
-/// `PHALANX_SEEDS` (comma-separated), `PHALANX_TAGS` (`rack=r1,model=x`). [`Cluster::new`](crate::Cluster::new) checks
-/// the values and reports all faults at once.
+/// In a file the settings go into the `[cluster]` table under their serde names: kebab-case, with
+/// intervals in whole milliseconds (`gossip-interval-ms`). Environment variables override the file:
+/// `PHALANX_BIND_PORT`, `PHALANX_TLS_CA`, `PHALANX_SEEDS` (comma-separated), `PHALANX_TAGS`
+/// (`rack=r1,model=x`). [`Cluster::new`](crate::Cluster::new) checks the values and reports all
+/// faults at once.
 ///
-/// A misspelt setting is an error. A setting in the wrong table, an empty variable and an unrelated `PHALANX_` variable are
-/// ignored with a warning. A duration may have the units `ms`, `s`, `m` or `min`, `h` and `d`, as in `"1.5h"` or `"1h30m"`.
-/// In a path, `~` is the home directory.
+/// A misspelt setting is an error. A setting in the wrong table, an empty variable and an unrelated
+/// `PHALANX_` variable are ignored with a warning. A duration may have the units `ms`, `s`, `m` or
+/// `min`, `h` and `d`, as in `"1.5h"` or `"1h30m"`. In a path, `~` is the home directory.
 ///
 /// # Examples
 /// ```
@@ -87,164 +89,186 @@ use crate::{Identity, Roles, util::shown};
     reason = "each is a switch of its own, named in files"
 )]
 pub struct Config {
-    /// Whether the node runs. Default: `false`, so that an unconfigured program opens no socket; `start` then returns
-    /// `None`.
+    /// Whether the node runs. Default: `false`, so that an unconfigured program opens no socket;
+    /// `start` then returns `None`.
     pub enabled: bool,
 
     /// The node's id, or `"auto"` for the id in its certificate. Default: `"auto"`.
     ///
     /// An explicit id must match the certificate, which guards against swapped certificates. With
-    /// `tls.shared-certificate`, `"auto"` generates a UUID for each new `Cluster`, so peers see a restarted process as
-    /// a new node. Set an id to avoid that.
+    /// `tls.shared-certificate`, `"auto"` generates a UUID for each new `Cluster`, so peers see a
+    /// restarted process as a new node. Set an id to avoid that.
     pub node_id: String,
 
-    /// The address the node's socket is bound to. Default: `0.0.0.0`, every IPv4 address of the host.
+    /// The address the node's socket is bound to. Default: `0.0.0.0`, every IPv4 address of the
+    /// host.
     ///
     /// A single address keeps cluster traffic on one network; `::` includes IPv6. Set
-    /// [`advertise_address`](Self::advertise_address) if peers cannot reach the address that the node detects.
+    /// [`advertise_address`](Self::advertise_address) if peers cannot reach the address that the
+    /// node detects.
     pub bind_address: IpAddr,
 
-    /// The UDP port of the node's socket. Default: 7946. With 0 the system picks one and `start` returns it, which
-    /// suits tests and nodes that are not seeds.
+    /// The UDP port of the node's socket. Default: 7946. With 0 the system picks one and `start`
+    /// returns it, which suits tests and nodes that are not seeds.
     pub bind_port: u16,
 
-    /// Timing presets for a kind of network. Default: [`Profile::Lan`], whose values are the defaults below.
+    /// Timing presets for a kind of network. Default: [`Profile::Lan`], whose values are the
+    /// defaults below.
     ///
-    /// In a file or variable it presets the six keys listed at [`Profile`], each of which can be overridden. In code
-    /// use [`Config::for_profile`]: assigning only this field is refused. Use the same profile on all nodes.
+    /// In a file or variable it presets the six keys listed at [`Profile`], each of which can be
+    /// overridden. In code use [`Config::for_profile`]: assigning only this field is refused. Use
+    /// the same profile on all nodes.
     pub profile: Profile,
 
-    /// Nodes to join: `ip:port`, `[ipv6]:port` or `host:port`. Default: none, which starts a new cluster.
+    /// Nodes to join: `ip:port`, `[ipv6]:port` or `host:port`. Default: none, which starts a new
+    /// cluster.
     ///
-    /// The feature `srv` adds SRV records, tried in order of priority: `dns+srv://_phalanx._udp.example.com`. They come
-    /// from the name servers of `/etc/resolv.conf`, whose `search` list completes a short name, or from the one given:
+    /// The feature `srv` adds SRV records, tried in order of priority:
+    /// `dns+srv://_phalanx._udp.example.com`. They come from the name servers of
+    /// `/etc/resolv.conf`, whose `search` list completes a short name, or from the one given:
     /// `dns+srv://10.0.0.2:8600/_phalanx._udp.service.consul`.
     ///
-    /// Two or three stable seeds are enough, since any of them supplies all members. Seeds are resolved and contacted
-    /// periodically while the node runs, so that partitions heal; each costs a few packets a minute. The list may
-    /// include the node itself, so all nodes can share it.
+    /// Two or three stable seeds are enough, since any of them supplies all members. Seeds are
+    /// resolved and contacted periodically while the node runs, so that partitions heal; each costs
+    /// a few packets a minute. The list may include the node itself, so all nodes can share it.
     ///
-    /// Every address of a name is tried. Each must lead to one node, so a balanced or anycast address cannot be a seed.
+    /// Every address of a name is tried. Each must lead to one node, so a balanced or anycast
+    /// address cannot be a seed.
     pub seeds: Vec<String>,
 
     /// A file of further seeds, one per line; `#` starts a comment. Default: none.
     ///
-    /// The file may be missing at the start and may change at any time. New seeds are tried within a few seconds.
+    /// The file may be missing at the start and may change at any time. New seeds are tried within
+    /// a few seconds.
     pub seeds_file: Option<PathBuf>,
 
     /// The directory in which the node saves its peers and epoch for the next start. Default: none.
     ///
-    /// With it, a cluster that went down as a whole reassembles without seeds, and a node's epoch grows even if its
-    /// clock was set back. The directory is created if needed, and has one file for each node id, which only its owner
-    /// can read. A damaged file is set aside; neither that nor a full disk stops the node
+    /// With it, a cluster that went down as a whole reassembles without seeds, and a node's epoch
+    /// grows even if its clock was set back. The directory is created if needed, and has one file
+    /// for each node id, which only its owner can read. A damaged file is set aside; neither that
+    /// nor a full disk stops the node
     /// ([`EventKind::StateFileFault`](crate::EventKind::StateFileFault)).
     pub state_dir: Option<PathBuf>,
 
     /// Whether shared records are saved in `state-dir` too. Default: `false`.
     ///
-    /// Only a cluster that may go down as a whole needs this; a single node recovers from its peers. The file is about
-    /// the size of the records. It is rewritten when the node stops, and at most every ten seconds after changes. A
-    /// large file is rewritten less often, so that writing takes at most a thirtieth of the time.
+    /// Only a cluster that may go down as a whole needs this; a single node recovers from its
+    /// peers. The file is about the size of the records. It is rewritten when the node stops, and
+    /// at most every ten seconds after changes. A large file is rewritten less often, so that
+    /// writing takes at most a thirtieth of the time.
     pub persist_state: bool,
 
     /// The time between gossip rounds. Unit: whole milliseconds, 1 to a day. Default: 200 ms.
     ///
-    /// Updates spread at once through relays; gossip reaches the nodes that were missed. A shorter interval repairs
-    /// losses sooner, at `gossip-fanout` packets per node and round while there are updates. Tune it on lossy links.
+    /// Updates spread at once through relays; gossip reaches the nodes that were missed. A shorter
+    /// interval repairs losses sooner, at `gossip-fanout` packets per node and round while there
+    /// are updates. Tune it on lossy links.
     #[serde(rename = "gossip-interval-ms", with = "millis")]
     pub gossip_interval: Duration,
 
     /// The number of random peers in each gossip round. Unit: peers, 1 to 64. Default: 2.
     ///
-    /// A higher fanout reaches a missed node in fewer rounds, and costs more packets. With 1, a lossy network needs
-    /// about twice as long. In a full mesh, a node gossips to one fixed peer in place of two random ones, except after
-    /// it has repaired a loss.
+    /// A higher fanout reaches a missed node in fewer rounds, and costs more packets. With 1, a
+    /// lossy network needs about twice as long. In a full mesh, a node gossips to one fixed peer in
+    /// place of two random ones, except after it has repaired a loss.
     pub gossip_fanout: usize,
 
-    /// The time between push-pulls with a random peer. Unit: whole milliseconds, 1 to a day. Default: 10,000 ms.
+    /// The time between push-pulls with a random peer. Unit: whole milliseconds, 1 to a day.
+    /// Default: 10,000 ms.
     ///
-    /// Between nodes with equal state, a push-pull costs under 200 bytes each way, however much they store. A shorter
-    /// interval repairs sooner what relays and gossip missed; a longer one saves little.
+    /// Between nodes with equal state, a push-pull costs under 200 bytes each way, however much
+    /// they store. A shorter interval repairs sooner what relays and gossip missed; a longer one
+    /// saves little.
     #[serde(rename = "push-pull-interval-ms", with = "millis")]
     pub push_pull_interval: Duration,
 
-    /// The largest number of records in one batch to a peer or a provider. Unit: records, 1 to 10,000. Default: 100.
+    /// The largest number of records in one batch to a peer or a provider. Unit: records, 1 to
+    /// 10,000. Default: 100.
     ///
-    /// Larger batches cost less per record under heavy load, but each keeps a slow provider busy for longer. A
-    /// backlog of writes travels in larger batches.
+    /// Larger batches cost less per record under heavy load, but each keeps a slow provider busy
+    /// for longer. A backlog of writes travels in larger batches.
     pub max_batch_size: usize,
 
-    /// The node's failure domain, such as a data centre or availability zone. Default: none. The name has at most 64
-    /// bytes, and no control characters.
+    /// The node's failure domain, such as a data centre or availability zone. Default: none. The
+    /// name has at most 64 bytes, and no control characters.
     ///
-    /// A change is sent to each other zone once, or twice if it is small, and then spreads within that zone. Set zones
-    /// wherever traffic between places costs money or time. Set them on all nodes or on none, because the nodes without
-    /// a zone form a zone of their own.
+    /// A change is sent to each other zone once, or twice if it is small, and then spreads within
+    /// that zone. Set zones wherever traffic between places costs money or time. Set them on all
+    /// nodes or on none, because the nodes without a zone form a zone of their own.
     pub zone: Option<String>,
 
-    /// Metadata for peers, such as rack, model or version. Default: none. A node has at most 64 tags and 4 KiB, since
-    /// every node stores the tags of all others. [`Cluster::set_tags`](crate::Cluster::set_tags) changes them later.
+    /// Metadata for peers, such as rack, model or version. Default: none. A node has at most 64
+    /// tags and 4 KiB, since every node stores the tags of all others.
+    /// [`Cluster::set_tags`](crate::Cluster::set_tags) changes them later.
     pub tags: BTreeMap<String, String>,
 
-    /// The address at which peers reach the node. It is an IP address or a name, and its port defaults to the bound
-    /// port. Default: the bound address.
+    /// The address at which peers reach the node. It is an IP address or a name, and its port
+    /// defaults to the bound port. Default: the bound address.
     ///
     /// A name is resolved at the start and every 30 s, and changes are announced.
     ///
-    /// By default, a node that is bound to `0.0.0.0` or `::` advertises the source address from which it reaches most
-    /// seeds and peers. If there is none, it takes the source address of any route. It chooses again when it finds
-    /// seeds or peers, and when the host's addresses change.
+    /// By default, a node that is bound to `0.0.0.0` or `::` advertises the source address from
+    /// which it reaches most seeds and peers. If there is none, it takes the source address of any
+    /// route. It chooses again when it finds seeds or peers, and when the host's addresses change.
     ///
-    /// Set it behind address translation, and in containers whose ports are published on their host.
+    /// Set it behind address translation, and in containers whose ports are published on their
+    /// host.
     ///
-    /// A loopback address, or a name that resolves only to such addresses, is advertised only until the node knows of a
-    /// seed or peer on another host. The node then warns, and uses the default.
+    /// A loopback address, or a name that resolves only to such addresses, is advertised only until
+    /// the node knows of a seed or peer on another host. The node then warns, and uses the default.
     pub advertise_address: Option<String>,
 
     /// The time between probes. Unit: whole milliseconds, 1 to a day. Default: 1,000 ms.
     ///
-    /// Detection time is proportional to it. Each probe costs a ping and an ack, whatever the cluster's size. Below
-    /// about 200 ms, busy hosts begin to look dead.
+    /// Detection time is proportional to it. Each probe costs a ping and an ack, whatever the
+    /// cluster's size. Below about 200 ms, busy hosts begin to look dead.
     #[serde(rename = "ping-interval-ms", with = "millis")]
     pub ping_interval: Duration,
 
     /// The longest wait for an ack before indirect pings are sent. Unit: whole milliseconds, less
     /// than `ping-interval-ms`. Default: 500 ms.
     ///
-    /// The wait is shorter where the round-trip time is known. Raise it only if a path is slower than this: too short a
-    /// timeout makes indirect pings routine, and too long a timeout leaves them no time.
+    /// The wait is shorter where the round-trip time is known. Raise it only if a path is slower
+    /// than this: too short a timeout makes indirect pings routine, and too long a timeout leaves
+    /// them no time.
     #[serde(rename = "ping-timeout-ms", with = "millis")]
     pub ping_timeout: Duration,
 
     /// The number of members asked for an indirect ping. Unit: members, 0 to 64. Default: 3.
     ///
-    /// With more members, one bad path is less likely to make a healthy node suspect. Each member costs two small
-    /// packets per failed ping. With 0, every lost ack causes a suspicion.
+    /// With more members, one bad path is less likely to make a healthy node suspect. Each member
+    /// costs two small packets per failed ping. With 0, every lost ack causes a suspicion.
     pub ping_req_count: usize,
 
     /// The factor for the time in which a suspect must refute. Unit: none, 1 to 100. Default: 3.
     ///
-    /// The shortest suspicion timeout is `suspicion-mult × max(1, log10(cluster size)) × ping-interval-ms`. The longest
-    /// is six times that.
+    /// The shortest suspicion timeout is
+    /// `suspicion-mult × max(1, log10(cluster size)) × ping-interval-ms`. The longest is six times
+    /// that.
     ///
     /// Higher values declare fewer paused nodes dead, and report real failures later.
     pub suspicion_mult: u32,
 
     /// Whether to find silent members in about a second instead of about seven. Default: `false`.
     ///
-    /// This sets `ping-interval-ms` to 200, `ping-timeout-ms` to 100 and `suspicion-mult` to 1, so leave those unset.
-    /// It costs five times the probes. Use it on all nodes or none, and only with round trips well below 100 ms. Packet
-    /// loss causes no false deaths with it, but a node that pauses for longer than a suspicion is declared dead.
+    /// This sets `ping-interval-ms` to 200, `ping-timeout-ms` to 100 and `suspicion-mult` to 1, so
+    /// leave those unset. It costs five times the probes. Use it on all nodes or none, and only
+    /// with round trips well below 100 ms. Packet loss causes no false deaths with it, but a node
+    /// that pauses for longer than a suspicion is declared dead.
     pub fast_detection: bool,
 
-    /// Whether to probe the port of a silent member, which reveals a killed process within a second. Default: `true`.
+    /// Whether to probe the port of a silent member, which reveals a killed process within a
+    /// second. Default: `true`.
     ///
-    /// A probe is one UDP packet from an ephemeral port, and is also sent once to each new peer. Turn this off if a
-    /// firewall reports such packets; a killed process then takes as long to detect as a host without power.
+    /// A probe is one UDP packet from an ephemeral port, and is also sent once to each new peer.
+    /// Turn this off if a firewall reports such packets; a killed process then takes as long to
+    /// detect as a host without power.
     pub port_probes: bool,
 
-    /// Whether this node publishes and stores backend health. Default: `true`. If this or one of the next three is off,
-    /// records of that type cost this node nothing, and other nodes are unaffected.
+    /// Whether this node publishes and stores backend health. Default: `true`. If this or one of
+    /// the next three is off, records of that type cost this node nothing, and other nodes are
+    /// unaffected.
     pub sync_health: bool,
 
     /// Whether this node publishes and stores circuit breakers. Default: `true`.
@@ -253,101 +277,110 @@ pub struct Config {
     /// Whether this node publishes and stores drain orders. Default: `true`.
     pub sync_drain: bool,
 
-    /// Whether this node publishes and stores tracked connections, by far the largest of the four types. Default:
-    /// `true`. Switch it off if connections need not survive a move to another node.
+    /// Whether this node publishes and stores tracked connections, by far the largest of the four
+    /// types. Default: `true`. Switch it off if connections need not survive a move to another
+    /// node.
     pub sync_conntrack: bool,
 
     /// The data that nodes sign: membership claims, or all records too. Default: [`Sign::Claims`].
     ///
-    /// A signed record keeps its writer's signature when relayed. A node refuses an altered or forged record and
-    /// reports its sender ([`EventKind::RecordForged`](crate::EventKind::RecordForged)). Signing costs some 90 bytes
-    /// per record on the wire and in memory, one signature when it is first sent, and one check at each node; see
-    /// SECURITY.md for its limits. Use the same value on all nodes and restart them together: nodes that
-    /// disagree about signing a type do not synchronise it. Nodes that share a certificate cannot sign records, since each
-    /// could sign as any other.
+    /// A signed record keeps its writer's signature when relayed. A node refuses an altered or
+    /// forged record and reports its sender
+    /// ([`EventKind::RecordForged`](crate::EventKind::RecordForged)). Signing costs some 90 bytes
+    /// per record on the wire and in memory, one signature when it is first sent, and one check at
+    /// each node; see SECURITY.md for its limits. Use the same value on all nodes and restart them
+    /// together: nodes that disagree about signing a type do not synchronise it. Nodes that share a
+    /// certificate cannot sign records, since each could sign as any other.
     pub sign: Sign,
 
-    /// The types to sign if [`sign`](Self::sign) is not `All`, such as `["circuit-breaker", "drain"]`. Default: none.
-    /// The list has at most 256 types.
+    /// The types to sign if [`sign`](Self::sign) is not `All`, such as
+    /// `["circuit-breaker", "drain"]`. Default: none. The list has at most 256 types.
     ///
-    /// For rare, important records such as drain orders, signing adds a millisecond or two; for tracked connections it
-    /// dominates the cost. The notes on [`sign`](Self::sign) apply.
+    /// For rare, important records such as drain orders, signing adds a millisecond or two; for
+    /// tracked connections it dominates the cost. The notes on [`sign`](Self::sign) apply.
     pub sign_types: Vec<String>,
 
-    /// Whether only certificates with a [grant](crate::Grants) may give orders. Default: [`Roles::Off`].
+    /// Whether only certificates with a [grant](crate::Grants) may give orders. Default:
+    /// [`Roles::Off`].
     ///
     /// In a running cluster, first set [`Roles::Report`] on all nodes. Set [`Roles::Enforce`] once
-    /// [`Cluster::roles`](crate::Cluster::roles) finds no obstacle. Orders, health, circuits and the progress of drains
-    /// are then signed, whatever [`sign`](Self::sign) says.
+    /// [`Cluster::roles`](crate::Cluster::roles) finds no obstacle. Orders, health, circuits and
+    /// the progress of drains are then signed, whatever [`sign`](Self::sign) says.
     pub roles: Roles,
 
-    /// Further types that only nodes with a grant may write when [`roles`](Self::roles) are enforced. `backend`,
-    /// `drain` and `lb-limit-rule` need not be listed. Default: none.
+    /// Further types that only nodes with a grant may write when [`roles`](Self::roles) are
+    /// enforced. `backend`, `drain` and `lb-limit-rule` need not be listed. Default: none.
     ///
-    /// The list has at most 128 types, and should be the same on all nodes. If a type has records already, add it only
-    /// while all nodes are set to [`Roles::Report`].
+    /// The list has at most 128 types, and should be the same on all nodes. If a type has records
+    /// already, add it only while all nodes are set to [`Roles::Report`].
     pub guard_types: Vec<String>,
 
     /// The node's certificate files. Default: none. They are required unless the node has an
     /// [`identity`](Self::identity) or a [token](Self::token_file).
     pub tls: TlsConfig,
 
-    /// A file with a token, with which a node that has no certificate enrols when it starts. The setting is named
-    /// `tls.token-file`. The variable `PHALANX_TOKEN` may hold the token instead. Default: none.
+    /// A file with a token, with which a node that has no certificate enrols when it starts. The
+    /// setting is named `tls.token-file`. The variable `PHALANX_TOKEN` may hold the token instead.
+    /// Default: none.
     ///
     /// The node writes its files to `tls.ca`, `tls.cert` and `tls.key`, or else to `tls` in
-    /// [`state_dir`](Self::state_dir). From then on it renews its certificate by itself, and reads the token again only
-    /// if the certificate can no longer be used. This needs the feature `authority`, and write access to the
-    /// certificate's directory. Without a `zone` or `seeds`, the node takes those that its issuer names. With serde,
-    /// `"tls.token-file"` is one key at the same level as `tls`.
+    /// [`state_dir`](Self::state_dir). From then on it renews its certificate by itself, and reads
+    /// the token again only if the certificate can no longer be used. This needs the feature
+    /// `authority`, and write access to the certificate's directory. Without a `zone` or `seeds`,
+    /// the node takes those that its issuer names. With serde, `"tls.token-file"` is one key at the
+    /// same level as `tls`.
     #[serde(rename = "tls.token-file", skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
 
-    /// A rule that takes node ids from DNS names or SPIFFE ids, in place of phalanx's own URIs. The setting is named
-    /// `tls.names`. Default: none.
+    /// A rule that takes node ids from DNS names or SPIFFE ids, in place of phalanx's own URIs. The
+    /// setting is named `tls.names`. Default: none.
     ///
-    /// With a DNS pattern such as `*.lb.example.com`, the id is the first label. With a SPIFFE prefix such as
-    /// `spiffe://example.com/ns/edge/sa`, it is the one segment that follows. Every other name is refused, and no
-    /// certificate pins a zone. Use the same rule on all nodes. With serde, `"tls.names"` is one key at the same level
-    /// as `tls`.
+    /// With a DNS pattern such as `*.lb.example.com`, the id is the first label. With a SPIFFE
+    /// prefix such as `spiffe://example.com/ns/edge/sa`, it is the one segment that follows. Every
+    /// other name is refused, and no certificate pins a zone. Use the same rule on all nodes. With
+    /// serde, `"tls.names"` is one key at the same level as `tls`.
     ///
-    /// Anyone who gets a matching name from the CA is a member, so never use a public CA. Tokens do not work with a
-    /// rule. Exactly one name of a certificate must match, and the rule's domain is the cluster's name. A wildcard
-    /// certificate names no single node, and needs `tls.shared-certificate`. To change the rule, restart all nodes.
+    /// Anyone who gets a matching name from the CA is a member, so never use a public CA. Tokens do
+    /// not work with a rule. Exactly one name of a certificate must match, and the rule's domain is
+    /// the cluster's name. A wildcard certificate names no single node, and needs
+    /// `tls.shared-certificate`. To change the rule, restart all nodes.
     #[serde(rename = "tls.names", skip_serializing_if = "Option::is_none")]
     pub names: Option<String>,
 
-    /// How long a dead or left node is remembered. Unit: whole milliseconds, 1 to a year. Default: 86,400,000
-    /// ms, a day.
+    /// How long a dead or left node is remembered. Unit: whole milliseconds, 1 to a year. Default:
+    /// 86,400,000 ms, a day.
     ///
-    /// Remembered nodes are redialled periodically, so that a partition heals by itself; one that lasts longer heals
-    /// only through seeds. Each remembered node costs a few hundred bytes.
+    /// Remembered nodes are redialled periodically, so that a partition heals by itself; one that
+    /// lasts longer heals only through seeds. Each remembered node costs a few hundred bytes.
     #[serde(rename = "dead-node-reclaim-ms", with = "millis")]
     pub dead_node_reclaim: Duration,
 
-    /// How long a tombstone is kept. Unit: whole milliseconds, 1 to a year. Default: 86,400,000 ms, a day.
+    /// How long a tombstone is kept. Unit: whole milliseconds, 1 to a year. Default: 86,400,000 ms,
+    /// a day.
     ///
-    /// Each tombstone costs memory. If the record had a time to live, as a tracked connection does, its tombstone is
-    /// kept for at most ten minutes past the record's expiry.
+    /// Each tombstone costs memory. If the record had a time to live, as a tracked connection does,
+    /// its tombstone is kept for at most ten minutes past the record's expiry.
     ///
-    /// A node that was away for longer than `tombstone-ttl-ms` does not bring deleted records back. But a value that
-    /// reaches no other node within this time may survive a later deletion.
+    /// A node that was away for longer than `tombstone-ttl-ms` does not bring deleted records back.
+    /// But a value that reaches no other node within this time may survive a later deletion.
     #[serde(rename = "tombstone-ttl-ms", with = "millis")]
     pub tombstone_ttl: Duration,
 
-    /// The largest number of open connections. At the limit, the least recently used one is closed. Unit: connections,
-    /// 1 to 65,536. Default: 512.
+    /// The largest number of open connections. At the limit, the least recently used one is closed.
+    /// Unit: connections, 1 to 65,536. Default: 512.
     ///
-    /// Raise it in a larger cluster that uses limits, confirmed writes or direct messages to every member.
+    /// Raise it in a larger cluster that uses limits, confirmed writes or direct messages to every
+    /// member.
     pub max_connections: usize,
 
-    /// The mean number of connections that the node keeps within its zone. Other members are dialled when needed. Unit:
-    /// connections, 4 to 65,536. Default: 16.
+    /// The mean number of connections that the node keeps within its zone. Other members are
+    /// dialled when needed. Unit: connections, 4 to 65,536. Default: 16.
     ///
-    /// The value is capped at half of `max_connections`. A cluster with up to twice this number of nodes is a full
-    /// mesh.
+    /// The value is capped at half of `max_connections`. A cluster with up to twice this number of
+    /// nodes is a full mesh.
     ///
-    /// More connections save hops in a cluster of thousands. Each costs memory and a keep-alive every 100 seconds.
+    /// More connections save hops in a cluster of thousands. Each costs memory and a keep-alive
+    /// every 100 seconds.
     pub kept_connections: usize,
 
     /// An identity supplied by the program instead of read from files. Default: none.
@@ -378,10 +411,13 @@ impl fmt::Debug for Config {
 }
 
 impl Config {
-    /// Returns the settings of an enabled node with this identity. All other settings have their defaults.
+    /// Returns the settings of an enabled node with this identity. All other settings have their
+    /// defaults.
     ///
-    /// The node keeps the identity until [`Cluster::reload_identity`](crate::Cluster::reload_identity) replaces it. If the
-    /// node should load renewed certificates by itself, name their files with [`set_tls`](Self::set_tls) instead.
+    /// The node keeps the identity until
+    /// [`Cluster::reload_identity`](crate::Cluster::reload_identity) replaces it. If the node
+    /// should load renewed certificates by itself, name their files with [`set_tls`](Self::set_tls)
+    /// instead.
     ///
     /// # Examples
     /// ```

@@ -20,10 +20,11 @@ use super::Config;
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Profile {
-    /// The nodes share one host or one rack. Round trips take far less than a millisecond, and hardly a packet is lost.
+    /// The nodes share one host or one rack. Round trips take far less than a millisecond, and
+    /// hardly a packet is lost.
     Local,
-    /// The nodes are in one data centre or several. Round trips take some milliseconds within a zone, and up to 300 ms
-    /// between zones.
+    /// The nodes are in one data centre or several. Round trips take some milliseconds within a
+    /// zone, and up to 300 ms between zones.
     #[default]
     Lan,
     /// Most nodes are far from most others, over links that are slow, lossy or costly.

@@ -6,11 +6,13 @@ use crate::util::shown;
 /// The longest file that is read, in bytes.
 pub(crate) const SEEDS_FILE_LEN_MAX: u64 = 1 << 20;
 
-/// Parses seeds separated by newlines, commas or spaces. `#` starts a comment. Each error names its line.
+/// Parses seeds separated by newlines, commas or spaces. `#` starts a comment. Each error names its
+/// line.
 pub(crate) fn seeds_in(bytes: &[u8]) -> Vec<Result<Seed, String>> {
     let text = text(bytes).replace("\r\n", "\n");
     // If the file may be a key, no line of it is quoted.
-    let may_be_key = shown::may_be_key(&text) || text.contains('\u{2}'); // DER's tag of a key's version
+    // DER's tag of a key's version.
+    let may_be_key = shown::may_be_key(&text) || text.contains('\u{2}');
     let mut seeds = Vec::new();
     for (number, line) in (1_usize..).zip(text.split(['\n', '\r'])) {
         let line = line.split('#').next().unwrap_or(line);

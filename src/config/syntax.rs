@@ -31,7 +31,8 @@ impl Source<'_> {
             .trim()
     }
 
-    /// Whether a line may have the value of a check's header, which can be a secret: its table has `headers` up to there.
+    /// Whether a line may have the value of a check's header, which can be a secret: its table has
+    /// `headers` up to there.
     pub(super) fn may_be_header(&self, at: usize) -> bool {
         let lines = self
             .text

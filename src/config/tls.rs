@@ -9,10 +9,11 @@ use crate::{
     util::shown,
 };
 
-/// The TLS settings as a [`Config`](crate::Config) stores them. `ca`, `cert` and `key` must be set together.
+/// The TLS settings as a [`Config`](crate::Config) stores them. `ca`, `cert` and `key` must be set
+/// together.
 ///
-/// In code, set them with [`TlsOptions`](crate::TlsOptions). In a file, write `tls.ca = "ca.pem"` under `[cluster]`, or
-/// use a table `[cluster.tls]`.
+/// In code, set them with [`TlsOptions`](crate::TlsOptions). In a file, write `tls.ca = "ca.pem"`
+/// under `[cluster]`, or use a table `[cluster.tls]`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
 #[expect(
@@ -29,37 +30,45 @@ pub struct TlsConfig {
     /// The certificate's private key, readable to its owner only. Default: none.
     pub key: Option<PathBuf>,
 
-    /// Certificate revocation lists. Default: none, which trusts every unexpired certificate of the CA.
+    /// Certificate revocation lists. Default: none, which trusts every unexpired certificate of the
+    /// CA.
     ///
     /// The file is read at the start, and updated by [`watch`](Self::watch) or
-    /// [`Cluster::reload_identity`](crate::Cluster::reload_identity). A newer list given to any node spreads to all.
-    /// Only a node with a [`state_dir`](crate::Config::state_dir) saves such a list. Any other node restarts with this
-    /// file, until a peer sends the list again. A list may have up to 16 MiB.
+    /// [`Cluster::reload_identity`](crate::Cluster::reload_identity). A newer list given to any
+    /// node spreads to all. Only a node with a [`state_dir`](crate::Config::state_dir) saves such a
+    /// list. Any other node restarts with this file, until a peer sends the list again. A list may
+    /// have up to 16 MiB.
     pub crl: Option<PathBuf>,
 
-    /// Whether to refuse a peer if this node has no revocation list of the peer's authority. Default: `false`, which
-    /// trusts every unexpired certificate of such an authority.
+    /// Whether to refuse a peer if this node has no revocation list of the peer's authority.
+    /// Default: `false`, which trusts every unexpired certificate of such an authority.
     ///
-    /// If set, a node does not start without a list. An overdue list still applies and causes a warning, because
-    /// refusing all peers would bring the cluster down whenever the authority is late.
+    /// If set, a node does not start without a list. An overdue list still applies and causes a
+    /// warning, because refusing all peers would bring the cluster down whenever the authority is
+    /// late.
     pub crl_required: bool,
 
-    /// Whether nodes may share one certificate that names the cluster but no node. Default: `false`.
+    /// Whether nodes may share one certificate that names the cluster but no node. Default:
+    /// `false`.
     ///
-    /// With it, whoever holds the shared key can claim any id that no other certificate names: switch it on
-    /// only where nodes cannot be given certificates of their own, and on all nodes at once.
+    /// With it, whoever holds the shared key can claim any id that no other certificate names:
+    /// switch it on only where nodes cannot be given certificates of their own, and on all nodes at
+    /// once.
     pub shared_certificate: bool,
 
-    /// Whether to reload the files when their contents change. Default: `false`. This needs `ca`, `cert` and `key`.
+    /// Whether to reload the files when their contents change. Default: `false`. This needs `ca`,
+    /// `cert` and `key`.
     ///
-    /// The files are checked together. If they do not match, are not valid now, or name another node, the current
-    /// identity stays in use, and [`EventKind::IdentityReloadFailed`](crate::EventKind::IdentityReloadFailed) says why.
+    /// The files are checked together. If they do not match, are not valid now, or name another
+    /// node, the current identity stays in use, and
+    /// [`EventKind::IdentityReloadFailed`](crate::EventKind::IdentityReloadFailed) says why.
     pub watch: bool,
 
-    /// The time between checks of watched files. Unit: whole milliseconds, 100 to a day. Default: 10,000 ms.
+    /// The time between checks of watched files. Unit: whole milliseconds, 100 to a day. Default:
+    /// 10,000 ms.
     ///
-    /// A check reads a few kilobytes. The value rarely matters: certificates are renewed well before they expire, and
-    /// revocation lists also arrive from peers.
+    /// A check reads a few kilobytes. The value rarely matters: certificates are renewed well
+    /// before they expire, and revocation lists also arrive from peers.
     #[serde(rename = "watch-interval-ms", with = "super::millis")]
     pub watch_interval: Duration,
 }
@@ -76,7 +85,8 @@ impl fmt::Debug for TlsConfig {
             watch,
             watch_interval,
         } = self;
-        let path = |path: &Option<PathBuf>| path.as_deref().map(shown::path); // the value may be a pasted key
+        // The value may be a pasted key.
+        let path = |path: &Option<PathBuf>| path.as_deref().map(shown::path);
         f.debug_struct("TlsConfig")
             .field("ca", &path(ca))
             .field("cert", &path(cert))

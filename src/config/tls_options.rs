@@ -26,8 +26,8 @@ pub struct TlsOptions {
 }
 
 impl TlsOptions {
-    /// Names the trust roots, the node's certificate and its key. A node that has a [`Config::identity`] needs no
-    /// files, and starts from `TlsOptions::default()`.
+    /// Names the trust roots, the node's certificate and its key. A node that has a
+    /// [`Config::identity`] needs no files, and starts from `TlsOptions::default()`.
     pub fn from_files(
         ca: impl Into<PathBuf>,
         cert: impl Into<PathBuf>,
@@ -48,7 +48,8 @@ impl TlsOptions {
         self
     }
 
-    /// Names a token, with which the node enrols if it has no certificate. See [`Config::token_file`].
+    /// Names a token, with which the node enrols if it has no certificate. See
+    /// [`Config::token_file`].
     pub fn with_token_file(mut self, token: impl Into<PathBuf>) -> Self {
         self.token_file = Some(token.into());
         self
@@ -72,7 +73,8 @@ impl TlsOptions {
         self
     }
 
-    /// Checks the files at this interval and reloads them when they change. See [`TlsConfig::watch`].
+    /// Checks the files at this interval and reloads them when they change. See
+    /// [`TlsConfig::watch`].
     pub fn watch_every(mut self, interval: Duration) -> Self {
         self.base.watch = true;
         self.base.watch_interval = interval;

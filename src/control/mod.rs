@@ -1,6 +1,8 @@
-//! The control socket, through which `phalanx members`, `phalanx drain` and the other commands reach a running node.
+//! The control socket, through which `phalanx members`, `phalanx drain` and the other commands
+//! reach a running node.
 //!
-//! The agent serves it, and so can any program that embeds a node. This module needs the feature `control`, and Unix.
+//! The agent serves it, and so can any program that embeds a node. This module needs the feature
+//! `control`, and Unix.
 //!
 //! ```no_run
 //! use phalanx::{Cluster, Config, control, lb::Fleet};
@@ -16,8 +18,8 @@
 //! # }
 //! ```
 //!
-//! Only the program's user and root may connect, unless [`Control::with_readers`] admits a group for reading.
-//! `docs/control-socket.md` in the repository describes the protocol.
+//! Only the program's user and root may connect, unless [`Control::with_readers`] admits a group
+//! for reading. `docs/control-socket.md` in the repository describes the protocol.
 
 mod handlers;
 mod messages;
@@ -69,8 +71,8 @@ const POLL: Duration = Duration::from_millis(20);
 ///
 /// Needs the feature `control`.
 ///
-/// It replaces a socket left by a killed process, and waits for a predecessor ([`Cluster::take_over`]) to close its
-/// own. See [`Control`] for more options.
+/// It replaces a socket left by a killed process, and waits for a predecessor
+/// ([`Cluster::take_over`]) to close its own. See [`Control`] for more options.
 ///
 /// # Errors
 /// - [`Error::SocketTaken`] if another process answers there.
@@ -180,10 +182,12 @@ impl Control {
         self
     }
 
-    /// Opens the socket to the group with this id, for reading only. Its members can read all shared state.
+    /// Opens the socket to the group with this id, for reading only. Its members can read all
+    /// shared state.
     ///
-    /// The program's user must be root or in the group. Readers must be able to enter the socket's directory, and their
-    /// commands refuse another user's socket in a directory that everybody can write to.
+    /// The program's user must be root or in the group. Readers must be able to enter the socket's
+    /// directory, and their commands refuse another user's socket in a directory that everybody can
+    /// write to.
     #[must_use]
     pub fn with_readers(mut self, group_id: u32) -> Self {
         self.readers = Some(group_id);
@@ -201,7 +205,8 @@ impl Control {
         self
     }
 
-    /// Sets the handler of `phalanx leave`, which is refused otherwise. The command returns when the handler does.
+    /// Sets the handler of `phalanx leave`, which is refused otherwise. The command returns when
+    /// the handler does.
     #[must_use]
     pub fn on_leave<F, A>(mut self, leave: F) -> Self
     where
@@ -212,7 +217,8 @@ impl Control {
         self
     }
 
-    /// Serves at `path` until the [`Serving`] is closed or dropped, or another process takes the node over.
+    /// Serves at `path` until the [`Serving`] is closed or dropped, or another process takes the
+    /// node over.
     ///
     /// # Errors
     /// See [`serve`].
@@ -233,7 +239,8 @@ impl Control {
         }
     }
 
-    /// Serves watches of records and events on the node's runtime, so that a change wakes no second thread.
+    /// Serves watches of records and events on the node's runtime, so that a change wakes no second
+    /// thread.
     #[doc(hidden)]
     #[must_use]
     pub fn with_watches_on(mut self, runtime: Handle) -> Self {
@@ -375,13 +382,14 @@ impl Service {
         self.cluster().view() == ClusterView::Connected && self.cluster().driver().is_synced()
     }
 
-    /// Whether this node has not had its cluster's state since it started, and so cannot know which members exist.
+    /// Whether this node has not had its cluster's state since it started, and so cannot know which
+    /// members exist.
     fn is_joining(&self) -> bool {
         !self.cluster().driver().is_synced() && !self.fleet().is_ok_and(Fleet::is_current)
     }
 
-    /// Whether this node has had the whole list, and is not cut off in a minority. The survivor of two nodes counts as
-    /// isolated, but nobody else could keep its list.
+    /// Whether this node has had the whole list, and is not cut off in a minority. The survivor of
+    /// two nodes counts as isolated, but nobody else could keep its list.
     fn has_whole_list(&self) -> bool {
         let Ok(fleet) = self.fleet() else {
             return false;

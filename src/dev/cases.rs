@@ -1,11 +1,13 @@
-//! Sizes exhaustive tests: `cargo test` runs a sample of cases, and all with `PHALANX_ALL_CASES=1`, as in `.ci/release`.
+//! Sizes exhaustive tests: `cargo test` runs a sample of cases, and all with `PHALANX_ALL_CASES=1`,
+//! as in `.ci/release`.
 
 /// Whether every case is asked for.
 pub(crate) fn all() -> bool {
     std::env::var_os("PHALANX_ALL_CASES").is_some()
 }
 
-/// Configures a property test of `count` cases, or an eighth in a plain run. `PROPTEST_CASES` overrides it.
+/// Configures a property test of `count` cases, or an eighth in a plain run. `PROPTEST_CASES`
+/// overrides it.
 #[cfg(test)]
 pub(crate) fn proptest(count: u32) -> proptest::prelude::ProptestConfig {
     let asked_for = std::env::var("PROPTEST_CASES")

@@ -1,9 +1,10 @@
 //! Connects the protocol core to clocks, sockets, threads and user code. Contains no protocol rule.
 //!
-//! `Driver` holds what lasts across restarts. A *run* lasts from one start to its stop: `lifecycle` ensures that there
-//! is at most one, `running` holds its core and transport, and `transport_host` feeds it from the network.
-//! `discovery` finds peers, `identity` keeps the certificate current, `persistence` saves the state, `delivery` serves the
-//! program's readers, and `monitoring` describes the node.
+//! `Driver` holds what lasts across restarts. A *run* lasts from one start to its stop: `lifecycle`
+//! ensures that there is at most one, `running` holds its core and transport, and `transport_host`
+//! feeds it from the network. `discovery` finds peers, `identity` keeps the certificate current,
+//! `persistence` saves the state, `delivery` serves the program's readers, and `monitoring`
+//! describes the node.
 //!
 //! # Lock order
 //! A lock may be taken only while holding locks of earlier lines. None is held across `.await`.
@@ -13,8 +14,8 @@
 //! 4. `settings`
 //! 5. `Running::core`
 //! 6. The transport's locks; the maps of subscribers, watchers, providers and channels; `Threads`
-//! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `off`, `tables`, `peers`, `enrolment`, `last_seen`,
-//!    `transitions`, `participant`, `arrivals` and the other fields of `Running`
+//! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `off`, `tables`, `peers`, `enrolment`,
+//!    `last_seen`, `transitions`, `participant`, `arrivals` and the other fields of `Running`
 
 pub(crate) mod core_clock;
 mod delivery;
@@ -109,8 +110,8 @@ const QUIESCE_MAX: Duration = Duration::from_millis(500);
 pub(crate) struct Driver {
     node_id: NodeId,
     setup: RwLock<Arc<Setup>>,
-    /// Serialises changes of settings. A start holds it from reading them until its run accepts commands: a change in
-    /// between would reach neither.
+    /// Serialises changes of settings. A start holds it from reading them until its run accepts
+    /// commands: a change in between would reach neither.
     updating: Mutex<()>,
     background: Mutex<BackgroundTasks>,
     /// The most records passed to a provider in one call.
@@ -253,7 +254,8 @@ impl Driver {
         self.lifecycle.members()
     }
 
-    /// The members whose tags match, each with the time of its last change; `None` if the node is not running.
+    /// The members whose tags match, each with the time of its last change; `None` if the node is
+    /// not running.
     pub(crate) fn presences(
         &self,
         fits: impl Fn(&BTreeMap<String, String>) -> bool,

@@ -17,7 +17,8 @@ use crate::{
 pub struct Started {
     /// The node's id.
     pub node_id: NodeId,
-    /// The address to which the socket is bound. If `bind-port` is 0, it has the port that the system picked.
+    /// The address to which the socket is bound. If `bind-port` is 0, it has the port that the
+    /// system picked.
     pub address: SocketAddr,
 }
 
@@ -51,8 +52,8 @@ pub struct Explanation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct CloseInfo {
-    /// The close code. For example, 0 means that no reason was given, as in a crash, 1 that the node left, and 0x12
-    /// that it is no longer trusted. TLS alerts start at 0x100.
+    /// The close code. For example, 0 means that no reason was given, as in a crash, 1 that the
+    /// node left, and 0x12 that it is no longer trusted. TLS alerts start at 0x100.
     pub code: u64,
     /// The code's name.
     pub name: &'static str,

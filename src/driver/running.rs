@@ -1,7 +1,9 @@
-//! One run of a node, from `start` to `stop`: the core behind its lock, the transport and the tasks.
+//! One run of a node, from `start` to `stop`: the core behind its lock, the transport and the
+//! tasks.
 //!
-//! Every input goes through `step`, which performs the outputs before it unlocks, so effects keep their order. Nothing
-//! blocks or logs under the lock: a log subscriber may block, or read from the cluster.
+//! Every input goes through `step`, which performs the outputs before it unlocks, so effects keep
+//! their order. Nothing blocks or logs under the lock: a log subscriber may block, or read from the
+//! cluster.
 
 pub(super) mod admission;
 mod identity_change;
@@ -95,7 +97,8 @@ pub(crate) struct Running {
     leave_spread: watch::Sender<bool>,
     /// The number of peers in the first sync, once tables and providers have applied it.
     pub(super) synced: Arc<watch::Sender<Option<usize>>>,
-    /// The number of the oldest local write still in the outbox. Only updated while it has receivers.
+    /// The number of the oldest local write still in the outbox. Only updated while it has
+    /// receivers.
     waiting: watch::Sender<u64>,
     pub(super) crypto: Arc<IdentityCrypto>,
     /// Revocation lists from peers, which are too slow to verify under the lock.
@@ -119,9 +122,11 @@ pub(crate) struct Running {
 struct Core {
     protocol: Protocol,
     transport: Transport,
-    /// The latest time passed to the core. In tests, threads outside the runtime read a different clock.
+    /// The latest time passed to the core. In tests, threads outside the runtime read a different
+    /// clock.
     latest: Time,
-    /// Wakes the timer task. Inputs move it themselves, since waking the task for that would cost more than the input.
+    /// Wakes the timer task. Inputs move it themselves, since waking the task for that would cost
+    /// more than the input.
     alarm: Pin<Box<Sleep>>,
     /// The deadline of `alarm`; `None` once it has rung.
     armed: Option<Time>,
@@ -131,7 +136,8 @@ struct Core {
     last_ticket: u64,
     /// A hand-over is in progress, so commands would be lost.
     is_sealed: bool,
-    /// The present step takes a peer's message. Its task holds no other lock, so it may serve the maps afterwards.
+    /// The present step takes a peer's message. Its task holds no other lock, so it may serve the
+    /// maps afterwards.
     is_receiving: bool,
     /// The peak length of each protocol queue since the last report.
     #[cfg(feature = "metrics")]
@@ -189,7 +195,8 @@ impl Running {
         self.step_if(|_| true, |core, now| input(&mut core.protocol, now))
     }
 
-    /// Lets a thread that waits for the core go first. A long job calls this before each of its steps.
+    /// Lets a thread that waits for the core go first. A long job calls this before each of its
+    /// steps.
     pub(super) fn give_way(&self) {
         self.core.give_way();
     }
@@ -239,8 +246,8 @@ impl Running {
         Some(presences.map(since).collect())
     }
 
-    /// Asks which nodes store the last write to a key. The answer arrives within `limit`, unless the run ends. Also returns
-    /// whether that write is a tombstone.
+    /// Asks which nodes store the last write to a key. The answer arrives within `limit`, unless
+    /// the run ends. Also returns whether that write is a tombstone.
     pub(super) fn confirm(
         &self,
         state_type: &StateType,

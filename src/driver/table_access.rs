@@ -1,7 +1,8 @@
-//! The reads and writes of the core that `lb` and `control` may use. `tests/tidy` keeps `Protocol` itself out of both.
+//! The reads and writes of the core that `lb` and `control` may use. `tests/tidy` keeps `Protocol`
+//! itself out of both.
 //!
-//! Each method takes the core's lock once. A read returns `None` if the node is not running, and a write also during a
-//! hand-over.
+//! Each method takes the core's lock once. A read returns `None` if the node is not running, and a
+//! write also during a hand-over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,7 +62,8 @@ impl Driver {
         self.read_core(|protocol| protocol.last_write(of, key))?
     }
 
-    /// Drops the puts of this node's registers that the store no longer has, and the removals of those that it has again.
+    /// Drops the puts of this node's registers that the store no longer has, and the removals of
+    /// those that it has again.
     pub(crate) fn drop_undone_echoes(&self, changes: &mut Vec<(StateChange, u64)>) {
         let is_own = |record: &&SyncableState| {
             record.source_node == self.node_id && record.state_type.is_per_node()
@@ -165,7 +167,8 @@ impl Driver {
         })
     }
 
-    /// Runs `edit` under the core's lock, so that no peer's record comes between its reads and its writes.
+    /// Runs `edit` under the core's lock, so that no peer's record comes between its reads and its
+    /// writes.
     pub(crate) fn edit_records<R>(
         &self,
         edit: impl FnOnce(&mut RecordEditor<'_>) -> R,
@@ -195,7 +198,8 @@ impl RecordEditor<'_> {
         self.protocol.version_above(version, record, self.now)
     }
 
-    /// Writes a record with the given version, or else with the clock's next one. `None` if the stored record wins.
+    /// Writes a record with the given version, or else with the clock's next one. `None` if the
+    /// stored record wins.
     pub(crate) fn write(
         &mut self,
         of: &StateType,

@@ -1,4 +1,5 @@
-//! Reserves types for the tables that are attached to a node, and lets each table validate the program's writes to them.
+//! Reserves types for the tables that are attached to a node, and lets each table validate the
+//! program's writes to them.
 
 use super::Driver;
 use crate::{Error, StateType, Value, util::sync::lock};
@@ -31,8 +32,8 @@ impl Driver {
         lock(&self.tables).retain(|state_type, _| !types.contains(state_type));
     }
 
-    /// Refuses a value that a table attached to this node could not read. Without a table, or with a provider of its
-    /// own, the program decides on the format.
+    /// Refuses a value that a table attached to this node could not read. Without a table, or with
+    /// a provider of its own, the program decides on the format.
     pub(crate) fn check_for_table(
         &self,
         of: &StateType,

@@ -1,4 +1,5 @@
-//! One version clock for all nodes of a `TestCluster`. The wall clock barely moves on paused time, so it cannot order writes.
+//! One version clock for all nodes of a `TestCluster`. The wall clock barely moves on paused time,
+//! so it cannot order writes.
 
 use std::cell::RefCell;
 use std::sync::{Arc, Mutex, Weak};
@@ -9,7 +10,8 @@ use crate::proto::store::lamport::{self, Lamport};
 use crate::proto::time::{millis, wall_ms};
 use crate::util::{clock, sync::lock};
 
-/// The most milliseconds that one pause adds. The clock cannot run more than a day ahead of the wall clock.
+/// The most milliseconds that one pause adds. The clock cannot run more than a day ahead of the
+/// wall clock.
 const PAUSE_MAX_MS: u64 = 100;
 
 thread_local! {
@@ -43,7 +45,8 @@ impl TestVersions {
         self.clock.share()
     }
 
-    /// Lets the clock follow paused time, so that a later value also wins over the prolonging of an earlier one.
+    /// Lets the clock follow paused time, so that a later value also wins over the prolonging of an
+    /// earlier one.
     pub(super) fn advance(&self) {
         let _paused = self.runtime.enter(); // a provider's thread would read the real clock
         let mut advanced = lock(&self.advanced);

@@ -263,7 +263,8 @@ async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
     let good = started(world.config("good", 2, &[])).await;
     let x = started(world.config("x", 3, &[1, 2])).await;
     assert!(good.is_alive(&id("x")) && x.is_alive(&id("good")));
-    // All seeds of a file are dialled, and a silent one delays the outcome for longer than a start waits.
+    // All seeds of a file are dialled, and a silent one delays the outcome for longer than a start
+    // waits.
     let dir = tempfile::tempdir().unwrap();
     let list = dir.path().join("seeds");
     std::fs::write(
@@ -396,7 +397,8 @@ async fn a_start_that_nobody_looks_at_any_more_holds_up_no_stop() {
         saved.as_mut().now_or_never().is_none(),
         "it reads the state file, and waits for its seed"
     );
-    cluster.stop().await.unwrap(); // paused time runs ahead of the thread that reads the file: no limit would hold
+    // Paused time runs ahead of the thread that reads the file: no limit would hold.
+    cluster.stop().await.unwrap();
     assert!(cluster.start().await.unwrap().is_some());
     assert!(matches!(saved.await, Err(Error::StoppedWhileStarting)));
     assert!(

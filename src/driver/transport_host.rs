@@ -21,7 +21,8 @@ use crate::{
     },
 };
 
-/// A packet of this length is a step of a long job. A shorter one is not worth a wait for another thread to wake up.
+/// A packet of this length is a step of a long job. A shorter one is not worth a wait for another
+/// thread to wake up.
 const BULK_FROM: usize = 2 * 1024;
 
 /// The transport's reference to the run; weak, because the run owns the transport.
@@ -45,8 +46,8 @@ impl RunHost {
         run.filter(|run| !run.has_retired())
     }
 
-    /// Verifies the signatures in a peer's packet, and then has `input` pass the packet to the core. Returns the number
-    /// of records in it.
+    /// Verifies the signatures in a peer's packet, and then has `input` pass the packet to the
+    /// core. Returns the number of records in it.
     async fn receive(
         &self,
         way: &'static str,
@@ -70,7 +71,8 @@ impl RunHost {
     }
 }
 
-/// Verifies the signatures of a packet's new records, up to the first forgery, without the core's lock.
+/// Verifies the signatures of a packet's new records, up to the first forgery, without the core's
+/// lock.
 pub(super) async fn verify_unlocked(
     run: &Running,
     from: &NodeId,
@@ -113,7 +115,8 @@ impl TransportHost for RunHost {
 
     fn judge(&self, peer: &Introduction) -> Judgement {
         let Some(run) = self.run() else {
-            // Not `LEFT`: a peer that has just accepted our dial would conclude that the node is gone.
+            // Not `LEFT`: a peer that has just accepted our dial would conclude that the node is
+            // gone.
             return Judgement::Refuse(
                 CloseCode::RESTARTING,
                 "another process has this node".into(),

@@ -50,8 +50,8 @@ impl Driver {
 
     /// Awaits `waiting`; `None` after `limit`, and an error as soon as the node begins to stop.
     ///
-    /// Runs on the node's runtime, since the caller may be on another or on none. `waiting` makes no progress
-    /// after the return, so the caller can tell how far it got.
+    /// Runs on the node's runtime, since the caller may be on another or on none. `waiting` makes
+    /// no progress after the return, so the caller can tell how far it got.
     pub(crate) async fn within<R: Send + 'static>(
         &self,
         limit: Duration,
@@ -83,8 +83,8 @@ impl Driver {
         result
     }
 
-    /// A timer for a caller that may be on any executor. It runs on the node's runtime, or else on the caller's; without
-    /// either it never ends.
+    /// A timer for a caller that may be on any executor. It runs on the node's runtime, or else on
+    /// the caller's; without either it never ends.
     pub(crate) fn expiry(
         driver: Option<&Self>,
         limit: Duration,

@@ -20,7 +20,8 @@ use crate::{
 
 /// Records of a long batch that are written per lock acquisition.
 const SLICE_LEN: usize = 512;
-/// The longest batch that `broadcast_many` promises to write in one step, and the records validated in one.
+/// The longest batch that `broadcast_many` promises to write in one step, and the records validated
+/// in one.
 const BATCH_LEN: usize = 4_096;
 
 impl Driver {
@@ -31,7 +32,8 @@ impl Driver {
                 .command(|protocol, now| protocol.broadcast_many(states, now))
                 .unwrap_or(Ok(0));
         }
-        // A million records under one lock would stall probes for seconds, and the node would be declared dead.
+        // A million records under one lock would stall probes for seconds, and the node would be
+        // declared dead.
         let samples = one_of_each_type(&states);
         for slice in states.chunks(BATCH_LEN).chain([&samples[..]]) {
             self.step_of_batch(|protocol, now| protocol.check_many(slice, now))
@@ -87,7 +89,8 @@ impl Driver {
         })
     }
 
-    /// Asks which nodes store the record or the tombstone under `key`. Also returns whether it is a tombstone.
+    /// Asks which nodes store the record or the tombstone under `key`. Also returns whether it is a
+    /// tombstone.
     pub(crate) async fn holders_of_last_write(
         &self,
         state_type: &StateType,
@@ -159,7 +162,8 @@ impl Driver {
                 .await
                 .map(drop)
                 .map_err(|_| Error::NotRunning)?;
-            // With a key in a device, records of signed types go from the outbox to the key's queue.
+            // With a key in a device, records of signed types go from the outbox to the key's
+            // queue.
             let last = |protocol: &Protocol| types.iter().find_map(|of| protocol.last_to_sign(of));
             let last = driver
                 .upgrade()
@@ -189,7 +193,8 @@ impl Driver {
     }
 }
 
-/// Copies one record of each type. These stand for the whole batch in the checks that depend only on its types.
+/// Copies one record of each type. These stand for the whole batch in the checks that depend only
+/// on its types.
 fn one_of_each_type(states: &[SyncableState]) -> Vec<SyncableState> {
     let mut samples = BTreeMap::new();
     for record in states {
@@ -198,8 +203,8 @@ fn one_of_each_type(states: &[SyncableState]) -> Vec<SyncableState> {
     samples.into_values().cloned().collect()
 }
 
-/// Writes the next records, or leaves them in `unwritten` if they are refused. Returns how many won, and the outbox
-/// number of the last.
+/// Writes the next records, or leaves them in `unwritten` if they are refused. Returns how many
+/// won, and the outbox number of the last.
 fn write_slice(
     protocol: &mut Protocol,
     unwritten: &mut vec::IntoIter<SyncableState>,

@@ -1,13 +1,16 @@
-//! Makes a node's long jobs yield to the program's tasks, with which they share the runtime's workers.
+//! Makes a node's long jobs yield to the program's tasks, with which they share the runtime's
+//! workers.
 //!
-//! Work is counted rather than timed, so that the readers of changes get their turns on paused time too.
+//! Work is counted rather than timed, so that the readers of changes get their turns on paused time
+//! too.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll};
 
 use tokio::task::yield_now;
 
-/// The work between two yields, in changes. A longer turn fills the queues of readers, and delays other tasks.
+/// The work between two yields, in changes. A longer turn fills the queues of readers, and delays
+/// other tasks.
 const TURN: usize = 256;
 /// The work of verifying a signature.
 const VERIFICATION: usize = TURN / 8;
@@ -41,7 +44,8 @@ impl StreamTurn {
     /// Counts an item, or makes the reader's task yield first.
     pub(crate) fn poll_proceed(&mut self, cx: &Context<'_>) -> Poll<()> {
         self.0 += 1;
-        // A waker without data belongs to no task. `now_or_never` has one, and would take a pause for the last item.
+        // A waker without data belongs to no task. `now_or_never` has one, and would take a pause
+        // for the last item.
         if self.0 <= TURN || cx.waker().data().is_null() {
             return Poll::Ready(());
         }

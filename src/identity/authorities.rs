@@ -1,6 +1,6 @@
-//! The authorities of a CA file, and the path validation that webpki leaves out because its trust anchors are only a
-//! name and a key (RFC 5280 §6.1.1): the root's validity and path length limit, and revocation of every certificate on
-//! the path.
+//! The authorities of a CA file, and the path validation that webpki leaves out because its trust
+//! anchors are only a name and a key (RFC 5280 §6.1.1): the root's validity and path length limit,
+//! and revocation of every certificate on the path.
 
 use std::{
     sync::{Arc, Mutex},
@@ -98,7 +98,8 @@ impl Authorities {
             .collect();
         for ((certificate, facts), is_below) in certificates.iter().zip(facts).zip(is_below) {
             if is_below {
-                // Not an anchor, so that its root's expiry, revocations and constraints apply to it.
+                // Not an anchor, so that its root's expiry, revocations and constraints apply to
+                // it.
                 authorities.below.push(certificate.clone());
             } else {
                 let anchor = webpki::anchor_from_trusted_cert(certificate)
@@ -164,7 +165,8 @@ impl Authorities {
         for issuer in path.intermediate_certificates() {
             on_path.push(read(&issuer.der())?);
         }
-        // Other nodes may have accepted such a path, so a signature under it is unknown, not forged.
+        // Other nodes may have accepted such a path, so a signature under it is unknown, not
+        // forged.
         let fault = |error| {
             if rules.now.is_some() {
                 error
@@ -178,7 +180,8 @@ impl Authorities {
             if at > 0 && !certificate.may_issue {
                 return Err(fault(webpki::Error::EndEntityUsedAsCa));
             }
-            // A claim's validity must not change with time, so its authority may have expired since.
+            // A claim's validity must not change with time, so its authority may have expired
+            // since.
             if rules.now.is_none() && issuer.not_after < certificate.not_before {
                 return Err(webpki::Error::UnknownIssuer);
             }
@@ -225,7 +228,8 @@ impl Authorities {
 }
 
 fn grants_of_path(path: &[Facts], anchor: &Facts) -> Grants {
-    // An intermediate needs the grant even where it acts as a root, or nodes that have its root would decide otherwise.
+    // An intermediate needs the grant even where it acts as a root, or nodes that have its root
+    // would decide otherwise.
     let most = if anchor.subject == anchor.issuer {
         Grants::operator()
     } else {
@@ -236,7 +240,8 @@ fn grants_of_path(path: &[Facts], anchor: &Facts) -> Grants {
     })
 }
 
-/// Applies every list of the issuer, whatever distribution points the list and the certificate name.
+/// Applies every list of the issuer, whatever distribution points the list and the certificate
+/// name.
 fn check_revoked(
     certificate: &Facts,
     issuer: &Facts,
@@ -260,7 +265,8 @@ fn check_revoked(
     Ok(())
 }
 
-/// Completes a node's chain for peers: drops the root, and adds missing intermediates from the CA file if they fit.
+/// Completes a node's chain for peers: drops the root, and adds missing intermediates from the CA
+/// file if they fit.
 pub(super) fn as_sent(
     mut chain: Vec<CertificateDer<'static>>,
     known: &[CertificateDer<'static>],
@@ -283,7 +289,8 @@ pub(super) fn as_sent(
     chain
 }
 
-/// An intermediate in `known` that has issued a certificate of `chain`, whose issuer the chain lacks.
+/// An intermediate in `known` that has issued a certificate of `chain`, whose issuer the chain
+/// lacks.
 fn missing_issuer<'a>(
     chain: &[CertificateDer<'static>],
     known: &'a [CertificateDer<'static>],

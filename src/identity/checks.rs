@@ -14,7 +14,8 @@ impl Identity {
         let signers = self.signer_facts();
         let mut warnings = Vec::new();
         for list in &*self.crls {
-            // The issuers of enrolled nodes are expected to be unknown, until one of their nodes connects.
+            // The issuers of enrolled nodes are expected to be unknown, until one of their nodes
+            // connects.
             if list.is_of_issuer() || ListInForce::of(list, &signers).is_some() {
                 continue;
             }
@@ -30,7 +31,8 @@ impl Identity {
         warnings
     }
 
-    /// Checks that a node may start with this identity: it is valid at `now`, and its own roots accept it.
+    /// Checks that a node may start with this identity: it is valid at `now`, and its own roots
+    /// accept it.
     pub(crate) fn check_usable(&self, policy: Policy, now: SystemTime) -> Result<(), Error> {
         let what = || format!("certificate of {}", self.own.name);
         let clock = x509::written(now);
@@ -146,7 +148,8 @@ impl Identity {
         }
     }
 
-    /// Checks that this identity may replace `current`: the same node and cluster, and no older revocation list.
+    /// Checks that this identity may replace `current`: the same node and cluster, and no older
+    /// revocation list.
     pub(crate) fn check_successor(&self, current: &Self) -> Result<(), Error> {
         self.check_same_node(current)?;
         crl::refuse_older(&self.lists(), &current.lists())

@@ -1,5 +1,5 @@
-//! Name constraints on URIs (RFC 5280 §4.2.1.10), under which webpki refuses every URI. Those of trust anchors are
-//! checked here instead; those of intermediates are refused with an explanation.
+//! Name constraints on URIs (RFC 5280 §4.2.1.10), under which webpki refuses every URI. Those of
+//! trust anchors are checked here instead; those of intermediates are refused with an explanation.
 
 use rustls::pki_types::{CertificateDer, Der, TrustAnchor};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
@@ -23,7 +23,8 @@ pub(super) struct UriLimits {
 }
 
 impl UriLimits {
-    /// Removes the URI constraints from an anchor. Unreadable constraints stay, and webpki refuses them.
+    /// Removes the URI constraints from an anchor. Unreadable constraints stay, and webpki refuses
+    /// them.
     pub(super) fn take_from(anchor: &mut TrustAnchor<'static>) -> Self {
         let Some((limits, others)) = anchor.name_constraints.as_deref().and_then(split) else {
             return Self::default();
@@ -52,7 +53,8 @@ impl UriLimits {
     }
 }
 
-/// Splits name constraints into those on URIs and the rest, in webpki's form without the outer sequence.
+/// Splits name constraints into those on URIs and the rest, in webpki's form without the outer
+/// sequence.
 fn split(mut constraints: &[u8]) -> Option<(UriLimits, Vec<u8>)> {
     let mut limits = UriLimits::default();
     let mut others = Vec::new();

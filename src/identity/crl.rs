@@ -119,8 +119,8 @@ impl RevocationList {
         self.issuer_name().starts_with("CN=phalanx issuer ")
     }
 
-    /// Whether `authority` issued the list, by name and signature. `cRLSign` is not required: the holder of that key
-    /// could issue certificates anyway.
+    /// Whether `authority` issued the list, by name and signature. `cRLSign` is not required: the
+    /// holder of that key could issue certificates anyway.
     pub(super) fn is_by(&self, authority: &Facts) -> bool {
         let mut verdicts = lock(&self.verdicts);
         if verdicts.len() >= VERDICTS_MAX {
@@ -171,7 +171,8 @@ impl RevocationList {
     }
 }
 
-/// The serial number that revokes a node's certificates, if their token is no younger than the entry.
+/// The serial number that revokes a node's certificates, if their token is no younger than the
+/// entry.
 pub(super) fn entry_of_node(node: &str) -> Vec<u8> {
     entry(&format!("phalanx node {node}"))
 }
@@ -183,12 +184,14 @@ pub(super) fn entry_of_nodes_of(token: &str) -> Vec<u8> {
 
 /// The root does not know the serial numbers of enrolled nodes, so its list names them by a hash.
 ///
-/// Seventeen bytes, positive and without a leading zero. The authority's real serial numbers have sixteen.
+/// Seventeen bytes, positive and without a leading zero. The authority's real serial numbers have
+/// sixteen.
 fn entry(text: &str) -> Vec<u8> {
     [&[1], &digest(text.as_bytes())[..16]].concat()
 }
 
-/// Merges lists, keeping the newest of each issuer and scope. Refuses one that is older than the list in force.
+/// Merges lists, keeping the newest of each issuer and scope. Refuses one that is older than the
+/// list in force.
 pub(super) fn merge(
     known: &[Arc<RevocationList>],
     added: Vec<Arc<RevocationList>>,

@@ -17,10 +17,12 @@ use rustls::{
 
 use super::x509::{self, Facts};
 
-/// The cryptography of every handshake and signature: aws-lc-rs, the post-quantum hybrid X25519MLKEM768
-/// first; or ring, which has no such hybrid, where that feature is on and aws-lc-rs is off.
+/// The cryptography of every handshake and signature: aws-lc-rs, the post-quantum hybrid
+/// X25519MLKEM768 first; or ring, which has no such hybrid, where that feature is on and aws-lc-rs
+/// is off.
 ///
-/// Passed to every builder, because rustls' process-wide default depends on what else the program links.
+/// Passed to every builder, because rustls' process-wide default depends on what else the program
+/// links.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     Arc::clone(PROVIDER.get_or_init(|| Arc::new(backend::default_provider())))

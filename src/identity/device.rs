@@ -1,4 +1,5 @@
-//! Runs an external signing key on its own thread, and shares its time among claims, handshakes and records.
+//! Runs an external signing key on its own thread, and shares its time among claims, handshakes and
+//! records.
 
 use std::{
     collections::VecDeque,
@@ -24,13 +25,14 @@ use crate::util::{
 
 /// The longest wait for a handshake's signature; the peer gives up a second later.
 const SIGN_MAX: Duration = Duration::from_secs(4);
-/// An incoming handshake gets a turn if those ahead of it should be done within this time. A peer that calls a
-/// restarted node waits only a second, so a longer queue would be signed for peers that have given up.
+/// An incoming handshake gets a turn if those ahead of it should be done within this time. A peer
+/// that calls a restarted node waits only a second, so a longer queue would be signed for peers
+/// that have given up.
 const TURN_WITHIN: Duration = Duration::from_millis(250);
 /// The most requests queued for each purpose. Each handshake among them occupies a thread.
 const WAITING_MAX: usize = 32;
-/// The most signatures made while a record waits. Handshakes go first, since a node without connections is suspected;
-/// but anyone can start them.
+/// The most signatures made while a record waits. Handshakes go first, since a node without
+/// connections is suspected; but anyone can start them.
 const OVERTAKEN_MAX: u32 = 4;
 
 pub(super) type SignResult = Result<Vec<u8>, String>;
@@ -44,7 +46,8 @@ pub(crate) enum KeyUse {
     Record,
 }
 
-/// A handle to an external key. Its thread starts with the first signature and ends with the last handle.
+/// A handle to an external key. Its thread starts with the first signature and ends with the last
+/// handle.
 #[derive(Clone)]
 pub(crate) struct Device {
     scheme: (SignatureScheme, SignatureAlgorithm),
@@ -109,7 +112,8 @@ impl Device {
         Err(format!("no answer within {SIGN_MAX:?}"))
     }
 
-    /// Queues a message and returns the job's number. `answer` runs on the key's thread, before the next signature.
+    /// Queues a message and returns the job's number. `answer` runs on the key's thread, before the
+    /// next signature.
     pub(super) fn submit(
         &self,
         usage: KeyUse,
@@ -226,7 +230,8 @@ impl Queue {
             .saturating_mul(u32::try_from(signatures).unwrap_or(u32::MAX))
     }
 
-    /// Whether one more handshake would time out, given that claims and records take some of the time.
+    /// Whether one more handshake would time out, given that claims and records take some of the
+    /// time.
     fn is_too_long(&self) -> bool {
         self.time_for(self.handshakes()) > SIGN_MAX / 2
     }

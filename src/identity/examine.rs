@@ -1,4 +1,5 @@
-//! Checks each file of an identity separately, so that a fault in one does not hide those in the others.
+//! Checks each file of an identity separately, so that a fault in one does not hide those in the
+//! others.
 
 use std::path::Path;
 
@@ -13,7 +14,8 @@ use super::{
 };
 use crate::{Error, util::shown};
 
-/// A warning for each PEM block that its file is not read for. Several settings may name the same file.
+/// A warning for each PEM block that its file is not read for. Several settings may name the same
+/// file.
 pub(crate) fn left_out(paths: &FilePaths) -> Vec<String> {
     let files = [
         ("tls.ca", Some(&paths.ca), &pem::CERTIFICATES),

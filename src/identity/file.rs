@@ -1,4 +1,5 @@
-//! File access for identities: bounded reads of regular files, permission checks for keys, and atomic writes.
+//! File access for identities: bounded reads of regular files, permission checks for keys, and
+//! atomic writes.
 
 use std::{
     fs::{self, File, Metadata},
@@ -144,8 +145,8 @@ fn refuse_open_mode(_: &Path, _: &str, _: &Metadata) -> Result<(), Error> {
 
 /// Checks the permissions of a key file.
 ///
-/// Only the owner may have access; but a key that root owns may be readable to its group (0640, 0440), as
-/// secret stores hand out keys to services that way.
+/// Only the owner may have access; but a key that root owns may be readable to its group (0640,
+/// 0440), as secret stores hand out keys to services that way.
 #[cfg(unix)]
 fn mode_fault(mode: u32, uid: u32) -> Option<String> {
     let allowed = if uid == 0 { 0o740 } else { 0o700 };
@@ -169,8 +170,8 @@ impl Drop for Draft<'_> {
     }
 }
 
-/// Writes files into `dir`, creating it if needed. All go to temporary files first and are then renamed in order, so a
-/// crash leaves each file either old or complete.
+/// Writes files into `dir`, creating it if needed. All go to temporary files first and are then
+/// renamed in order, so a crash leaves each file either old or complete.
 pub(super) fn write_all(dir: &Path, drafts: &[Draft<'_>]) -> Result<Vec<PathBuf>, Error> {
     prepare(dir)?;
     let paths: Vec<_> = drafts.iter().map(|draft| dir.join(draft.name)).collect();

@@ -1,4 +1,5 @@
-//! A node's current credentials and trust roots: one copy for handshakes and claims, swapped atomically.
+//! A node's current credentials and trust roots: one copy for handshakes and claims, swapped
+//! atomically.
 
 use std::{sync::Arc, time::SystemTime};
 
@@ -61,7 +62,8 @@ impl InForce {
         self.credentials.load()
     }
 
-    /// Prepares a replacement identity, which must name the same node and be accepted by its own roots.
+    /// Prepares a replacement identity, which must name the same node and be accepted by its own
+    /// roots.
     pub(crate) fn successor(
         &self,
         identity: &Identity,

@@ -48,16 +48,18 @@ impl SignatureScheme {
 ///
 /// See [`Identity::from_signing_key`](crate::Identity::from_signing_key).
 ///
-/// The key signs once per handshake, per new membership claim, and per record covered by `sign` or `sign-types`. It
-/// gets one call at a time, on a dedicated thread. A call may take up to half a second. Only that handshake, claim or
-/// record waits for it; the node and its runtime do not.
+/// The key signs once per handshake, per new membership claim, and per record covered by `sign` or
+/// `sign-types`. It gets one call at a time, on a dedicated thread. A call may take up to half a
+/// second. Only that handshake, claim or record waits for it; the node and its runtime do not.
 ///
-/// Claims go first, then handshakes, then records, but none starves. A handshake waits on tokio's blocking pool, and
-/// fails after an error, a panic or four seconds. Claims and records are tried again each second.
+/// Claims go first, then handshakes, then records, but none starves. A handshake waits on tokio's
+/// blocking pool, and fails after an error, a panic or four seconds. Claims and records are tried
+/// again each second.
 ///
-/// A record is visible locally at once and reaches peers when it is signed. If a key is written several times
-/// meanwhile, only the latest write is signed. [`Cluster::stop`](crate::Cluster::stop) waits two seconds for pending
-/// signatures, and [`broadcast_many_flushed`](crate::Cluster::broadcast_many_flushed) waits as long as you allow.
+/// A record is visible locally at once and reaches peers when it is signed. If a key is written
+/// several times meanwhile, only the latest write is signed.
+/// [`Cluster::stop`](crate::Cluster::stop) waits two seconds for pending signatures, and
+/// [`broadcast_many_flushed`](crate::Cluster::broadcast_many_flushed) waits as long as you allow.
 pub trait SigningKey: Send + Sync + 'static {
     /// Returns the algorithm it signs with.
     fn scheme(&self) -> SignatureScheme;

@@ -1,5 +1,5 @@
-//! Remedies for a key file with wrong permissions. `chmod` does not work on secrets that Kubernetes or Docker mount
-//! read-only: their mode is set in the manifest.
+//! Remedies for a key file with wrong permissions. `chmod` does not work on secrets that Kubernetes
+//! or Docker mount read-only: their mode is set in the manifest.
 
 use std::{
     fs,
@@ -41,7 +41,8 @@ fn is_mounted_read_only(path: &Path) -> bool {
     fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_read_only_in(&mounts, &path))
 }
 
-/// Whether the mount that holds `path` is read-only, by the lines of `/proc/self/mountinfo` (proc(5)).
+/// Whether the mount that holds `path` is read-only, by the lines of `/proc/self/mountinfo`
+/// (proc(5)).
 fn is_read_only_in(mounts: &str, path: &Path) -> bool {
     let mut deepest = 0;
     let mut is_read_only = false;

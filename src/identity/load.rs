@@ -1,4 +1,5 @@
-//! Makes an identity from PEM files, from PEM texts or with an external key, and checks that the key and the chain match.
+//! Makes an identity from PEM files, from PEM texts or with an external key, and checks that the
+//! key and the chain match.
 
 use std::{path::Path, sync::Arc, time::SystemTime};
 
@@ -15,10 +16,11 @@ use super::{
 use crate::Error;
 
 impl Identity {
-    /// Reads an identity from three PEM files: the certificate authorities' certificates, the node's
-    /// certificate chain, and its private key.
+    /// Reads an identity from three PEM files: the certificate authorities' certificates, the
+    /// node's certificate chain, and its private key.
     ///
-    /// On Unix only the owner may have access to the key file. If root owns it, its group may read it too.
+    /// On Unix only the owner may have access to the key file. If root owns it, its group may read
+    /// it too.
     ///
     /// # Errors
     /// - [`Error::File`] if a file cannot be read.
@@ -43,7 +45,8 @@ impl Identity {
         .load(None)
     }
 
-    /// Reads an identity from three PEM texts, which have the contents of the files of [`Identity::from_pem_files`].
+    /// Reads an identity from three PEM texts, which have the contents of the files of
+    /// [`Identity::from_pem_files`].
     ///
     /// # Errors
     /// Returns [`Error::Identity`] if a text is invalid or the three do not match.
@@ -57,11 +60,12 @@ impl Identity {
         Self::assemble(ca, cert, key, None, &Labels::of_texts())
     }
 
-    /// Reads an identity as [`Identity::from_pem`] does, for certificates that name their nodes as [`Config::names`]
-    /// says.
+    /// Reads an identity as [`Identity::from_pem`] does, for certificates that name their nodes as
+    /// [`Config::names`] says.
     ///
     /// # Errors
-    /// Fails like [`Identity::from_pem`], and also if `names` is not a valid rule or the certificate does not match it.
+    /// Fails like [`Identity::from_pem`], and also if `names` is not a valid rule or the
+    /// certificate does not match it.
     ///
     /// [`Config::names`]: crate::Config::names
     ///
@@ -78,25 +82,30 @@ impl Identity {
 
     /// Creates an identity from two PEM texts and an external key, such as one in an HSM.
     ///
-    /// The key signs once here, to prove that it matches the certificate. [`write_to`](Self::write_to) refuses such an
-    /// identity. After a crash and restart, peers notice their stale connections only by timeout, because QUIC's
-    /// stateless reset tokens are derived from the key's bytes.
+    /// The key signs once here, to prove that it matches the certificate.
+    /// [`write_to`](Self::write_to) refuses such an identity. After a crash and restart, peers
+    /// notice their stale connections only by timeout, because QUIC's stateless reset tokens are
+    /// derived from the key's bytes.
     ///
     /// # Slow keys
-    /// Only the handshake, claim or record that needs a signature waits for the key. Probes, reads and unsigned writes
-    /// do not, even on a single-threaded runtime. The key signs one message at a time, so if a signature takes 500 ms,
-    /// the node makes only two connections or signed records a second. With such a key, sign only types that are rarely
-    /// written, with `sign-types`. Until the node is connected to all its peers, they may suspect it, which it refutes.
+    /// Only the handshake, claim or record that needs a signature waits for the key. Probes, reads
+    /// and unsigned writes do not, even on a single-threaded runtime. The key signs one message at
+    /// a time, so if a signature takes 500 ms, the node makes only two connections or signed
+    /// records a second. With such a key, sign only types that are rarely written, with
+    /// `sign-types`. Until the node is connected to all its peers, they may suspect it, which it
+    /// refutes.
     ///
-    /// Anyone who reaches the port can take up to four fifths of the key's time with handshakes, and so delay peers
-    /// that dial the node. The node's claims, and the handshakes that it starts itself, are still signed.
+    /// Anyone who reaches the port can take up to four fifths of the key's time with handshakes,
+    /// and so delay peers that dial the node. The node's claims, and the handshakes that it starts
+    /// itself, are still signed.
     ///
-    /// If a record changes faster than it is signed, peers see only some of its values, and always the last. `stop` waits
-    /// two seconds for signatures. Records without one then survive only with `persist-state`.
+    /// If a record changes faster than it is signed, peers see only some of its values, and always
+    /// the last. `stop` waits two seconds for signatures. Records without one then survive only
+    /// with `persist-state`.
     ///
     /// # Errors
-    /// Fails like [`Identity::from_pem`], and also if the key does not sign within half a second or does not match the
-    /// certificate.
+    /// Fails like [`Identity::from_pem`], and also if the key does not sign within half a second or
+    /// does not match the certificate.
     ///
     /// # Examples
     /// ```

@@ -1,8 +1,10 @@
-//! Node identities and peer authentication: certificates, keys, trust roots and revocation lists. Opens no socket.
+//! Node identities and peer authentication: certificates, keys, trust roots and revocation lists.
+//! Opens no socket.
 //!
-//! - The node's own [`Identity`]: `load` reads it, `save` writes it, `revocation_lists` keeps its revocation lists, and `checks`
-//!   says whether a node may run with it.
-//! - Peers: `trust` validates their chains, `rights` finds their grants, and `signer` signs and verifies claims.
+//! - The node's own [`Identity`]: `load` reads it, `save` writes it, `revocation_lists` keeps its
+//!   revocation lists, and `checks` says whether a node may run with it.
+//! - Peers: `trust` validates their chains, `rights` finds their grants, and `signer` signs and
+//!   verifies claims.
 //! - New certificates: `authority` issues them, and `enrolment` has tokens and issuers.
 
 mod authorities;
@@ -85,7 +87,8 @@ const CHAIN_MAX: usize = 7;
 const CHAIN_LEN_MAX: usize = 16 * 1024;
 const ALLOW_ISSUERS: &str = "run phalanx ca allow-issuers, and give its ca.pem to every node";
 
-/// A node's certificate chain and private key, with the trust roots and revocation lists for checking peers.
+/// A node's certificate chain and private key, with the trust roots and revocation lists for
+/// checking peers.
 ///
 /// Clones are cheap. `Debug` shows names and dates, never the key.
 ///
@@ -107,7 +110,8 @@ const ALLOW_ISSUERS: &str = "run phalanx ca allow-issuers, and give its ca.pem t
 pub struct Identity {
     own: Arc<Own>,
     roots: Arc<[CertificateDer<'static>]>,
-    /// The newest list of each issuer and scope. A list of an unknown issuer applies once a peer presents that issuer.
+    /// The newest list of each issuer and scope. A list of an unknown issuer applies once a peer
+    /// presents that issuer.
     crls: Arc<[Arc<RevocationList>]>,
     /// Intermediates that peers presented, whose lists apply as well.
     shown: Arc<[CertificateDer<'static>]>,
@@ -129,7 +133,8 @@ struct Own {
 }
 
 impl Identity {
-    /// Returns the node that the certificate names, or `None` if several nodes share the certificate.
+    /// Returns the node that the certificate names, or `None` if several nodes share the
+    /// certificate.
     ///
     /// # Examples
     /// See [`Identity`].
@@ -172,7 +177,8 @@ impl Identity {
         &self.own.serial
     }
 
-    /// Returns the earliest expiry of the certificate and its issuers. Peers then close their connections to the node.
+    /// Returns the earliest expiry of the certificate and its issuers. Peers then close their
+    /// connections to the node.
     ///
     /// # Examples
     /// ```
@@ -265,7 +271,8 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// Prints a summary, such as `lb-1 of cluster edge (serial 3f…, valid until …, 1 root, 2 revocation lists)`.
+/// Prints a summary, such as `lb-1 of cluster edge (serial 3f…, valid until …, 1 root, 2 revocation
+/// lists)`.
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.node_id() {

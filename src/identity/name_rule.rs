@@ -1,4 +1,5 @@
-//! Derives node ids from the names in other authorities' certificates: a DNS pattern or a SPIFFE prefix (`tls.names`).
+//! Derives node ids from the names in other authorities' certificates: a DNS pattern or a SPIFFE
+//! prefix (`tls.names`).
 
 use std::fmt;
 
@@ -22,7 +23,8 @@ const LISTED_MAX: usize = 3;
 /// The names that count as members, in place of `spiffe://<cluster>/node/<id>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NameRule {
-    /// `<before>*<after>.<domain>`. The first label is the id, and the domain is the cluster's name.
+    /// `<before>*<after>.<domain>`. The first label is the id, and the domain is the cluster's
+    /// name.
     Dns {
         before: String,
         after: String,
@@ -88,7 +90,8 @@ impl NameRule {
         domain
     }
 
-    /// The node that a certificate names: by the rule if there is one, else by phalanx's own URI. `Err` is one line.
+    /// The node that a certificate names: by the rule if there is one, else by phalanx's own URI.
+    /// `Err` is one line.
     pub(crate) fn name_in(
         rule: Option<&Self>,
         der: &CertificateDer<'_>,
@@ -180,7 +183,8 @@ impl fmt::Display for NameRule {
     }
 }
 
-/// The DNS names in lower case, as webpki reads them. It has checked the same ones against name constraints.
+/// The DNS names in lower case, as webpki reads them. It has checked the same ones against name
+/// constraints.
 fn dns_names(der: &CertificateDer<'_>) -> Result<Vec<String>, String> {
     let certificate = EndEntityCert::try_from(der)
         .map_err(|error| format!("it is not a readable certificate ({error})"))?;

@@ -1,5 +1,6 @@
-//! Decodes and encodes PEM certificates, keys and revocation lists. Errors never quote a file's contents. This is the
-//! only user of rustls-pemfile, an unmaintained (RUSTSEC-2025-0134) wrapper around rustls-pki-types.
+//! Decodes and encodes PEM certificates, keys and revocation lists. Errors never quote a file's
+//! contents. This is the only user of rustls-pemfile, an unmaintained (RUSTSEC-2025-0134) wrapper
+//! around rustls-pki-types.
 
 mod blocks;
 mod foreign;
@@ -243,7 +244,8 @@ pub(super) fn blocks(pem: &[u8], what: &str) -> Result<Vec<Block>, Error> {
         .collect())
 }
 
-/// Decodes the wanted blocks. Fails if there is none, or if any block that may be wanted is unreadable.
+/// Decodes the wanted blocks. Fails if there is none, or if any block that may be wanted is
+/// unreadable.
 fn read(pem: &[u8], what: &str, wanted: &Wanted) -> Result<Vec<Item>, Error> {
     if pem.iter().all(u8::is_ascii_whitespace) {
         return Err(fault(what, "it is empty", "name the right file"));
@@ -352,7 +354,8 @@ impl RawBlock {
     }
 }
 
-/// Decodes a block, or returns a fault and remedy. The decoder's own errors are dropped: they may quote a key.
+/// Decodes a block, or returns a fault and remedy. The decoder's own errors are dropped: they may
+/// quote a key.
 fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
     const AGAIN: &str = "copy the file again";
 

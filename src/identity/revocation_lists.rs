@@ -1,4 +1,5 @@
-//! An identity's revocation lists: adds them from files and from peers, and keeps them across reloads.
+//! An identity's revocation lists: adds them from files and from peers, and keeps them across
+//! reloads.
 
 use std::{path::Path, sync::Arc};
 
@@ -23,14 +24,16 @@ pub(crate) enum ListOutcome {
 }
 
 impl Identity {
-    /// Adds revocation lists in PEM. Among lists of the same issuer and scope, the greatest number wins.
+    /// Adds revocation lists in PEM. Among lists of the same issuer and scope, the greatest number
+    /// wins.
     ///
-    /// A certificate on its issuer's list is refused; an issuer without a list revokes nothing. A list of an issuer
-    /// that the identity does not know applies to peers whose chain contains that issuer.
+    /// A certificate on its issuer's list is refused; an issuer without a list revokes nothing. A
+    /// list of an issuer that the identity does not know applies to peers whose chain contains that
+    /// issuer.
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] if the text has no list, or one that is damaged, unsupported (such as a delta list)
-    /// or older than the identity's current one.
+    /// Returns [`Error::Identity`] if the text has no list, or one that is damaged, unsupported
+    /// (such as a delta list) or older than the identity's current one.
     ///
     /// # Examples
     /// ```
@@ -157,10 +160,11 @@ impl Identity {
         &self.shown
     }
 
-    /// Keeps the revocation lists of `current` where this identity has none of its own, so that no reload
-    /// makes a revoked certificate valid again.
+    /// Keeps the revocation lists of `current` where this identity has none of its own, so that no
+    /// reload makes a revoked certificate valid again.
     pub(crate) fn with_lists_of(mut self, current: &Self) -> Self {
-        // Without its issuer a list would be neither passed on nor replaced. Peers may be under the former intermediate.
+        // Without its issuer a list would be neither passed on nor replaced. Peers may be under the
+        // former intermediate.
         if current.roots.iter().all(|root| self.roots.contains(root)) {
             let mut former = [&current.own.chain[1..], &current.shown].concat();
             let has_list =
@@ -186,7 +190,8 @@ impl Identity {
         self
     }
 
-    /// The known issuers of revocation lists: those in the CA file, in the own chain, and presented by peers.
+    /// The known issuers of revocation lists: those in the CA file, in the own chain, and presented
+    /// by peers.
     fn signers(&self) -> Vec<&CertificateDer<'static>> {
         self.roots
             .iter()

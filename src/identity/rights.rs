@@ -1,7 +1,7 @@
 //! Finds the effective grants of a chain: no authority grants more than it has. Reads no clock.
 //!
-//! A path grants the intersection over its certificates. A chain with several paths grants their union, because its
-//! holder could send each path alone.
+//! A path grants the intersection over its certificates. A chain with several paths grants their
+//! union, because its holder could send each path alone.
 
 use std::{cell::RefCell, sync::Arc};
 
@@ -27,8 +27,8 @@ pub(super) struct ChainGrants {
 }
 
 impl Identity {
-    /// Returns the effective grants: those that the certificate and every intermediate above it have. A certificate
-    /// that nodes share has none. Expiry and revocation are ignored.
+    /// Returns the effective grants: those that the certificate and every intermediate above it
+    /// have. A certificate that nodes share has none. Expiry and revocation are ignored.
     ///
     /// # Examples
     /// See [`Authority::issue_granted`](crate::Authority::issue_granted).
@@ -82,7 +82,8 @@ impl ChainGrants {
             return Self::default();
         };
         let mut issuers = authorities.with_intermediates(sent);
-        // webpki gives up after 100 signatures. The order of the chain must not decide which paths it has seen by then.
+        // webpki gives up after 100 signatures. The order of the chain must not decide which paths
+        // it has seen by then.
         issuers.cold_sort_by(|a, b| a[..].cmp(&b[..]));
         let found = RefCell::new(Self::default());
         let note = |path: &VerifiedPath<'_>| {

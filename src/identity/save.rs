@@ -1,4 +1,5 @@
-//! Writes an identity's files, in an order that leaves the old identity or the new one after a crash.
+//! Writes an identity's files, in an order that leaves the old identity or the new one after a
+//! crash.
 
 use std::path::{Path, PathBuf};
 
@@ -27,12 +28,12 @@ pub struct Paths {
 }
 
 impl Identity {
-    /// Writes `ca.pem`, `cert.pem`, `key.pem` and, if the identity has revocation lists, `crl.pem` into
-    /// `dir`, which is made if it is missing. Only the owner may read the key.
+    /// Writes `ca.pem`, `cert.pem`, `key.pem` and, if the identity has revocation lists, `crl.pem`
+    /// into `dir`, which is made if it is missing. Only the owner may read the key.
     ///
-    /// Existing files are replaced atomically, and a crash leaves either the old identity or the new one: during the
-    /// change `key.pem` has both keys and `ca.pem` both sets of roots. A concurrent reader may see files that do not
-    /// match, and should retry.
+    /// Existing files are replaced atomically, and a crash leaves either the old identity or the
+    /// new one: during the change `key.pem` has both keys and `ca.pem` both sets of roots. A
+    /// concurrent reader may see files that do not match, and should retry.
     ///
     /// # Errors
     /// - [`Error::File`] if the directory cannot be written.
@@ -59,7 +60,8 @@ impl Identity {
         })
     }
 
-    /// The identity that these files have now, whether it is named by this one's `tls.names` or by phalanx's own URI.
+    /// The identity that these files have now, whether it is named by this one's `tls.names` or by
+    /// phalanx's own URI.
     pub(super) fn predecessor_in(&self, ca: &Path, cert: &Path, key: &Path) -> Option<Self> {
         let paths = FilePaths {
             ca: ca.into(),
@@ -74,7 +76,8 @@ impl Identity {
             .ok()
     }
 
-    /// The files in the order of writing. The key and roots of `before` stay until its certificate is replaced.
+    /// The files in the order of writing. The key and roots of `before` stay until its certificate
+    /// is replaced.
     fn drafts(&self, secret: &PrivateKeyDer<'_>, before: Option<&Self>) -> Vec<Draft<'static>> {
         let mut both_roots = self.roots.to_vec();
         let mut old_key = None;

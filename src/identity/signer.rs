@@ -1,4 +1,5 @@
-//! Signs and verifies claims and records with the certificate's key. Domain separation is up to the caller.
+//! Signs and verifies claims and records with the certificate's key. Domain separation is up to the
+//! caller.
 
 use std::{sync::Arc, time::SystemTime};
 
@@ -90,8 +91,8 @@ impl Signer {
         self.chain.clone()
     }
 
-    /// Returns the TLS signature scheme (two bytes, big endian) followed by the signature. Errors are not logged here,
-    /// because the caller may hold a lock.
+    /// Returns the TLS signature scheme (two bytes, big endian) followed by the signature. Errors
+    /// are not logged here, because the caller may hold a lock.
     pub(crate) fn sign(&self, message: &[u8]) -> Result<Bytes, String> {
         if let Some((device, leaf)) = &self.device {
             return checked(leaf, message, device.scheme(), device.sign(message));
@@ -104,7 +105,8 @@ impl Signer {
         Ok(encode_signature(signer.scheme(), &signature))
     }
 
-    /// Queues a message for the device. Unless that fails, `answer` gets the result of `sign` on the device's thread.
+    /// Queues a message for the device. Unless that fails, `answer` gets the result of `sign` on
+    /// the device's thread.
     pub(crate) fn submit(
         &self,
         usage: KeyUse,
@@ -142,8 +144,9 @@ fn encode_signature(scheme: SignatureScheme, signature: &[u8]) -> Bytes {
 }
 
 impl Trust {
-    /// Whether `chain` leads to the roots, names `node`, lets it be in `zone` and is not revoked, and its key made
-    /// `signature` over `message`. A shared certificate speaks for any node, where shared certificates are on.
+    /// Whether `chain` leads to the roots, names `node`, lets it be in `zone` and is not revoked,
+    /// and its key made `signature` over `message`. A shared certificate speaks for any node, where
+    /// shared certificates are on.
     ///
     /// Expiry is ignored, so that a claim's validity does not change with time.
     pub(crate) fn verify_claim(
@@ -164,8 +167,8 @@ impl Trust {
         may_claim && verify_signature(&chain[0], message, signature)
     }
 
-    /// Whether `chain` leads to the roots and names `node`, which a shared certificate never does. Expiry and
-    /// revocation are ignored, so that a record's validity does not change with time.
+    /// Whether `chain` leads to the roots and names `node`, which a shared certificate never does.
+    /// Expiry and revocation are ignored, so that a record's validity does not change with time.
     pub(crate) fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {
         let Some(chain) = decode_chain(chain) else {
             return false;
@@ -174,8 +177,8 @@ impl Trust {
             .is_ok_and(|peer| peer.node.as_ref() == Some(node))
     }
 
-    /// The rights of a chain that `has_issued` accepts. Only `is_revoked` depends on the revocation lists, and a missing
-    /// list revokes nothing.
+    /// The rights of a chain that `has_issued` accepts. Only `is_revoked` depends on the revocation
+    /// lists, and a missing list revokes nothing.
     pub(crate) fn judge_signer(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
         if !self.has_issued(node, chain) {
             return None;
@@ -251,7 +254,8 @@ fn verify_signature(leaf: &CertificateDer<'_>, message: &[u8], signature: &[u8])
     if !SCHEMES.contains(&scheme) || signature.len() + 2 > SIGNATURE_LEN_MAX {
         return false;
     }
-    // The first of a scheme's algorithms is the one that TLS 1.3 means: P-256 with SHA-256, not with others.
+    // The first of a scheme's algorithms is the one that TLS 1.3 means: P-256 with SHA-256, not
+    // with others.
     let mapping = super::provider().signature_verification_algorithms.mapping;
     let algorithm = mapping
         .iter()
@@ -284,7 +288,8 @@ fn decode_chain(mut bytes: &[u8]) -> Option<Vec<CertificateDer<'_>>> {
         let (certificate, rest) =
             rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
         if chain.len() > CHAIN_MAX {
-            return None; // one more than `CHAIN_MAX` is allowed, because some peers send the root as well
+            // One more than `CHAIN_MAX` is allowed, because some peers send the root as well.
+            return None;
         }
         chain.push(CertificateDer::from(certificate));
         bytes = rest;

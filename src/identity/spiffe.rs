@@ -1,6 +1,7 @@
-//! The name in a certificate: `spiffe://<cluster>/node/<node-id>`, `spiffe://<cluster>/zone/<zone>/node/<node-id>`
-//! where it pins the node's zone, or `spiffe://<cluster>/shared`. Compared byte for byte: nothing is decoded, folded
-//! or normalised, so one name has one spelling.
+//! The name in a certificate: `spiffe://<cluster>/node/<node-id>`,
+//! `spiffe://<cluster>/zone/<zone>/node/<node-id>` where it pins the node's zone, or
+//! `spiffe://<cluster>/shared`. Compared byte for byte: nothing is decoded, folded or normalised,
+//! so one name has one spelling.
 
 use std::fmt;
 

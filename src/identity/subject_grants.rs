@@ -1,5 +1,5 @@
-//! Reads grants from the organisational units of a subject. Earlier releases ignore the subject, whereas they refuse a
-//! longer or a second URI.
+//! Reads grants from the organisational units of a subject. Earlier releases ignore the subject,
+//! whereas they refuse a longer or a second URI.
 
 use x509_parser::{
     asn1_rs::Tag,
@@ -10,7 +10,8 @@ use crate::Grants;
 
 pub(super) const PREFIX: &str = "phalanx:";
 
-/// The grants that a subject names, whether its units have one relative name each or share one, as Go writes them.
+/// The grants that a subject names, whether its units have one relative name each or share one, as
+/// Go writes them.
 pub(super) fn grants_in(subject: &X509Name<'_>) -> Grants {
     let units = subject.iter_organizational_unit().filter_map(text_of);
     Grants::of_words(units.filter_map(|unit| unit.strip_prefix(PREFIX).map(Into::into)))

@@ -1,5 +1,6 @@
-//! The terms of tokens, issuers and enrolled nodes, as their certificates carry them: `phalanx name=value …` in the
-//! subject's `description`. Every version ignores the subject, and `openssl x509 -subject` shows it.
+//! The terms of tokens, issuers and enrolled nodes, as their certificates carry them:
+//! `phalanx name=value …` in the subject's `description`. Every version ignores the subject, and
+//! `openssl x509 -subject` shows it.
 
 use x509_parser::{asn1_rs::oid, x509::X509Name};
 
@@ -15,8 +16,8 @@ pub(super) struct Enrolled<'a> {
     pub(super) node: &'a str,
     /// The token's serial number.
     pub(super) token: &'a str,
-    /// When the token was made, in seconds since 1970. The root's clock dates revocations too, and no issuer that
-    /// lacks a revocation can give a node a later date.
+    /// When the token was made, in seconds since 1970. The root's clock dates revocations too, and
+    /// no issuer that lacks a revocation can give a node a later date.
     pub(super) since: i64,
 }
 

@@ -1,4 +1,5 @@
-//! Validates a peer's certificate chain: path, validity, purpose, revocation and name. Reads no clock.
+//! Validates a peer's certificate chain: path, validity, purpose, revocation and name. Reads no
+//! clock.
 
 use std::{cell::Cell, fmt, sync::Arc, time::SystemTime};
 
@@ -38,10 +39,11 @@ pub(crate) enum Role {
     Dialled,
     /// The peer dialled us: it is the client.
     Dialler,
-    /// The peer signed a claim, perhaps long ago. Either purpose and any time will do: if validity depended on the time
-    /// of the check, nodes would never converge.
+    /// The peer signed a claim, perhaps long ago. Either purpose and any time will do: if validity
+    /// depended on the time of the check, nodes would never converge.
     Signer,
-    /// The peer signed a record. Revocation is ignored too, or later joiners would never match nodes that have it.
+    /// The peer signed a record. Revocation is ignored too, or later joiners would never match
+    /// nodes that have it.
     Writer,
 }
 
@@ -339,8 +341,8 @@ impl Trust {
             .ok_or_else(|| result.err().unwrap_or(webpki::Error::UnknownIssuer))
     }
 
-    /// Reports unknown intermediates, so that their lists are exchanged with peers. Runs before the revocation check,
-    /// because other nodes may still lack the list.
+    /// Reports unknown intermediates, so that their lists are exchanged with peers. Runs before the
+    /// revocation check, because other nodes may still lack the list.
     fn note_authorities(&self, path: &VerifiedPath<'_>) {
         for issuer in path.intermediate_certificates().map(webpki::Cert::der) {
             let Ok(facts) = x509::facts(&issuer) else {
@@ -352,7 +354,8 @@ impl Trust {
         }
     }
 
-    /// Like `verify`, for either purpose and any time: retries at the edge of a certificate's validity.
+    /// Like `verify`, for either purpose and any time: retries at the edge of a certificate's
+    /// validity.
     fn verify_signer(
         &self,
         end: &EndEntityCert<'_>,

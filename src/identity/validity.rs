@@ -1,4 +1,5 @@
-//! Certificate validity periods, and the schedule of expiry warnings for events, logs, metrics and `doctor`.
+//! Certificate validity periods, and the schedule of expiry warnings for events, logs, metrics and
+//! `doctor`.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,8 +12,9 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The time left at each of the three warnings: a fraction of the lifetime, and its cap.
 ///
-/// Automatic renewal comes before the first: cert-manager and `step ca renew` act with a third left, the kubelet with
-/// at least a tenth, Vault Agent with 8 to 13 %. The first is at six days of 90, or 96 minutes of 24 hours.
+/// Automatic renewal comes before the first: cert-manager and `step ca renew` act with a third
+/// left, the kubelet with at least a tenth, Vault Agent with 8 to 13 %. The first is at six days of
+/// 90, or 96 minutes of 24 hours.
 const NOTICES: [(u32, Duration); 3] = [
     (15, DAY.saturating_mul(30)),
     (60, DAY.saturating_mul(7)),
@@ -77,7 +79,8 @@ impl Term {
     }
 }
 
-/// The validity of a node's certificate or of one of its issuers. When either expires, peers refuse the node.
+/// The validity of a node's certificate or of one of its issuers. When either expires, peers refuse
+/// the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ending {
     /// The authority's subject on one line; `None` for the node's own certificate.
@@ -151,7 +154,8 @@ impl Identity {
             .not_after
             .duration_since(self.own.not_before)
             .unwrap_or_default();
-        // The authority shortens each lifetime at random. Round up, or every renewal would be shorter than the last.
+        // The authority shortens each lifetime at random. Round up, or every renewal would be
+        // shorter than the last.
         let days = life.as_secs() / DAY.as_secs();
         let days = [90, 400]
             .into_iter()
@@ -177,7 +181,8 @@ impl Identity {
     }
 }
 
-/// A chain's first certificate and its issuers, as far as the chain and the CA file have them, up to the root.
+/// A chain's first certificate and its issuers, as far as the chain and the CA file have them, up
+/// to the root.
 pub(super) fn path<'a>(
     chain: &'a [Facts],
     known: &'a [Facts],
@@ -201,12 +206,14 @@ pub(super) fn path<'a>(
     path
 }
 
-/// The expiries that limit a path. The leaf is omitted unless it expires first, since renewing it would not help.
+/// The expiries that limit a path. The leaf is omitted unless it expires first, since renewing it
+/// would not help.
 pub(super) fn endings(path: &[&Facts]) -> Vec<Ending> {
     let Some((leaf, issuers)) = path.split_first() else {
         return Vec::new();
     };
-    let name = |issuer: &Facts| format!("{:?}", x509::name(&issuer.subject)); // escaped: the name is untrusted
+    // Escaped: the name is untrusted.
+    let name = |issuer: &Facts| format!("{:?}", x509::name(&issuer.subject));
     let ending = |issuer: &&Facts| Ending {
         authority: Some(name(issuer)),
         term: issuer.term(),

@@ -1,5 +1,6 @@
-//! Parses the fields of certificates and revocation lists that webpki does not expose. Apart from its name, a peer's
-//! chain is parsed here only after webpki has verified a trusted signature on its leaf.
+//! Parses the fields of certificates and revocation lists that webpki does not expose. Apart from
+//! its name, a peer's chain is parsed here only after webpki has verified a trusted signature on
+//! its leaf.
 
 use std::{
     fmt::Write,
@@ -117,7 +118,8 @@ pub(super) fn key_info(der: &CertificateDer<'_>) -> Result<Vec<u8>, String> {
 
 /// The URIs among a certificate's names, and whether any name is of a form that cannot be read.
 ///
-/// webpki skips names that are not UTF-8 and stops at unreadable ones, which could hide a second name.
+/// webpki skips names that are not UTF-8 and stops at unreadable ones, which could hide a second
+/// name.
 pub(super) fn uris(der: &CertificateDer<'_>) -> Result<(Vec<String>, bool), String> {
     let certificate = parse(der)?;
     let names = certificate
@@ -253,7 +255,8 @@ pub(super) fn list_facts(der: &[u8]) -> Result<ListFacts, String> {
         Ok(_) => return Err("more bytes follow the list".into()),
         Err(error) => return Err(format!("it cannot be read ({error})")),
     };
-    // Unsigned fields are checked too, or a relaying peer could alter a list so that others refuse it.
+    // Unsigned fields are checked too, or a relaying peer could alter a list so that others refuse
+    // it.
     let algorithm = match signature_algorithms(der) {
         Some([outside, signed]) if outside == signed && list.signature_value.unused_bits == 0 => {
             signed.to_vec()
@@ -348,8 +351,8 @@ const NUMBER_BITS_MAX: u64 = 20 * 8;
 const INDIRECT: &str = "it revokes certificates of several authorities (an indirect list)";
 
 impl Scope {
-    /// Parses `issuingDistributionPoint`, since `x509_parser` skips what it does not understand. The distribution point
-    /// and the revocation reasons do not limit the scope.
+    /// Parses `issuingDistributionPoint`, since `x509_parser` skips what it does not understand.
+    /// The distribution point and the revocation reasons do not limit the scope.
     fn read(extension: &[u8]) -> Result<Self, String> {
         let unreadable = || "its scope (issuingDistributionPoint) cannot be read".to_owned();
         let Ok(([], point)) = Any::from_der(extension) else {

@@ -1,6 +1,7 @@
 //! The shared list of backends: one record each, with address, weight, zone, pools and labels.
 //!
-//! `listing` adds an entry's bookkeeping, `edits` writes single fields, and `fields` merges concurrent edits.
+//! `listing` adds an entry's bookkeeping, `edits` writes single fields, and `fields` merges
+//! concurrent edits.
 
 #[cfg_attr(
     not(all(feature = "control", unix)),
@@ -41,10 +42,12 @@ pub(super) const TYPE: StateType = BuiltIn::Backend.state_type();
 /// The most pools of one backend.
 const OWN_POOLS_MAX: usize = 16;
 
-/// An entry of the shared backend list. For a missing field, each balancer keeps its configured value.
+/// An entry of the shared backend list. For a missing field, each balancer keeps its configured
+/// value.
 ///
-/// The record is a map of these fields, or a string with only the address: `phalanx set backend web-4 10.0.0.4:80`.
-/// The list ignores a record that it cannot read. If only `other_pools` or `labels` is invalid, it ignores that field.
+/// The record is a map of these fields, or a string with only the address:
+/// `phalanx set backend web-4 10.0.0.4:80`. The list ignores a record that it cannot read. If only
+/// `other_pools` or `labels` is invalid, it ignores that field.
 ///
 /// # Examples
 /// ```
@@ -71,14 +74,15 @@ pub struct Backend {
     /// The backend's pools besides `pool`, up to 15. Releases up to 0.1.0 know only `pool`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_pools: Vec<String>,
-    /// Up to 32 facts about the backend, which templates see. A name has 1 to 128 of `A-Z a-z 0-9 . _ - /`, and a text up to
-    /// 256 bytes without control characters.
+    /// Up to 32 facts about the backend, which templates see. A name has 1 to 128 of
+    /// `A-Z a-z 0-9 . _ - /`, and a text up to 256 bytes without control characters.
     #[serde(skip_serializing_if = "BackendLabels::is_empty")]
     pub labels: BackendLabels,
     /// If set, the reason why no balancer may send the backend new requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disabled: Option<String>,
-    /// Balancers obey `disabled` or a weight of 0 even if that takes the pool below its [floor](super::FloorRules).
+    /// Balancers obey `disabled` or a weight of 0 even if that takes the pool below its
+    /// [floor](super::FloorRules).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub below_floor: bool,
 }
@@ -146,7 +150,8 @@ impl Backend {
         }
     }
 
-    /// Validates a new entry. Unlike a stored record, it must have no mistyped IPv4 address and no invalid pool or label.
+    /// Validates a new entry. Unlike a stored record, it must have no mistyped IPv4 address and no
+    /// invalid pool or label.
     pub(crate) fn check_new(&self) -> Result<(), Error> {
         if let Some(address) = self
             .address
@@ -165,7 +170,8 @@ impl Backend {
         self.check()
     }
 
-    /// Refuses a pool or a zone that a person cannot have meant, with its key. The library and sources accept any name.
+    /// Refuses a pool or a zone that a person cannot have meant, with its key. The library and
+    /// sources accept any name.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn check_typed(&self) -> Result<(), (&'static str, String)> {
         let pools = self.pools().map(|pool| ("pool", pool));
@@ -201,7 +207,8 @@ impl Backend {
         Ok(())
     }
 
-    /// Drops further pools and labels that are invalid. Earlier releases ignore them, and so go on using the backend.
+    /// Drops further pools and labels that are invalid. Earlier releases ignore them, and so go on
+    /// using the backend.
     fn normalised(mut self) -> Self {
         if self.labels.check().is_err() {
             self.labels = BackendLabels::default();
@@ -230,7 +237,8 @@ impl Backend {
     }
 }
 
-/// Whether a text is a host and port. Addresses end up in other programs' files, so spaces and quotes must not pass.
+/// Whether a text is a host and port. Addresses end up in other programs' files, so spaces and
+/// quotes must not pass.
 fn is_address(text: &str) -> bool {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return address.port() > 0;
@@ -329,8 +337,8 @@ impl<'de> Deserialize<'de> for Backend {
 
 /// The shared list of backends, by name. An entry outlives the node through which it was written.
 ///
-/// With [`enabled = false`](crate::Config::enabled) the list takes writes too, and belongs to this process alone. If the
-/// node is switched on later, the cluster's list replaces it.
+/// With [`enabled = false`](crate::Config::enabled) the list takes writes too, and belongs to this
+/// process alone. If the node is switched on later, the cluster's list replaces it.
 ///
 /// Clones are cheap. The table is detached when the last clone is dropped.
 ///
@@ -387,9 +395,10 @@ impl Backends {
     /// This replaces the whole entry, whereas commands change single fields and merge.
     ///
     /// # Errors
-    /// [`Error::NotRunning`]; [`Error::InvalidKey`] unless the name has 1 to 479 bytes; [`Error::InvalidReport`] if the
-    /// address has no port or is a mistyped IPv4 address, a text has more than 1,024 bytes, or the pools or labels are
-    /// beyond their bounds; [`Error::Forbidden`].
+    /// [`Error::NotRunning`]; [`Error::InvalidKey`] unless the name has 1 to 479 bytes;
+    /// [`Error::InvalidReport`] if the address has no port or is a mistyped IPv4 address, a text
+    /// has more than 1,024 bytes, or the pools or labels are beyond their bounds;
+    /// [`Error::Forbidden`].
     pub fn set(&self, name: impl AsRef<str>, backend: Backend) -> Result<(), Error> {
         let name = name.as_ref();
         Self::check_name(name)?;

@@ -1,4 +1,5 @@
-//! The loop of active health checks. A pool and the agent each give it a plan, which has their probes.
+//! The loop of active health checks. A pool and the agent each give it a plan, which has their
+//! probes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
@@ -30,8 +31,8 @@ pub struct BackendCheck {
     pub rise: u32,
     /// The checks in a row that mark it down.
     pub fall: u32,
-    /// A number of the plan's, and a pool. Each group has its own places for concurrent checks, so that a hanging pool delays
-    /// no other.
+    /// A number of the plan's, and a pool. Each group has its own places for concurrent checks, so
+    /// that a hanging pool delays no other.
     pub group: (usize, Option<String>),
     /// The pool in which this node's own result counts in place of the shared verdict.
     pub own_pool: Option<Arc<str>>,
@@ -57,7 +58,8 @@ pub trait CheckPlan: Send + Sync {
     ) -> Probing<'a>;
 }
 
-/// Keeps one task for each backend, so that a backend that hangs delays no other. They end when this is dropped.
+/// Keeps one task for each backend, so that a backend that hangs delays no other. They end when
+/// this is dropped.
 pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
     let mut entries = fleet.entry_changes();
     let mut turns = fleet.health().turns();
@@ -222,7 +224,8 @@ impl BackendChecker {
             if is_in_turn || own.is_some() {
                 let found = self.check().await;
                 let passes_elsewhere = own.as_mut().is_some_and(|own| own.note(&found));
-                // The shared report is about the backend as a whole, which works while any of its pools finds so.
+                // The shared report is about the backend as a whole, which works while any of its
+                // pools finds so.
                 if is_in_turn
                     && (found.status == HealthStatus::Healthy || !passes_elsewhere)
                     && let Err(error) = self
@@ -242,7 +245,8 @@ impl BackendChecker {
         }
     }
 
-    /// Checks the address in use. If that fails, another address of the backend's name may pass and take its place.
+    /// Checks the address in use. If that fails, another address of the backend's name may pass and
+    /// take its place.
     async fn check(&self) -> Health {
         let names = Names::new(&self.fleet);
         let text = &self.check.address;

@@ -1,7 +1,7 @@
 //! Shared circuit breakers: a circuit that one balancer opens is open in its whole zone.
 //!
-//! A [`Pool`](super::Pool) opens and obeys circuits by itself. For a breaker of your own, take the [`CircuitBreakers`] from
-//! [`Fleet::circuits`](super::Fleet::circuits), or attach them alone.
+//! A [`Pool`](super::Pool) opens and obeys circuits by itself. For a breaker of your own, take the
+//! [`CircuitBreakers`] from [`Fleet::circuits`](super::Fleet::circuits), or attach them alone.
 //!
 //! | to | use |
 //! |---|---|
@@ -49,7 +49,8 @@ pub struct Breaker {
     /// How long the breaker stays open; zero unless it is open.
     #[serde(default, rename = "period_ms", with = "super::ms")]
     pub period: Duration,
-    /// A trial succeeded, which closes all earlier half-open breakers: see [`CircuitBreakers::recovered`].
+    /// A trial succeeded, which closes all earlier half-open breakers: see
+    /// [`CircuitBreakers::recovered`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub recovered: bool,
 }
@@ -95,8 +96,8 @@ pub struct CircuitView {
     pub error_rate: f64,
     /// The individual breakers, ordered by node.
     pub opinions: Vec<BreakerOpinion>,
-    /// While the state is `HalfOpen`: the node that may send trial requests. A live node that half-opened the circuit
-    /// is preferred, because it has traffic for the target.
+    /// While the state is `HalfOpen`: the node that may send trial requests. A live node that
+    /// half-opened the circuit is preferred, because it has traffic for the target.
     pub probers: Vec<NodeId>,
 }
 
@@ -131,8 +132,8 @@ pub enum CircuitRule {
     /// The most severe breaker decides: open beats half-open beats closed. The default.
     #[default]
     MostSevere,
-    /// Open if at least this many breakers are open; half-open if this many are open or half-open. With `AtLeast(2)`,
-    /// one faulty balancer cannot open a circuit for all.
+    /// Open if at least this many breakers are open; half-open if this many are open or half-open.
+    /// With `AtLeast(2)`, one faulty balancer cannot open a circuit for all.
     AtLeast(usize),
     /// Like `AtLeast`, with a share of the zone's live nodes.
     Fraction(f64),
@@ -173,17 +174,18 @@ impl CircuitRule {
     }
 }
 
-/// How long a breaker stays half-open. Longer than most requests take; a target that still fails costs some of them
-/// each time.
+/// How long a breaker stays half-open. Longer than most requests take; a target that still fails
+/// costs some of them each time.
 const HALF_OPEN: Duration = Duration::from_secs(30);
 
-/// Time to live of a recovery report. A half-open breaker that outlasts it counts again, and causes another trial.
+/// Time to live of a recovery report. A half-open breaker that outlasts it counts again, and causes
+/// another trial.
 const RECOVERED: Duration = Duration::from_secs(60);
 
 pub(crate) struct Circuits(pub(crate) CircuitRule);
 
-/// Breakers of this zone count until they expire, even if their node is gone. Another zone's failures may be due to its
-/// network path.
+/// Breakers of this zone count until they expire, even if their node is gone. Another zone's
+/// failures may be due to its network path.
 fn counts(node: &NodeId, live: &Live) -> bool {
     live.get(node)
         .is_some_and(|peer| peer.zone.as_deref() == live.my_zone())
@@ -265,15 +267,18 @@ impl ViewRule for Circuits {
 
 /// Shared circuit breakers: the balancers of a zone act on the failures that one of them has seen.
 ///
-/// Each node has its own breaker for a target, and by default the most severe one counts. An open breaker is sent ahead
-/// of other state. It closes everywhere when its period ends, even if its node is gone, or when that node is
-/// [forgotten](crate::Cluster::forget). A half-open breaker closes when the target has [`recovered`](Self::recovered),
-/// or after 30 s, since the node chosen for the trial may have no traffic for it.
+/// Each node has its own breaker for a target, and by default the most severe one counts. An open
+/// breaker is sent ahead of other state. It closes everywhere when its period ends, even if its
+/// node is gone, or when that node is [forgotten](crate::Cluster::forget). A half-open breaker
+/// closes when the target has [`recovered`](Self::recovered), or after 30 s, since the node chosen
+/// for the trial may have no traffic for it.
 ///
-/// Where nodes have zones ([`Config::zone`](crate::Config::zone)), a circuit is open in the zone whose nodes opened it.
+/// Where nodes have zones ([`Config::zone`](crate::Config::zone)), a circuit is open in the zone
+/// whose nodes opened it.
 ///
-/// Clones are cheap. The table is detached when the last clone is dropped. While the cluster is stopped, the table keeps
-/// its last view. With `sync-circuit-breaker = false` it shows only this node's breakers.
+/// Clones are cheap. The table is detached when the last clone is dropped. While the cluster is
+/// stopped, the table keeps its last view. With `sync-circuit-breaker = false` it shows only this
+/// node's breakers.
 ///
 /// # Examples
 /// ```
@@ -326,12 +331,13 @@ impl CircuitBreakers {
         )?)))
     }
 
-    /// Opens this node's breaker for a target, for `period`; after it the breaker is closed unless it was
-    /// opened again meanwhile.
+    /// Opens this node's breaker for a target, for `period`; after it the breaker is closed unless
+    /// it was opened again meanwhile.
     ///
     /// # Errors
-    /// [`Error::InvalidKey`] unless the target's name has 1 to 512 bytes; [`Error::InvalidReport`] unless the
-    /// rate is from 0 to 1, and neither NaN nor -0, and the period from 1 ms to 366 days.
+    /// [`Error::InvalidKey`] unless the target's name has 1 to 512 bytes; [`Error::InvalidReport`]
+    /// unless the rate is from 0 to 1, and neither NaN nor -0, and the period from 1 ms to 366
+    /// days.
     pub fn open(
         &self,
         target: impl AsRef<str>,
@@ -351,8 +357,9 @@ impl CircuitBreakers {
         )
     }
 
-    /// Half-opens this node's breaker for a target, to allow trial requests. It stays half-open until it is opened or
-    /// closed, the target has [`recovered`](Self::recovered), or 30 s have passed.
+    /// Half-opens this node's breaker for a target, to allow trial requests. It stays half-open
+    /// until it is opened or closed, the target has [`recovered`](Self::recovered), or 30 s have
+    /// passed.
     ///
     /// # Errors
     /// [`Error::InvalidKey`] unless the target's name has 1 to 512 bytes.
@@ -390,8 +397,8 @@ impl CircuitBreakers {
         })
     }
 
-    /// Reports a successful trial request, which closes the half-open circuit in this zone. Returns `false` and does
-    /// nothing if the circuit is not half-open.
+    /// Reports a successful trial request, which closes the half-open circuit in this zone. Returns
+    /// `false` and does nothing if the circuit is not half-open.
     pub fn recovered(&self, target: impl AsRef<str>) -> bool {
         self.0.act(|logic, now, changes| {
             let target = target.as_ref();
@@ -426,7 +433,8 @@ impl CircuitBreakers {
             .look(target.as_ref(), |view| view.cloned().unwrap_or_default())
     }
 
-    /// Whether this node may send requests: the circuit is closed, or half-open with this node chosen for the trial.
+    /// Whether this node may send requests: the circuit is closed, or half-open with this node
+    /// chosen for the trial.
     #[must_use]
     pub fn may_pass(&self, target: impl AsRef<str>) -> bool {
         let me = self.0.node();

@@ -1,4 +1,5 @@
-//! Counts a backend's errors in a row at this node. After too many, pools set it aside, and give it only trial requests.
+//! Counts a backend's errors in a row at this node. After too many, pools set it aside, and give it
+//! only trial requests.
 //!
 //! Nothing of this is shared, so a client that provokes errors cannot affect another balancer.
 
@@ -17,7 +18,8 @@ const ERRORS_MAX: u32 = 5;
 const DOUBTED: u32 = u32::MAX;
 /// The pool's requests between two trials, which leaves a failing backend half a percent of them.
 const REQUESTS_PER_TRIAL: u64 = 200;
-/// The least pause after a trial doubles between these. The first trial has none, so that a brief fault ends soon.
+/// The least pause after a trial doubles between these. The first trial has none, so that a brief
+/// fault ends soon.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 /// The longest time between two trials, however few the requests.
@@ -27,7 +29,8 @@ const DOUBT: Duration = Duration::from_secs(1);
 /// The least time between two warnings about one backend, since visitors can provoke them.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Counts how often any backend was set aside or has returned. A backend does not know its pools, so they compare this.
+/// Counts how often any backend was set aside or has returned. A backend does not know its pools,
+/// so they compare this.
 static REVISION: AtomicU64 = AtomicU64::new(0);
 
 pub(super) fn revision() -> u64 {
@@ -87,7 +90,8 @@ impl Streak {
         self.is_failing() && [0, key.unwrap_or(0)].contains(&self.details.sole_key.load(Relaxed))
     }
 
-    /// Orders failing backends by when they began to fail. It is 0 if no request can have provoked that.
+    /// Orders failing backends by when they began to fail. It is 0 if no request can have provoked
+    /// that.
     pub(super) fn rank(&self) -> u64 {
         self.details.rank.load(Relaxed)
     }
@@ -168,12 +172,14 @@ impl Streak {
         }
     }
 
-    /// Uses the backend again until its next error, because it may have been repaired. Returns whether it was failing.
+    /// Uses the backend again until its next error, because it may have been repaired. Returns
+    /// whether it was failing.
     pub(super) fn pardon(&self) -> bool {
         self.is_failing() && self.lower_to(ERRORS_MAX - 1)
     }
 
-    /// Counts a draw of the backend, which stands for that many of the pool's requests. Returns whether it is a trial.
+    /// Counts a draw of the backend, which stands for that many of the pool's requests. Returns
+    /// whether it is a trial.
     pub(super) fn take_trial(&self, requests: u64) -> bool {
         let Ok(mut trial) = self.details.trial.try_lock() else {
             return false;
@@ -200,8 +206,8 @@ impl Streak {
         true
     }
 
-    /// Ends the pause before the next trial. When all backends fail, the fault may be none of theirs, and the first to
-    /// recover must not have all requests for long.
+    /// Ends the pause before the next trial. When all backends fail, the fault may be none of
+    /// theirs, and the first to recover must not have all requests for long.
     pub(super) fn hurry(&self) {
         if let Some(trial) = &mut *lock(&self.details.trial) {
             trial.pause = Duration::ZERO;

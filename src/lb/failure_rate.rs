@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 /// Rates are in thousandths.
 const ALL: u32 = 1_000;
-/// The latest request has one fifth of the weight. Four failures in a row then reach the limit, and so does a run in
-/// which every second request fails.
+/// The latest request has one fifth of the weight. Four failures in a row then reach the limit, and
+/// so does a run in which every second request fails.
 const LAST: u32 = 5;
 /// The failure rate at which the circuit opens.
 const TOO_MUCH: u32 = ALL / 2;
@@ -22,8 +22,8 @@ impl Failures {
         });
     }
 
-    /// Returns the rate if it reaches the limit. It then stays just below, so that one more failure reopens the
-    /// circuit.
+    /// Returns the rate if it reaches the limit. It then stays just below, so that one more failure
+    /// reopens the circuit.
     pub(super) fn note_failure(&self) -> Option<f64> {
         let add = |share: u32| share + (ALL - share).div_ceil(LAST);
         let before = self

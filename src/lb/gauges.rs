@@ -1,4 +1,5 @@
-//! The gauges of a fleet's backends, pools and drains. A program passes them to its recorder, and the agent writes them itself.
+//! The gauges of a fleet's backends, pools and drains. A program passes them to its recorder, and
+//! the agent writes them itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -9,7 +10,8 @@ use super::{BackendState, BackendView, DrainState, DrainView, Fleet, HoldCause};
 use crate::NodeId;
 use crate::util::cold::ColdSort as _;
 
-/// The most series of one gauge. Any peer can add pools and balancers, and Prometheus stores each series once per node.
+/// The most series of one gauge. Any peer can add pools and balancers, and Prometheus stores each
+/// series once per node.
 pub const SERIES_MAX: usize = 500;
 
 /// A gauge whose series differ in at most one label.
@@ -124,7 +126,8 @@ fn of_backends(backends: &BTreeMap<String, BackendView>) -> [FleetGauge; 2] {
 /// The gauges of pools, given the size of each and its ready backends.
 #[must_use]
 pub fn of_pools(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
-    // The pools with the smallest ready share come first, so that the bound drops those that need no alert.
+    // The pools with the smallest ready share come first, so that the bound drops those that need
+    // no alert.
     let mut pools: Vec<_> = sizes.into_iter().collect();
     pools.cold_sort_by_key(|(_, (size, ready))| ready.saturating_mul(1_000).checked_div(*size));
     let sizes = pools.iter().map(|(pool, (size, _))| (pool, *size));

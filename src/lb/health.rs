@@ -1,7 +1,9 @@
-//! Shared health checks: a few nodes check each target, and all nodes compute a verdict from their reports.
+//! Shared health checks: a few nodes check each target, and all nodes compute a verdict from their
+//! reports.
 //!
-//! A program with a pool only needs [`Pool::check_every`](super::Pool::check_every). For checks of your own, take the
-//! [`HealthTable`] from [`Fleet::health`](super::Fleet::health), or attach one alone.
+//! A program with a pool only needs [`Pool::check_every`](super::Pool::check_every). For checks of
+//! your own, take the [`HealthTable`] from [`Fleet::health`](super::Fleet::health), or attach one
+//! alone.
 //!
 //! | to | use |
 //! |---|---|
@@ -89,15 +91,15 @@ pub struct Health {
     /// A human-readable reason of at most 1,024 bytes.
     #[serde(default)]
     pub reason: String,
-    /// The pool of the checked service, if the shared list does not have the target. Reports that name different pools or
-    /// addresses are about different services, and give no verdict.
+    /// The pool of the checked service, if the shared list does not have the target. Reports that
+    /// name different pools or addresses are about different services, and give no verdict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
     /// The address of the checked service, if the observer knows it.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "address")]
     pub address: Option<SocketAddr>,
-    /// The check could not connect. If a [floor](super::FloorRules) must keep failing backends in use, it prefers those
-    /// that accept connections.
+    /// The check could not connect. If a [floor](super::FloorRules) must keep failing backends in
+    /// use, it prefers those that accept connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unreachable: bool,
     /// The observer was away since, and has not checked again.
@@ -128,13 +130,14 @@ mod address {
     }
 }
 
-/// The time limit of [`HealthTable::check_with`]. It is long, so that it cuts short no limit of the check's own.
+/// The time limit of [`HealthTable::check_with`]. It is long, so that it cuts short no limit of the
+/// check's own.
 const CHECK_MAX: Duration = Duration::from_secs(30);
 
 const SERVICE: &str = "service:";
 
-/// Returns the target under which to report on one service, if one backend name stands for several services. A
-/// [`Fleet`](super::Fleet) does not take such a target for a backend.
+/// Returns the target under which to report on one service, if one backend name stands for several
+/// services. A [`Fleet`](super::Fleet) does not take such a target for a backend.
 ///
 /// # Examples
 /// ```
@@ -229,8 +232,8 @@ pub struct Opinion {
     pub version: u64,
     /// The report.
     pub health: Health,
-    /// The node is gone, or was away and has not checked since. Its last report stands in until other nodes have
-    /// checked.
+    /// The node is gone, or was away and has not checked since. Its last report stands in until
+    /// other nodes have checked.
     #[serde(default)]
     pub is_past: bool,
 }
@@ -243,16 +246,18 @@ pub struct HealthView {
     pub status: HealthStatus,
     /// The result of applying the [`HealthRule`] to the reports.
     pub verdict: HealthStatus,
-    /// More targets are unhealthy than [`HealthRules::unhealthy_max`] allows: the fault is then more likely
-    /// with the checks than with the targets, and an unhealthy one counts as healthy.
+    /// More targets are unhealthy than [`HealthRules::unhealthy_max`] allows: the fault is then
+    /// more likely with the checks than with the targets, and an unhealthy one counts as healthy.
     pub fails_open: bool,
-    /// The live nodes' reports and the past reports that stand in for missing checkers, ordered by node.
+    /// The live nodes' reports and the past reports that stand in for missing checkers, ordered by
+    /// node.
     pub opinions: Vec<Opinion>,
     /// A human-readable explanation of the verdict.
     pub reason: String,
 }
 
-/// The rule that turns reports into a verdict. `Unknown` reports do not count; if all are `Unknown`, so is the verdict.
+/// The rule that turns reports into a verdict. `Unknown` reports do not count; if all are
+/// `Unknown`, so is the verdict.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub enum HealthRule {
@@ -261,14 +266,16 @@ pub enum HealthRule {
     /// Unhealthy if more than half of the nodes with an opinion say so. The default.
     #[default]
     Majority,
-    /// Unhealthy if at least this many nodes say so. A target with fewer checkers is never unhealthy.
+    /// Unhealthy if at least this many nodes say so. A target with fewer checkers is never
+    /// unhealthy.
     AtLeast(usize),
     /// Unhealthy if at least this share of the nodes with an opinion says so.
     Fraction(f64),
     /// The latest report decides, by version and then by node id.
     Latest,
-    /// A custom function of the target's name and its reports. It must be pure, or nodes will disagree. It may run under
-    /// the table's lock, so it must be quick and must not use the table. A panic makes the verdict `Unknown`.
+    /// A custom function of the target's name and its reports. It must be pure, or nodes will
+    /// disagree. It may run under the table's lock, so it must be quick and must not use the table.
+    /// A panic makes the verdict `Unknown`.
     Custom(Arc<CustomRule>),
 }
 
@@ -308,20 +315,21 @@ impl fmt::Debug for HealthRule {
 pub struct HealthRules {
     /// The rule that turns reports into a verdict. Default: [`HealthRule::Majority`].
     pub rule: HealthRule,
-    /// Whether each zone checks and judges a target for itself, so that a broken path in one zone does not take the
-    /// target from the others. With `false`, the reports of all zones make one verdict. Default: `true`.
+    /// Whether each zone checks and judges a target for itself, so that a broken path in one zone
+    /// does not take the target from the others. With `false`, the reports of all zones make one
+    /// verdict. Default: `true`.
     pub per_zone: bool,
-    /// The share of targets that may be unhealthy; beyond it, unhealthy ones count as healthy (Envoy's panic
-    /// threshold). 1 never fails open. Default: 1.
+    /// The share of targets that may be unhealthy; beyond it, unhealthy ones count as healthy
+    /// (Envoy's panic threshold). 1 never fails open. Default: 1.
     pub unhealthy_max: f64,
     /// How many nodes check a target: in each zone, or in the whole cluster without `per_zone`. See
     /// [`HealthTable::should_check`]. Default: 2.
     pub checkers: usize,
-    /// Consecutive passed checks before a node reports a target healthy again. A higher value keeps a flapping target
-    /// out of use for longer. Default: 1.
+    /// Consecutive passed checks before a node reports a target healthy again. A higher value keeps
+    /// a flapping target out of use for longer. Default: 1.
     pub rise: u32,
-    /// Consecutive failed checks before a node reports a target unhealthy. A higher value tolerates single failures,
-    /// but keeps a dead target in use for longer. Default: 1.
+    /// Consecutive failed checks before a node reports a target unhealthy. A higher value tolerates
+    /// single failures, but keeps a dead target in use for longer. Default: 1.
     pub fall: u32,
 }
 
@@ -373,17 +381,18 @@ impl Publishable for CheckTurns {
 
 /// Shared health checks: each node reports its results, and all nodes compute a verdict from them.
 ///
-/// A report replaces the node's earlier one for the same target. When a node dies or leaves, its last report counts
-/// until others have checked, for a minute at most, so a restart does not put a dead target back in use. The report of
-/// a node that was away yields to current ones until it has checked again. With zones
-/// ([`Config::zone`](crate::Config::zone)), each zone uses its own reports, and falls back to other zones' only if it
-/// has none. [`HealthRules::per_zone`] switches that off.
+/// A report replaces the node's earlier one for the same target. When a node dies or leaves, its
+/// last report counts until others have checked, for a minute at most, so a restart does not put a
+/// dead target back in use. The report of a node that was away yields to current ones until it has
+/// checked again. With zones ([`Config::zone`](crate::Config::zone)), each zone uses its own
+/// reports, and falls back to other zones' only if it has none. [`HealthRules::per_zone`] switches
+/// that off.
 ///
 /// The verdict does not depend on the order in which reports arrive.
 ///
-/// Clones are cheap. The table is detached when the last clone is dropped. While the cluster is stopped, the table keeps
-/// its last view and accepts reports, which are shared after the start. With `sync-health = false` it shows only this
-/// node's reports.
+/// Clones are cheap. The table is detached when the last clone is dropped. While the cluster is
+/// stopped, the table keeps its last view and accepts reports, which are shared after the start.
+/// With `sync-health = false` it shows only this node's reports.
 ///
 /// # Examples
 /// ```
@@ -461,14 +470,15 @@ impl HealthTable {
         }))
     }
 
-    /// Reports the result of a check; call it after every check. A new status replaces this node's previous report
-    /// after [`HealthRules::rise`] or [`fall`](HealthRules::fall) consecutive checks. An unchanged result is not
-    /// written, and does not update [`Health::last_check`]. A different reason counts as a change.
-    /// So keep durations and other changing text out of the reason, or every check is written.
+    /// Reports the result of a check; call it after every check. A new status replaces this node's
+    /// previous report after [`HealthRules::rise`] or [`fall`](HealthRules::fall) consecutive
+    /// checks. An unchanged result is not written, and does not update [`Health::last_check`]. A
+    /// different reason counts as a change. So keep durations and other changing text out of the
+    /// reason, or every check is written.
     ///
     /// # Errors
-    /// [`Error::InvalidKey`] unless the target's name has 1 to 512 bytes; [`Error::InvalidReport`] if the
-    /// reason has more than 1,024.
+    /// [`Error::InvalidKey`] unless the target's name has 1 to 512 bytes; [`Error::InvalidReport`]
+    /// if the reason has more than 1,024.
     pub fn report(&self, target: impl AsRef<str>, health: Health) -> Result<(), Error> {
         let HealthRules { rise, fall, .. } = self.0.judge.rules;
         self.report_after(target, health, rise, fall)
@@ -500,7 +510,8 @@ impl HealthTable {
         Ok(())
     }
 
-    /// Withdraws this node's report, for example when the target is retired. Returns whether there was one.
+    /// Withdraws this node's report, for example when the target is retired. Returns whether there
+    /// was one.
     pub fn withdraw(&self, target: impl AsRef<str>) -> bool {
         self.0
             .table
@@ -515,8 +526,8 @@ impl HealthTable {
             .shown(self.0.table.views().get(target.as_ref()).as_deref())
     }
 
-    /// Returns `false` if the target is known to be unhealthy. This does not take the table's lock, so it can be called for
-    /// each request.
+    /// Returns `false` if the target is known to be unhealthy. This does not take the table's lock,
+    /// so it can be called for each request.
     #[must_use]
     pub fn is_usable(&self, target: impl AsRef<str>) -> bool {
         let is_down = |view: Option<&HealthView>| {
@@ -525,8 +536,8 @@ impl HealthTable {
         !self.0.table.views().look(target.as_ref(), is_down) || self.0.judge.fails_open()
     }
 
-    /// Returns this node's own report. After the node was declared dead, or restarted after a stop of 5 s or more, this
-    /// is `None` until it has checked again.
+    /// Returns this node's own report. After the node was declared dead, or restarted after a stop
+    /// of 5 s or more, this is `None` until it has checked again.
     #[must_use]
     pub fn reported(&self, target: impl AsRef<str>) -> Option<Health> {
         self.0
@@ -545,8 +556,8 @@ impl HealthTable {
 
     /// Whether this node is one of the [`checkers`](Self::checkers) of a target.
     ///
-    /// Prefer [`should_check`](Self::should_check), which also covers targets that the assigned nodes do not have, and
-    /// withdraws this node's report once another node takes over.
+    /// Prefer [`should_check`](Self::should_check), which also covers targets that the assigned
+    /// nodes do not have, and withdraws this node's report once another node takes over.
     #[must_use]
     pub fn assigned(&self, target: impl AsRef<str>) -> bool {
         self.0.table.look(|logic| {
@@ -556,15 +567,17 @@ impl HealthTable {
         })
     }
 
-    /// Returns whether this node should check a target now. Call it before every check of every target.
+    /// Returns whether this node should check a target now. Call it before every check of every
+    /// target.
     ///
-    /// Rendezvous hashing ranks the nodes that have the target, and the first [`HealthRules::checkers`] of them check it.
-    /// By default each zone has its own checkers.
+    /// Rendezvous hashing ranks the nodes that have the target, and the first
+    /// [`HealthRules::checkers`] of them check it. By default each zone has its own checkers.
     ///
-    /// Calling this shows that the node has the target. If higher-ranked nodes do not report within 5 to 10 s, this
-    /// node takes over. Its report is withdrawn once others check in its place, or when the calls stop for three
-    /// intervals and at least a minute. With a [`Fleet`](super::Fleet), a node also checks every backend of a pool that
-    /// the verdicts would take below its [floor](super::FloorRules).
+    /// Calling this shows that the node has the target. If higher-ranked nodes do not report within
+    /// 5 to 10 s, this node takes over. Its report is withdrawn once others check in its place, or
+    /// when the calls stop for three intervals and at least a minute. With a
+    /// [`Fleet`](super::Fleet), a node also checks every backend of a pool that the verdicts would
+    /// take below its [floor](super::FloorRules).
     ///
     /// # Examples
     /// ```
@@ -583,12 +596,13 @@ impl HealthTable {
             .act(|logic, now, changes| logic.take_turn(target.as_ref(), now, changes))
     }
 
-    /// Runs `check` if it is this node's turn, and reports the result: healthy for `Ok`, otherwise unhealthy with the
-    /// error as the reason. If it is not this node's turn, `check` is dropped without being polled. Call it at every
-    /// interval for every target, like [`should_check`](Self::should_check).
+    /// Runs `check` if it is this node's turn, and reports the result: healthy for `Ok`, otherwise
+    /// unhealthy with the error as the reason. If it is not this node's turn, `check` is dropped
+    /// without being polled. Call it at every interval for every target, like
+    /// [`should_check`](Self::should_check).
     ///
-    /// A check that has not ended after 30 s is dropped, and has failed. This time limit applies only if the node is
-    /// running, or the caller is on a tokio runtime.
+    /// A check that has not ended after 30 s is dropped, and has failed. This time limit applies
+    /// only if the node is running, or the caller is on a tokio runtime.
     ///
     /// # Errors
     /// Any error of [`report`](Self::report).
@@ -618,16 +632,16 @@ impl HealthTable {
         self.report(target, health)
     }
 
-    /// The nodes that should check a target, if they have it: the first ones by rendezvous hashing, by default of each
-    /// zone.
+    /// The nodes that should check a target, if they have it: the first ones by rendezvous hashing,
+    /// by default of each zone.
     #[must_use]
     pub fn checkers(&self, target: impl AsRef<str>) -> BTreeSet<NodeId> {
         self.0.table.look(|logic| logic.checkers(target.as_ref()))
     }
 
-    /// Calls `callback` with a target's name when this node becomes its checker, or must check it again after an
-    /// absence. Checking at once shortens the time for which the fleet relies on an old report. Only covers targets for
-    /// which [`should_check`](Self::should_check) was called.
+    /// Calls `callback` with a target's name when this node becomes its checker, or must check it
+    /// again after an absence. Checking at once shortens the time for which the fleet relies on an
+    /// old report. Only covers targets for which [`should_check`](Self::should_check) was called.
     ///
     /// # Examples
     /// ```
@@ -646,8 +660,9 @@ impl HealthTable {
         }))
     }
 
-    /// Calls `callback` with every change of a verdict or its reports, in order, on a dedicated thread. Failing open
-    /// affects all targets at once and is not delivered; [`status`](Self::status) shows it.
+    /// Calls `callback` with every change of a verdict or its reports, in order, on a dedicated
+    /// thread. Failing open affects all targets at once and is not delivered;
+    /// [`status`](Self::status) shows it.
     pub fn on_change(
         &self,
         callback: impl Fn(&Change<HealthView>) + Send + Sync + 'static,

@@ -14,7 +14,8 @@ const CHECKS: &str = "phalanx_limit_checks_total";
 const KEYS: &str = "phalanx_limit_keys";
 const OVERFLOWS: &str = "phalanx_limit_overflows_total";
 const UNANSWERED: &str = "phalanx_limit_unanswered_total";
-/// Rules with series of their own. Any peer can add rules, so further ones are summed under `other`.
+/// Rules with series of their own. Any peer can add rules, so further ones are summed under
+/// `other`.
 const RULES_MAX: usize = 64;
 
 /// The result of a check under one rule.

@@ -217,7 +217,8 @@ impl<V: ListEntry> SharedList<V> {
         self.set_view(&key, None, changes);
     }
 
-    /// Stores an entry that has no record. If the node is switched on later, the cluster's list replaces all such entries.
+    /// Stores an entry that has no record. If the node is switched on later, the cluster's list
+    /// replaces all such entries.
     fn set_private(&mut self, name: &str, entry: Option<V>, changes: &mut Changes<V>) -> bool {
         let key = shared_key(&self.stored, name);
         let was_listed = self.views.get(&key).is_some();

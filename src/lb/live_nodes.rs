@@ -8,8 +8,9 @@ use crate::driver::Presence;
 pub(crate) use crate::map::link::Moment;
 use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
-/// The tag of a node that serves no traffic and has none of these tables, as `phalanx agent` sets it. Such a node is
-/// assigned no health checks, trial requests or flows, drains do not wait for it, and its reports are ignored.
+/// The tag of a node that serves no traffic and has none of these tables, as `phalanx agent` sets
+/// it. Such a node is assigned no health checks, trial requests or flows, drains do not wait for
+/// it, and its reports are ignored.
 ///
 /// # Examples
 /// ```
@@ -23,15 +24,16 @@ pub(crate) fn has_tables(tags: &BTreeMap<String, String>) -> bool {
     tags.get(ONLOOKER.0).is_none_or(|value| value != ONLOOKER.1)
 }
 
-/// The grace period after a node is gone: its checks count until others replace them, drains wait for its connections,
-/// and a node that may itself be isolated treats it as alive.
+/// The grace period after a node is gone: its checks count until others replace them, drains wait
+/// for its connections, and a node that may itself be isolated treats it as alive.
 pub(crate) const ABSENCE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Liveness {
     Alive,
     Suspected,
-    /// Silent but possibly alive: its zone is unreachable, or the local node is isolated or stopped.
+    /// Silent but possibly alive: its zone is unreachable, or the local node is isolated or
+    /// stopped.
     Unreachable,
     Dead,
     Left,
@@ -40,7 +42,8 @@ pub(crate) enum Liveness {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LiveNode {
     pub(crate) liveness: Liveness,
-    /// The node's status or epoch changed less than [`ABSENCE`] ago, or the table's own grace period.
+    /// The node's status or epoch changed less than [`ABSENCE`] ago, or the table's own grace
+    /// period.
     pub(crate) is_recent: bool,
     pub(crate) epoch: u64,
     /// Times the node was declared dead in this epoch and came back.
@@ -98,7 +101,8 @@ impl Live {
         }
     }
 
-    /// Builds the view, and returns when it next changes by itself. Each member comes with the end of its grace period.
+    /// Builds the view, and returns when it next changes by itself. Each member comes with the end
+    /// of its grace period.
     pub(crate) fn of(
         me: NodeId,
         members: impl IntoIterator<Item = (NodeId, Presence, Moment)>,
@@ -153,8 +157,8 @@ impl Live {
         )
     }
 
-    /// Adds the nodes that were known before a restart: they may be there, and this node has not heard of all members
-    /// yet.
+    /// Adds the nodes that were known before a restart: they may be there, and this node has not
+    /// heard of all members yet.
     pub(crate) fn joining(mut self, before: &Self) -> Self {
         self.sight = Sight::Joining;
         for (node, peer) in before.stopped().nodes {
@@ -227,11 +231,12 @@ pub(super) fn chosen<'a>(
         .collect()
 }
 
-/// A node's rendezvous rank for a key (Thaler and Ravishankar, 1998). A join or leave moves only the keys for which
-/// that node ranks first.
+/// A node's rendezvous rank for a key (Thaler and Ravishankar, 1998). A join or leave moves only
+/// the keys for which that node ranks first.
 pub(super) fn rank<'a>(node: &'a NodeId, key: &[u8]) -> (u64, &'a NodeId) {
     let mut hasher = SipHasher13::new_with_keys(0x7068_616c_616e_7801, 0x6c62);
-    hasher.write(&(node.as_str().len() as u64).to_le_bytes()); // `write_usize` differs between machines
+    // `write_usize` differs between machines.
+    hasher.write(&(node.as_str().len() as u64).to_le_bytes());
     hasher.write(node.as_str().as_bytes());
     hasher.write(key);
     (hasher.finish(), node)

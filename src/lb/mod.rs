@@ -1,5 +1,5 @@
-//! Shared state for load balancers. A [`Pool`] chooses a backend for each request, and a [`Fleet`] has the tables behind it:
-//! the list of backends, their health, circuit breakers and drains.
+//! Shared state for load balancers. A [`Pool`] chooses a backend for each request, and a [`Fleet`]
+//! has the tables behind it: the list of backends, their health, circuit breakers and drains.
 //!
 //! ```
 //! # fn example(cluster: &phalanx::Cluster) -> Result<(), Box<dyn std::error::Error>> {
@@ -38,16 +38,17 @@
 //!
 //! # The tables
 //!
-//! All nodes converge on the same view, whatever the order in which records arrive.
-//! Each node stores its *observations* in its own register, and the view is computed from all registers and the
-//! membership ([`HealthTable`], [`CircuitBreakers`], [`Counters`]). An operator's *orders* outlive the node through
-//! which they were given ([`Drains`], [`Backends`]). A node's *connections* pass to other nodes when it dies
-//! ([`Conntrack`]).
+//! All nodes converge on the same view, whatever the order in which records arrive. Each node
+//! stores its *observations* in its own register, and the view is computed from all registers and
+//! the membership ([`HealthTable`], [`CircuitBreakers`], [`Counters`]). An operator's *orders*
+//! outlive the node through which they were given ([`Drains`], [`Backends`]). A node's
+//! *connections* pass to other nodes when it dies ([`Conntrack`]).
 //!
-//! A value that a table cannot decode is skipped, counted, logged once per source node, and still replicated unchanged.
+//! A value that a table cannot decode is skipped, counted, logged once per source node, and still
+//! replicated unchanged.
 //!
-//! The tables expect every node to take part: they give it checks, and drains wait for it. A node without tables therefore
-//! needs the tag [`ONLOOKER`].
+//! The tables expect every node to take part: they give it checks, and drains wait for it. A node
+//! without tables therefore needs the tag [`ONLOOKER`].
 //!
 //! # Which reports count
 //!
@@ -63,18 +64,20 @@
 //!
 //! Three situations change these rules:
 //!
-//! - **The node is isolated.** A node that loses over half of the members at once may itself be cut off. For a minute it
-//!   treats them as alive: its drains wait for them, and it takes over only the connections whose packets it gets. Then it
-//!   goes on without them. It keeps all its state, and a balancer should keep its backends too. The last node alive is
-//!   isolated as well. The isolation ends when half of the members are back, or the missing ones are forgotten. Until then
-//!   [`Cluster::view`](crate::Cluster::view) returns `Isolated`.
-//! - **A whole zone is unreachable.** Its nodes stay suspect for `dead-node-reclaim-ms`. Their parts of counters still count.
-//!   So do their checks of backends that no other balancer checks.
-//! - **The node is stopped, or not synced yet.** Its tables keep their last view. They are up to date once
-//!   [`wait_synced`](crate::Cluster::wait_synced) returns. After a stop of 5 s or more, the balancer must repeat its checks.
+//! - **The node is isolated.** A node that loses over half of the members at once may itself be cut
+//!   off. For a minute it treats them as alive: its drains wait for them, and it takes over only
+//!   the connections whose packets it gets. Then it goes on without them. It keeps all its state,
+//!   and a balancer should keep its backends too. The last node alive is isolated as well. The
+//!   isolation ends when half of the members are back, or the missing ones are forgotten. Until
+//!   then [`Cluster::view`](crate::Cluster::view) returns `Isolated`.
+//! - **A whole zone is unreachable.** Its nodes stay suspect for `dead-node-reclaim-ms`. Their
+//!   parts of counters still count. So do their checks of backends that no other balancer checks.
+//! - **The node is stopped, or not synced yet.** Its tables keep their last view. They are up to
+//!   date once [`wait_synced`](crate::Cluster::wait_synced) returns. After a stop of 5 s or more,
+//!   the balancer must repeat its checks.
 //!
-//! A program that restarts behind a partition without [`persist-state`](crate::Config::persist_state) knows no earlier drain
-//! until the partition ends.
+//! A program that restarts behind a partition without
+//! [`persist-state`](crate::Config::persist_state) knows no earlier drain until the partition ends.
 
 pub(crate) mod backends;
 #[cfg_attr(
@@ -173,8 +176,9 @@ pub use self::{
 };
 
 pub mod external {
-    //! Reports on a balancer outside the program, such as HAProxy, so that drains wait for its requests. Begin with
-    //! [`Fleet::balancer`](super::Fleet::balancer). A program that sends its requests itself needs nothing of this.
+    //! Reports on a balancer outside the program, such as HAProxy, so that drains wait for its
+    //! requests. Begin with [`Fleet::balancer`](super::Fleet::balancer). A program that sends its
+    //! requests itself needs nothing of this.
 
     pub use super::{
         drain::evidence::{
@@ -190,8 +194,8 @@ pub mod external {
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::limits::rules::normalise as typed_limits;
 
-/// The tables are unwind safe, which the compiler cannot derive through their callbacks: every panic of user code is
-/// caught where it is called, and leaves the table consistent.
+/// The tables are unwind safe, which the compiler cannot derive through their callbacks: every
+/// panic of user code is caught where it is called, and leaves the table consistent.
 macro_rules! unwind_safe {
     ($($table:ty),*) => {$(
         impl std::panic::UnwindSafe for $table {}

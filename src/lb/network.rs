@@ -31,7 +31,8 @@ fn bits(address: IpAddr) -> (u128, u32) {
 }
 
 impl IpNetwork {
-    /// Whether the address lies in the network. An IPv4-mapped IPv6 address counts as its IPv4 address.
+    /// Whether the address lies in the network. An IPv4-mapped IPv6 address counts as its IPv4
+    /// address.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         let (network, len) = bits(self.address);

@@ -1,4 +1,5 @@
-//! Generic logic for tables of per-node observations: each key has one register per node, and a rule computes the view.
+//! Generic logic for tables of per-node observations: each key has one register per node, and a
+//! rule computes the view.
 
 use std::collections::BTreeSet;
 use std::{sync::Arc, time::Duration};
@@ -23,7 +24,8 @@ pub(crate) trait ViewRule: Send + Sync + 'static {
     /// Whether reports are sent ahead of other records.
     const URGENT: bool;
 
-    /// The view of a key that has reports; `None` if none counts. Must be pure, so that nodes with equal records agree.
+    /// The view of a key that has reports; `None` if none counts. Must be pure, so that nodes with
+    /// equal records agree.
     fn view(
         &self,
         key: &str,
@@ -55,7 +57,8 @@ pub(crate) struct Observations<R: ViewRule> {
     pub(super) live: Arc<Live>,
     pub(super) registers: Registers<R::Value>,
     views: Arc<Views<R::View>>,
-    /// Expiry times of other nodes' reports while this node is stopped and has no store to expire them.
+    /// Expiry times of other nodes' reports while this node is stopped and has no store to expire
+    /// them.
     ends: BTreeSet<(Moment, Arc<str>, NodeId)>,
     /// Keys whose views are older than the present view of the members, and since when.
     outdated: BTreeSet<Arc<str>>,

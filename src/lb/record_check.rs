@@ -1,4 +1,5 @@
-//! Helps tables to validate local writes to their types, so that a program gets an error for a record that they would skip.
+//! Helps tables to validate local writes to their types, so that a program gets an error for a
+//! record that they would skip.
 
 use serde::de::DeserializeOwned;
 

@@ -1,4 +1,5 @@
-//! Per-node registers: stores every node's reports by key, and tracks which of this node's need writing.
+//! Per-node registers: stores every node's reports by key, and tracks which of this node's need
+//! writing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +21,8 @@ pub(crate) struct TableWrite {
     /// `None` removes.
     pub(crate) value: Option<Value>,
     pub(crate) options: Options,
-    /// The record's version, if it is not to be the latest. The write is dropped if the store has a later one.
+    /// The record's version, if it is not to be the latest. The write is dropped if the store has a
+    /// later one.
     pub(crate) version: Option<u64>,
 }
 
@@ -46,8 +48,8 @@ impl<V> Register<V> {
         self.epoch >= peer.epoch
     }
 
-    /// Whether the report's node is alive and was not away since. An absence matters only for the grace period, since
-    /// the node marks its outdated reports itself.
+    /// Whether the report's node is alive and was not away since. An absence matters only for the
+    /// grace period, since the node marks its outdated reports itself.
     pub(super) const fn is_current(&self, peer: &LiveNode) -> bool {
         let is_alive = matches!(peer.liveness, Liveness::Alive);
         is_alive && self.is_of(peer) && !(self.is_outdated && peer.is_recent)
@@ -63,8 +65,8 @@ struct OwnReport {
 
 /// The registers of one per-node type.
 ///
-/// This node's reports are stored by `report`, so readers see them at once, even while the cluster is stopped. Its
-/// reports from before the table was attached come from the store.
+/// This node's reports are stored by `report`, so readers see them at once, even while the cluster
+/// is stopped. Its reports from before the table was attached come from the store.
 #[derive(Debug)]
 pub(super) struct Registers<V> {
     state_type: StateType,
@@ -75,12 +77,14 @@ pub(super) struct Registers<V> {
     ends: BTreeSet<(Moment, Arc<str>)>,
     /// Own keys whose write is due.
     dirty: BTreeSet<Arc<str>>,
-    /// Keys withdrawn locally, until the store confirms it: store changes that arrive earlier are stale.
+    /// Keys withdrawn locally, until the store confirms it: store changes that arrive earlier are
+    /// stale.
     withdrawn: BTreeSet<Arc<str>>,
     reading: u64,
     /// Whether a store has been attached, which confirms this node's writes.
     linked: bool,
-    /// The store has been read up to the initial sync, so no report of an earlier run is still to come.
+    /// The store has been read up to the initial sync, so no report of an earlier run is still to
+    /// come.
     is_complete: bool,
     pub(super) unreadable: Unreadable,
 }
@@ -304,7 +308,8 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         changed
     }
 
-    /// Sets this node's report until `ends`. Returns `None` and changes nothing if it cannot be encoded.
+    /// Sets this node's report until `ends`. Returns `None` and changes nothing if it cannot be
+    /// encoded.
     pub(super) fn report(
         &mut self,
         key: &str,
@@ -359,7 +364,8 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         /// Bounds the table of a node that never starts.
         const EARLY_MAX: usize = 4_096;
         if !self.is_complete && self.withdrawn.len() < EARLY_MAX {
-            self.withdrawn.insert(key.into()); // the report may yet come from the store or from peers
+            // The report may yet come from the store or from peers.
+            self.withdrawn.insert(key.into());
         }
         let key = self.remove(key, &self.me.clone())?;
         self.forget_own(&key);
@@ -385,8 +391,8 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         self.ends.first().map(|(at, _)| *at)
     }
 
-    /// Expires this node's reports and returns their keys. Written records expire everywhere by themselves; a pending
-    /// write becomes a removal of the older record.
+    /// Expires this node's reports and returns their keys. Written records expire everywhere by
+    /// themselves; a pending write becomes a removal of the older record.
     pub(super) fn end_own(&mut self, now: Moment) -> Vec<Arc<str>> {
         let mut ended = Vec::new();
         while let Some((_, key)) = self.ends.first().filter(|(at, _)| *at <= now).cloned() {

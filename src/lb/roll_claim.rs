@@ -1,8 +1,10 @@
-//! The claim of a rolling deploy on its pools, and the rule by which at most one of two rolls starts.
+//! The claim of a rolling deploy on its pools, and the rule by which at most one of two rolls
+//! starts.
 //!
-//! A roll writes its claim, waits until every live node has it, and only then looks for rivals. Of two rolls, the one that
-//! looks later therefore sees the other. Whoever sees a rival withdraws. A rank cannot decide instead: the roll that
-//! looked first may have seen nobody, and is running already.
+//! A roll writes its claim, waits until every live node has it, and only then looks for rivals. Of
+//! two rolls, the one that looks later therefore sees the other. Whoever sees a rival withdraws. A
+//! rank cannot decide instead: the roll that looked first may have seen nobody, and is running
+//! already.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -98,7 +100,8 @@ impl RollClaim {
         node.epoch > self.epoch || (node.epoch == self.epoch && node.status == NodeStatus::Left)
     }
 
-    /// Decides an attempt. `claims` must have been read after the `holders` of this claim were known.
+    /// Decides an attempt. `claims` must have been read after the `holders` of this claim were
+    /// known.
     pub(crate) fn contest(&self, holders: &Holders, claims: &[Self]) -> Contest {
         let is_alive = |rival: &Self| {
             holders
@@ -129,7 +132,8 @@ impl RollClaim {
         }
     }
 
-    /// The roll that stops this running one. It can have started only while their nodes were cut off from each other.
+    /// The roll that stops this running one. It can have started only while their nodes were cut
+    /// off from each other.
     pub(crate) fn running_rival<'a>(&'a self, claims: &'a [Self]) -> Option<&'a Self> {
         self.rivals(claims).find(|rival| rival.is_running)
     }
@@ -140,8 +144,8 @@ impl RollClaim {
             .filter(|other| other.id != self.id && !other.pools.is_disjoint(&self.pools))
     }
 
-    /// The author of the roll's drains. It has the roll's id, because an operator's drain writes the standing orders again
-    /// under new ids.
+    /// The author of the roll's drains. It has the roll's id, because an operator's drain writes
+    /// the standing orders again under new ids.
     pub(crate) fn author(&self) -> String {
         DrainAuthor::Roll {
             id: &self.id,
@@ -154,7 +158,8 @@ impl RollClaim {
         matches!(DrainAuthor::of(order), DrainAuthor::Roll { id, .. } if id == self.id)
     }
 
-    /// Names the roll with its progress: `roll 3fa2c1d0 of alice at ops-1 is at web-2 in pool web (2 of 4): v2`.
+    /// Names the roll with its progress:
+    /// `roll 3fa2c1d0 of alice at ops-1 is at web-2 in pool web (2 of 4): v2`.
     #[must_use]
     pub fn progress(&self) -> String {
         let Self { begun, total, .. } = self;

@@ -1,7 +1,7 @@
 //! Attaches a table's logic to a cluster.
 //!
-//! A `host` has the lock around one table, or around all of a fleet. Its `feed` brings the records and the members, and
-//! `writes` takes this node's reports to the store.
+//! A `host` has the lock around one table, or around all of a fleet. Its `feed` brings the records
+//! and the members, and `writes` takes this node's reports to the store.
 
 pub(crate) mod changes;
 mod feed;

@@ -1,4 +1,5 @@
-//! Validates the arguments of tables: shares, counts, keys and periods. Each error states the valid range.
+//! Validates the arguments of tables: shares, counts, keys and periods. Each error states the valid
+//! range.
 
 use std::time::Duration;
 
@@ -24,7 +25,8 @@ pub(super) fn share(what: &str, share: f64) -> Result<(), Error> {
     ))
 }
 
-/// A rate of errors: from 0 to 1. Not -0, which equals 0 but is another value on the wire and in a hash.
+/// A rate of errors: from 0 to 1. Not -0, which equals 0 but is another value on the wire and in a
+/// hash.
 pub(super) fn rate(what: &str, rate: f64) -> Result<(), Error> {
     if (0.0..=1.0).contains(&rate) && rate.is_sign_positive() {
         return Ok(());

@@ -1,5 +1,5 @@
-//! The values of a table by key, for the request path. A change briefly locks one of many shards, so readers never
-//! wait for a writer's other work.
+//! The values of a table by key, for the request path. A change briefly locks one of many shards,
+//! so readers never wait for a writer's other work.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -45,7 +45,8 @@ impl<V> Views<V> {
         )
     }
 
-    /// Returns a key's view, which `make` creates if there is none. No removal comes between finding it and `touch`.
+    /// Returns a key's view, which `make` creates if there is none. No removal comes between
+    /// finding it and `touch`.
     pub(crate) fn get_or(
         &self,
         key: &str,

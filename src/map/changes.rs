@@ -8,10 +8,12 @@ use futures_core::Stream;
 use super::{entries::MapEntries, replica::Replica};
 use crate::driver::StreamTurn;
 
-/// A stream of a map's present entries, followed by its changes. [`Map::changes`](crate::Map::changes) returns it.
+/// A stream of a map's present entries, followed by its changes.
+/// [`Map::changes`](crate::Map::changes) returns it.
 ///
-/// Each item is a key with its new value, or with `None` if it was removed or has expired. The stream lasts across restarts
-/// of the node, and ends when the last handle of the cluster is dropped.
+/// Each item is a key with its new value, or with `None` if it was removed or has expired. The
+/// stream lasts across restarts of the node, and ends when the last handle of the cluster is
+/// dropped.
 #[must_use = "streams do nothing unless polled"]
 pub struct MapChanges<V> {
     replica: Arc<Replica>,

@@ -14,7 +14,8 @@ use super::sharded::SHARDS;
 use crate::util::sync::{guarded, lock};
 use crate::{Error, NodeId, Value, util::small_map::SmallMap};
 
-/// The keys that a new stream lists at once. It lists the others as it is read, so that it never holds up a writer.
+/// The keys that a new stream lists at once. It lists the others as it is read, so that it never
+/// holds up a writer.
 const LISTED_AT_ONCE: usize = 1_024;
 
 /// A value of the program's type.
@@ -35,7 +36,8 @@ pub(super) struct RowChange<'a> {
 /// The part of a map that knows the program's type. The rest is compiled once for all types.
 pub(super) trait TypedEntries: Any + Send + Sync {
     fn decode(&self, value: &[u8]) -> Result<AnyEntry, Error>;
-    /// Applies a change unless the map has a later one. Returns the value that has lost, to be dropped outside the locks.
+    /// Applies a change unless the map has a later one. Returns the value that has lost, to be
+    /// dropped outside the locks.
     fn apply(&self, change: RowChange<'_>) -> Option<AnyEntry>;
     fn drop_rows_below(&self, number: u64);
     /// Shows and hides entries by the present members.
@@ -48,7 +50,8 @@ pub(super) trait TypedEntries: Any + Send + Sync {
 pub(super) struct MapEntries<V> {
     rows: Rows<V>,
     unreadable: AtomicUsize,
-    /// Locked while `rows` changes, so that a stream sees both or neither. Boxed, to keep it off the cache line of `rows`.
+    /// Locked while `rows` changes, so that a stream sees both or neither. Boxed, to keep it off
+    /// the cache line of `rows`.
     streams: Box<Mutex<Streams>>,
 }
 
@@ -201,7 +204,8 @@ impl<V> MapEntries<V> {
 impl Unreported {
     fn note(&mut self, key: &str, was_present: bool, is_present: bool) {
         match self.changed.get(key) {
-            // The key came and went unseen. Forgetting it bounds the memory of a reader that has stalled.
+            // The key came and went unseen. Forgetting it bounds the memory of a reader that has
+            // stalled.
             Some((_, false)) if !is_present => self.forget(key),
             Some(_) => {}
             None => {

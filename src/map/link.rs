@@ -1,7 +1,9 @@
-//! Runs a *feed*: the background work that keeps a *follower*, a table or a node's maps, up to date with the store.
+//! Runs a *feed*: the background work that keeps a *follower*, a table or a node's maps, up to date
+//! with the store.
 //!
-//! A feed has a thread, so that its follower needs no runtime; it begins with the cluster's first `start`. In tests on
-//! paused time it is a task instead, because paused time would advance without waiting for a thread.
+//! A feed has a thread, so that its follower needs no runtime; it begins with the cluster's first
+//! `start`. In tests on paused time it is a task instead, because paused time would advance without
+//! waiting for a thread.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock, Weak};
@@ -90,8 +92,8 @@ impl FeedLink {
         Ok(())
     }
 
-    /// Keeps the feed's waker, which is the same each time, and returns whether it is new. The feed calls this before it looks
-    /// for work.
+    /// Keeps the feed's waker, which is the same each time, and returns whether it is new. The feed
+    /// calls this before it looks for work.
     pub(crate) fn set_waker(&self, cx: &Context<'_>) -> bool {
         self.waker.set(cx.waker().clone()).is_ok()
     }

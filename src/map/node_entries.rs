@@ -14,7 +14,8 @@ use super::rows::MapRow;
 use crate::util::{small_map::SmallMap, sync::lock};
 use crate::{Error, Membership, NodeId, Value};
 
-/// The epoch of an entry that was written without a cluster. It is shown although there are no members.
+/// The epoch of an entry that was written without a cluster. It is shown although there are no
+/// members.
 pub(super) const LOCAL_EPOCH: u64 = u64::MAX;
 /// The rows that are reviewed under one lock.
 const SLICE: usize = 512;
@@ -112,7 +113,8 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
             .replace(key, (!nodes.is_empty()).then(|| Arc::new(nodes)));
     }
 
-    /// Reviews some rows, and drops those below a number. Returns their values, or `None` once all are done.
+    /// Reviews some rows, and drops those below a number. Returns their values, or `None` once all
+    /// are done.
     fn review_slice(&self, below: u64) -> Option<Vec<AnyEntry>> {
         let writers = &mut *lock(&self.writers);
         writers.update_members();

@@ -1,4 +1,5 @@
-//! The maps of one node, and their common thread. A map stays open, so opening its name again decodes nothing.
+//! The maps of one node, and their common thread. A map stays open, so opening its name again
+//! decodes nothing.
 
 use std::any::{Any, TypeId};
 use std::ops::ControlFlow;
@@ -102,7 +103,8 @@ fn work(link: &FeedLink, replicas: &Replicas, cx: &std::task::Context<'_>) -> Ne
     while !link.is_closed()
         && let Some(driver) = link.driver()
     {
-        let replicas: Vec<_> = read(replicas).values().cloned().collect(); // a decoder runs without this lock
+        // A decoder runs without this lock.
+        let replicas: Vec<_> = read(replicas).values().cloned().collect();
         let due = replicas
             .iter()
             .filter_map(|replica| replica.work(&driver))

@@ -12,13 +12,15 @@ use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 ///
 /// [`Cluster::node_map`](crate::Cluster::node_map) opens it. Clones are cheap.
 ///
-/// The map shows the entries that the [members](crate::Cluster::members) have written since they last started. A node's
-/// entries vanish when it dies, leaves or restarts, and return if it was only cut off. So a program writes its entries again
-/// after each start, [`take_over`](crate::Cluster::take_over) included. The map of a stopped node is empty.
+/// The map shows the entries that the [members](crate::Cluster::members) have written since they
+/// last started. A node's entries vanish when it dies, leaves or restarts, and return if it was
+/// only cut off. So a program writes its entries again after each start,
+/// [`take_over`](crate::Cluster::take_over) included. The map of a stopped node is empty.
 ///
-/// An entry without a time to live is stored as a lease, so that the records of departed nodes do not pile up. The lease
-/// lasts for `dead-node-reclaim-ms`, but at least a minute and at most an hour. The node sends each such entry again after
-/// a third of that time, even if the program has dropped the map.
+/// An entry without a time to live is stored as a lease, so that the records of departed nodes do
+/// not pile up. The lease lasts for `dead-node-reclaim-ms`, but at least a minute and at most an
+/// hour. The node sends each such entry again after a third of that time, even if the program has
+/// dropped the map.
 ///
 /// In all else it is like a [`Map`](crate::Map).
 ///
@@ -42,8 +44,8 @@ pub struct NodeMap<T> {
 
 /// # Reading
 impl<T> NodeMap<T> {
-    /// Returns the nodes that have a key, with their values. The result is empty if no node has the key. This neither
-    /// decodes nor allocates.
+    /// Returns the nodes that have a key, with their values. The result is empty if no node has the
+    /// key. This neither decodes nor allocates.
     #[must_use]
     pub fn get(&self, key: &str) -> Arc<ByNode<T>> {
         self.rows()
@@ -57,8 +59,8 @@ impl<T> NodeMap<T> {
         self.rows().contains_key(key)
     }
 
-    /// Returns a copy of all entries, by key and node. It may have only some of the changes that happen during the
-    /// call.
+    /// Returns a copy of all entries, by key and node. It may have only some of the changes that
+    /// happen during the call.
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Arc<ByNode<T>>> {
         self.rows().all()
@@ -76,9 +78,9 @@ impl<T> NodeMap<T> {
         self.len() == 0
     }
 
-    /// Returns a stream of the entries and their changes, as [`Map::changes`](crate::Map::changes) does. Each item has
-    /// all values of its key, or `None` once no node has the key. A peer that writes an equal value again causes no
-    /// item.
+    /// Returns a stream of the entries and their changes, as [`Map::changes`](crate::Map::changes)
+    /// does. Each item has all values of its key, or `None` once no node has the key. A peer that
+    /// writes an equal value again causes no item.
     pub fn changes(&self) -> MapChanges<ByNode<T>> {
         MapChanges::new(&self.replica, &self.typed.shown)
     }
@@ -106,8 +108,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
         self.insert_with(key, value, WriteOptions::new())
     }
 
-    /// Writes this node's value as [`insert`](Self::insert) does, with a time to live or with priority over other
-    /// records.
+    /// Writes this node's value as [`insert`](Self::insert) does, with a time to live or with
+    /// priority over other records.
     ///
     /// # Errors
     /// Fails like [`Map::insert`](crate::Map::insert).
@@ -121,8 +123,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
             .insert(key, Value::encode_readable(value)?, options.into().base)
     }
 
-    /// Writes this node's value, and waits for confirmations as [`Map::insert_confirmed`](crate::Map::insert_confirmed)
-    /// does.
+    /// Writes this node's value, and waits for confirmations as
+    /// [`Map::insert_confirmed`](crate::Map::insert_confirmed) does.
     ///
     /// # Errors
     /// Fails like [`Map::insert_confirmed`](crate::Map::insert_confirmed).

@@ -1,4 +1,5 @@
-//! The rows of a map by key. A change briefly locks one of many shards, so readers never wait for a writer's other work.
+//! The rows of a map by key. A change briefly locks one of many shards, so readers never wait for a
+//! writer's other work.
 
 use std::sync::{Arc, RwLock};
 use std::{any::Any, collections::BTreeMap, num::NonZeroU64};
@@ -23,7 +24,8 @@ pub(super) struct MapRow<V: ?Sized> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RowSource {
     Queue,
-    /// The program's write overtakes the queue, so a removal leaves an empty row until the queue has passed it.
+    /// The program's write overtakes the queue, so a removal leaves an empty row until the queue
+    /// has passed it.
     Program,
 }
 
@@ -78,7 +80,8 @@ impl MapRow<dyn Any + Send + Sync> {
 
 pub(super) struct Rows<V>(Sharded<RwLock<RowShard<V>>>);
 
-/// A row has two parts, so that only the smaller one has the gaps of a hash table. That grows without hashing a key again.
+/// A row has two parts, so that only the smaller one has the gaps of a hash table. That grows
+/// without hashing a key again.
 struct RowShard<V> {
     index: HashTable<IndexedValue<V>>,
     heads: Vec<RowHead>,

@@ -4,12 +4,14 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use siphasher::sip::SipHasher13;
 
-/// At 10,000 keys each shard has about 40, so that it seldom grows while somebody reads, and is cheap to copy.
+/// At 10,000 keys each shard has about 40, so that it seldom grows while somebody reads, and is
+/// cheap to copy.
 pub(super) const SHARDS: usize = 256;
 
 pub(crate) struct Sharded<T> {
     shards: Vec<T>,
-    /// Has a secret key, since visitors choose names. It hashes a text in one call, which the standard library's cannot.
+    /// Has a secret key, since visitors choose names. It hashes a text in one call, which the
+    /// standard library's cannot.
     hasher: SipHasher13,
 }
 

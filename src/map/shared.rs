@@ -11,16 +11,18 @@ use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 ///
 /// [`Cluster::map`](crate::Cluster::map) opens it. Clones are cheap.
 ///
-/// Any node may write any key, and the later write wins everywhere. Reads come from a decoded copy, and never wait for the
-/// protocol. The copy has this map's own write when the call returns, and the cluster's state when
-/// [`wait_synced`](crate::Cluster::wait_synced) returns. It gets every other write a moment after the node has stored it.
+/// Any node may write any key, and the later write wins everywhere. Reads come from a decoded copy,
+/// and never wait for the protocol. The copy has this map's own write when the call returns, and
+/// the cluster's state when [`wait_synced`](crate::Cluster::wait_synced) returns. It gets every
+/// other write a moment after the node has stored it.
 ///
-/// Writes to different keys can arrive in any order, and a node may never see a value that was soon replaced.
+/// Writes to different keys can arrive in any order, and a node may never see a value that was soon
+/// replaced.
 ///
-/// While the node is stopped or [handed over](crate::Cluster::take_over), the map keeps its last entries, none expires, and
-/// writes fail. After a restart, it drops the entries that the node lacks at the end of its sync, or after a minute
-/// without a sync. With `enabled = false` the map is local; its entries are not carried into a cluster that the node
-/// joins later.
+/// While the node is stopped or [handed over](crate::Cluster::take_over), the map keeps its last
+/// entries, none expires, and writes fail. After a restart, it drops the entries that the node
+/// lacks at the end of its sync, or after a minute without a sync. With `enabled = false` the map
+/// is local; its entries are not carried into a cluster that the node joins later.
 ///
 /// # Examples
 /// ```
@@ -55,7 +57,8 @@ impl<T> Map<T> {
         self.rows().contains_key(key)
     }
 
-    /// Returns a copy of all entries. It may have only some of the changes that happen during the call.
+    /// Returns a copy of all entries. It may have only some of the changes that happen during the
+    /// call.
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Arc<T>> {
         self.rows().all()
@@ -75,9 +78,9 @@ impl<T> Map<T> {
 
     /// Returns a stream of the present entries, followed by every change, this node's included.
     ///
-    /// The stream never lags: a slow reader gets the newest state of each key, removals included, and skips the states
-    /// between. Its memory is bounded, because it queues only keys that exist, and removals of keys that the reader has
-    /// seen.
+    /// The stream never lags: a slow reader gets the newest state of each key, removals included,
+    /// and skips the states between. Its memory is bounded, because it queues only keys that exist,
+    /// and removals of keys that the reader has seen.
     ///
     /// # Examples
     /// ```
@@ -93,8 +96,8 @@ impl<T> Map<T> {
         MapChanges::new(&self.replica, &self.entries)
     }
 
-    /// Returns the number of stored entries that do not decode into `T`, as another version of the program may write
-    /// them. They count as absent here, are logged, and still replicate.
+    /// Returns the number of stored entries that do not decode into `T`, as another version of the
+    /// program may write them. They count as absent here, are logged, and still replicate.
     #[must_use]
     pub fn unreadable(&self) -> usize {
         self.entries.unreadable_count()
@@ -117,16 +120,19 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// - [`Error::NotRunning`] if the node is enabled, but not running.
     /// - [`Error::InvalidKey`] unless the key has 1 to 512 bytes.
     /// - [`Error::ValueTooLarge`] if the value has more than 256 KiB.
-    /// - [`Error::Encode`], [`Error::MalformedValue`] or [`Error::Decode`] if `T` cannot be serialised and read back.
+    /// - [`Error::Encode`], [`Error::MalformedValue`] or [`Error::Decode`] if `T` cannot be
+    ///   serialised and read back.
     /// - [`Error::Overloaded`] if more than 16 MiB wait to be sent.
-    /// - [`Error::WrongKind`] if this node knows the name as per-node and the map is shared, or the reverse.
+    /// - [`Error::WrongKind`] if this node knows the name as per-node and the map is shared, or the
+    ///   reverse.
     /// - [`Error::TooManyTypes`] if the map would be the 257th type of records.
     /// - [`Error::Forbidden`] if roles are enforced, and this node lacks the grant for the write.
     pub fn insert(&self, key: &str, value: &T) -> Result<(), Error> {
         self.insert_with(key, value, WriteOptions::new())
     }
 
-    /// Writes an entry as [`insert`](Self::insert) does, with a time to live or with priority over other records.
+    /// Writes an entry as [`insert`](Self::insert) does, with a time to live or with priority over
+    /// other records.
     ///
     /// # Errors
     /// Fails like [`insert`](Self::insert).
@@ -150,15 +156,16 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
             .insert(key, Value::encode_readable(value)?, options.into().base)
     }
 
-    /// Writes an entry as [`insert`](Self::insert) does, and then waits up to `limit` until every alive node has the
-    /// entry in memory. Their maps show it a moment later. Returns which nodes have confirmed it and which have not. A
-    /// timeout is not an error.
+    /// Writes an entry as [`insert`](Self::insert) does, and then waits up to `limit` until every
+    /// alive node has the entry in memory. Their maps show it a moment later. Returns which nodes
+    /// have confirmed it and which have not. A timeout is not an error.
     ///
-    /// To confirm an entry with a time to live, call [`Cluster::holders`](crate::Cluster::holders) after the write.
+    /// To confirm an entry with a time to live, call [`Cluster::holders`](crate::Cluster::holders)
+    /// after the write.
     ///
     /// # Errors
-    /// Fails like [`insert`](Self::insert). It also returns [`Error::NotRunning`] if the node stops during the wait, in
-    /// which case the entry has been written.
+    /// Fails like [`insert`](Self::insert). It also returns [`Error::NotRunning`] if the node stops
+    /// during the wait, in which case the entry has been written.
     pub async fn insert_confirmed(
         &self,
         key: &str,
@@ -169,14 +176,16 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
         self.replica.confirm(key, limit).await
     }
 
-    /// Gives an entry `ttl` to live from now, for a sliding expiry. Returns whether this node has the entry.
+    /// Gives an entry `ttl` to live from now, for a sliding expiry. Returns whether this node has
+    /// the entry.
     ///
-    /// It writes nothing while over half of `ttl` is left, so every request may call it. An entry thus expires between
-    /// half and all of `ttl` after the last call. An entry without a time to live stays permanent.
+    /// It writes nothing while over half of `ttl` is left, so every request may call it. An entry
+    /// thus expires between half and all of `ttl` after the last call. An entry without a time to
+    /// live stays permanent.
     ///
-    /// Unlike an insert, this loses to a removal or a newer value that has not arrived here yet. A removal is remembered until
-    /// ten minutes after the entry would have expired. A node that is cut off for longer, and goes on prolonging the entry,
-    /// brings it back.
+    /// Unlike an insert, this loses to a removal or a newer value that has not arrived here yet. A
+    /// removal is remembered until ten minutes after the entry would have expired. A node that is
+    /// cut off for longer, and goes on prolonging the entry, brings it back.
     ///
     /// # Errors
     /// Fails like [`remove`](Self::remove).
@@ -199,12 +208,13 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
         Ok(self.contains_key(key))
     }
 
-    /// Removes a key on all nodes. The removal also wins over an earlier write that has not arrived here yet.
+    /// Removes a key on all nodes. The removal also wins over an earlier write that has not arrived
+    /// here yet.
     ///
-    /// For that, each call writes a tombstone, which costs every node a record without a value. If the entry had a time
-    /// to live, the tombstone is dropped ten minutes after the entry would have expired. The tombstone of a permanent
-    /// or absent key lasts for `tombstone-ttl-ms`, a day by default. So do not call this for every key that a visitor
-    /// names.
+    /// For that, each call writes a tombstone, which costs every node a record without a value. If
+    /// the entry had a time to live, the tombstone is dropped ten minutes after the entry would
+    /// have expired. The tombstone of a permanent or absent key lasts for `tombstone-ttl-ms`, a day
+    /// by default. So do not call this for every key that a visitor names.
     ///
     /// # Errors
     /// Returns the errors of [`insert`](Self::insert) that are not about the value.
@@ -212,13 +222,13 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
         self.replica.remove(key)
     }
 
-    /// Removes a key as [`remove`](Self::remove) does, and then waits up to `limit` until every alive node has the
-    /// removal in memory. Returns which nodes have confirmed it; the others may still have the entry. A timeout is not
-    /// an error.
+    /// Removes a key as [`remove`](Self::remove) does, and then waits up to `limit` until every
+    /// alive node has the removal in memory. Returns which nodes have confirmed it; the others may
+    /// still have the entry. A timeout is not an error.
     ///
     /// # Errors
-    /// Fails like [`remove`](Self::remove). It also returns [`Error::NotRunning`] if the node stops during the wait, in
-    /// which case the removal has been written.
+    /// Fails like [`remove`](Self::remove). It also returns [`Error::NotRunning`] if the node stops
+    /// during the wait, in which case the removal has been written.
     pub async fn remove_confirmed(&self, key: &str, limit: Duration) -> Result<Spread, Error> {
         self.remove(key)?;
         self.replica.confirm(key, limit).await

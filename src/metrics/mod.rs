@@ -1,6 +1,8 @@
-//! Reports a node's metrics through the [`metrics`](https://docs.rs/metrics) facade. Needs the feature `metrics`.
+//! Reports a node's metrics through the [`metrics`](https://docs.rs/metrics) facade. Needs the
+//! feature `metrics`.
 //!
-//! Install a recorder, then start the node. Recorders for other versions of the facade than 0.25 receive nothing.
+//! Install a recorder, then start the node. Recorders for other versions of the facade than 0.25
+//! receive nothing.
 //!
 //! ```standalone_crate
 //! # // The recorder is global, and merged examples can share a process, in which other nodes are named lb-1.
@@ -30,11 +32,12 @@
 //! ```
 //!
 //! Every counter of [`Stats`](crate::Stats) has a metric: `gossip.counters.probes_failed` is
-//! `phalanx_probes_failed_total`, `net.dials` is `phalanx_net_dials_total`. `docs/metrics.md` lists the stable metrics.
+//! `phalanx_probes_failed_total`, `net.dials` is `phalanx_net_dials_total`. `docs/metrics.md` lists
+//! the stable metrics.
 //!
-//! Each series has the label `node_id`, so that several nodes in one process stay apart. Counters continue when a
-//! `Cluster` stops and starts again. Labels that peers choose (zones and state types) have at most 64 values; further
-//! ones are summed under `other`.
+//! Each series has the label `node_id`, so that several nodes in one process stay apart. Counters
+//! continue when a `Cluster` stops and starts again. Labels that peers choose (zones and state
+//! types) have at most 64 values; further ones are summed under `other`.
 
 mod report;
 #[cfg(test)]
@@ -47,7 +50,8 @@ use metrics::{Histogram, SharedString, Unit, histogram};
 pub(crate) use self::report::Reporter;
 use crate::{NodeId, StateType, proto::Sample, proto::store::TypeSize};
 
-/// Buckets for the histograms in seconds, from a loopback round trip to the transfer of a large store.
+/// Buckets for the histograms in seconds, from a loopback round trip to the transfer of a large
+/// store.
 ///
 /// Needs the feature `metrics`.
 pub const SECONDS: [f64; 16] = [
@@ -55,7 +59,8 @@ pub const SECONDS: [f64; 16] = [
     10.0, 60.0,
 ];
 
-/// Buckets for the histograms in bytes, from a push-pull without differences to one of a million records.
+/// Buckets for the histograms in bytes, from a push-pull without differences to one of a million
+/// records.
 ///
 /// Needs the feature `metrics`.
 pub const BYTES: [f64; 8] = [
@@ -176,7 +181,8 @@ impl Meter {
         }
     }
 
-    /// Records the time of a merge; `way` says whether a message or an exchange brought the records.
+    /// Records the time of a merge; `way` says whether a message or an exchange brought the
+    /// records.
     pub(crate) fn applied(&self, way: &'static str, took: Duration) {
         histogram!(APPLY, "node_id" => self.node_id.clone(), "way" => way).record(took);
     }

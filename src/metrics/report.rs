@@ -1,4 +1,5 @@
-//! Exports `Stats` as counters and gauges. Remembers the last values, because the facade takes increments.
+//! Exports `Stats` as counters and gauges. Remembers the last values, because the facade takes
+//! increments.
 
 use std::{
     collections::BTreeSet,
@@ -31,7 +32,8 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    /// Reports to the current recorder. Repeats the descriptions, since it may have been installed late.
+    /// Reports to the current recorder. Repeats the descriptions, since it may have been installed
+    /// late.
     pub(crate) fn update(&mut self, stats: &Stats, levels: &Levels) {
         self.node_id = stats.membership.node_id.to_string();
         self.count_protocol(stats);

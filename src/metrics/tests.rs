@@ -1,4 +1,5 @@
-//! Tests that every statistic reaches the recorder, and generates `docs/metrics.md`. `tests/api/metrics.rs` tests real nodes.
+//! Tests that every statistic reaches the recorder, and generates `docs/metrics.md`.
+//! `tests/api/metrics.rs` tests real nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -280,7 +281,8 @@ impl Recorder for Lister {
     }
 }
 
-/// The counters that keep their meaning. The others are diagnostic, and have only their `# HELP` lines.
+/// The counters that keep their meaning. The others are diagnostic, and have only their `# HELP`
+/// lines.
 const STABLE_COUNTERS: [&str; 17] = [
     "phalanx_claims_forged_total",
     "phalanx_conflicts_total",

@@ -1,5 +1,5 @@
-//! Closes connections on which sent data stays unacknowledged. A short idle timeout would do the same, but needs
-//! frequent keep-alives on every connection. Never changes a member's status.
+//! Closes connections on which sent data stays unacknowledged. A short idle timeout would do the
+//! same, but needs frequent keep-alives on every connection. Never changes a member's status.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,8 +29,8 @@ pub(super) struct SilenceDetector {
 }
 
 impl SilenceDetector {
-    /// Takes the connection's counts, and returns whether the peer has been silent for too long. quinn retransmits, so a
-    /// frame sent just before the last received packet is not overlooked.
+    /// Takes the connection's counts, and returns whether the peer has been silent for too long.
+    /// quinn retransmits, so a frame sent just before the last received packet is not overlooked.
     fn sample(&mut self, came: u64, asked: u64, now: Instant) -> bool {
         if came != self.came {
             *self = Self {
@@ -53,8 +53,8 @@ fn asked(stats: &ConnectionStats) -> u64 {
     (sent.datagram + sent.stream + sent.ping).saturating_sub(stats.path.sent_plpmtud_probes)
 }
 
-/// Closes silent connections, and forgets the budgets of former peers. For new connections, it extends the NAT entry and
-/// reports the round trip.
+/// Closes silent connections, and forgets the budgets of former peers. For new connections, it
+/// extends the NAT entry and reports the round trip.
 pub(super) async fn watch(shared: Arc<Shared>) {
     let mut last = clock::monotonic();
     loop {

@@ -1,4 +1,5 @@
-//! Rate limits: token buckets per peer and per address, and temporary bans of peers that exceed them. Never waits.
+//! Rate limits: token buckets per peer and per address, and temporary bans of peers that exceed
+//! them. Never waits.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +18,8 @@ use crate::{
 
 /// The most addresses tracked. At the limit, those with a full bucket are forgotten.
 const ADDRESSES_MAX: usize = 4_096;
-/// An IPv6 /64 gets the budget of this many addresses: it may belong to one host, or to a whole cluster.
+/// An IPv6 /64 gets the budget of this many addresses: it may belong to one host, or to a whole
+/// cluster.
 const NETWORK: u32 = 5;
 /// The most peers tracked. At the limit, disconnected peers with full buckets are forgotten.
 const PEERS_MAX: usize = 4_096;
@@ -54,7 +56,8 @@ impl Bucket {
         may
     }
 
-    /// Takes tokens on credit, since a message's cost is only known afterwards. Returns when the debt is paid.
+    /// Takes tokens on credit, since a message's cost is only known afterwards. Returns when the
+    /// debt is paid.
     pub(crate) fn owe(&mut self, amount: usize, now: Instant) -> Option<Instant> {
         self.refill(now);
         self.left -= u32::try_from(amount).map_or(f64::from(u32::MAX), f64::from);
@@ -151,8 +154,8 @@ impl Budgets {
         }
     }
 
-    /// Charges for received records, and returns when to read again. Never leads to a close: streams have flow control,
-    /// and datagrams their own budget.
+    /// Charges for received records, and returns when to read again. Never leads to a close:
+    /// streams have flow control, and datagrams their own budget.
     pub(crate) fn take_records(&mut self, records: usize, now: Instant) -> Option<Instant> {
         self.records.owe(records, now)
     }
@@ -244,8 +247,8 @@ impl Penalties {
     }
 }
 
-/// Limits handshakes per validated address, over all validated addresses, and over all others. Source addresses can be
-/// spoofed, so an unvalidated one must not use up its owner's budget.
+/// Limits handshakes per validated address, over all validated addresses, and over all others.
+/// Source addresses can be spoofed, so an unvalidated one must not use up its owner's budget.
 pub(crate) struct HandshakeGate {
     per_second: u32,
     burst: u32,

@@ -1,4 +1,5 @@
-//! Limits the direct messages in flight on each channel, so that a slow handler holds up only its own.
+//! Limits the direct messages in flight on each channel, so that a slow handler holds up only its
+//! own.
 
 use std::sync::{Arc, Mutex, Weak};
 
@@ -10,8 +11,8 @@ use crate::{
     wire::limits::DIRECT_OPEN_MAX,
 };
 
-/// The places for messages to one node, by header. So a `send`, which waits only for its receipt, does not queue behind
-/// the requests of its channel.
+/// The places for messages to one node, by header. So a `send`, which waits only for its receipt,
+/// does not queue behind the requests of its channel.
 #[derive(Default)]
 pub(crate) struct ChannelLanes(Mutex<SmallMap<Bytes, Weak<Semaphore>>>);
 

@@ -1,5 +1,5 @@
-//! Maps quinn's connection errors to `Closed`. A peer's reason text is escaped and truncated here, before any other
-//! use.
+//! Maps quinn's connection errors to `Closed`. A peer's reason text is escaped and truncated here,
+//! before any other use.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,8 @@ use crate::{Error, util::shown::one_line, wire::CloseCode};
 /// QUIC carries TLS alerts as 0x100 + the alert.
 const TLS_ALERT: u64 = 0x100;
 
-/// Why a connection ended. The number spaces overlap: 1 is `LEFT` in phalanx and an internal error in QUIC.
+/// Why a connection ended. The number spaces overlap: 1 is `LEFT` in phalanx and an internal error
+/// in QUIC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseCause {
     /// A node closed it with an application code.
@@ -150,7 +151,8 @@ impl Closed {
     }
 }
 
-/// Whether the number of a close says that a certificate was refused, by TLS or after the handshake.
+/// Whether the number of a close says that a certificate was refused, by TLS or after the
+/// handshake.
 #[cfg(feature = "authority")]
 pub(crate) fn is_of_certificate(number: u64) -> bool {
     number == CloseCode::NO_LONGER_TRUSTED.0

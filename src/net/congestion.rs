@@ -1,4 +1,5 @@
-//! Congestion control: quinn's Cubic, which starts afresh after an idle time, and resumes soon after an outage.
+//! Congestion control: quinn's Cubic, which starts afresh after an idle time, and resumes soon
+//! after an outage.
 
 use std::{
     any::Any,
@@ -11,10 +12,11 @@ use quinn_proto::RttEstimator;
 
 use crate::{net::path::AckHistory, util::clock};
 
-/// A connection is idle once it has neither filled its window nor lost a packet for this many pauses.
+/// A connection is idle once it has neither filled its window nor lost a packet for this many
+/// pauses.
 const IDLE_PAUSES: u32 = 2;
-/// A packet with a longer round trip does not widen the window. The queue of a thin link can hold most of a minute without
-/// any loss, and pings would wait in it until nodes are suspected.
+/// A packet with a longer round trip does not widen the window. The queue of a thin link can hold
+/// most of a minute without any loss, and pings would wait in it until nodes are suspected.
 const GROWS_UP_TO: Duration = Duration::from_millis(1_500);
 /// The shortest pause after which one packet may exceed the window.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
@@ -45,7 +47,8 @@ pub(super) struct Congestion {
     mtu: u16,
     /// When the window was last full, or a packet lost.
     last_busy: Instant,
-    /// At least the bytes in flight: it includes the bare acks that were sent since the peer's last one.
+    /// At least the bytes in flight: it includes the bare acks that were sent since the peer's last
+    /// one.
     in_flight: u64,
     last_sent: Instant,
     /// The round trips of the last two acks.
@@ -58,7 +61,8 @@ impl Congestion {
         self.in_flight + u64::from(self.mtu) < self.cubic.window()
     }
 
-    /// Two round trips. The first ack after an outage may measure the outage, so the lesser of two samples counts.
+    /// Two round trips. The first ack after an outage may measure the outage, so the lesser of two
+    /// samples counts.
     fn pause(&self) -> Duration {
         let [latest, previous] = self.recent_rtts;
         PAUSE_MIN.max(latest.min(previous) * 2)
@@ -129,8 +133,9 @@ impl Controller for Congestion {
         self.mtu = mtu;
     }
 
-    /// A full window admits one more packet after a pause. quinn would send neither pings nor acks until its next probe,
-    /// whose back-off doubles: after an outage of ten seconds, a connection could stay silent for ten more.
+    /// A full window admits one more packet after a pause. quinn would send neither pings nor acks
+    /// until its next probe, whose back-off doubles: after an outage of ten seconds, a connection
+    /// could stay silent for ten more.
     fn window(&self) -> u64 {
         if self.has_room() || clock::monotonic().into_std() < self.last_sent + self.pause() {
             return self.cubic.window();

@@ -179,7 +179,8 @@ impl MessageQueue {
 /// The direct-message state of one connection.
 pub(crate) struct Directs {
     pub(super) lanes: ChannelLanes,
-    /// Limits the outgoing messages of all channels, so that the peer's stream limit leaves room for exchanges.
+    /// Limits the outgoing messages of all channels, so that the peer's stream limit leaves room
+    /// for exchanges.
     pub(super) places: Semaphore,
     /// This node has asked the peer for more places.
     pub(super) has_asked_to_widen: AtomicBool,

@@ -1,4 +1,5 @@
-//! Sends a message as a datagram if it fits the path, or else on the peer's message stream. Never waits.
+//! Sends a message as a datagram if it fits the path, or else on the peer's message stream. Never
+//! waits.
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ pub(crate) fn send(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes) -> bool
         .max_datagram_size()
         .is_some_and(|max| size <= max)
     {
-        // A peer disconnects senders that exceed its datagram budget. The stream has flow control instead.
+        // A peer disconnects senders that exceed its datagram budget. The stream has flow control
+        // instead.
         if !conn.charge_datagram() {
             shared.counters.datagrams_held_back.one();
             return stream::send_message(shared, conn, bytes);

@@ -34,8 +34,8 @@ use crate::{
     },
 };
 
-/// A longer body yields to all other streams. A shorter one takes turns with them, or the questions of a command and of a
-/// rate limit would wait for the end of a bulk transfer.
+/// A longer body yields to all other streams. A shorter one takes turns with them, or the questions
+/// of a command and of a rate limit would wait for the end of a bulk transfer.
 const SHORT: usize = 16 * 1024;
 /// Below all other streams, which have priority 0.
 const LOW_PRIORITY: i32 = -1;
@@ -44,15 +44,18 @@ const CONNECTIONS: usize = 4;
 
 /// An outcome byte and its payload.
 pub(crate) type Reply = (u8, Bytes);
-/// Consumes a message's body and returns the receiver of the reply. Dropping the receiver cancels the request.
+/// Consumes a message's body and returns the receiver of the reply. Dropping the receiver cancels
+/// the request.
 pub(crate) type Taker = Box<dyn FnOnce(Bytes) -> oneshot::Receiver<Reply> + Send>;
 
-/// The connection ended before the reply. The caller learns from `sent` whether the message can have arrived.
+/// The connection ended before the reply. The caller learns from `sent` whether the message can
+/// have arrived.
 pub(super) const LOST: DirectFault = DirectFault::Lost {
     may_have_arrived: true,
 };
 
-/// Paces outgoing messages: beyond its budget the peer would delay all our streams, including exchanges.
+/// Paces outgoing messages: beyond its budget the peer would delay all our streams, including
+/// exchanges.
 async fn pace(conn: &Conn) {
     loop {
         let pause = lock(&conn.budgets).directs_sent.pause(clock::monotonic());
@@ -61,7 +64,8 @@ async fn pace(conn: &Conn) {
     }
 }
 
-/// Sends a message, dialling if needed, and awaits the reply. Sets `sent` once the peer may have all of it.
+/// Sends a message, dialling if needed, and awaits the reply. Sets `sent` once the peer may have
+/// all of it.
 pub(crate) async fn ask(
     shared: &Arc<Shared>,
     peer: &NodeId,
@@ -129,7 +133,8 @@ async fn ask_once(
     }
 }
 
-/// Asks the peer for the streams of more than one full channel. Releases up to 0.1.2 reset the stream.
+/// Asks the peer for the streams of more than one full channel. Releases up to 0.1.2 reset the
+/// stream.
 async fn ask_to_widen(conn: Arc<Conn>) {
     let Ok((mut send, mut recv)) = conn.connection.open_bi().await else {
         return;

@@ -23,44 +23,52 @@ use crate::{
     wire::limits::{DIRECT_OPEN_MAX, DIRECT_WIDE_MAX, STREAMS_OPEN_MAX, UNWELCOMED_MAX},
 };
 
-/// Long, so that keep-alives cost little even with many connections. `silence` detects dead peers sooner.
+/// Long, so that keep-alives cost little even with many connections. `silence` detects dead peers
+/// sooner.
 const IDLE: Duration = Duration::from_secs(300);
-/// Sent by the dialler only, and only on an idle connection. Below the 120 s after which Linux drops a NAT entry.
+/// Sent by the dialler only, and only on an idle connection. Below the 120 s after which Linux
+/// drops a NAT entry.
 const KEEP_ALIVE: Duration = Duration::from_secs(100);
 /// Receive windows per stream and per connection. A frame fits.
 const STREAM_WINDOW: u32 = 1 << 20;
 const WINDOW: u32 = 4 << 20;
 /// The connection's receive window before admission: enough for a hello and echoes.
 const WINDOW_UNADMITTED: u32 = 64 * 1024;
-/// A peer's stream limit, before and after its first direct message. quinn preallocates for each allowed stream, which
-/// adds up over a thousand idle connections.
+/// A peer's stream limit, before and after its first direct message. quinn preallocates for each
+/// allowed stream, which adds up over a thousand idle connections.
 const STREAMS: u32 = places(STREAMS_OPEN_MAX + 1);
 pub(super) const STREAMS_WITH_DIRECT: u32 = places(STREAMS_OPEN_MAX + DIRECT_OPEN_MAX);
 /// The limit of a peer that has used all of those, and asked for more.
 pub(super) const STREAMS_WIDE: u32 = places(STREAMS_OPEN_MAX + DIRECT_WIDE_MAX);
 
-/// The limit that keeps `streams` available, given that quinn only returns credit once over an eighth is free.
+/// The limit that keeps `streams` available, given that quinn only returns credit once over an
+/// eighth is free.
 const fn places(streams: u32) -> u32 {
     streams * 8 / 7 + 1
 }
 
 /// Bytes of unread datagrams, beyond which quinn drops the oldest.
 const DATAGRAMS_UNREAD: usize = 256 * 1024;
-/// Small, because datagrams go before streams and cannot be recalled: after an outage they would all be stale.
+/// Small, because datagrams go before streams and cannot be recalled: after an outage they would
+/// all be stale.
 const DATAGRAMS_UNSENT: usize = 64 * 1024;
 /// Bytes that quinn buffers for handshakes not yet accepted, each and in total.
 pub(super) const INCOMING_BYTES: u64 = 64 * 1024;
 pub(super) const INCOMING_BYTES_ALL: u64 = 4 << 20;
 
-/// A lost first packet is resent after three times this, then with back-off. quinn's 333 ms would make that a second.
+/// A lost first packet is resent after three times this, then with back-off. quinn's 333 ms would
+/// make that a second.
 pub(super) const FIRST_RTT: Duration = Duration::from_millis(100);
-/// The initial RTT when dialling a peer that may start at any moment: with a call each second, it is found in 0.4 s.
+/// The initial RTT when dialling a peer that may start at any moment: with a call each second, it
+/// is found in 0.4 s.
 const FIRST_RTT_OF_MISSING: Duration = Duration::from_millis(33);
-/// The initial RTT towards another site, where needless repeats may fill a thin link (RFC 9002 §6.2.2).
+/// The initial RTT towards another site, where needless repeats may fill a thin link (RFC 9002
+/// §6.2.2).
 const FIRST_RTT_OF_FAR: Duration = Duration::from_millis(333);
 
-/// An overtaken packet counts as lost after this many later ones, or round trips. With quinn's 3 and 1.125, jitter looks
-/// like loss and keeps the window small. quinn's receiver drops a packet that more than 128 have overtaken.
+/// An overtaken packet counts as lost after this many later ones, or round trips. With quinn's 3
+/// and 1.125, jitter looks like loss and keeps the window small. quinn's receiver drops a packet
+/// that more than 128 have overtaken.
 const LOST_AFTER_PACKETS: u32 = 128;
 const LOST_AFTER_RTTS: f32 = 1.5;
 
@@ -90,8 +98,9 @@ pub(crate) fn welcome(connection: &Connection) {
 
 /// Sends one ack-eliciting packet by growing the window by a byte. Further calls do nothing.
 ///
-/// Linux drops a UDP conntrack entry after 30 s, unless packets pass more than two seconds after its creation. Then the
-/// timeout is 120 s (`nf_conntrack_udp_timeout_stream`), which `KEEP_ALIVE` stays below.
+/// Linux drops a UDP conntrack entry after 30 s, unless packets pass more than two seconds after
+/// its creation. Then the timeout is 120 s (`nf_conntrack_udp_timeout_stream`), which `KEEP_ALIVE`
+/// stays below.
 pub(crate) fn establish_flow(connection: &Connection) {
     connection.set_receive_window(VarInt::from_u32(WINDOW + 1));
 }
@@ -127,8 +136,9 @@ pub(crate) fn for_far_clients(server: &ServerConfig) -> ServerConfig {
     config
 }
 
-/// Derives the stateless-reset and connection-id keys from the node's private key, so that after a crash the next
-/// process can reset its predecessor's connections. Without the second key no reset is ever sent.
+/// Derives the stateless-reset and connection-id keys from the node's private key, so that after a
+/// crash the next process can reset its predecessor's connections. Without the second key no reset
+/// is ever sent.
 pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
     let mut reset = [0; 32];
     let mut ids = [0; 8];

@@ -1,11 +1,13 @@
 //! Keeps handshakes from filling a thin link to another site, or to a congested host.
 //!
-//! A dial whose answer is late sends 10 kB and more, and so does its peer. A few such dials fill the link's queue, until no
-//! handshake ends in time. All are then repeated, so that state would last. Two rules end it:
+//! A dial whose answer is late sends 10 kB and more, and so does its peer. A few such dials fill
+//! the link's queue, until no handshake ends in time. All are then repeated, so that state would
+//! last. Two rules end it:
 //!
 //! - A handshake with a host that may be far repeats its packets seldom.
-//! - A link is full if two far hosts have *stalled*: their handshakes fail in both directions. Dials to far hosts then pause,
-//!   and take turns afterwards. Neither dead hosts nor one slow host cause that.
+//! - A link is full if two far hosts have *stalled*: their handshakes fail in both directions.
+//!   Dials to far hosts then pause, and take turns afterwards. Neither dead hosts nor one slow host
+//!   cause that.
 
 use std::{
     collections::BTreeSet,
@@ -21,15 +23,19 @@ use crate::{
     wire::{limits::HANDSHAKE, path::FAR},
 };
 
-/// The most hosts, and the most addresses, that are remembered. Beyond it, all are forgotten and learnt again.
+/// The most hosts, and the most addresses, that are remembered. Beyond it, all are forgotten and
+/// learnt again.
 const KNOWN_MAX: usize = 4_096;
-/// From this smoothed round trip on, a near host counts as far. Quick dials would keep the queue of its thin link full.
+/// From this smoothed round trip on, a near host counts as far. Quick dials would keep the queue of
+/// its thin link full.
 const CONGESTED: Duration = Duration::from_millis(500);
-/// The patience of a brief dial to a far host. Its first packets go out twice, so a series of such dials calls each second.
+/// The patience of a brief dial to a far host. Its first packets go out twice, so a series of such
+/// dials calls each second.
 const ANSWER_FAR: Duration = Duration::from_millis(1_950);
 /// The time that a full link gets to empty its queue.
 const PAUSE: Duration = Duration::from_secs(8);
-/// The longest pause before one dial. A path that works in one direction only looks like a full link for ever.
+/// The longest pause before one dial. A path that works in one direction only looks like a full
+/// link for ever.
 const PAUSE_MAX: Duration = PAUSE.saturating_mul(3);
 /// Dials take turns for this long after a pause, or they would fill the link again at once.
 const TURNS_FOR: Duration = Duration::from_secs(60);
@@ -84,7 +90,8 @@ impl FarDials {
         lock(&self.unanswered).remove(&canonical(address));
     }
 
-    /// Notes an incoming handshake that has failed. If it stalled, and dials to its address fail too, the link is full rather than cut.
+    /// Notes an incoming handshake that has failed. If it stalled, and dials to its address fail
+    /// too, the link is full rather than cut.
     pub(super) fn note_failed_accept(&self, address: SocketAddr, took: Duration) {
         // The dialler may give up first, after its second call.
         let is_mutual = lock(&self.unanswered).contains(&canonical(address));
@@ -115,7 +122,8 @@ impl FarDials {
 
     /// Whether a handshake must allow for a long round trip.
     pub(super) fn is_slow(&self, address: SocketAddr, patience: Duration) -> bool {
-        // Zones may be close together, so a zone alone does not slow the search for a node that is starting.
+        // Zones may be close together, so a zone alone does not slow the search for a node that is
+        // starting.
         self.is_far(address).unwrap_or_else(|| {
             self.has_zone && !is_brief(patience) || self.end_of_pause(address).is_some()
         })
@@ -175,7 +183,8 @@ mod tests {
         ([10, 0, 0, host], 7946).into()
     }
 
-    /// The dials of a node that was connected to the near host 1, and to the far hosts 2 and 3. No host answers now.
+    /// The dials of a node that was connected to the near host 1, and to the far hosts 2 and 3. No
+    /// host answers now.
     fn after_a_cut() -> FarDials {
         let dials = FarDials::new(false);
         dials.note_connected(at(1), FAR / 10, FAR);

@@ -1,4 +1,5 @@
-//! Stream kinds and length-prefixed frames. Lengths are checked before allocating; reads and writes have deadlines.
+//! Stream kinds and length-prefixed frames. Lengths are checked before allocating; reads and writes
+//! have deadlines.
 
 use std::time::Duration;
 
@@ -32,7 +33,8 @@ pub(crate) enum FrameFault {
     TooLarge(usize),
 }
 
-/// Reads a frame of at most `max` bytes, which must begin within `patience`. `None` at the end of the stream.
+/// Reads a frame of at most `max` bytes, which must begin within `patience`. `None` at the end of
+/// the stream.
 pub(crate) async fn read_frame(
     recv: &mut (impl AsyncRead + Unpin),
     patience: Duration,
@@ -70,7 +72,8 @@ pub(crate) async fn read_len(
     }
 }
 
-/// Reads a frame's body, each step of which must arrive within `limit`. Passes the length so far to `on_step`.
+/// Reads a frame's body, each step of which must arrive within `limit`. Passes the length so far to
+/// `on_step`.
 pub(crate) async fn read_body(
     recv: &mut (impl AsyncRead + Unpin),
     size: usize,

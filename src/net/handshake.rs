@@ -1,8 +1,9 @@
 //! Runs TLS handshakes so that no task of the runtime waits for a key in a device.
 //!
-//! rustls signs synchronously, inside the future that drives a quinn connection. With a key in a device, that future is
-//! therefore polled on the blocking pool until the handshake ends. The future that awaits the handshake is polled with
-//! it, since both take the connection's lock. With a key in memory, quinn runs as usual.
+//! rustls signs synchronously, inside the future that drives a quinn connection. With a key in a
+//! device, that future is therefore polled on the blocking pool until the handshake ends. The
+//! future that awaits the handshake is polled with it, since both take the connection's lock. With
+//! a key in memory, quinn runs as usual.
 
 use std::{
     cell::Cell,

@@ -1,7 +1,8 @@
 //! Admits connections: the TLS handshake, then a hello and a welcome on the first stream.
 //!
-//! A TLS 1.3 client finishes before the server has verified its certificate, so a connection only counts after the
-//! welcome. Hello and welcome are both an `Introduction`; a refusal is a close with a code and a reason.
+//! A TLS 1.3 client finishes before the server has verified its certificate, so a connection only
+//! counts after the welcome. Hello and welcome are both an `Introduction`; a refusal is a close
+//! with a code and a reason.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -93,7 +94,8 @@ async fn admit(
     welcomed
 }
 
-/// The span of a handshake, including hello and welcome. Never entered: quinn would keep it for the whole connection.
+/// The span of a handshake, including hello and welcome. Never entered: quinn would keep it for the
+/// whole connection.
 fn span(shared: &Shared, remote: SocketAddr, dialled: bool) -> Span {
     let node = &shared.config.node_id;
     tracing::debug_span!(
@@ -150,7 +152,8 @@ async fn welcome(shared: &Arc<Shared>, connection: &Connection) -> Result<NodeId
     Ok(conn.peer.clone())
 }
 
-/// Whether the peer sent anything but its hello before the welcome. None of that may reach the core.
+/// Whether the peer sent anything but its hello before the welcome. None of that may reach the
+/// core.
 async fn is_early(connection: &Connection) -> bool {
     let streams = tokio::select! {
         biased;
@@ -160,7 +163,8 @@ async fn is_early(connection: &Connection) -> bool {
     streams || connection.stats().frame_rx.datagram > 0
 }
 
-/// Reads the hello, answering a few echo requests first: a peer may only be checking that this node is alive.
+/// Reads the hello, answering a few echo requests first: a peer may only be checking that this node
+/// is alive.
 async fn read_hello(
     shared: &Shared,
     connection: &Connection,
@@ -249,7 +253,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Introduction, Closed> {
     })
 }
 
-/// Verifies the peer's chain again: the session may be resumed, or the identity reloaded during the handshake.
+/// Verifies the peer's chain again: the session may be resumed, or the identity reloaded during the
+/// handshake.
 fn identify(
     shared: &Shared,
     connection: &Connection,
@@ -369,7 +374,8 @@ async fn ask_incumbent(
     let is_it = |answer: Option<(NodeId, u64)>| {
         answer.is_some_and(|(who, its_epoch)| who == *node && its_epoch == epoch)
     };
-    // The node may have raised its epoch since it connected, or the connection may belong to an older process.
+    // The node may have raised its epoch since it connected, or the connection may belong to an
+    // older process.
     let is_sure = old.as_ref().is_some_and(|old| old.epoch == epoch);
     let on_connection = async {
         let old = old?;
@@ -400,7 +406,8 @@ async fn ask_at(shared: &Arc<Shared>, node: &NodeId, address: SocketAddr) -> Opt
     answer
 }
 
-/// Dials, and has the peer in the pool once this returns `Ok`. Gives up if nobody answers within `patience`.
+/// Dials, and has the peer in the pool once this returns `Ok`. Gives up if nobody answers within
+/// `patience`.
 pub(crate) async fn dial(
     shared: &Arc<Shared>,
     address: SocketAddr,

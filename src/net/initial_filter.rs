@@ -1,5 +1,6 @@
-//! Drops QUIC Initial packets that contain a close frame, by treating them as undecryptable. quinn would keep some 30
-//! kB for each until the idle timeout, and anybody can send them from a spoofed address.
+//! Drops QUIC Initial packets that contain a close frame, by treating them as undecryptable. quinn
+//! would keep some 30 kB for each until the idle timeout, and anybody can send them from a spoofed
+//! address.
 
 use std::sync::Arc;
 
@@ -78,7 +79,8 @@ impl PacketKey for FirstPacket {
     }
 }
 
-/// Whether a frame closes the connection. Forbidden or truncated frames are left for quinn to refuse.
+/// Whether a frame closes the connection. Forbidden or truncated frames are left for quinn to
+/// refuse.
 fn closes(mut frames: &[u8]) -> bool {
     while let Some(kind) = varint(&mut frames) {
         let skipped = match kind {

@@ -1,5 +1,5 @@
-//! An in-memory network for tests on paused time, with seeded latency, loss, duplication, an MTU, partitions, and a
-//! `bottleneck` between zones.
+//! An in-memory network for tests on paused time, with seeded latency, loss, duplication, an MTU,
+//! partitions, and a `bottleneck` between zones.
 
 mod bottleneck;
 
@@ -33,7 +33,8 @@ const HEADERS: usize = 28;
 type NameAnswer = Vec<std::collections::BTreeSet<SocketAddr>>;
 
 thread_local! {
-    /// The networks that this thread has entered. Its transports bind to the last one, instead of the machine's.
+    /// The networks that this thread has entered. Its transports bind to the last one, instead of
+    /// the machine's.
     static ENTERED: RefCell<Vec<Arc<Network>>> = const { RefCell::new(Vec::new()) };
 }
 

@@ -1,13 +1,15 @@
-//! The QUIC transport: carries bytes to and from a `NodeId`. It knows no protocol rule, decodes only the hello, and
-//! passes on nothing from a peer before admitting it.
+//! The QUIC transport: carries bytes to and from a `NodeId`. It knows no protocol rule, decodes
+//! only the hello, and passes on nothing from a peer before admitting it.
 //!
-//! Set-up: `socket`, `endpoint`, `tls`, `sessions`, `initial_filter` (Initial packets), `handshake` and `client_hello`
-//! (slow keys), `hello` (admission), `own_dials`, `far_dials`, `reachability` (failed dials).
+//! Set-up: `socket`, `endpoint`, `tls`, `sessions`, `initial_filter` (Initial packets), `handshake`
+//! and `client_hello` (slow keys), `hello` (admission), `own_dials`, `far_dials`, `reachability`
+//! (failed dials).
 //!
-//! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `ack_timeout`, `path`, `port_probe`.
+//! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`,
+//! `ack_timeout`, `path`, `port_probe`.
 //!
-//! Traffic: `datagram`, `stream` and `direct`, built on `frame` and `progress`, limited by `budget`, `congestion` and
-//! `shaper`, and counted in `stats`.
+//! Traffic: `datagram`, `stream` and `direct`, built on `frame` and `progress`, limited by
+//! `budget`, `congestion` and `shaper`, and counted in `stats`.
 //!
 //! `enrolment` is an issuer's port and its client, apart from all of these.
 
@@ -126,11 +128,12 @@ pub(crate) struct NetConfig {
     pub(crate) has_zone: bool,
 }
 
-/// The host's work on a message or frame, which may yield. The transport awaits it before it reads the next one.
+/// The host's work on a message or frame, which may yield. The transport awaits it before it reads
+/// the next one.
 pub(crate) type HostWork<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Receives the transport's events, on the transport's tasks. Methods must not block. They may call the transport,
-/// which holds no lock meanwhile and never calls back from its own methods.
+/// Receives the transport's events, on the transport's tasks. Methods must not block. They may call
+/// the transport, which holds no lock meanwhile and never calls back from its own methods.
 pub(crate) trait TransportHost: Send + Sync + 'static {
     /// Announces that an authenticated peer at `remote` is about to get this node's introduction.
     fn before_hello(&self, _remote: SocketAddr) {}
@@ -192,7 +195,8 @@ pub struct ConnectionInfo {
     pub certificate_end: SystemTime,
 }
 
-/// A cheap handle to the transport. Dropping the last one aborts all tasks and closes the socket, like a crash.
+/// A cheap handle to the transport. Dropping the last one aborts all tasks and closes the socket,
+/// like a crash.
 #[derive(Clone)]
 pub(crate) struct Transport {
     shared: Arc<Shared>,
@@ -229,7 +233,8 @@ pub(crate) struct Shared {
     unwelcomed: Arc<Semaphore>,
     unvalidated: Arc<Semaphore>,
     port_probes: Arc<Semaphore>,
-    /// Counts identity reloads. A connection verified under an earlier generation is verified again.
+    /// Counts identity reloads. A connection verified under an earlier generation is verified
+    /// again.
     generation: AtomicU64,
     /// Wakes `expire`: a new connection's certificate may be the next to expire.
     admitted: Notify,
@@ -354,17 +359,19 @@ impl Transport {
         self.shared.local
     }
 
-    /// Dials in the background, unless connected or dialling already. Ends in `connected` or `dial_failed`.
+    /// Dials in the background, unless connected or dialling already. Ends in `connected` or
+    /// `dial_failed`.
     pub(crate) fn dial(&self, peer: &NodeId, address: SocketAddr) {
         if lock(&self.shared.pool).begin_dial(peer) {
             self.shared.dial(peer, address);
         }
     }
 
-    /// Dials although a silent connection exists. The new one replaces it; a failure changes nothing.
+    /// Dials although a silent connection exists. The new one replaces it; a failure changes
+    /// nothing.
     ///
-    /// A connection on which packets arrive first gets `ACK_DUE` to show that it works in both directions. Its acks may
-    /// wait behind the peer's transfer, which a new connection would end.
+    /// A connection on which packets arrive first gets `ACK_DUE` to show that it works in both
+    /// directions. Its acks may wait behind the peer's transfer, which a new connection would end.
     pub(crate) fn redial(&self, peer: &NodeId, address: SocketAddr) {
         if !lock(&self.shared.pool).begin_redial(peer) {
             return;
@@ -387,8 +394,8 @@ impl Transport {
         });
     }
 
-    /// Dials briefly to see whether a peer is back, regardless of other connections and dials. Ends in `connected`, or
-    /// in `dial_failed` if the peer refuses.
+    /// Dials briefly to see whether a peer is back, regardless of other connections and dials. Ends
+    /// in `connected`, or in `dial_failed` if the peer refuses.
     pub(crate) fn dial_missing(&self, peer: &NodeId, address: SocketAddr) {
         if !lock(&self.shared.pool).begin_missing_dial(peer) {
             return;
@@ -421,7 +428,8 @@ impl Transport {
         self.dial_seed_within(address, limits::HANDSHAKE).await
     }
 
-    /// Dials an unknown node. Returns its id once welcomed, or this node's id if the address leads here.
+    /// Dials an unknown node. Returns its id once welcomed, or this node's id if the address leads
+    /// here.
     pub(crate) async fn dial_seed_within(
         &self,
         address: SocketAddr,
@@ -430,7 +438,8 @@ impl Transport {
         hello::dial(&self.shared, address, None, patience).await
     }
 
-    /// Sends a message, as a datagram if the path takes it. Never blocks; `false`: dropped and counted.
+    /// Sends a message, as a datagram if the path takes it. Never blocks; `false`: dropped and
+    /// counted.
     pub(crate) fn send(&self, peer: &NodeId, bytes: Bytes) -> bool {
         self.send_by(datagram::send, peer, bytes)
     }
@@ -463,7 +472,8 @@ impl Transport {
         false
     }
 
-    /// Sends a message on the peer's message stream whatever its size, behind a backlog that `send` would not wait for.
+    /// Sends a message on the peer's message stream whatever its size, behind a backlog that `send`
+    /// would not wait for.
     pub(crate) fn send_on_stream(&self, peer: &NodeId, bytes: Bytes) -> bool {
         self.send_by(stream::send_behind_backlog, peer, bytes)
     }
@@ -511,8 +521,9 @@ impl Transport {
         }
     }
 
-    /// Closes a connection that this node dialled, unless it is busy or has carried direct messages. A peer closes its
-    /// own, so that nodes with different needs do not undo each other's dials.
+    /// Closes a connection that this node dialled, unless it is busy or has carried direct
+    /// messages. A peer closes its own, so that nodes with different needs do not undo each other's
+    /// dials.
     pub(crate) fn release(&self, peer: &NodeId) {
         let conn = lock(&self.shared.pool).current(peer);
         if let Some(conn) = conn.filter(|conn| conn.dialled && conn.directs.is_unused()) {
@@ -599,7 +610,8 @@ impl Transport {
         self.shared.halt();
     }
 
-    /// Closes every connection without reporting `disconnected`, drains them, ends all tasks and frees the port.
+    /// Closes every connection without reporting `disconnected`, drains them, ends all tasks and
+    /// frees the port.
     pub(crate) async fn shutdown(&self, code: CloseCode, reason: &str) {
         let shared = &self.shared;
         let conns = lock(&shared.pool).stop();
@@ -673,7 +685,8 @@ impl Shared {
         }
     }
 
-    /// Verifies a peer against the current identity. If that fails, closes the connection and returns `false`.
+    /// Verifies a peer against the current identity. If that fails, closes the connection and
+    /// returns `false`.
     fn verify_or_close(&self, conn: &Conn) -> bool {
         let role = if conn.dialled {
             Role::Dialled

@@ -1,5 +1,5 @@
-//! Detects dials that reach this very process through an address not known to be its own. Both ends of a connection
-//! share a TLS exporter secret, so no other process can fake a match.
+//! Detects dials that reach this very process through an address not known to be its own. Both ends
+//! of a connection share a TLS exporter secret, so no other process can fake a match.
 
 use std::sync::Mutex;
 

@@ -1,5 +1,5 @@
-//! Derives a `PathReport` from a connection's acks and frames. Only authenticated packets count: quinn's number of UDP
-//! datagrams includes forged ones.
+//! Derives a `PathReport` from a connection's acks and frames. Only authenticated packets count:
+//! quinn's number of UDP datagrams includes forged ones.
 
 use std::time::{Duration, Instant};
 
@@ -9,14 +9,16 @@ use crate::wire::path::PathReport;
 
 /// A packet of this many bytes counts as full. Pings and acks are much shorter.
 const FULL: u64 = 1_000;
-/// A round trip this much above the shortest shows a queue. It is twice the time by which a peer may delay an ack.
+/// A round trip this much above the shortest shows a queue. It is twice the time by which a peer
+/// may delay an ack.
 const QUEUED: Duration = Duration::from_millis(50);
 /// An older round trip says nothing about the queue.
 const QUEUE_KNOWN_FOR: Duration = Duration::from_secs(5);
 /// The most time that a peer gains by feigning long round trips.
 const ANSWER_MAX: Duration = Duration::from_secs(4);
 
-/// The acks of one connection. quinn shows them only to the congestion controller, which therefore keeps this.
+/// The acks of one connection. quinn shows them only to the congestion controller, which therefore
+/// keeps this.
 #[derive(Clone)]
 pub(super) struct AckHistory {
     acked: Instant,
@@ -78,13 +80,15 @@ impl AckHistory {
         if self.is_queued(now) {
             return self.latest_rtt * 2; // slow start doubles a queue in each round trip
         }
-        // The latest round trip includes the delay of its ack, and the smoothed one remembers old queues.
+        // The latest round trip includes the delay of its ack, and the smoothed one remembers old
+        // queues.
         let rtt = smoothed.min(self.latest_rtt);
         rtt + rtt.min(QUEUED + rtt / 8)
     }
 }
 
-/// Dates the arrival of frames. quinn only counts them, so a higher count means that one came after the previous sample.
+/// Dates the arrival of frames. quinn only counts them, so a higher count means that one came after
+/// the previous sample.
 pub(super) struct FrameArrivals {
     count: u64,
     sampled: Instant,

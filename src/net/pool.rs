@@ -1,4 +1,5 @@
-//! The table of connections, one per peer: which of two stays, what waits for a dial, which to evict. Does no I/O.
+//! The table of connections, one per peer: which of two stays, what waits for a dial, which to
+//! evict. Does no I/O.
 
 use std::{
     collections::VecDeque,
@@ -51,7 +52,8 @@ pub(crate) struct DialQueue {
 }
 
 impl DialQueue {
-    /// Returns the new length, or `None` if full: queued messages were reported as sent, so they stay.
+    /// Returns the new length, or `None` if full: queued messages were reported as sent, so they
+    /// stay.
     pub(crate) fn push(&mut self, bytes: Bytes) -> Option<usize> {
         let total = self.bytes.saturating_add(bytes.len());
         if self.messages.len() >= WAITING_MAX || total > WAITING_BYTES_MAX {
@@ -104,7 +106,8 @@ impl ConnectionPool {
         let new = Arc::clone(conn);
         let (stays, inserted) = match self.current(&conn.peer) {
             None => (new, Inserted::First),
-            // From the same address a lower epoch is a restart with the clock set back: the old process is gone.
+            // From the same address a lower epoch is a restart with the clock set back: the old
+            // process is gone.
             Some(old)
                 if old.epoch > conn.epoch
                     && old.is_open()
@@ -118,7 +121,8 @@ impl ConnectionPool {
             }
             Some(old) if old.epoch != conn.epoch => (new, Inserted::Replaces(old)),
             Some(old) => {
-                // If both go in one direction or are far apart, the dialler knew that the older one is useless.
+                // If both go in one direction or are far apart, the dialler knew that the older one
+                // is useless.
                 let newer_stays = !old.is_open()
                     || old.dialled == conn.dialled
                     || conn.since.duration_since(old.since) > DIAL_MAX
@@ -135,7 +139,8 @@ impl ConnectionPool {
         Ok(inserted)
     }
 
-    /// Removes a closed connection. Returns whether it was the peer's last, or `None` if it is unknown.
+    /// Removes a closed connection. Returns whether it was the peer's last, or `None` if it is
+    /// unknown.
     pub(super) fn remove(&mut self, conn: &Conn) -> Option<bool> {
         self.all.remove(&conn.id)?;
         let mut was_last = false;

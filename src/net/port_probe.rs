@@ -1,5 +1,5 @@
-//! Asks whether a process listens on a member's port. Only a connected socket receives ICMP errors, so each probe has
-//! its own, whose random port a forger off the path would have to guess.
+//! Asks whether a process listens on a member's port. Only a connected socket receives ICMP errors,
+//! so each probe has its own, whose random port a forger off the path would have to guess.
 
 use std::{
     io::ErrorKind,
@@ -39,7 +39,8 @@ impl Transport {
     }
 }
 
-/// Whether a program or the host's refusal answers; `None` for any other error, such as a missing route.
+/// Whether a program or the host's refusal answers; `None` for any other error, such as a missing
+/// route.
 async fn is_open(bound: IpAddr, address: SocketAddr) -> Option<bool> {
     // Without the options of quinn's socket, which take a dozen system calls to set.
     let socket = reachability::connect(bound, address).ok()?;

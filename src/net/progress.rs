@@ -1,4 +1,5 @@
-//! Measures the progress of frames that take long, so that deadlines apply to bytes and a slow link is logged.
+//! Measures the progress of frames that take long, so that deadlines apply to bytes and a slow link
+//! is logged.
 
 use std::{
     pin::pin,
@@ -21,7 +22,8 @@ use crate::{
     wire::limits::{EXCHANGE_RATE, FRAME, FRAME_LEN_MAX, FRAME_STEP, HEADER, PROGRESS},
 };
 
-/// A stream is logged if it delivers fewer bytes per second, about a megabit, over this many reports of progress.
+/// A stream is logged if it delivers fewer bytes per second, about a megabit, over this many
+/// reports of progress.
 const SLOW_RATE: u128 = 128 * 1024;
 const SLOW_REPORTS: u32 = 12;
 /// From this length on, a frame has its connection watched for a policer.
@@ -49,7 +51,8 @@ pub(super) struct Inflow {
 }
 
 impl Inflow {
-    /// Reads a frame that must begin within `patience`, and passes its length so far to `report` while it takes long.
+    /// Reads a frame that must begin within `patience`, and passes its length so far to `report`
+    /// while it takes long.
     pub(super) async fn read_frame(
         &mut self,
         shared: &Shared,
@@ -123,8 +126,8 @@ impl Shared {
     }
 }
 
-/// Tells whether a connection is delivering stream data. quinn reports acknowledgements neither per stream nor in
-/// bytes, but it sends only as they arrive.
+/// Tells whether a connection is delivering stream data. quinn reports acknowledgements neither per
+/// stream nor in bytes, but it sends only as they arrive.
 pub(super) struct Outflow {
     bytes: u64,
     frames: u64,
@@ -141,7 +144,8 @@ impl Outflow {
         }
     }
 
-    /// Begins the next step, and returns `true`, if a step's worth of bytes has been delivered since this one began.
+    /// Begins the next step, and returns `true`, if a step's worth of bytes has been delivered
+    /// since this one began.
     pub(super) fn take_step(&mut self, connection: &Connection) -> bool {
         let now = Self::of(connection);
         let bytes = now
@@ -156,7 +160,8 @@ impl Outflow {
     }
 }
 
-/// Writes a frame of any length. A full window, which is as long as the longest frame, may be ahead of it.
+/// Writes a frame of any length. A full window, which is as long as the longest frame, may be ahead
+/// of it.
 pub(super) async fn write_long(
     shared: &Shared,
     conn: &Conn,
@@ -181,8 +186,9 @@ pub(super) async fn write_long(
     .await
 }
 
-/// Awaits a write for as long as the connection makes progress within each `limit`. That progress may be another
-/// stream's, so the wait is also limited by the time that `ahead` bytes take at the lowest rate.
+/// Awaits a write for as long as the connection makes progress within each `limit`. That progress
+/// may be another stream's, so the wait is also limited by the time that `ahead` bytes take at the
+/// lowest rate.
 pub(super) async fn while_delivering<T>(
     connection: &Connection,
     limit: Duration,

@@ -1,4 +1,5 @@
-//! Diagnoses why an address is unreachable. quinn's socket only sees silence; a connected one receives ICMP errors.
+//! Diagnoses why an address is unreachable. quinn's socket only sees silence; a connected one
+//! receives ICMP errors.
 
 use std::{
     io,

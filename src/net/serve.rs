@@ -1,4 +1,5 @@
-//! Serves a connection from admission to close, and reports to the host in order and outside all locks.
+//! Serves a connection from admission to close, and reports to the host in order and outside all
+//! locks.
 
 use std::{
     collections::VecDeque,
@@ -27,7 +28,8 @@ const LINGER_FOREIGN: Duration = Duration::from_secs(5);
 /// The longest extra wait for direct messages and exchanges in progress.
 const LINGER_DIRECT: Duration = Duration::from_secs(60);
 
-/// Events queued for the host, and whether a task is delivering them. One task at a time keeps them in order.
+/// Events queued for the host, and whether a task is delivering them. One task at a time keeps them
+/// in order.
 #[derive(Default)]
 pub(crate) struct HostEvents(Mutex<Undelivered>);
 
@@ -102,7 +104,8 @@ impl Shared {
         };
         self.events.add(event);
         let surplus = pool.surplus(self.connections_max.load(Relaxed), Some(conn.id));
-        // Only the connection just replaced may linger. Older ones have had their time and would tie up resources.
+        // Only the connection just replaced may linger. Older ones have had their time and would
+        // tie up resources.
         let kept = [
             pool.current(&conn.peer),
             over.as_ref().map(|(goes, ..)| Arc::clone(goes)),

@@ -1,7 +1,9 @@
-//! Resumes TLS sessions, which saves both ends a signature and its check when a released connection is dialled again.
+//! Resumes TLS sessions, which saves both ends a signature and its check when a released connection
+//! is dialled again.
 //!
-//! TLS verifies no certificate in a resumed handshake, but `hello` validates the session's chain as it does any other.
-//! Tickets stay in memory, serve once, and end with the credentials under which they were made. There is no early data.
+//! TLS verifies no certificate in a resumed handshake, but `hello` validates the session's chain as
+//! it does any other. Tickets stay in memory, serve once, and end with the credentials under which
+//! they were made. There is no early data.
 
 use std::{
     hash::{BuildHasher as _, RandomState},

@@ -1,8 +1,10 @@
-//! Spaces out the packets to a peer behind a policer, which drops what exceeds its rate and queues nothing.
+//! Spaces out the packets to a peer behind a policer, which drops what exceeds its rate and queues
+//! nothing.
 //!
-//! QUIC's congestion window never falls below two packets a round trip. On a short path that is several times a slow
-//! policer's rate: two thirds of all packets are lost, among them pings, handshakes and the repeats that a reader waits
-//! for. So while a long frame is sent, lasting heavy loss limits the socket to the rate that arrives.
+//! QUIC's congestion window never falls below two packets a round trip. On a short path that is
+//! several times a slow policer's rate: two thirds of all packets are lost, among them pings,
+//! handshakes and the repeats that a reader waits for. So while a long frame is sent, lasting heavy
+//! loss limits the socket to the rate that arrives.
 
 use std::{
     cell::Cell,
@@ -26,20 +28,22 @@ use crate::{
 const SAMPLE_SPAN: Duration = Duration::from_millis(400);
 /// The fewest packets that make a sample.
 const SAMPLE_PACKETS: u64 = 6;
-/// The percentage of bytes lost in two samples in a row that starts shaping. Random loss seldom reaches it.
+/// The percentage of bytes lost in two samples in a row that starts shaping. Random loss seldom
+/// reaches it.
 const POLICED: u64 = 40;
 /// A round trip this much above twice the shortest shows a queue. QUIC adapts to one by itself.
 const QUEUED: Duration = Duration::from_millis(30);
 /// The percentage from which the rate falls to what arrives.
 const LOSSY: u64 = 15;
-/// The rates in bytes per second. Below, a packet would hold up pings for too long; above, QUIC's own control works.
+/// The rates in bytes per second. Below, a packet would hold up pings for too long; above, QUIC's
+/// own control works.
 const RATES: std::ops::Range<u64> = 4_000..256_000;
 /// Shorter packets, such as acks and pings, count against the rate but do not wait.
 const SHORT: usize = 300;
 
 thread_local! {
-    /// Until when the packet that this thread has just offered must wait. quinn does not tell a poller its peer, but
-    /// polls it next, on the same thread.
+    /// Until when the packet that this thread has just offered must wait. quinn does not tell a
+    /// poller its peer, but polls it next, on the same thread.
     static HELD: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
@@ -57,7 +61,8 @@ impl Shapers {
         self.is_any.load(Relaxed)
     }
 
-    /// Charges a packet to its peer's rate. Returns `false` if it must wait, and `held_until` then says how long.
+    /// Charges a packet to its peer's rate. Returns `false` if it must wait, and `held_until` then
+    /// says how long.
     pub(super) fn try_pass(&self, to: SocketAddr, len: usize) -> bool {
         if !self.is_any() {
             return true;
@@ -132,7 +137,8 @@ impl Estimate {
     }
 }
 
-/// Shapes a connection as needed, until it has sent no long packets for a while. Then clears `is_watched`.
+/// Shapes a connection as needed, until it has sent no long packets for a while. Then clears
+/// `is_watched`.
 pub(super) async fn watch(
     shapers: Arc<Shapers>,
     connection: Connection,
@@ -174,7 +180,8 @@ pub(super) async fn watch(
 mod tests {
     use super::*;
 
-    /// The rates of a sender that offers 100 kB/s, on a path that lets `passes` of an offered rate through.
+    /// The rates of a sender that offers 100 kB/s, on a path that lets `passes` of an offered rate
+    /// through.
     fn rates(passes: impl Fn(u64) -> u64) -> Vec<u64> {
         let (mut estimate, mut rate) = (Estimate::default(), 100_000);
         let sample = |_| {

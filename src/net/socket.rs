@@ -26,27 +26,30 @@ use crate::{
     util::sync::{lock, read, write},
 };
 
-/// A burst of handshakes or of delegations must fit; the system may cap it lower (`net.core.rmem_max`).
+/// A burst of handshakes or of delegations must fit; the system may cap it lower
+/// (`net.core.rmem_max`).
 const SOCKET_BUFFER: usize = 4 << 20;
 /// Linux reports twice what programs may fill, since it counts its own overhead (socket(7)).
 const REPORTED: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
 /// Whether one system call receives a batch of packets.
 const ALL_AT_ONCE: bool = cfg!(any(target_os = "linux", target_os = "android"));
-/// The usual limit of packets per system call. quinn offers 32 buffers, and each that was ever used stays resident.
+/// The usual limit of packets per system call. quinn offers 32 buffers, and each that was ever used
+/// stays resident.
 const RECEIVED_AT_ONCE: usize = 4;
-/// Full batches in a row, after which their size doubles. quinn yields after a batch or two, so on a busy runtime
-/// small ones would leave packets waiting for seconds.
+/// Full batches in a row, after which their size doubles. quinn yields after a batch or two, so on
+/// a busy runtime small ones would leave packets waiting for seconds.
 const DOUBLES_AFTER: usize = 6;
 /// Enough for all of quinn's buffers.
 const DOUBLINGS_MAX: usize = 3;
-/// The smallest frame that is sent with segmentation offload. quinn gives every connection that sends while offload is
-/// on a buffer of ten packets, and never shrinks it.
+/// The smallest frame that is sent with segmentation offload. quinn gives every connection that
+/// sends while offload is on a buffer of ten packets, and never shrinks it.
 const OFFLOAD_FROM: usize = 8 * 1024;
 
-/// The node's UDP socket. Unlike quinn's own, it can be closed before connections have drained, and a receive error
-/// neither ends the endpoint nor causes a busy loop.
+/// The node's UDP socket. Unlike quinn's own, it can be closed before connections have drained, and
+/// a receive error neither ends the endpoint nor causes a busy loop.
 pub(crate) struct ClosableSocket {
-    /// Only borrowed for one system call, and never shared: another owner would keep the port in use after `close`.
+    /// Only borrowed for one system call, and never shared: another owner would keep the port in
+    /// use after `close`.
     live: RwLock<Option<Live>>,
     writers: Arc<Writers>,
     address: SocketAddr,
@@ -153,7 +156,8 @@ impl ClosableSocket {
         self.errors.load(Relaxed)
     }
 
-    /// Receives a batch of packets. `receive` makes the system call, so that tests can inject another system's errors.
+    /// Receives a batch of packets. `receive` makes the system call, so that tests can inject
+    /// another system's errors.
     fn poll_batch(
         &self,
         cx: &mut Context<'_>,
@@ -200,8 +204,8 @@ impl ClosableSocket {
             match result {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                // Windows reports in this way that an earlier packet met a closed port. The socket is sound, and a pause
-                // would let one dead peer delay the packets of all others.
+                // Windows reports in this way that an earlier packet met a closed port. The socket
+                // is sound, and a pause would let one dead peer delay the packets of all others.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => {}
                 Err(error) => {
                     // quinn would end the endpoint, and with it every connection.
@@ -249,7 +253,8 @@ impl AsyncUdpSocket for ClosableSocket {
         }
         let spend = |bulk: usize| (bulk > 0).then(|| bulk.saturating_sub(transmit.contents.len()));
         let _ = self.bulk.fetch_update(Relaxed, Relaxed, spend); // usually there is none
-        // Some paths drop packets with ECN marks, and quinn stops marking only after an ack (RFC 9000 §13.4.2).
+        // Some paths drop packets with ECN marks, and quinn stops marking only after an ack (RFC
+        // 9000 §13.4.2).
         let unmarked = Transmit {
             ecn: None,
             ..*transmit
@@ -295,8 +300,8 @@ impl AsyncUdpSocket for ClosableSocket {
     }
 }
 
-/// The tasks that wait until the socket takes another packet, one for each connection at most. tokio remembers a single
-/// waker for a socket, so this one wakes them all.
+/// The tasks that wait until the socket takes another packet, one for each connection at most.
+/// tokio remembers a single waker for a socket, so this one wakes them all.
 #[derive(Default)]
 struct Writers(Mutex<Vec<Waker>>);
 
@@ -318,7 +323,8 @@ impl Wake for Writers {
     }
 }
 
-/// Waits until the socket takes another packet, or is closed, and for a shaper that has held one back.
+/// Waits until the socket takes another packet, or is closed, and for a shaper that has held one
+/// back.
 #[derive(Debug)]
 struct Poller {
     socket: Arc<ClosableSocket>,
@@ -397,7 +403,8 @@ mod tests {
         }
     }
 
-    /// Receives a packet on a socket whose first three receives fail. Returns the counted errors and the time of the pauses.
+    /// Receives a packet on a socket whose first three receives fail. Returns the counted errors
+    /// and the time of the pauses.
     async fn receive_after_errors(kind: io::ErrorKind) -> (u64, Duration) {
         let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let sender = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).unwrap();

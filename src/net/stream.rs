@@ -1,4 +1,5 @@
-//! Bidirectional streams: oversized messages, push-pull exchanges and echoes. The first byte gives a stream's kind.
+//! Bidirectional streams: oversized messages, push-pull exchanges and echoes. The first byte gives
+//! a stream's kind.
 
 use std::{
     convert::Infallible,
@@ -42,8 +43,8 @@ use crate::{
 
 /// Frames queued per exchange. The core keeps fewer in flight.
 const FRAMES_MAX: usize = 32;
-/// The bytes after which an exchange uses segmentation offload. A short one would save a few system calls, and leave
-/// both nodes with larger buffers for good.
+/// The bytes after which an exchange uses segmentation offload. A short one would save a few system
+/// calls, and leave both nodes with larger buffers for good.
 const LONG_EXCHANGE: u64 = 64 * 1024;
 /// Fewer bytes fit QUIC's first congestion window, so a reset would save nothing.
 const SHORT_EXCHANGE: u64 = 12_000;
@@ -62,7 +63,8 @@ impl Turn {
         Self(clock::monotonic())
     }
 
-    /// Yielding after every frame would make this thread decrypt packets that another could handle in parallel.
+    /// Yielding after every frame would make this thread decrypt packets that another could handle
+    /// in parallel.
     async fn end_if_long(&mut self) {
         if clock::monotonic().saturating_duration_since(self.0) >= TURN {
             yield_now().await;
@@ -418,15 +420,16 @@ impl<'a> Exchange<'a> {
         Err(FrameFault::Lost)
     }
 
-    /// Reports that written frames are still being delivered: QUIC accepts a window of them long before the peer has
-    /// them.
+    /// Reports that written frames are still being delivered: QUIC accepts a window of them long
+    /// before the peer has them.
     async fn report_sending(&self) -> Infallible {
         let begun = clock::monotonic();
         tokio::time::sleep(PROGRESS).await;
         let mut outflow = Outflow::of(&self.conn.connection);
         loop {
             tokio::time::sleep(PROGRESS).await;
-            // The progress may be another stream's, so it counts only for as long as these bytes can take.
+            // The progress may be another stream's, so it counts only for as long as these bytes
+            // can take.
             let age = clock::monotonic().saturating_duration_since(begun);
             if outflow.take_step(&self.conn.connection)
                 && self.written.load(Relaxed) > EXCHANGE_RATE * (age.as_secs() + 1)
@@ -478,7 +481,8 @@ impl<'a> Exchange<'a> {
                     shared.counters.frames_received.one();
                     shared.counters.frame_bytes_received.add(bytes.len());
                     shared.host.frame(&conn.peer, self.stream, bytes).await;
-                    // A whole window of frames may have come: pings are answered between two of them.
+                    // A whole window of frames may have come: pings are answered between two of
+                    // them.
                     turn.end_if_long().await;
                 }
                 Ok(None) => {
@@ -500,8 +504,8 @@ impl<'a> Exchange<'a> {
     }
 }
 
-/// Finishes a stream, and waits until the peer has its bytes. A dropped stream would go on sending them even if the peer
-/// stops it, and its connection would look idle.
+/// Finishes a stream, and waits until the peer has its bytes. A dropped stream would go on sending
+/// them even if the peer stops it, and its connection would look idle.
 async fn finish(conn: &Conn, send: &mut SendStream, written: u64) -> Result<(), FrameFault> {
     send.finish().map_err(|_| FrameFault::Lost)?;
     if written < SHORT_EXCHANGE {
@@ -564,7 +568,8 @@ pub(crate) async fn serve(
     }
 }
 
-/// Resets a stream of unknown or missing kind. The connection stays, since the peer may be a newer version.
+/// Resets a stream of unknown or missing kind. The connection stays, since the peer may be a newer
+/// version.
 fn refuse(shared: &Shared, send: &mut SendStream, recv: &mut RecvStream, code: CloseCode) {
     shared.counters.streams_refused.one();
     close::reset(send, recv, code);

@@ -1,4 +1,5 @@
-//! Configures rustls: TLS 1.3 only, mutual authentication, no early data. `identity::Trust` verifies the chains.
+//! Configures rustls: TLS 1.3 only, mutual authentication, no early data. `identity::Trust`
+//! verifies the chains.
 
 use std::{fmt, sync::Arc};
 
@@ -59,7 +60,8 @@ impl Tls {
         self.in_force.get().identity.device().cloned()
     }
 
-    /// Whether sessions are resumed. A ticket in memory must not stand in for a key that cannot leave its device.
+    /// Whether sessions are resumed. A ticket in memory must not stand in for a key that cannot
+    /// leave its device.
     fn resumes(&self) -> bool {
         self.device().is_none()
     }
@@ -125,7 +127,8 @@ impl HandshakeSide for Tls {
     ) -> Result<(), rustls::Error> {
         match self.in_force.get().trust.judge(chain, role, now) {
             Ok(_) => Ok(()),
-            // No TLS alert means "wrong cluster". Admission refuses it with a code and reason before reading any data.
+            // No TLS alert means "wrong cluster". Admission refuses it with a code and reason
+            // before reading any data.
             Err(rejection) if rejection.kind == RejectionKind::Cluster => Ok(()),
             Err(rejection) => {
                 tracing::debug!(reason = %OneLine(&rejection.reason), "a certificate was refused");
@@ -356,7 +359,8 @@ mod tests {
         }
     }
 
-    /// Runs a QUIC handshake until both sides are silent. Also returns the number of server messages after its end.
+    /// Runs a QUIC handshake until both sides are silent. Also returns the number of server
+    /// messages after its end.
     fn shake(
         client: &Arc<rustls::ClientConfig>,
         server: &Arc<rustls::ServerConfig>,

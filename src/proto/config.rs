@@ -18,7 +18,8 @@ pub(crate) struct ProtocolConfig {
     pub(crate) node_id: NodeId,
     /// The cluster's name: part of every signed claim, and the key of every hash that orders nodes.
     pub(crate) cluster: String,
-    /// Identifies this run of the node: the wall clock at start in ms, or above the epoch of the previous run.
+    /// Identifies this run of the node: the wall clock at start in ms, or above the epoch of the
+    /// previous run.
     pub(crate) epoch: u64,
     /// The oldest and newest supported wire version. Only upgrade tests change it.
     pub(crate) versions: (u16, u16),
@@ -48,7 +49,8 @@ pub(crate) struct ProtocolConfig {
     pub(crate) max_connections: usize,
     /// The mean degree of the overlay. Up to twice as many nodes form a full mesh.
     pub(crate) kept_connections: usize,
-    /// Types that this node neither publishes nor stores at its start. From then on the store has the set.
+    /// Types that this node neither publishes nor stores at its start. From then on the store has
+    /// the set.
     pub(crate) disabled: BTreeSet<StateType>,
     /// Types whose records must be signed whatever the roles. Peers compare this setting.
     pub(crate) signed: Signed,
@@ -98,7 +100,8 @@ impl ProtocolConfig {
         }
     }
 
-    /// Whether this node signs its records of a type, and verifies and keeps the signatures of others.
+    /// Whether this node signs its records of a type, and verifies and keeps the signatures of
+    /// others.
     #[inline]
     pub(crate) fn signs(&self, name: &str) -> bool {
         self.signed.covers(name) || self.roles.signs(name)

@@ -30,13 +30,15 @@ pub(crate) trait CoreCrypto: Send + Sync {
     /// Signs `message`; `None` if the key fails, which the implementation logs.
     fn sign(&self, message: &[u8]) -> Option<Bytes>;
 
-    /// Whether the key is too slow to wait for. The core then never calls `sign`: the host polls `claim_to_sign` and
-    /// `record_to_sign` after each input, and drops the answers that are outstanding at `on_new_certificate`.
+    /// Whether the key is too slow to wait for. The core then never calls `sign`: the host polls
+    /// `claim_to_sign` and `record_to_sign` after each input, and drops the answers that are
+    /// outstanding at `on_new_certificate`.
     fn is_slow(&self) -> bool {
         false
     }
 
-    /// Whether `chain` is trusted, names the node and permits the zone, and its key signed `message`.
+    /// Whether `chain` is trusted, names the node and permits the zone, and its key signed
+    /// `message`.
     fn verify(
         &self,
         who: (&NodeId, Option<&str>),
@@ -48,8 +50,8 @@ pub(crate) trait CoreCrypto: Send + Sync {
     /// A collision-resistant hash (SHA-256).
     fn digest(&self, bytes: &[u8]) -> Bytes;
 
-    /// Whether `chain` leads to a trusted root and names `node`. Ignores expiry and revocation: a signature must stay
-    /// valid, or replicas would never converge.
+    /// Whether `chain` leads to a trusted root and names `node`. Ignores expiry and revocation: a
+    /// signature must stay valid, or replicas would never converge.
     fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool;
 
     /// The grants of a chain for which `has_issued` holds, and whether a list in force revokes it.
@@ -67,8 +69,8 @@ pub(crate) trait CoreCrypto: Send + Sync {
         None
     }
 
-    /// Whether the key of `chain` signed `message`. Does not validate the chain. Must depend on the arguments alone,
-    /// because the host may ask in advance.
+    /// Whether the key of `chain` signed `message`. Does not validate the chain. Must depend on the
+    /// arguments alone, because the host may ask in advance.
     fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool;
 
     /// Whether this node accepts revocation lists from the issuer.

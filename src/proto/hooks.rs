@@ -1,5 +1,6 @@
-//! The only calls that go up. The rooms stand in the order `push_pull`, `dissemination`, `records`, `membership`, `store`,
-//! and each calls those after it. Where a lower room has news for a higher one, it calls a hook, which holds no rule.
+//! The only calls that go up. The rooms stand in the order `push_pull`, `dissemination`, `records`,
+//! `membership`, `store`, and each calls those after it. Where a lower room has news for a higher
+//! one, it calls a hook, which holds no rule.
 
 use crate::proto::records::forgotten;
 use crate::proto::{Protocol, records::path::RecordPath};

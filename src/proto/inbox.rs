@@ -168,7 +168,8 @@ impl Io {
 }
 
 impl Protocol {
-    /// Handles a message from a peer's stream. A malformed one spoils the stream, so the connection is closed.
+    /// Handles a message from a peer's stream. A malformed one spoils the stream, so the connection
+    /// is closed.
     pub(crate) fn handle_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) {
         if let Err(Malformed(fault)) = self.take_message(from, bytes, now) {
             let peer = from.clone();

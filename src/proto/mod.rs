@@ -1,7 +1,9 @@
-//! The protocol core: one node as a state machine, without clocks, sockets, `async` or hash-map order.
+//! The protocol core: one node as a state machine, without clocks, sockets, `async` or hash-map
+//! order.
 //!
-//! The host (the driver or the simulator) passes each input with the time, then drains [`Output`]s from `poll_output`
-//! and sleeps until `poll_timeout`. This file only routes inputs; each part owns its state and rules.
+//! The host (the driver or the simulator) passes each input with the time, then drains [`Output`]s
+//! from `poll_output` and sleeps until `poll_timeout`. This file only routes inputs; each part owns
+//! its state and rules.
 //!
 //! ```text
 //! input                                  part                output
@@ -16,10 +18,11 @@
 //! handle_timeout_on ──► timers ────────► the part that set the timer
 //! ```
 //!
-//! Calls go down from `push_pull` through `dissemination`, `records` and `membership` to `store`; only `hooks` go up.
-//! Every part acts through the `Context` in `io`, and may read `sync_state`. The host supplies `config` (see `reconfigure`),
-//! `crypto` and `time`, and reads `snapshot`. `unknown_roots` handles data signed under a root
-//! that is not trusted. `role_rules` names the types that need a grant.
+//! Calls go down from `push_pull` through `dissemination`, `records` and `membership` to `store`;
+//! only `hooks` go up. Every part acts through the `Context` in `io`, and may read `sync_state`.
+//! The host supplies `config` (see `reconfigure`), `crypto` and `time`, and reads `snapshot`.
+//! `unknown_roots` handles data signed under a root that is not trusted. `role_rules` names the
+//! types that need a grant.
 
 pub(crate) mod config;
 pub(crate) mod crypto;
@@ -300,7 +303,8 @@ impl Protocol {
 
 /// Helpers shared by all parts.
 impl Protocol {
-    /// Notes the time of an input and detects a paused process, which must not blame peers for the silence.
+    /// Notes the time of an input and detects a paused process, which must not blame peers for the
+    /// silence.
     fn enter(&mut self, now: Now) {
         self.cx.now = now;
         let due = self
@@ -355,7 +359,8 @@ impl Protocol {
         alive.map(|(id, _)| id.clone()).collect()
     }
 
-    /// The alive and suspect members. Those that have not changed are shared with `before`, an earlier result.
+    /// The alive and suspect members. Those that have not changed are shared with `before`, an
+    /// earlier result.
     pub(crate) fn live_members(&self, before: &[Arc<LiveMember>]) -> LiveMembers {
         let live = self
             .cx

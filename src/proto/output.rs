@@ -17,19 +17,23 @@ use crate::{
 /// An effect for the host to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Output {
-    /// Send a message, unreliably: as a datagram if it fits, else on the peer's message stream. While the peer is being
-    /// dialled, it waits in a bounded queue.
+    /// Send a message, unreliably: as a datagram if it fits, else on the peer's message stream.
+    /// While the peer is being dialled, it waits in a bounded queue.
     Send { to: NodeId, bytes: Bytes },
-    /// Send a hand-off on the peer's message stream whatever its size, behind a backlog of up to `BACKLOG_LEN_MAX`.
+    /// Send a hand-off on the peer's message stream whatever its size, behind a backlog of up to
+    /// `BACKLOG_LEN_MAX`.
     SendOnStream { to: NodeId, bytes: Bytes },
-    /// Connect to a peer, unless connected or dialling. Ends in `handle_connected` or `handle_dial_failed`.
+    /// Connect to a peer, unless connected or dialling. Ends in `handle_connected` or
+    /// `handle_dial_failed`.
     Dial { to: NodeId, address: SocketAddr },
-    /// Replace a silent connection. The core is notified neither of the old one's end nor of a failure.
+    /// Replace a silent connection. The core is notified neither of the old one's end nor of a
+    /// failure.
     Redial { to: NodeId, address: SocketAddr },
-    /// Dial a member that may have restarted, even if connected or dialling. Give up on a near one within a second, since
-    /// the dial is repeated. Only a refusal goes to `handle_dial_failed`.
+    /// Dial a member that may have restarted, even if connected or dialling. Give up on a near one
+    /// within a second, since the dial is repeated. Only a refusal goes to `handle_dial_failed`.
     DialMissing { to: NodeId, address: SocketAddr },
-    /// Find out whether a member's port is open, and pass the answer to `handle_port` if there is one.
+    /// Find out whether a member's port is open, and pass the answer to `handle_port` if there is
+    /// one.
     ProbePort {
         of: NodeId,
         address: SocketAddr,
@@ -45,7 +49,8 @@ pub(crate) enum Output {
         by: Duration,
         is_ahead: bool,
     },
-    /// The node is synced with a restored state of this age, older than deletions are remembered, that no peer has checked.
+    /// The node is synced with a restored state of this age, older than deletions are remembered,
+    /// that no peer has checked.
     OldState(Duration),
     /// Log a decision on orders.
     Orders(Box<OrderNews>),
@@ -65,8 +70,8 @@ pub(crate) enum Output {
         code: CloseCode,
         reason: &'static str,
     },
-    /// Close a connection that the core does not need, unless the peer dialled it, an exchange is running, or it has
-    /// carried direct messages.
+    /// Close a connection that the core does not need, unless the peer dialled it, an exchange is
+    /// running, or it has carried direct messages.
     Release { peer: NodeId },
     /// One of this node's probes has ended.
     Probed {
@@ -83,7 +88,8 @@ pub(crate) enum Output {
     Change(StateChange),
     /// Pass changes to the maps of their type.
     Mapped(MapBatch),
-    /// Notify tables of a change and its epoch, visible or not, for types that a writer's death hides.
+    /// Notify tables of a change and its epoch, visible or not, for types that a writer's death
+    /// hides.
     Stored(StateChange, u64),
     /// So many records of a peer have arrived, the last of which it wrote at this time.
     Arrived {
@@ -101,14 +107,15 @@ pub(crate) enum Output {
     Confirmed { ticket: u64, holders: Holders },
     /// The initial sync is complete, with this many peers (0 for the first node). Emitted once.
     Synced { peers: usize },
-    /// Verify a requested revocation list against its advertised age. If it is newer, apply it and call `take_lists`.
-    /// Then call `list_judged`.
+    /// Verify a requested revocation list against its advertised age. If it is newer, apply it and
+    /// call `take_lists`. Then call `list_judged`.
     List { from: NodeId, list: List },
     /// The leave was acknowledged or timed out: connections may be closed.
     LeaveSpread,
 }
 
-/// A decision that has no event. The core reports it whatever the log's level, and so stays a function of its inputs.
+/// A decision that has no event. The core reports it whatever the log's level, and so stays a
+/// function of its inputs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CoreDecision {
     /// A hand-off to `relay` was sent again, to `next`.

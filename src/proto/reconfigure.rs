@@ -1,10 +1,12 @@
-//! Applies new settings to a running node. Its identity, address, signed types and roles stay fixed.
+//! Applies new settings to a running node. Its identity, address, signed types and roles stay
+//! fixed.
 
 use crate::StateType;
 use crate::proto::{Context, Now, Protocol, ProtocolConfig, Timer};
 
 impl Protocol {
-    /// Starts or stops replicating a type. After stopping, the caller must run `drop_page` to its end.
+    /// Starts or stops replicating a type. After stopping, the caller must run `drop_page` to its
+    /// end.
     pub(crate) fn set_sync(&mut self, state_type: &StateType, on: bool, now: Now) {
         self.enter(now);
         // A running exchange would mark dots as known whose records were skipped.
@@ -67,7 +69,8 @@ impl Protocol {
     }
 }
 
-/// Recomputes the timeouts of running suspicions, so that a shorter ping interval shortens them too.
+/// Recomputes the timeouts of running suspicions, so that a shorter ping interval shortens them
+/// too.
 fn retime_suspicions(cx: &mut Context) {
     let count = cx.members.live();
     for id in cx.members.ids_where(|member| member.suspicion.is_some()) {

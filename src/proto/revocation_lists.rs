@@ -1,8 +1,8 @@
 //! Distributes certificate revocation lists (CRLs) after a reload.
 //!
-//! A node advertises its lists' numbers and peers request newer ones, so a list reaches each node once and is never
-//! pushed unasked. Lists are opaque here; the host verifies them. A list that does not fit a frame is fetched piece by
-//! piece.
+//! A node advertises its lists' numbers and peers request newer ones, so a list reaches each node
+//! once and is never pushed unasked. Lists are opaque here; the host verifies them. A list that
+//! does not fit a frame is fetched piece by piece.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,13 +18,15 @@ use crate::wire::{
     ListHead, ListHeads, ListPiece, Malformed, NeedList, NeedPiece, Packet, TheList, kind, limits,
 };
 
-/// The fanout with which a new list is first advertised. More spreads it in fewer hops, and costs a message each.
+/// The fanout with which a new list is first advertised. More spreads it in fewer hops, and costs a
+/// message each.
 const FIRST_FANOUT: usize = 8;
 /// The most issuers advertised, and the most requests in flight.
 const ISSUERS_MAX: usize = 64;
 /// A list's age is its number and its date; a number has at most 20 bytes (RFC 5280 §5.2.3).
 const AGE_LEN_MAX: usize = 64;
-/// The wait before a list is requested again, from any peer. A shorter one fetches more lists twice.
+/// The wait before a list is requested again, from any peer. A shorter one fetches more lists
+/// twice.
 const WAIT: Duration = Duration::from_millis(500);
 /// The most requests to one peer for one list.
 const TIMES_MAX: u32 = 4;
@@ -60,7 +62,8 @@ struct Asked {
     promised: Bytes,
     first: Time,
     last: Time,
-    /// When bytes of a long message last arrived from the peer, which may be the answer or precede it.
+    /// When bytes of a long message last arrived from the peer, which may be the answer or precede
+    /// it.
     arriving: Option<Time>,
     times: u32,
     /// The number of pieces received, and their bytes. Each piece renews the request.
@@ -175,7 +178,8 @@ impl Lists {
         }
     }
 
-    /// Advertises the lists in the opening of a push-pull, for peers that missed all other advertisements.
+    /// Advertises the lists in the opening of a push-pull, for peers that missed all other
+    /// advertisements.
     pub(super) fn add_heads(&self, packet: &mut Packet) {
         if let Some(heads) = self.heads() {
             packet.push(kind::LISTS, &heads);
@@ -278,7 +282,8 @@ impl Lists {
 
     fn request(&mut self, cx: &mut Context, peer: &NodeId, head: &ListHead) {
         self.asked.retain(|_, asked| asked.is_open(cx.now));
-        // Retries run on a timer. If each advertisement renewed the request, one peer could shut out all others.
+        // Retries run on a timer. If each advertisement renewed the request, one peer could shut
+        // out all others.
         let is_asked = self.asked.contains_key(&(head.issuer, peer.clone()));
         let is_awaited = |((issuer, _), asked): (&(u64, NodeId), &Asked)| {
             *issuer == head.issuer && cx.now.time.since(asked.first) < WAIT
@@ -332,8 +337,8 @@ impl Lists {
         }
     }
 
-    /// Keeps the requests to a peer open while its bytes arrive. Other peers are still asked, or a revoked node could
-    /// hold back the list by sending slowly.
+    /// Keeps the requests to a peer open while its bytes arrive. Other peers are still asked, or a
+    /// revoked node could hold back the list by sending slowly.
     pub(super) fn note_arriving(&mut self, peer: &NodeId, now: Now) {
         for (_, asked) in self.asked.iter_mut().filter(|((_, of), _)| of == peer) {
             asked.arriving = Some(now.time);
@@ -364,7 +369,8 @@ impl Lists {
             downloads.clone().count() >= DOWNLOADS_MAX || downloads.any(|((_, of), _)| of == peer);
         let is_replaced = piece.age != asked.promised;
         if is_busy || is_replaced {
-            // A busy node asks again. Otherwise the request lapses, so that the peer cannot start over at will.
+            // A busy node asks again. Otherwise the request lapses, so that the peer cannot start
+            // over at will.
             if is_replaced {
                 asked.times = TIMES_MAX;
             }

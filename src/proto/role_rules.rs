@@ -39,7 +39,8 @@ impl RoleRules {
                 || self.further.contains(name))
     }
 
-    /// Whether only signed records tell this node anything about a type: a peer's coverage of its dots does not count.
+    /// Whether only signed records tell this node anything about a type: a peer's coverage of its
+    /// dots does not count.
     #[inline]
     pub(crate) fn enforces(&self, name: &str) -> bool {
         self.is_enforcing() && self.guards(name)
@@ -51,7 +52,8 @@ impl RoleRules {
             && (BuiltIn::named(name).is_some_and(BuiltIn::is_signed) || self.further.contains(name))
     }
 
-    /// Whether coverage counts. A false one would hide orders, and would later make them look deleted.
+    /// Whether coverage counts. A false one would hide orders, and would later make them look
+    /// deleted.
     pub(crate) fn believes(&self, covers: &Covers) -> bool {
         !covers
             .vectors
@@ -77,7 +79,8 @@ impl RoleRules {
     }
 }
 
-/// Whether grants allow records of a guarded type. The records that accompany an order need only that order's grant.
+/// Whether grants allow records of a guarded type. The records that accompany an order need only
+/// that order's grant.
 pub(crate) fn permits(grants: &Grants, name: &str) -> bool {
     match BuiltIn::named(name).map(BuiltIn::writer) {
         Some(Writer::GrantedFor(orders)) => {

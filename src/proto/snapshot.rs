@@ -1,4 +1,5 @@
-//! Encodes the store as slices for the state file, and restores it like a push-pull with the previous run. No I/O.
+//! Encodes the store as slices for the state file, and restores it like a push-pull with the
+//! previous run. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -29,7 +30,8 @@ pub(crate) enum Slice {
     Some(Bytes),
     /// The final slice, which includes the version vector.
     Last(Bytes),
-    /// The snapshot is invalid: earlier slices may contain records since dropped without a tombstone.
+    /// The snapshot is invalid: earlier slices may contain records since dropped without a
+    /// tombstone.
     Void,
 }
 
@@ -37,12 +39,14 @@ pub(crate) enum Slice {
 #[derive(Default)]
 pub(crate) struct Refused {
     dots: BTreeMap<EntryKey, Ranges>,
-    /// A slice was unreadable. Later coverage may include its records, which would then count as deleted.
+    /// A slice was unreadable. Later coverage may include its records, which would then count as
+    /// deleted.
     is_incomplete: bool,
 }
 
 impl Refused {
-    /// Merges a batch, and notes the dots that stay unknown. Returns `None` if the type is not replicated here.
+    /// Merges a batch, and notes the dots that stay unknown. Returns `None` if the type is not
+    /// replicated here.
     fn restore_records(
         &mut self,
         cx: &Context,
@@ -54,9 +58,11 @@ impl Refused {
         let of = store.kept_type(&batch.state_type)?;
         let mut left: Vec<u64> = Vec::new();
         if cx.config.requires_signatures(of.as_str()) && !cx.config.roles.enforces(of.as_str()) {
-            // Peers would refuse records from before the type required signatures. Orders stay, to be adopted.
+            // Peers would refuse records from before the type required signatures. Orders stay, to
+            // be adopted.
             batch.records.retain(|record| {
-                let fits = !record.proof.is_empty() || batch.source == cx.config.node_id; // signed when sent
+                // Signed when sent.
+                let fits = !record.proof.is_empty() || batch.source == cx.config.node_id;
                 if !fits {
                     left.push(record.seq);
                 }
@@ -77,7 +83,8 @@ impl Refused {
 
     /// Restores a version vector, without the dots of refused records.
     fn restore_covers(&self, store: &mut Store, covers: &Covers, spent: &SpentDates, now: Now) {
-        // No peer may have the records of a wrong epoch. Those that they superseded would count as deleted.
+        // No peer may have the records of a wrong epoch. Those that they superseded would count as
+        // deleted.
         let wrong = self
             .dots
             .keys()
@@ -126,8 +133,8 @@ impl Protocol {
         live.map(|(_, member)| member.body.address).collect()
     }
 
-    /// The addresses of members that left. Empty while this node is leaving: the whole cluster may be stopping, and its
-    /// nodes must find each other again.
+    /// The addresses of members that left. Empty while this node is leaving: the whole cluster may
+    /// be stopping, and its nodes must find each other again.
     pub(crate) fn left_addresses(&self) -> BTreeSet<SocketAddr> {
         if self.swim.leave.has_begun() {
             return BTreeSet::new();
@@ -184,7 +191,8 @@ impl Protocol {
         if more {
             return Slice::Some(packet.into_bytes());
         }
-        // Taken under the same lock as the last records, so that the vector covers only what was written.
+        // Taken under the same lock as the last records, so that the vector covers only what was
+        // written.
         let covers = coverage(&self.store, of);
         self.store.add_spent(of, &covers.vectors, &mut packet);
         packet.push(kind::COVERS, &covers);

@@ -1,4 +1,5 @@
-//! How far this replica is in sync. Push-pull advances it; it stands below all rooms, so that each may read it.
+//! How far this replica is in sync. Push-pull advances it; it stands below all rooms, so that each
+//! may read it.
 
 use std::collections::VecDeque;
 
@@ -53,7 +54,8 @@ impl SyncState {
         self.changed = now;
     }
 
-    /// Whether a type is being purged. It is not served meanwhile, since its vector is ahead of its records.
+    /// Whether a type is being purged. It is not served meanwhile, since its vector is ahead of its
+    /// records.
     pub(super) fn is_purging(&self, of: &StateType) -> bool {
         self.purges.iter().any(|((purged, _, _), _)| purged == of)
     }

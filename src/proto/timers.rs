@@ -7,7 +7,8 @@ use crate::NodeId;
 use crate::proto::Time;
 use crate::wire::StreamId;
 
-/// A reason to wake the core. Setting a timer again moves it; at equal deadlines they fire in this order.
+/// A reason to wake the core. Setting a timer again moves it; at equal deadlines they fire in this
+/// order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {
     /// The next protocol period.
@@ -87,7 +88,8 @@ const FEW: usize = 16;
 /// Invariant: a timer is in `few` or in `due`, never in both.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Timers {
-    /// Sorted, the earliest last. Most inputs move a timer, which costs less in a short list than in two trees.
+    /// Sorted, the earliest last. Most inputs move a timer, which costs less in a short list than
+    /// in two trees.
     few: Vec<(Time, Timer)>,
     due: BTreeSet<(Time, Timer)>,
     /// Invariant: holds exactly the pairs of `due`.

@@ -1,5 +1,6 @@
-//! Tracks claims and records signed under an untrusted root, such as those of nodes that left before a root rotation.
-//! They are refused without blaming the sender, counted once, and rarely requested again.
+//! Tracks claims and records signed under an untrusted root, such as those of nodes that left
+//! before a root rotation. They are refused without blaming the sender, counted once, and rarely
+//! requested again.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -34,8 +35,8 @@ struct Refused {
 }
 
 impl UnknownRoots {
-    /// Counts a refused claim as forged, unless it is correctly signed under an untrusted root. Such a claim is
-    /// remembered, and counted once.
+    /// Counts a refused claim as forged, unless it is correctly signed under an untrusted root.
+    /// Such a claim is remembered, and counted once.
     pub(super) fn count_refused_claim(
         &mut self,
         io: &mut Io,
@@ -62,7 +63,8 @@ impl UnknownRoots {
         self.chains.insert(place, now).is_none()
     }
 
-    /// Whether the chain arrived recently. Hash collisions can be crafted, so this must only suppress requests.
+    /// Whether the chain arrived recently. Hash collisions can be crafted, so this must only
+    /// suppress requests.
     pub(super) fn has_met(&self, node: &NodeId, chain_hash: u64, now: Time) -> bool {
         let met = self.chains.get(&(node.clone(), chain_hash));
         met.is_some_and(|met| now.since(*met) < ASK_AGAIN)
@@ -96,7 +98,8 @@ impl UnknownRoots {
         is_new
     }
 
-    /// The dots that a peer need not resend yet, with the hash to echo so that it sees no divergence.
+    /// The dots that a peer need not resend yet, with the hash to echo so that it sees no
+    /// divergence.
     pub(super) fn spared_by(
         &self,
         peer: &NodeId,
@@ -128,8 +131,9 @@ impl UnknownRoots {
 }
 
 impl Protocol {
-    /// Forgets members that signed their leave under a removed root: new nodes cannot verify those claims, so member
-    /// tables would differ. Dead members stay, since they may be alive behind a partition.
+    /// Forgets members that signed their leave under a removed root: new nodes cannot verify those
+    /// claims, so member tables would differ. Dead members stay, since they may be alive behind a
+    /// partition.
     pub(super) fn on_roots_changed(&mut self) {
         self.unknown = UnknownRoots::default();
         let is_lost = |id: &NodeId, hash: u64| {

@@ -1,7 +1,8 @@
 //! The table of the types of records that phalanx itself writes.
 //!
-//! Each row needs every column, so a new type does not compile until it says who may write it. The columns `writer` and
-//! `signature` are part of the protocol: nodes that differ in them refuse each other's records.
+//! Each row needs every column, so a new type does not compile until it says who may write it. The
+//! columns `writer` and `signature` are part of the protocol: nodes that differ in them refuse each
+//! other's records.
 
 use self::{
     Audience::{Internal, Public},

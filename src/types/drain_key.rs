@@ -1,4 +1,5 @@
-//! The key of a drain order, `target#name`. The table of drains writes it, and `Cluster::remove` finds a target's orders by it.
+//! The key of a drain order, `target#name`. The table of drains writes it, and `Cluster::remove`
+//! finds a target's orders by it.
 
 use crate::wire::limits;
 
@@ -19,7 +20,8 @@ pub(crate) fn key_of(target: &str, name: &str) -> String {
     format!("{target}{DIVIDER}{name}")
 }
 
-/// Splits a key into target and order name. The name is empty for an order written as a plain record.
+/// Splits a key into target and order name. The name is empty for an order written as a plain
+/// record.
 pub(crate) fn parts_of(key: &str) -> (&str, &str) {
     let is_name =
         |name: &str| name.len() == NAME_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -29,7 +31,8 @@ pub(crate) fn parts_of(key: &str) -> (&str, &str) {
     }
 }
 
-/// Whether `key` is a named drain order for `target`. An operator who removes orders knows only the target.
+/// Whether `key` is a named drain order for `target`. An operator who removes orders knows only the
+/// target.
 pub(crate) fn is_order_for(target: &str, key: &str) -> bool {
     key != target && parts_of(key).0 == target
 }

@@ -1,4 +1,5 @@
-//! The crate's error types. Each message names the fault, the value, the remedy and the resulting state.
+//! The crate's error types. Each message names the fault, the value, the remedy and the resulting
+//! state.
 
 mod kind;
 
@@ -17,8 +18,8 @@ pub(crate) type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 /// An error of any operation in this crate.
 ///
-/// Nothing was changed unless a variant says otherwise. Messages are for people; programs should match on
-/// [`kind`](Self::kind), or on variants with `..`.
+/// Nothing was changed unless a variant says otherwise. Messages are for people; programs should
+/// match on [`kind`](Self::kind), or on variants with `..`.
 ///
 /// # Examples
 /// ```
@@ -283,7 +284,8 @@ pub enum Error {
         /// The most bytes that may be queued.
         limit: usize,
     },
-    /// A [table](crate::lb) that is attached to this node cannot read the value. Nothing was written.
+    /// A [table](crate::lb) that is attached to this node cannot read the value. Nothing was
+    /// written.
     #[error(
         "record {state_type}/{key:?}: no load balancer can read its value ({fault}); write {expected}"
     )]
@@ -420,8 +422,8 @@ pub enum Error {
         /// The peer.
         node_id: NodeId,
     },
-    /// A call names a type that this node knows with the other kind: shared in place of per-node, or the reverse. Nothing
-    /// was written.
+    /// A call names a type that this node knows with the other kind: shared in place of per-node,
+    /// or the reverse. Nothing was written.
     #[error(
         "state type {state_type:?} is {}, so this call would miss its records; use StateType::{}({state_type:?}) or Cluster::{}, or another name",
         if *is_per_node { "per-node" } else { "shared" },
@@ -524,7 +526,8 @@ pub enum DirectFault {
 }
 
 impl DirectFault {
-    /// Returns whether the handler may have been called, or may still be. If not, a retry keeps delivery at most once.
+    /// Returns whether the handler may have been called, or may still be. If not, a retry keeps
+    /// delivery at most once.
     #[must_use]
     pub const fn may_have_arrived(&self) -> bool {
         match self {
@@ -574,7 +577,8 @@ fn kept(changes: &[ConfigChange]) -> String {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConfigChange {
-    /// The key as written in a file (`bind-port`, `tls.key`), or `identity` for the node's credentials.
+    /// The key as written in a file (`bind-port`, `tls.key`), or `identity` for the node's
+    /// credentials.
     pub key: String,
     /// The value in force before, as text; secrets are left out.
     pub old: String,

@@ -35,7 +35,8 @@ pub enum EventKind {
     NodeUpdate,
     /// Two live processes claim one id, or one key signed two conflicting claims.
     NodeConflict,
-    /// This node has the state that its peers had when it joined, or it is the cluster's first node.
+    /// This node has the state that its peers had when it joined, or it is the cluster's first
+    /// node.
     Synced,
     /// A record of shared state was put or removed.
     StateChanged,
@@ -43,35 +44,40 @@ pub enum EventKind {
     SyncSwitched,
     /// A record made its type's provider panic, and is withheld from it until it is written again.
     RecordQuarantined,
-    /// A peer sent a record without a valid signature of its writer. This is reported at most once a minute per peer.
+    /// A peer sent a record without a valid signature of its writer. This is reported at most once
+    /// a minute per peer.
     RecordForged,
-    /// This node lost so many members at once that it considers itself isolated, and keeps their state.
+    /// This node lost so many members at once that it considers itself isolated, and keeps their
+    /// state.
     IsolationSuspected,
-    /// The isolation ended: half of the cluster is reachable again, or the missing members were forgotten.
+    /// The isolation ended: half of the cluster is reachable again, or the missing members were
+    /// forgotten.
     IsolationEnded,
-    /// No node of another zone answers. A network failure is the likelier cause, so its nodes stay suspect instead of
-    /// being declared dead, for up to `dead-node-reclaim-ms`.
+    /// No node of another zone answers. A network failure is the likelier cause, so its nodes stay
+    /// suspect instead of being declared dead, for up to `dead-node-reclaim-ms`.
     ZoneUnreachable,
     /// A node of an unreachable zone answered again.
     ZoneReachable,
     /// This node's certificate or one of its issuers expires soon, or has expired.
     ///
-    /// This is reported three times before the expiry, and once at the expiry. The first report comes when a fifteenth
-    /// of the lifetime is left, but at most 30 days. An automatic renewal is overdue by then.
+    /// This is reported three times before the expiry, and once at the expiry. The first report
+    /// comes when a fifteenth of the lifetime is left, but at most 30 days. An automatic renewal is
+    /// overdue by then.
     IdentityExpiring,
     /// A new identity could not be loaded; the old one stays in use.
     IdentityReloadFailed,
     /// A revocation list is overdue. It still applies, but may lack recent revocations.
     RevocationListStale,
-    /// The state file in [`Config::state_dir`](crate::Config::state_dir) cannot be written, or was unreadable and has
-    /// been set aside. The node runs without it.
+    /// The state file in [`Config::state_dir`](crate::Config::state_dir) cannot be written, or was
+    /// unreadable and has been set aside. The node runs without it.
     StateFileFault,
     /// This node has started.
     ClusterStarted,
     /// This node has stopped.
     ClusterStopped,
-    /// Another process has taken this node over. See [`Cluster::take_over`](crate::Cluster::take_over). The last known
-    /// state stays readable until this one stops.
+    /// Another process has taken this node over. See
+    /// [`Cluster::take_over`](crate::Cluster::take_over). The last known state stays readable until
+    /// this one stops.
     ClusterHandedOver,
     /// The reader was too slow, and events were dropped.
     Lagged,

@@ -13,10 +13,12 @@ const NONE: &str = "none";
 
 /// The guarded types that a node may write.
 ///
-/// The grant `operator` covers all types, and each grant `writes:TYPE` covers one. By default, a node has no grant.
+/// The grant `operator` covers all types, and each grant `writes:TYPE` covers one. By default, a
+/// node has no grant.
 ///
-/// A certificate has each grant in its subject, as `OU=phalanx:operator` or `OU=phalanx:writes:TYPE`. The serialised
-/// form is a list of words. Deserialising skips unknown words, which a later version may send.
+/// A certificate has each grant in its subject, as `OU=phalanx:operator` or
+/// `OU=phalanx:writes:TYPE`. The serialised form is a list of words. Deserialising skips unknown
+/// words, which a later version may send.
 ///
 /// # Examples
 /// ```
@@ -38,7 +40,8 @@ pub struct Grants {
 /// The rights of the certificate that signed a record.
 #[derive(Clone, Debug)]
 pub(crate) struct SignerRights {
-    /// The grants that the certificate and every intermediate above it have. Revocation does not change them.
+    /// The grants that the certificate and every intermediate above it have. Revocation does not
+    /// change them.
     pub(crate) grants: Grants,
     /// In hexadecimal, without leading zeros.
     pub(crate) serial: String,
@@ -60,8 +63,8 @@ impl Grants {
     /// Returns the grant to write one type.
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] unless the name has 1 to 64 bytes, no control character or comma, and no space at
-    /// either end.
+    /// Returns [`Error::Identity`] unless the name has 1 to 64 bytes, no control character or
+    /// comma, and no space at either end.
     pub fn writes(type_name: &str) -> Result<Self, Error> {
         // Commas separate grants in text, where the type "a, operator" would read as two.
         let is_valid = (1..=TYPE_LEN_MAX).contains(&type_name.len())

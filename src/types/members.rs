@@ -10,7 +10,8 @@ use crate::{NodeId, NodeStatus};
 /// The key of the hash that names owners. Nodes of all releases must agree on it.
 const OWNER_KEY: &[u8; 16] = b"phalanx owner v1";
 
-/// The members in the order of their ids. Consecutive lists share the members that have not changed.
+/// The members in the order of their ids. Consecutive lists share the members that have not
+/// changed.
 pub(crate) type LiveMembers = Arc<[Arc<LiveMember>]>;
 
 /// The content of a [`Membership`].
@@ -52,7 +53,8 @@ pub struct LiveMember {
     pub(crate) hash: u64,
 }
 
-/// The alive and suspect members at one moment, this node included. See [`Cluster::members`](crate::Cluster::members).
+/// The alive and suspect members at one moment, this node included. See
+/// [`Cluster::members`](crate::Cluster::members).
 ///
 /// A snapshot never changes, and clones are cheap.
 ///
@@ -112,20 +114,22 @@ impl Membership {
         self.members.is_empty()
     }
 
-    /// Returns the member that owns a key, or `None` if there is no member. The owner is chosen by rendezvous hashing.
+    /// Returns the member that owns a key, or `None` if there is no member. The owner is chosen by
+    /// rendezvous hashing.
     ///
-    /// Nodes that see the same ids name the same owner, in every release and on every platform. A suspicion moves no key. A
-    /// node that joins takes an even share from the others, and only the keys of a departed node move.
+    /// Nodes that see the same ids name the same owner, in every release and on every platform. A
+    /// suspicion moves no key. A node that joins takes an even share from the others, and only the
+    /// keys of a departed node move.
     ///
-    /// **Ownership is not a lock.** During a join, a death or a partition, two nodes can each take themselves for the
-    /// owner.
+    /// **Ownership is not a lock.** During a join, a death or a partition, two nodes can each take
+    /// themselves for the owner.
     #[must_use]
     pub fn owner(&self, key: impl AsRef<[u8]>) -> Option<&NodeId> {
         self.owner_where(key, |_| true)
     }
 
-    /// Returns the [`owner`](Self::owner) of a key among the eligible members. Use it if some members, such as an
-    /// operator's agent, do not run your program.
+    /// Returns the [`owner`](Self::owner) of a key among the eligible members. Use it if some
+    /// members, such as an operator's agent, do not run your program.
     #[must_use]
     pub fn owner_where(
         &self,
@@ -139,18 +143,19 @@ impl Membership {
             .map(|member| &member.node_id)
     }
 
-    /// Returns whether this node should do a job. It should if it is the job's [`owner`](Self::owner) and is
-    /// [synced](crate::Cluster::is_synced).
+    /// Returns whether this node should do a job. It should if it is the job's
+    /// [`owner`](Self::owner) and is [synced](crate::Cluster::is_synced).
     ///
-    /// A starting node sees only itself, so it takes no job yet. Nor does a node that has stopped or was handed over.
-    /// With `enabled = false`, every job is this node's. Like `owner`, this is not a lock.
+    /// A starting node sees only itself, so it takes no job yet. Nor does a node that has stopped
+    /// or was handed over. With `enabled = false`, every job is this node's. Like `owner`, this is
+    /// not a lock.
     #[must_use]
     pub fn is_mine(&self, job: impl AsRef<[u8]>) -> bool {
         self.is_mine_where(job, |_| true)
     }
 
-    /// Returns whether this node should do a job, as [`is_mine`](Self::is_mine) does, but chooses the owner with
-    /// [`owner_where`](Self::owner_where).
+    /// Returns whether this node should do a job, as [`is_mine`](Self::is_mine) does, but chooses
+    /// the owner with [`owner_where`](Self::owner_where).
     #[must_use]
     pub fn is_mine_where(
         &self,
@@ -164,8 +169,9 @@ impl Membership {
         }
     }
 
-    /// Waits until the members or this node's jobs have changed since this snapshot, and returns the latest one.
-    /// Returns `None` once the last handle of the cluster is dropped. The future can be awaited on any executor.
+    /// Waits until the members or this node's jobs have changed since this snapshot, and returns
+    /// the latest one. Returns `None` once the last handle of the cluster is dropped. The future
+    /// can be awaited on any executor.
     pub async fn changed(&self) -> Option<Self> {
         let mut latest = self.latest.clone();
         latest.changed().await.ok()?;

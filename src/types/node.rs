@@ -21,7 +21,8 @@ use crate::{Error, util::shown};
 /// The certificate names it, so it survives restarts and changes of address.
 #[derive(Clone)]
 pub struct NodeId {
-    /// The first characters as a number, which decides most comparisons. Comparing ids is a hot path.
+    /// The first characters as a number, which decides most comparisons. Comparing ids is a hot
+    /// path.
     head: u64,
     text: Arc<str>, // checked once, in `new`; no other code checks again
 }
@@ -244,11 +245,12 @@ pub struct LastProbe {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum ClusterView {
-    /// At least half of the members are reachable. Members that are known to have gone do not count.
+    /// At least half of the members are reachable. Members that are known to have gone do not
+    /// count.
     #[default]
     Connected,
-    /// This node lost most members at once at the given time, and considers itself isolated. It keeps their state, and
-    /// its view may differ from that of the majority.
+    /// This node lost most members at once at the given time, and considers itself isolated. It
+    /// keeps their state, and its view may differ from that of the majority.
     Isolated(SystemTime),
 }
 
@@ -262,21 +264,21 @@ pub struct NodeInfo {
     pub address: SocketAddr,
     /// The incarnation within this epoch, raised by refutations and metadata changes.
     pub incarnation: u64,
-    /// The number that identifies the member's current run. It comes from the wall clock at the start, in milliseconds
-    /// since 1970.
+    /// The number that identifies the member's current run. It comes from the wall clock at the
+    /// start, in milliseconds since 1970.
     pub epoch: u64,
     /// Its status.
     pub status: NodeStatus,
     /// The time when this node first saw it alive in this epoch.
     pub join_time: SystemTime,
-    /// The time when this node last received anything from it. That may be long ago in a large cluster, where only
-    /// [some members](crate::Config::kept_connections) are connected.
+    /// The time when this node last received anything from it. That may be long ago in a large
+    /// cluster, where only [some members](crate::Config::kept_connections) are connected.
     pub last_seen: SystemTime,
     /// This node's last probe of it. It is `None` before the first probe, and for this node itself.
     #[serde(default)]
     pub last_probe: Option<LastProbe>,
-    /// The member through which this node reaches it, if there is no direct path. Records and their confirmations take
-    /// that way; [direct messages](crate::Cluster::request) do not.
+    /// The member through which this node reaches it, if there is no direct path. Records and their
+    /// confirmations take that way; [direct messages](crate::Cluster::request) do not.
     #[serde(default)]
     pub reached_through: Option<NodeId>,
     /// The zone that it claims.
@@ -285,7 +287,8 @@ pub struct NodeInfo {
     pub tags: BTreeMap<String, String>,
     /// The smoothed round-trip time to it, once measured.
     pub rtt: Option<Duration>,
-    /// The expiry of the certificate chain that signs its claims, if known. A renewal is visible at once.
+    /// The expiry of the certificate chain that signs its claims, if known. A renewal is visible at
+    /// once.
     #[serde(default)]
     pub certificate_end: Option<SystemTime>,
     /// The time by which its certificate should be renewed.
@@ -294,8 +297,8 @@ pub struct NodeInfo {
 }
 
 impl NodeInfo {
-    /// Returns the number of whole days from `now` until the member's certificate expires. It is 0 on the last day, and
-    /// negative afterwards.
+    /// Returns the number of whole days from `now` until the member's certificate expires. It is 0
+    /// on the last day, and negative afterwards.
     ///
     /// # Examples
     /// ```
@@ -310,7 +313,8 @@ impl NodeInfo {
         Some(days_left(self.certificate_end?, now))
     }
 
-    /// Returns whether renewal is overdue at `now`: less than a fifteenth of the lifetime is left, and at most 30 days.
+    /// Returns whether renewal is overdue at `now`: less than a fifteenth of the lifetime is left,
+    /// and at most 30 days.
     ///
     /// # Examples
     /// ```

@@ -39,18 +39,20 @@ pub struct Applied {
 /// # Ok::<(), phalanx::Error>(())
 /// ```
 pub trait SeedSource: Send + Sync + 'static {
-    /// Returns addresses as in [`Config::seeds`](crate::Config::seeds), and may block. It is called every 30 s, or
-    /// after 1 to 60 s while no seed answers. Invalid addresses are logged, and a panic counts as an empty list.
+    /// Returns addresses as in [`Config::seeds`](crate::Config::seeds), and may block. It is called
+    /// every 30 s, or after 1 to 60 s while no seed answers. Invalid addresses are logged, and a
+    /// panic counts as an empty list.
     fn seeds(&self) -> Vec<String>;
 }
 
-/// A component whose state is replicated: it supplies its own records and receives those of other nodes.
+/// A component whose state is replicated: it supplies its own records and receives those of other
+/// nodes.
 ///
 /// For values by key, a [`Map`](crate::Map) is simpler.
 ///
-/// Its methods run on a thread of the provider's own, one call at a time: a provider that blocks delays only
-/// itself, and one that panics is caught, logged, counted, and called again for the next batch. All of them
-/// may call back into the [`Cluster`](crate::Cluster).
+/// Its methods run on a thread of the provider's own, one call at a time: a provider that blocks
+/// delays only itself, and one that panics is caught, logged, counted, and called again for the
+/// next batch. All of them may call back into the [`Cluster`](crate::Cluster).
 ///
 /// # Examples
 /// ```
@@ -107,19 +109,22 @@ pub trait StateProvider: Send + Sync + 'static {
 
     /// Returns this node's records of the type, each with this node as its source.
     ///
-    /// It is called at registration, at each start, and before a push-pull when [`state_digest`](Self::state_digest)
-    /// has changed, so that changes spread even without a broadcast. Records that do not fit into the send queue are
-    /// accepted as it drains.
+    /// It is called at registration, at each start, and before a push-pull when
+    /// [`state_digest`](Self::state_digest) has changed, so that changes spread even without a
+    /// broadcast. Records that do not fit into the send queue are accepted as it drains.
     ///
-    /// Keep each record's version and timestamp when you store it. An [old record](crate::Cluster::broadcast_many) that
-    /// was deleted while this node was off is then not written again, and the provider receives its removal.
-    /// A node that finds no peer founds a cluster and writes all old records, so give each node another as a seed.
+    /// Keep each record's version and timestamp when you store it. An
+    /// [old record](crate::Cluster::broadcast_many) that was deleted while this node was off is
+    /// then not written again, and the provider receives its removal. A node that finds no peer
+    /// founds a cluster and writes all old records, so give each node another as a seed.
     fn sync_state(&self) -> Vec<SyncableState>;
 
-    /// Returns the version of each of this node's keys. It is called before each push-pull. While the digest is
-    /// unchanged and not empty, [`sync_state`](Self::sync_state) is skipped and nothing is sent.
+    /// Returns the version of each of this node's keys. It is called before each push-pull. While
+    /// the digest is unchanged and not empty, [`sync_state`](Self::sync_state) is skipped and
+    /// nothing is sent.
     ///
-    /// The default derives it from [`sync_state`](Self::sync_state); override it if there are many records.
+    /// The default derives it from [`sync_state`](Self::sync_state); override it if there are many
+    /// records.
     fn state_digest(&self) -> HashMap<StateKey, u64> {
         self.sync_state()
             .into_iter()
@@ -135,24 +140,28 @@ pub trait StateProvider: Send + Sync + 'static {
             .collect()
     }
 
-    /// Applies other nodes' writes and removals. They arrive in order and in batches, and each accepted version arrives
-    /// once. A removed or expired record has `deleted` set and a nil value. Expiry is reported for this node's own
-    /// records too, with the version under which the record was written.
+    /// Applies other nodes' writes and removals. They arrive in order and in batches, and each
+    /// accepted version arrives once. A removed or expired record has `deleted` set and a nil
+    /// value. Expiry is reported for this node's own records too, with the version under which the
+    /// record was written.
     ///
-    /// An operator's writes through this node's control socket count as another node's. After a restart that syncs with a
-    /// peer, a record that has vanished meanwhile is delivered as removed.
-    /// A node that finds no peer delivers no such removal, since the provider may have the last copy.
+    /// An operator's writes through this node's control socket count as another node's. After a
+    /// restart that syncs with a peer, a record that has vanished meanwhile is delivered as
+    /// removed. A node that finds no peer delivers no such removal, since the provider may have the
+    /// last copy.
     ///
     /// The program's own writes are delivered in only three cases:
     ///
-    /// - At registration, a write is newer than its version in [`state_digest`](Self::state_digest).
+    /// - At registration, a write is newer than its version in
+    ///   [`state_digest`](Self::state_digest).
     /// - After a restart, a write comes from an earlier run.
-    /// - An older version was still queued for the provider, which would otherwise keep that version.
+    /// - An older version was still queued for the provider, which would otherwise keep that
+    ///   version.
     ///
     /// A provider that falls behind receives only the newest version of each key.
     ///
-    /// After a panic the batch is delivered again, record by record. A record that panics by itself is quarantined, by
-    /// key and source, until another version arrives. It is counted in
+    /// After a panic the batch is delivered again, record by record. A record that panics by itself
+    /// is quarantined, by key and source, until another version arrives. It is counted in
     /// [`ProviderStats::quarantined`](crate::ProviderStats), and named in an event.
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied;
 

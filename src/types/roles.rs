@@ -22,10 +22,11 @@ pub enum Roles {
     /// Every member may give orders.
     #[default]
     Off,
-    /// Every member may give orders. The node signs its own orders, and counts the orders that `Enforce` would refuse.
-    /// An operator's node writes such orders again in its own name.
+    /// Every member may give orders. The node signs its own orders, and counts the orders that
+    /// `Enforce` would refuse. An operator's node writes such orders again in its own name.
     Report,
-    /// The node accepts an order only if its signer has the grant, and a report only if the reporter has signed it.
+    /// The node accepts an order only if its signer has the grant, and a report only if the
+    /// reporter has signed it.
     Enforce,
 }
 
@@ -55,7 +56,8 @@ pub(crate) struct FleetRoles {
     pub(crate) guard_types: BTreeSet<String>,
 }
 
-/// The roles in a cluster, as one node knows them. [`Cluster::roles`](crate::Cluster::roles) returns it.
+/// The roles in a cluster, as one node knows them. [`Cluster::roles`](crate::Cluster::roles)
+/// returns it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -64,12 +66,14 @@ pub struct RolesStatus {
     pub roles: Roles,
     /// This node, and each member that has neither left nor been revoked.
     pub members: BTreeMap<NodeId, MemberRole>,
-    /// The reasons why `enforce` would lose orders or reports now, each with its remedy. The list is empty if there is
-    /// none.
+    /// The reasons why `enforce` would lose orders or reports now, each with its remedy. The list
+    /// is empty if there is none.
     pub obstacles: Vec<String>,
-    /// The latest 1,024 orders that this node has written again in its own name since its start, for review.
+    /// The latest 1,024 orders that this node has written again in its own name since its start,
+    /// for review.
     pub adopted: Vec<ReviewedOrder>,
-    /// Up to 1,024 orders that peers hold and this node refuses. Only a node with the grant lists them.
+    /// Up to 1,024 orders that peers hold and this node refuses. Only a node with the grant lists
+    /// them.
     pub disputed: Vec<ReviewedOrder>,
 }
 
@@ -82,11 +86,13 @@ pub struct MemberRole {
     pub is_live: bool,
     /// The grants that its certificate and all intermediates above it have.
     pub grants: Grants,
-    /// The member's setting, or `None` if it has reported none. Roles are then off there, or it runs an older version.
+    /// The member's setting, or `None` if it has reported none. Roles are then off there, or it
+    /// runs an older version.
     pub roles: Option<Roles>,
     /// Its setting `guard-types`.
     pub guard_types: BTreeSet<String>,
-    /// The number of its orders and deletions that are not signed by a valid certificate with the grant.
+    /// The number of its orders and deletions that are not signed by a valid certificate with the
+    /// grant.
     pub orphans: u64,
 }
 

@@ -1,4 +1,5 @@
-//! The public types of shared state: types, keys, values and records. Conflicts are resolved in `proto::store`.
+//! The public types of shared state: types, keys, values and records. Conflicts are resolved in
+//! `proto::store`.
 
 use std::{
     any::type_name,
@@ -15,11 +16,13 @@ use crate::{Error, NodeId, wire::limits};
 
 /// A named kind of state, either shared or per-node.
 ///
-/// A *shared* type has one record for each key in the whole cluster. The write with the greater version wins, and the
-/// writer's id breaks a tie. A *per-node* type has one record for each key and node, which only that node writes.
+/// A *shared* type has one record for each key in the whole cluster. The write with the greater
+/// version wins, and the writer's id breaks a tie. A *per-node* type has one record for each key
+/// and node, which only that node writes.
 ///
-/// The six constants below have a fixed kind. phalanx also uses the names `backend` and `haproxy-stick-table`, and
-/// reserves those that start with `lb-`. Choose other names for your own types.
+/// The six constants below have a fixed kind. phalanx also uses the names `backend` and
+/// `haproxy-stick-table`, and reserves those that start with `lb-`. Choose other names for your own
+/// types.
 ///
 /// # Examples
 /// ```
@@ -43,22 +46,27 @@ enum Name {
 }
 
 impl StateType {
-    /// Backend health, as each node observes it. The type is per-node, and a dead node's observations stop counting.
+    /// Backend health, as each node observes it. The type is per-node, and a dead node's
+    /// observations stop counting.
     pub const HEALTH: Self = BuiltIn::Health.state_type();
     /// Circuit breakers. The type is per-node, and a dead node's breakers stop counting.
     pub const CIRCUIT_BREAKER: Self = BuiltIn::CircuitBreaker.state_type();
-    /// Orders to drain a backend. The type is shared, so an order outlives the node through which it was given.
+    /// Orders to drain a backend. The type is shared, so an order outlives the node through which
+    /// it was given.
     pub const DRAIN: Self = BuiltIn::Drain.state_type();
-    /// Tracked connections. The type is per-node, and a dead node's connections are kept, so that other nodes can take
-    /// them over.
+    /// Tracked connections. The type is per-node, and a dead node's connections are kept, so that
+    /// other nodes can take them over.
     pub const CONNTRACK: Self = BuiltIn::Conntrack.state_type();
 
-    /// Each node's progress with a drain. The type is per-node, and a dead node's progress stops counting.
+    /// Each node's progress with a drain. The type is per-node, and a dead node's progress stops
+    /// counting.
     pub const DRAIN_PROGRESS: Self = BuiltIn::DrainProgress.state_type();
-    /// Each node's share of cluster-wide counters. The type is per-node, and a dead node's share stops counting.
+    /// Each node's share of cluster-wide counters. The type is per-node, and a dead node's share
+    /// stops counting.
     pub const COUNTER: Self = BuiltIn::Counter.state_type();
 
-    /// The types whose name alone gives their kind. Programs of earlier releases may use the others with either kind.
+    /// The types whose name alone gives their kind. Programs of earlier releases may use the others
+    /// with either kind.
     pub(crate) const BUILT_IN: [Self; 6] = [
         Self::HEALTH,
         Self::CIRCUIT_BREAKER,
@@ -271,13 +279,15 @@ pub struct StateKey {
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Value(Bytes);
 
-/// Whether `T` is `Value`, or a reference to one. Serde cannot tell, and a `TypeId` would need `T: 'static`.
+/// Whether `T` is `Value`, or a reference to one. Serde cannot tell, and a `TypeId` would need
+/// `T: 'static`.
 fn is_value<T: ?Sized>() -> bool {
     type_name::<T>().trim_start_matches('&') == type_name::<Value>()
 }
 
 impl Value {
-    /// Encodes `value` as MessagePack with named fields. A `Value` is encoded already, and stays as it is.
+    /// Encodes `value` as MessagePack with named fields. A `Value` is encoded already, and stays as
+    /// it is.
     ///
     /// # Errors
     /// - [`Error::Encode`] if `value` cannot be encoded.
@@ -290,8 +300,8 @@ impl Value {
         Self::of_sink(sink, result)?.unwrapped::<T>()
     }
 
-    /// Like `encode`, in serde's human-readable forms, where an address is text. Only those can be read under `tag`,
-    /// `flatten` and `untagged`.
+    /// Like `encode`, in serde's human-readable forms, where an address is text. Only those can be
+    /// read under `tag`, `flatten` and `untagged`.
     pub(crate) fn encode_readable<T: Serialize>(value: &T) -> Result<Self, Error> {
         let mut sink = limits::Capped::new(limits::VALUE_LEN_MAX);
         let mut serializer = rmp_serde::Serializer::new(&mut sink)
@@ -343,7 +353,8 @@ impl Value {
     ///
     /// # Errors
     /// - [`Error::ValueTooLarge`] if there are more than 256 KiB.
-    /// - [`Error::MalformedValue`] if the bytes are not exactly one MessagePack value of at most 32 levels.
+    /// - [`Error::MalformedValue`] if the bytes are not exactly one MessagePack value of at most 32
+    ///   levels.
     pub fn from_bytes(bytes: impl Into<Bytes>) -> Result<Self, Error> {
         let bytes = bytes.into();
         limits::check_value(&bytes)?;
@@ -362,13 +373,14 @@ impl Value {
         self.0
     }
 
-    /// Decodes the value: from serde's compact forms, or else from the human-readable ones that a [`Map`](crate::Map) and
-    /// `phalanx set` write.
+    /// Decodes the value: from serde's compact forms, or else from the human-readable ones that a
+    /// [`Map`](crate::Map) and `phalanx set` write.
     ///
     /// # Errors
     /// Returns [`Error::Decode`] if the bytes are not a `T`.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        // Releases up to 0.1.1 wrap a `Value` in a byte string, and their programs decode it as a `Value` again.
+        // Releases up to 0.1.1 wrap a `Value` in a byte string, and their programs decode it as a
+        // `Value` again.
         let is_wrapped = || {
             self.byte_string()
                 .is_some_and(|inner| limits::check_value(&inner).is_ok())
@@ -387,8 +399,8 @@ impl Value {
         })
     }
 
-    /// Decodes a type whose compact and human-readable forms are equal, as those of all built-in records are. `decode` would
-    /// compile a second decoder for it.
+    /// Decodes a type whose compact and human-readable forms are equal, as those of all built-in
+    /// records are. `decode` would compile a second decoder for it.
     pub(crate) fn decode_compact<T: DeserializeOwned>(&self) -> Result<T, Error> {
         rmp_serde::from_slice(&self.0).map_err(|source| Error::Decode {
             source: source.into(),
@@ -453,8 +465,8 @@ pub struct SyncableState {
     pub source_node: NodeId,
     /// The time of the write, by the writer's wall clock. It never decides a conflict.
     pub timestamp: SystemTime,
-    /// Whether the record was removed or has expired. The value is then nil, and the version is that of the removal or
-    /// of the expired record. Only providers receive such records.
+    /// Whether the record was removed or has expired. The value is then nil, and the version is
+    /// that of the removal or of the expired record. Only providers receive such records.
     #[serde(default)]
     pub deleted: bool,
 }
@@ -548,9 +560,10 @@ impl WriteOptions {
 
     /// Lets the record expire after `ttl`.
     ///
-    /// With zero, the record is sent and expires at once. The watchers and providers of the nodes that it reaches see
-    /// it, but no repair brings it to the other nodes. A node also misses it if a push-pull delivers its tombstone
-    /// first. So if every node must see a record, give it some time to live.
+    /// With zero, the record is sent and expires at once. The watchers and providers of the nodes
+    /// that it reaches see it, but no repair brings it to the other nodes. A node also misses it if
+    /// a push-pull delivers its tombstone first. So if every node must see a record, give it some
+    /// time to live.
     pub fn with_ttl(mut self, ttl: Duration) -> Self {
         self.base.ttl = Some(ttl);
         self
@@ -590,8 +603,9 @@ pub enum StateChange {
         /// The expired record.
         old: SyncableState,
     },
-    /// The reader was too slow for every change, and got only the newest change of some keys. A copy that it keeps is
-    /// right, so it should read on. A reader that starts a new watch instead must clear its copy first.
+    /// The reader was too slow for every change, and got only the newest change of some keys. A
+    /// copy that it keeps is right, so it should read on. A reader that starts a new watch instead
+    /// must clear its copy first.
     Lagged {
         /// The number of skipped changes.
         missed: u64,
@@ -611,7 +625,8 @@ impl StateChange {
     }
 }
 
-/// The result of a confirmed write, such as [`Map::insert_confirmed`](crate::Map::insert_confirmed).
+/// The result of a confirmed write, such as
+/// [`Map::insert_confirmed`](crate::Map::insert_confirmed).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(
     clippy::exhaustive_structs,
@@ -620,8 +635,8 @@ impl StateChange {
 pub struct Spread {
     /// The alive nodes that confirmed the record, this node included.
     pub reached: std::collections::BTreeSet<NodeId>,
-    /// The alive nodes that did not confirm it in time. The set includes this node while it does not know its peers
-    /// yet.
+    /// The alive nodes that did not confirm it in time. The set includes this node while it does
+    /// not know its peers yet.
     pub missing: std::collections::BTreeSet<NodeId>,
 }
 
@@ -633,11 +648,12 @@ pub struct Holders {
     pub confirmed: std::collections::BTreeSet<NodeId>,
     /// The nodes that answered that they do not have it yet.
     pub lacking: std::collections::BTreeSet<NodeId>,
-    /// The nodes that did not answer, and may have it. A node of an older version does not answer while it lacks the
-    /// record. The set includes this node while it does not know its peers yet, since it may have the only copy.
+    /// The nodes that did not answer, and may have it. A node of an older version does not answer
+    /// while it lacks the record. The set includes this node while it does not know its peers yet,
+    /// since it may have the only copy.
     pub silent: std::collections::BTreeSet<NodeId>,
-    /// The nodes in `confirmed` that this node cannot reach, each with the member that passed its answer on. Such an
-    /// answer is only as trustworthy as that member.
+    /// The nodes in `confirmed` that this node cannot reach, each with the member that passed its
+    /// answer on. Such an answer is only as trustworthy as that member.
     #[serde(default)]
     pub second_hand: std::collections::BTreeMap<NodeId, NodeId>,
 }

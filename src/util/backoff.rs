@@ -1,4 +1,5 @@
-//! Pauses that double with each failure, up to a limit. Callers add their own jitter, since the core's must replay.
+//! Pauses that double with each failure, up to a limit. Callers add their own jitter, since the
+//! core's must replay.
 
 use std::time::Duration;
 

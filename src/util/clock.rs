@@ -24,7 +24,8 @@ pub(crate) fn wall_now() -> SystemTime {
     SystemTime::now()
 }
 
-/// Makes this thread's wall clock advance with paused time. Otherwise its nodes look freshly started for the whole test.
+/// Makes this thread's wall clock advance with paused time. Otherwise its nodes look freshly
+/// started for the whole test.
 #[cfg(test)]
 pub(crate) fn let_wall_follow_tokio() {
     WALL_ORIGIN.set(Some((SystemTime::now(), monotonic())));
@@ -35,7 +36,8 @@ pub(crate) fn monotonic() -> Instant {
     Instant::now()
 }
 
-/// Moves a timer. A plain `reset` to a later time leaves it in its place, where it wakes the thread for nothing.
+/// Moves a timer. A plain `reset` to a later time leaves it in its place, where it wakes the thread
+/// for nothing.
 pub(crate) fn move_timer(mut timer: Pin<&mut Sleep>, to: Instant) {
     // tokio moves only a timer that is brought forward, by at least a tick.
     if to > timer.deadline()

@@ -1,7 +1,9 @@
-//! Sorts and collects with little machine code, for every path but those that run for each record or request.
+//! Sorts and collects with little machine code, for every path but those that run for each record
+//! or request.
 //!
-//! The standard library compiles its whole sort again for each closure, and for each iterator that is collected into a
-//! `BTreeMap`. The sorts here share one copy, at the price of an allocation, and an indirect call for each comparison.
+//! The standard library compiles its whole sort again for each closure, and for each iterator that
+//! is collected into a `BTreeMap`. The sorts here share one copy, at the price of an allocation,
+//! and an indirect call for each comparison.
 
 use std::{cmp::Ordering, collections::BTreeMap};
 

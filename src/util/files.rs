@@ -1,7 +1,7 @@
 //! Replaces files atomically, notices their changes, and makes new names survive a power failure.
 //!
-//! Every file that phalanx writes, or reads back, goes through these functions. They follow only the symbolic links of root
-//! and of the process's user, in any part of a path.
+//! Every file that phalanx writes, or reads back, goes through these functions. They follow only
+//! the symbolic links of root and of the process's user, in any part of a path.
 
 #[cfg(unix)]
 mod place;
@@ -21,7 +21,8 @@ use self::place::Place;
 #[cfg(not(unix))]
 use self::plain_place::PlainPlace as Place;
 
-/// The next contents of a file, in a hidden draft beside it. Dropping it removes the draft and leaves the file alone.
+/// The next contents of a file, in a hidden draft beside it. Dropping it removes the draft and
+/// leaves the file alone.
 #[derive(Debug)]
 pub struct Replacement {
     file: File,
@@ -31,10 +32,12 @@ pub struct Replacement {
 }
 
 impl Replacement {
-    /// Begins to replace the file that `path` leads to, and keeps its mode, owner, group and extended attributes as far
-    /// as this user may set them. A new file gets `mode`, less the umask. Another hard link keeps the old contents.
+    /// Begins to replace the file that `path` leads to, and keeps its mode, owner, group and
+    /// extended attributes as far as this user may set them. A new file gets `mode`, less the
+    /// umask. Another hard link keeps the old contents.
     ///
-    /// The draft has a fixed name, so that crashes leave one at most. A file must therefore have only one writer.
+    /// The draft has a fixed name, so that crashes leave one at most. A file must therefore have
+    /// only one writer.
     ///
     /// # Errors
     /// If the draft cannot be made.
@@ -50,8 +53,8 @@ impl Replacement {
         })
     }
 
-    /// Begins a file that takes nothing from its predecessor, and replaces a link and not its target. Whoever has planted
-    /// either must not get a key.
+    /// Begins a file that takes nothing from its predecessor, and replaces a link and not its
+    /// target. Whoever has planted either must not get a key.
     ///
     /// # Errors
     /// If the draft cannot be made.
@@ -77,7 +80,8 @@ impl Replacement {
         self.file.sync_all()
     }
 
-    /// Puts the draft in the file's place. Returns that place, whose name is durable only after `sync_name`.
+    /// Puts the draft in the file's place. Returns that place, whose name is durable only after
+    /// `sync_name`.
     ///
     /// # Errors
     /// If the draft cannot be flushed or renamed. The file is then as it was.
@@ -195,7 +199,8 @@ pub(crate) fn remove_dir(dir: &Path) -> io::Result<()> {
     Place::of_name(dir)?.remove_folder()
 }
 
-/// Checks that `path` leads through no link of another user. This is for a diagnosis, and for a call that takes only a path.
+/// Checks that `path` leads through no link of another user. This is for a diagnosis, and for a
+/// call that takes only a path.
 ///
 /// # Errors
 /// If it does, or a folder on the way cannot be entered.
@@ -240,8 +245,8 @@ fn hidden_name(path: &Path, suffix: &str) -> OsString {
     name
 }
 
-/// A file's state at one moment. It differs once the file has been written or replaced, also if its size and its time
-/// of modification were kept.
+/// A file's state at one moment. It differs once the file has been written or replaced, also if its
+/// size and its time of modification were kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileStamp {
     len: u64,
@@ -399,7 +404,8 @@ pub(crate) mod tests {
     fn a_replaced_file_keeps_its_access_control_list() {
         use rustix::fs::{XattrFlags, getxattr, setxattr};
 
-        // Version 2, then tag, rights and id: the owner, the user 33, the group, the mask and the others.
+        // Version 2, then tag, rights and id: the owner, the user 33, the group, the mask and the
+        // others.
         let entries = [
             (1, 6, u32::MAX),
             (2, 4, 33),

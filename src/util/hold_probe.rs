@@ -12,7 +12,8 @@ struct Probes {
 
 static PROBES: OnceLock<Probes> = OnceLock::new();
 
-/// Has each thread call `begin` after it locks a core, and `end` before it unlocks it. Only the first call counts.
+/// Has each thread call `begin` after it locks a core, and `end` before it unlocks it. Only the
+/// first call counts.
 pub fn probe_holds(begin: fn(), end: fn()) {
     PROBES.get_or_init(|| Probes { begin, end });
 }

@@ -11,7 +11,8 @@ pub(crate) const UNITS: [(u64, &[&str]); 5] = [
     (1, &["ms"]),
 ];
 
-/// Reads one or more numbers with units: `2s`, `1.5h`, `1h30m`. The meaning of a bare number is left to the caller.
+/// Reads one or more numbers with units: `2s`, `1.5h`, `1h30m`. The meaning of a bare number is
+/// left to the caller.
 #[must_use]
 #[cfg_attr(
     not(all(feature = "control", unix)),
@@ -39,7 +40,8 @@ pub fn duration(text: &str) -> Option<Duration> {
     sum
 }
 
-/// Whether `HOST:PORT` is no IP address, but would be taken for one: resolvers read `127.0.0.010` as `127.0.0.8`.
+/// Whether `HOST:PORT` is no IP address, but would be taken for one: resolvers read `127.0.0.010`
+/// as `127.0.0.8`.
 #[must_use]
 #[cfg_attr(
     not(all(feature = "control", unix)),

@@ -1,4 +1,5 @@
-//! Back-off for recurring warnings: a fault is logged at once, then at growing intervals with a count.
+//! Back-off for recurring warnings: a fault is logged at once, then at growing intervals with a
+//! count.
 
 use std::time::Duration;
 

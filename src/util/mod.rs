@@ -1,4 +1,5 @@
-//! Small tools that know nothing of the protocol: clocks, locks, files, back-offs, and text for people.
+//! Small tools that know nothing of the protocol: clocks, locks, files, back-offs, and text for
+//! people.
 
 #[cfg_attr(
     not(feature = "cli"),

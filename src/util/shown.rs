@@ -1,5 +1,5 @@
-//! Formats user-supplied values and paths for messages: on one line, truncated, and hidden if they may be a private
-//! key.
+//! Formats user-supplied values and paths for messages: on one line, truncated, and hidden if they
+//! may be a private key.
 
 use std::{collections::HashSet, path::Path};
 
@@ -7,7 +7,8 @@ use std::{collections::HashSet, path::Path};
 const SHOWN_MAX: usize = 120;
 /// The placeholder for a text that may be a key.
 pub(crate) const HIDDEN: &str = "(not shown: it may be a key)";
-/// The shortest run of base64 that is examined. The shortest private key, Ed25519 in PKCS#8, has 64 characters.
+/// The shortest run of base64 that is examined. The shortest private key, Ed25519 in PKCS#8, has 64
+/// characters.
 const RUN_MIN: usize = 32;
 /// The digits of the shortest bare key, 32 bytes, in hexadecimal.
 const HEX_MIN: usize = 64;
@@ -16,7 +17,8 @@ pub(crate) const TOKEN_PREFIX: &str = "phalanx-token-";
 /// The longest reason sent or kept, in characters.
 pub(crate) const REASON_LEN_MAX: usize = 256;
 
-/// Escapes and truncates `text`, so that a peer cannot inject lines or terminal sequences into a log.
+/// Escapes and truncates `text`, so that a peer cannot inject lines or terminal sequences into a
+/// log.
 pub(crate) fn one_line(text: &str) -> String {
     let mut line = String::new();
     for character in text.chars() {
@@ -89,7 +91,8 @@ pub fn path(path: &Path) -> String {
         .collect()
 }
 
-/// Whether a text certainly contains a private key, as PEM, in a token, as a JWK, or as DER in base64 or hexadecimal.
+/// Whether a text certainly contains a private key, as PEM, in a token, as a JWK, or as DER in
+/// base64 or hexadecimal.
 pub(crate) fn is_key(text: &str) -> bool {
     // Matches truncated PEM too.
     let is_pem =
@@ -102,7 +105,8 @@ pub(crate) fn is_key(text: &str) -> bool {
         || hex_runs(text).iter().any(|bytes| bytes.len() > HEX_MIN / 2 && is_head_of_key(bytes))
 }
 
-/// Whether a text contains at least the beginning of a token. A file's name such as `phalanx-token-1.txt` does not count.
+/// Whether a text contains at least the beginning of a token. A file's name such as
+/// `phalanx-token-1.txt` does not count.
 #[must_use]
 pub fn is_token(text: &str) -> bool {
     let is_payload = |rest: &str| {
@@ -127,8 +131,8 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_'))
 }
 
-/// Decodes the runs of at least `HEX_MIN` hexadecimal digits, which may be grouped as in a dump. Skips those that are
-/// labelled as a hash or a container's id.
+/// Decodes the runs of at least `HEX_MIN` hexadecimal digits, which may be grouped as in a dump.
+/// Skips those that are labelled as a hash or a container's id.
 fn hex_runs(text: &str) -> Vec<Vec<u8>> {
     let text = text
         .replace("\\n", " ")
@@ -156,8 +160,8 @@ pub fn is_pem(text: &str) -> bool {
     text.contains("-----BEGIN ") || is_key(text)
 }
 
-/// Whether a text may be all or part of a key: any PEM, or random-looking base64 or hexadecimal. A false positive
-/// only hides a value.
+/// Whether a text may be all or part of a key: any PEM, or random-looking base64 or hexadecimal. A
+/// false positive only hides a value.
 pub fn may_be_key(text: &str) -> bool {
     let is_dump = text.contains("Private-Key:"); // the output of `openssl pkey -text`
     // The `d` of a JWK for a curve of 256, 384 or 521 bits.
@@ -180,8 +184,9 @@ fn runs(text: &str) -> impl Iterator<Item = &[u8]> {
         .filter(|run| run.len() >= RUN_MIN)
 }
 
-/// Whether base64 looks like random bytes, where the character class changes at two of three positions. It changes far
-/// less often in words and paths, and hexadecimal has letters of only one case.
+/// Whether base64 looks like random bytes, where the character class changes at two of three
+/// positions. It changes far less often in words and paths, and hexadecimal has letters of only one
+/// case.
 pub(crate) fn is_random(run: &[u8]) -> bool {
     let kind = |byte: u8| match byte {
         b'A'..=b'Z' => 1,
@@ -276,7 +281,8 @@ pub(crate) fn listed(names: impl IntoIterator<Item: AsRef<str>>) -> String {
 mod tests {
     use super::*;
 
-    /// The heads of keys as `openssl genpkey` and `openssl ecparam` write them, without the secret itself.
+    /// The heads of keys as `openssl genpkey` and `openssl ecparam` write them, without the secret
+    /// itself.
     const HEADS: [(&str, &[u8]); 7] = [
         (
             "P-256 in PKCS#8",

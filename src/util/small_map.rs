@@ -1,10 +1,11 @@
 //! An ordered map in a sorted vector, with the methods of `BTreeMap`.
 //!
-//! A B-tree compiles to several times as much code, again for each type of its entries. It also allocates room for eleven
-//! entries with its first: 2 kB for a single health report.
+//! A B-tree compiles to several times as much code, again for each type of its entries. It also
+//! allocates room for eleven entries with its first: 2 kB for a single health report.
 //!
-//! An insertion or removal moves the entries behind it. So use this type for members, zones, pools, state types and open requests,
-//! and a B-tree for whatever grows with records or backends, or with the length of a peer's message.
+//! An insertion or removal moves the entries behind it. So use this type for members, zones, pools,
+//! state types and open requests, and a B-tree for whatever grows with records or backends, or with
+//! the length of a peer's message.
 
 #[cfg(test)]
 mod tests;
@@ -18,7 +19,8 @@ const EXACT_LEN_MAX: usize = 64;
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct SmallMap<K, V>(Vec<(K, V)>);
 
-/// An iterator over a part of each entry. An `impl Iterator` would borrow the map until the end of its scope.
+/// An iterator over a part of each entry. An `impl Iterator` would borrow the map until the end of
+/// its scope.
 type Parts<'a, K, V, Part> = iter::Map<slice::Iter<'a, (K, V)>, fn(&'a (K, V)) -> Part>;
 
 impl<K, V> SmallMap<K, V> {
@@ -92,7 +94,8 @@ impl<K, V> SmallMap<K, V> {
         entry
     }
 
-    /// Frees the memory that a burst has taken. Room for a few entries stays, so that a request need not allocate.
+    /// Frees the memory that a burst has taken. Room for a few entries stays, so that a request
+    /// need not allocate.
     fn release_room(&mut self) {
         if self.0.capacity() > 4 * self.len() + 8 {
             self.0.shrink_to_fit();

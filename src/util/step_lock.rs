@@ -1,7 +1,8 @@
 //! The mutex of the core, which long jobs take once for each of their steps.
 //!
-//! A standard mutex is unfair: a job that locks it again at once wins over a waiter, which must first wake up. A fair
-//! one would cost a context switch for each contended read. So only long jobs give way.
+//! A standard mutex is unfair: a job that locks it again at once wins over a waiter, which must
+//! first wake up. A fair one would cost a context switch for each contended read. So only long jobs
+//! give way.
 
 use std::{
     ops::DerefMut,
@@ -31,7 +32,8 @@ impl<T> StepLock<T> {
         guard
     }
 
-    /// Blocks until the first waiting thread, if there is one, has the lock. The caller must not hold the lock.
+    /// Blocks until the first waiting thread, if there is one, has the lock. The caller must not
+    /// hold the lock.
     pub(crate) fn give_way(&self) {
         drop(lock(&self.queue));
     }

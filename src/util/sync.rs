@@ -32,7 +32,8 @@ pub(crate) fn write<T: ?Sized>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
     lock.write().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Process-wide log back-off for panics in user code, by caller and message: peers may trigger one per record.
+/// Process-wide log back-off for panics in user code, by caller and message: peers may trigger one
+/// per record.
 static PANICS: Mutex<Faults<(&str, String)>> = Mutex::new(Faults::new());
 
 /// Calls user code; `None` if it panicked, which is logged.
@@ -69,7 +70,8 @@ pub(crate) fn discard(payload: Box<dyn Any + Send>) {
     }
 }
 
-/// Log calls that are collected under a lock and run on drop, after it: a blocked log must not block readers.
+/// Log calls that are collected under a lock and run on drop, after it: a blocked log must not
+/// block readers.
 #[derive(Default)]
 pub(crate) struct DeferredLogs<'a>(Vec<Box<dyn FnOnce() + 'a>>);
 

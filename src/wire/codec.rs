@@ -1,6 +1,6 @@
-//! Encodes and decodes packets. A packet is a version byte followed by parts; a part is a kind, a length and a
-//! MessagePack body. Receivers skip unknown kinds from 128 up, and unknown fields at the end of a struct, so that
-//! later versions can add both.
+//! Encodes and decodes packets. A packet is a version byte followed by parts; a part is a kind, a
+//! length and a MessagePack body. Receivers skip unknown kinds from 128 up, and unknown fields at
+//! the end of a struct, so that later versions can add both.
 
 use bytes::Bytes;
 use bytestring::ByteString;
@@ -74,7 +74,8 @@ impl Packet {
         self.set_body_len(from);
     }
 
-    /// Writes the length of the body that begins at `from` into the byte before it. Moves the body if one byte is too few.
+    /// Writes the length of the body that begins at `from` into the byte before it. Moves the body
+    /// if one byte is too few.
     fn set_body_len(&mut self, from: usize) {
         let len = self.bytes.len() - from;
         if let Ok(short @ ..0x80) = u8::try_from(len) {
@@ -84,8 +85,8 @@ impl Packet {
         }
     }
 
-    /// Adds a large part of roughly `about` bytes. Its length is padded to three bytes, so that the body is allocated
-    /// once and never moved.
+    /// Adds a large part of roughly `about` bytes. Its length is padded to three bytes, so that the
+    /// body is allocated once and never moved.
     pub(crate) fn push_long<T: Serialize>(&mut self, kind: u8, body: &T, about: usize) {
         self.bytes.reserve(about);
         self.bytes.extend_from_slice(&[kind, 0x80, 0x80, 0]);
@@ -133,8 +134,8 @@ fn encode_into<T: Serialize>(bytes: &mut Vec<u8>, body: &T) {
     rmp_serde::encode::write(bytes, body).expect("a wire type always encodes into memory");
 }
 
-/// Decodes exactly one MessagePack value, after checking its depth and that its lengths fit the input. Skips
-/// unknown fields.
+/// Decodes exactly one MessagePack value, after checking its depth and that its lengths fit the
+/// input. Skips unknown fields.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
     check_bounds(bytes)?;
     decoder::from_slice(bytes).map_err(|_| Malformed("not the message its kind promises"))
@@ -148,13 +149,14 @@ fn check_bounds(bytes: &[u8]) -> Result<(), Malformed> {
     }
 }
 
-/// Returns a name that ends its frame, without the fields that a later version may add behind a zero byte.
+/// Returns a name that ends its frame, without the fields that a later version may add behind a
+/// zero byte.
 pub(crate) fn last_name(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes.split(|byte| *byte == 0).next()?).ok()
 }
 
-/// Decodes records without copying: keys and values are slices of `body`. A frame carries a thousand records, and
-/// allocating for each takes longer than storing it.
+/// Decodes records without copying: keys and values are slices of `body`. A frame carries a
+/// thousand records, and allocating for each takes longer than storing it.
 pub(crate) fn decode_records(body: &Bytes) -> Result<RecordBatch, Malformed> {
     let RecordBatch {
         state_type,

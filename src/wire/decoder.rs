@@ -1,11 +1,13 @@
-//! Decodes phalanx's own messages and files from MessagePack. rmp-serde encodes them, and decodes the values of records.
+//! Decodes phalanx's own messages and files from MessagePack. rmp-serde encodes them, and decodes
+//! the values of records.
 //!
 //! This decoder differs from rmp-serde's in three ways:
 //!
-//! - It skips the fields that a later version has appended to a struct. Tuples keep their exact length.
+//! - It skips the fields that a later version has appended to a struct. Tuples keep their exact
+//!   length.
 //! - Its error has no text, so that it never repeats bytes that a peer chose.
-//! - It reads markers in one function for all types. rmp-serde compiles that function again for each struct, list and
-//!   field name, and our messages have hundreds of those.
+//! - It reads markers in one function for all types. rmp-serde compiles that function again for
+//!   each struct, list and field name, and our messages have hundreds of those.
 
 #[cfg(test)]
 mod tests;
@@ -21,8 +23,8 @@ use serde::de::{
 use self::token::{NIL, WireToken};
 use crate::wire::limits;
 
-/// Bounds the nesting of values that no type describes: skipped fields, and those under serde's `tag` or `flatten`.
-/// Nothing else needs a bound, since no message contains itself.
+/// Bounds the nesting of values that no type describes: skipped fields, and those under serde's
+/// `tag` or `flatten`. Nothing else needs a bound, since no message contains itself.
 const DEPTH_MAX: usize = 32;
 
 /// The bytes are not a value of the expected type.
@@ -43,7 +45,8 @@ pub(crate) fn from_slice<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T
     T::deserialize(&mut Decoder::new(bytes))
 }
 
-/// Decodes the first value of `bytes`, but returns it only if a later version has appended fields to one of its structs.
+/// Decodes the first value of `bytes`, but returns it only if a later version has appended fields
+/// to one of its structs.
 pub(super) fn if_extended<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Option<T> {
     let mut decoder = Decoder::new(bytes);
     let known = T::deserialize(&mut decoder).ok()?;
@@ -78,7 +81,8 @@ impl<'de> Decoder<'de> {
         true
     }
 
-    /// Consumes the map around a variant and its contents. A variant without contents is a bare name.
+    /// Consumes the map around a variant and its contents. A variant without contents is a bare
+    /// name.
     fn take_variant_map(&mut self) -> Result<bool> {
         let before = self.rest;
         let has_contents = matches!(self.token()?, WireToken::Map(1));

@@ -1,4 +1,5 @@
-//! The request to an issuer's port, and its answer. Each fills one direction of the connection's only stream.
+//! The request to an issuer's port, and its answer. Each fills one direction of the connection's
+//! only stream.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -20,8 +21,8 @@ pub(crate) const REQUEST: Duration = Duration::from_secs(5);
 pub(crate) struct EnrolRequest {
     /// A signing request (PKCS #10) in DER. Empty in a renewal, whose key the handshake has proved.
     pub(crate) csr: Bytes,
-    /// The client only wants to know whether it would be refused, so the issuer logs nothing. The answer's chain
-    /// then lacks the client's certificate.
+    /// The client only wants to know whether it would be refused, so the issuer logs nothing. The
+    /// answer's chain then lacks the client's certificate.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_trial: bool,
 }
@@ -48,7 +49,8 @@ pub(crate) struct EnrolAnswer {
     pub(crate) seeds: Vec<SocketAddr>,
     /// Only for a token. The client keeps the roots that its token pins.
     pub(crate) roots: Vec<Bytes>,
-    /// All revocation lists for a token, and as the proof of a revocation. A renewal has only the issuer's own.
+    /// All revocation lists for a token, and as the proof of a revocation. A renewal has only the
+    /// issuer's own.
     pub(crate) lists: Vec<Bytes>,
     /// Only for a token, and only if the issuer's node has roles on.
     #[serde(default, skip_serializing_if = "Option::is_none")]

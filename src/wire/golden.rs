@@ -1,6 +1,7 @@
-//! Compares the encoding of each message with the bytes of the releases: `golden.txt` has those of wire version 1, and
-//! `golden-0.1.1.txt` all others of that release. A build that differs cannot join older nodes, and needs a new wire version.
-//! `PHALANX_GOLDEN=write cargo test --lib golden` rewrites the files.
+//! Compares the encoding of each message with the bytes of the releases: `golden.txt` has those of
+//! wire version 1, and `golden-0.1.1.txt` all others of that release. A build that differs cannot
+//! join older nodes, and needs a new wire version. `PHALANX_GOLDEN=write cargo test --lib golden`
+//! rewrites the files.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 

@@ -1,5 +1,5 @@
-//! The introductions that open a connection: the dialler's hello and the listener's welcome. They are the only messages
-//! that `net` decodes.
+//! The introductions that open a connection: the dialler's hello and the listener's welcome. They
+//! are the only messages that `net` decodes.
 
 use std::net::SocketAddr;
 
@@ -12,12 +12,13 @@ use crate::NodeId;
 pub(crate) const VERSION_MIN: u16 = 1;
 /// The newest wire version this build speaks.
 ///
-/// A cluster is upgraded node by node: two nodes use the newest version that both support. Relayed data (claims,
-/// records) has no version, and must stay readable for the oldest node. Most changes need no new version, because
-/// receivers skip unknown kinds from [`OPTIONAL_FROM`](super::codec::OPTIONAL_FROM) up and, from version 2 on,
-/// unknown fields.
+/// A cluster is upgraded node by node: two nodes use the newest version that both support. Relayed
+/// data (claims, records) has no version, and must stay readable for the oldest node. Most changes
+/// need no new version, because receivers skip unknown kinds from
+/// [`OPTIONAL_FROM`](super::codec::OPTIONAL_FROM) up and, from version 2 on, unknown fields.
 pub(crate) const VERSION_MAX: u16 = 2;
-/// A mock next version for upgrade tests. Each of its packets has a part that the current version refuses.
+/// A mock next version for upgrade tests. Each of its packets has a part that the current version
+/// refuses.
 #[cfg(test)]
 pub(crate) const VERSION_NEXT: u16 = VERSION_MAX + 1;
 
@@ -34,8 +35,8 @@ pub(crate) struct Introduction {
     pub(crate) zone: Option<String>,
     /// The advertised address, which may differ from the one it dials from.
     pub(crate) listen: Option<SocketAddr>,
-    /// The receiver's greatest epoch known to the sender, or 0. A node that lost its state or its clock learns from it
-    /// that it must raise its epoch.
+    /// The receiver's greatest epoch known to the sender, or 0. A node that lost its state or its
+    /// clock learns from it that it must raise its epoch.
     pub(crate) your_epoch: u64,
     /// An encoded `CoreHello`, opaque to the transport.
     pub(crate) core: Bytes,

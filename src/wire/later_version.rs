@@ -1,4 +1,5 @@
-//! Encodes wire types for tests as a later version might: with more fields behind those of every struct.
+//! Encodes wire types for tests as a later version might: with more fields behind those of every
+//! struct.
 
 use serde::Serialize;
 

@@ -8,10 +8,11 @@ use crate::Error;
 pub(crate) const KEY_LEN_MAX: usize = 512;
 /// The longest name of a state type, in bytes.
 pub(crate) const TYPE_LEN_MAX: usize = 64;
-/// The most types of programs that a node stores, however many its peers send. Up to 0.1.3 the built-in types count too,
-/// and those releases refuse a longer list of types.
+/// The most types of programs that a node stores, however many its peers send. Up to 0.1.3 the
+/// built-in types count too, and those releases refuse a longer list of types.
 pub(crate) const TYPES_MAX: usize = 256;
-/// The most types with the built-in ones, which always have room. It leaves some for those of later releases.
+/// The most types with the built-in ones, which always have room. It leaves some for those of later
+/// releases.
 pub(crate) const ALL_TYPES_MAX: usize = TYPES_MAX + 64;
 /// The longest value, in bytes of MessagePack.
 pub(crate) const VALUE_LEN_MAX: usize = 256 * 1024;
@@ -32,22 +33,23 @@ pub(crate) const DIRECT_LEN_MAX: usize = FRAME_LEN_MAX;
 pub(crate) const CHANNEL_LEN_MAX: usize = 64;
 /// The longest hello or welcome, in bytes: a certificate chain, a claim and tags fit.
 pub(crate) const HELLO_LEN_MAX: usize = 32 * 1024;
-/// The longest message that SWIM sends as a datagram, in bytes. Ordinary loss can pass for an MTU black hole,
-/// after which a path carries 1,162.
+/// The longest message that SWIM sends as a datagram, in bytes. Ordinary loss can pass for an MTU
+/// black hole, after which a path carries 1,162.
 pub(crate) const DATAGRAM_LEN_MAX: usize = 1_150;
 /// The longest certificate chain in a claim, in bytes.
 pub(crate) const CHAIN_LEN_MAX: usize = 16 * 1024;
-/// The longest body of a claim, in bytes. Its known fields take under 5 KiB; unknown ones are stored and relayed too.
+/// The longest body of a claim, in bytes. Its known fields take under 5 KiB; unknown ones are
+/// stored and relayed too.
 pub(crate) const CLAIM_LEN_MAX: usize = 8 * 1024;
 /// The longest proof of a record, in bytes: an RSA-8192 signature and the other fields.
 pub(crate) const PROOF_LEN_MAX: usize = 1_200;
 
-/// The longest revocation list that is sent whole, in bytes: about 29,000 entries of 35 bytes (with 16-byte serial
-/// numbers). A longer one does not fit a frame, and is sent in pieces.
+/// The longest revocation list that is sent whole, in bytes: about 29,000 entries of 35 bytes (with
+/// 16-byte serial numbers). A longer one does not fit a frame, and is sent in pieces.
 pub(crate) const LIST_LEN_MAX: usize = FRAME_LEN_MAX - 1024;
 
-/// The terms of a token bucket. Reading pauses while a peer is over a budget. Datagrams have no flow control, so a lasting
-/// excess of them closes the connection.
+/// The terms of a token bucket. Reading pauses while a peer is over a budget. Datagrams have no
+/// flow control, so a lasting excess of them closes the connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RateBudget {
     pub(crate) per_second: u32,
@@ -59,8 +61,8 @@ pub(crate) const DATAGRAMS: RateBudget = RateBudget {
     per_second: 5_000,
     burst: 10_000,
 };
-/// Datagrams sent to one peer; the excess takes the message stream, which has flow control. Below [`DATAGRAMS`],
-/// because clocks differ and a path may bunch packets.
+/// Datagrams sent to one peer; the excess takes the message stream, which has flow control. Below
+/// [`DATAGRAMS`], because clocks differ and a path may bunch packets.
 pub(crate) const DATAGRAMS_SENT: RateBudget = RateBudget {
     per_second: 4_000,
     burst: 8_000,
@@ -70,8 +72,8 @@ pub(crate) const RECORDS: RateBudget = RateBudget {
     per_second: 200_000,
     burst: 200_000,
 };
-/// Claims, accusations and requests about other members, from one peer. The burst covers a node's share of the claims
-/// when a thousand nodes start at once.
+/// Claims, accusations and requests about other members, from one peer. The burst covers a node's
+/// share of the claims when a thousand nodes start at once.
 pub(crate) const HEARSAY: RateBudget = RateBudget {
     per_second: 200,
     burst: 2_000,
@@ -81,7 +83,8 @@ pub(crate) const STREAMS: RateBudget = RateBudget {
     per_second: 20,
     burst: 40,
 };
-/// Concurrent streams of one peer, excluding direct messages: one for messages, the rest for exchanges and echoes.
+/// Concurrent streams of one peer, excluding direct messages: one for messages, the rest for
+/// exchanges and echoes.
 pub(crate) const STREAMS_OPEN_MAX: u32 = 8;
 /// Streams of any kind that a peer opens.
 pub(crate) const STREAMS_ALL: RateBudget = RateBudget {
@@ -93,12 +96,13 @@ pub(crate) const DIRECT_SENT: RateBudget = RateBudget {
     per_second: 4_000,
     burst: 8_000,
 };
-/// Direct messages of one channel that are in flight to one node or await its reply. Further ones wait at the sender. All
-/// channels share that many until the peer has widened the connection.
+/// Direct messages of one channel that are in flight to one node or await its reply. Further ones
+/// wait at the sender. All channels share that many until the peer has widened the connection.
 pub(crate) const DIRECT_OPEN_MAX: u32 = 64;
 /// The direct messages of all channels on a widened connection.
 pub(crate) const DIRECT_WIDE_MAX: u32 = 8 * DIRECT_OPEN_MAX;
-/// Unacknowledged bytes of direct messages or replies to one peer: half the window that its streams share.
+/// Unacknowledged bytes of direct messages or replies to one peer: half the window that its streams
+/// share.
 pub(crate) const DIRECT_BYTES_SENT: usize = 2 << 20;
 /// Direct messages that are queued or being handled on one channel.
 pub(crate) const DIRECT_WAITING_MAX: usize = 1_024;
@@ -106,13 +110,15 @@ pub(crate) const DIRECT_WAITING_MAX: usize = 1_024;
 pub(crate) const DIRECT_WAITING_BYTES_MAX: usize = 16 << 20;
 /// The part of both limits that one peer may use: a quarter.
 pub(crate) const DIRECT_WAITING_SHARES: usize = 4;
-/// [`FRAME`] for direct messages and replies, of which long ones have the lowest priority. The sender has its own time-out.
+/// [`FRAME`] for direct messages and replies, of which long ones have the lowest priority. The
+/// sender has its own time-out.
 pub(crate) const DIRECT_COMES: Duration = Duration::from_secs(20);
 /// Direct messages that one handler works on at a time.
 pub(crate) const DIRECT_RUNNING_MAX: usize = 64;
 /// Concurrent push-pull exchanges in each direction. Incoming ones must be from different peers.
 pub(crate) const EXCHANGES_MAX: usize = 2;
-/// Bytes of hand-offs that wait in the stream to one relay. A full outbox leaves fewer at 10 Mbit/s. Push-pull brings further ones.
+/// Bytes of hand-offs that wait in the stream to one relay. A full outbox leaves fewer at
+/// 10 Mbit/s. Push-pull brings further ones.
 pub(crate) const BACKLOG_LEN_MAX: usize = 8 << 20;
 /// The number of such hand-offs.
 pub(crate) const BACKLOG_MAX: usize = 16_384;
@@ -127,16 +133,19 @@ pub(crate) const HANDSHAKES: RateBudget = RateBudget {
 pub(crate) const HANDSHAKES_ALL: u32 = 500;
 /// Connections that are not welcomed yet.
 pub(crate) const UNWELCOMED_MAX: usize = 1_024;
-/// Pending handshakes from unvalidated addresses at which new ones must validate their address first.
+/// Pending handshakes from unvalidated addresses at which new ones must validate their address
+/// first.
 pub(crate) const UNVALIDATED_MAX: usize = 64;
 
 /// How long a handshake may take.
 pub(crate) const HANDSHAKE: Duration = Duration::from_secs(5);
-/// Time for the first response to a dial that is repeated every second. By then quinn has sent its fourth packet.
+/// Time for the first response to a dial that is repeated every second. By then quinn has sent its
+/// fourth packet.
 pub(crate) const ANSWER: Duration = Duration::from_millis(950);
 /// Time for the hello, from the end of the handshake.
 pub(crate) const HELLO: Duration = Duration::from_secs(2);
-/// Time for a stream's first byte, and for the rest of a frame header once it has begun. A long path gets more.
+/// Time for a stream's first byte, and for the rest of a frame header once it has begun. A long
+/// path gets more.
 pub(crate) const HEADER: Duration = Duration::from_secs(2);
 /// Time for the next [`FRAME_STEP`] bytes of a frame's body, or for its end.
 pub(crate) const FRAME: Duration = Duration::from_secs(10);
@@ -197,7 +206,8 @@ pub(crate) fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Finds the first control, line-separator or bidirectional character in `name`. Names are logged unescaped.
+/// Finds the first control, line-separator or bidirectional character in `name`. Names are logged
+/// unescaped.
 pub(crate) fn find_disruptive(name: &str) -> Option<char> {
     name.chars().find(|c| c.is_control() || alters_layout(*c))
 }
@@ -209,8 +219,8 @@ const fn alters_layout(c: char) -> bool {
 
 /// Refuses bytes that are not exactly one MessagePack value of bounded size and depth.
 ///
-/// Iterative and without allocation: a hostile value costs its length and no stack. rmp-serde's own depth
-/// limit misses newtype enums, and its decoding can cost 136 times the input.
+/// Iterative and without allocation: a hostile value costs its length and no stack. rmp-serde's own
+/// depth limit misses newtype enums, and its decoding can cost 136 times the input.
 #[inline]
 pub(crate) fn check_value(bytes: &[u8]) -> Result<(), Error> {
     if bytes.len() > VALUE_LEN_MAX {
@@ -306,7 +316,8 @@ pub(super) fn head(bytes: &[u8], at: usize) -> Result<(usize, u64), (usize, &'st
     }
 }
 
-/// Decodes a marker into (width of length field, bytes of body, children). `None` if the length field is truncated.
+/// Decodes a marker into (width of length field, bytes of body, children). `None` if the length
+/// field is truncated.
 fn shape(marker: u8, rest: &[u8]) -> Option<(usize, u64, u64)> {
     let length = |width: usize| -> Option<u64> {
         Some(
@@ -385,8 +396,8 @@ impl Levels {
     }
 }
 
-/// A writer that limits length and depth, so that encoding an endless or recursive value fails before memory or stack
-/// run out.
+/// A writer that limits length and depth, so that encoding an endless or recursive value fails
+/// before memory or stack run out.
 pub(crate) struct Capped {
     bytes: Vec<u8>,
     max: usize,

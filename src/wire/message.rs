@@ -1,5 +1,5 @@
-//! The messages between admitted peers: the bodies of packet parts and of push-pull frames. They are separate from the
-//! public types, so that either can change alone.
+//! The messages between admitted peers: the bodies of packet parts and of push-pull frames. They
+//! are separate from the public types, so that either can change alone.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -57,7 +57,8 @@ pub(crate) mod kind {
     pub(crate) const HANDING_OVER: u8 = 137;
     /// Follows `OPEN` if batches are queued in the message stream. Has no body.
     pub(crate) const BACKLOG: u8 = 138;
-    /// Nodes of the second 0.1.0 put this before a `SPREAD` whose ack may be delayed. It has no body, and is ignored.
+    /// Nodes of the second 0.1.0 put this before a `SPREAD` whose ack may be delayed. It has no
+    /// body, and is ignored.
     pub(crate) const ACK_LATER: u8 = 139;
     pub(crate) const SPENT: u8 = 140;
     pub(crate) const ABSENCE: u8 = 141;
@@ -70,7 +71,8 @@ pub(crate) mod kind {
     pub(crate) const LIST_PIECE: u8 = 152;
     pub(crate) const RETIRED: u8 = 168;
     pub(crate) const WALL_CLOCK: u8 = 169;
-    /// Only in a state file: records that seem to have expired, each with its wall time of expiry as `ttl_ms`.
+    /// Only in a state file: records that seem to have expired, each with its wall time of expiry
+    /// as `ttl_ms`.
     pub(crate) const LAPSED: u8 = 170;
     pub(crate) const LEASES: u8 = 171;
     /// The `Dots` of orders without a valid signer, which most members lack.
@@ -91,7 +93,8 @@ pub(crate) struct Digests {
     pub(crate) state: u64,
     /// Hash of the member table; 0, and ignored, if the table has just changed.
     pub(crate) members: u64,
-    /// Whether the state has been stable for a while. Only then does a difference mean a missed update.
+    /// Whether the state has been stable for a while. Only then does a difference mean a missed
+    /// update.
     pub(crate) settled: bool,
 }
 
@@ -118,7 +121,8 @@ pub(crate) struct PingReq {
     pub(crate) nack_ms: u32,
 }
 
-/// Reports that the target of an indirect ping is still silent, and so that the helper is reachable (Lifeguard).
+/// Reports that the target of an indirect ping is still silent, and so that the helper is reachable
+/// (Lifeguard).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Nack {
     pub(crate) seq: u64,
@@ -184,7 +188,8 @@ pub(crate) struct SeenAt {
     pub(crate) address: SocketAddr,
 }
 
-/// The sender's sync status. An unsynced node adds `false` to each [`ExchangeOpen`], and later sends those peers `true`.
+/// The sender's sync status. An unsynced node adds `false` to each [`ExchangeOpen`], and later
+/// sends those peers `true`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SyncStatus {
     pub(crate) synced: bool,
@@ -287,13 +292,15 @@ pub(crate) struct DotSums {
     pub(crate) blocks: Vec<(u64, u64)>,
 }
 
-/// Recent changes of a version vector (`kind::NEWS`), or a request for missing records (`kind::PULL`).
+/// Recent changes of a version vector (`kind::NEWS`), or a request for missing records
+/// (`kind::PULL`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DotList {
     pub(crate) dots: Vec<Dots>,
 }
 
-/// A record, without the fields that its batch has in common. It borrows or shares the buffer it was decoded from.
+/// A record, without the fields that its batch has in common. It borrows or shares the buffer it
+/// was decoded from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WireRecord<K = ByteString, B = Bytes> {
     pub(crate) seq: u64,
@@ -509,7 +516,8 @@ pub(crate) struct NeedPiece {
     pub(crate) index: u32,
 }
 
-/// A piece of a list that is too long for [`TheList`]. The first answers [`NeedList`], the others [`NeedPiece`].
+/// A piece of a list that is too long for [`TheList`]. The first answers [`NeedList`], the others
+/// [`NeedPiece`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ListPiece {
     pub(crate) issuer: u64,
@@ -519,7 +527,8 @@ pub(crate) struct ListPiece {
     pub(crate) bytes: Bytes,
 }
 
-/// The types with collected tombstones: a 12-bit hash of each name, and the oldest epoch that wrote one.
+/// The types with collected tombstones: a 12-bit hash of each name, and the oldest epoch that wrote
+/// one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Collected {
     pub(crate) buckets: Vec<(u16, u64)>,
@@ -585,27 +594,30 @@ pub(crate) enum RowStatus {
 }
 
 impl RowStatus {
-    /// Whether the member is gone without a signed claim, and so may return without a new incarnation.
+    /// Whether the member is gone without a signed claim, and so may return without a new
+    /// incarnation.
     pub(crate) fn is_gone_unsigned(self) -> bool {
         matches!(self, Self::Dead | Self::Closed)
     }
 }
 
-/// The sender's version vectors and members, from which the receiver computes the delta. May span several frames.
+/// The sender's version vectors and members, from which the receiver computes the delta. May span
+/// several frames.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Wants {
     /// The types that differ.
     pub(crate) types: Vec<TypeName>,
     /// The digest of each of `types`, taken together with `vectors`.
     pub(crate) digests: Vec<u64>,
-    /// Types whose vectors were equal but whose records differed. `held` and `sums` describe the sender's records of
-    /// them; the receiver sends any others as `kind::ANEW`.
+    /// Types whose vectors were equal but whose records differed. `held` and `sums` describe the
+    /// sender's records of them; the receiver sends any others as `kind::ANEW`.
     pub(crate) compared: Vec<TypeName>,
     pub(crate) held: Vec<Dots>,
     pub(crate) sums: Vec<DotSums>,
     /// The full version vector of each of `types`.
     pub(crate) vectors: Vec<Dots>,
-    /// For each entry of `vectors`, a hash of its stored records, excluding tombstones and expiring records.
+    /// For each entry of `vectors`, a hash of its stored records, excluding tombstones and expiring
+    /// records.
     pub(crate) stays: Vec<u64>,
     /// The whole member table, if it differs.
     pub(crate) members: Option<Vec<MemberRow>>,
@@ -613,7 +625,8 @@ pub(crate) struct Wants {
     pub(crate) last: bool,
 }
 
-/// The version vector of a type. Sent after the whole delta, or replicas with equal vectors could differ for ever.
+/// The version vector of a type. Sent after the whole delta, or replicas with equal vectors could
+/// differ for ever.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Covers {
     pub(crate) vectors: Vec<Dots>,
@@ -621,13 +634,15 @@ pub(crate) struct Covers {
     pub(crate) floors: Vec<u64>,
 }
 
-/// For each entry of the [`Covers`] that follows in the same packet, the wall time at which it was spent, if it is.
+/// For each entry of the [`Covers`] that follows in the same packet, the wall time at which it was
+/// spent, if it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SpentDates {
     pub(crate) wall_ms: Vec<Option<u64>>,
 }
 
-/// The wall time at which the last node went away that stayed away for long. Follows [`ExchangeOpen`].
+/// The wall time at which the last node went away that stayed away for long. Follows
+/// [`ExchangeOpen`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Absence {
     pub(crate) wall_ms: u64,
@@ -635,15 +650,16 @@ pub(crate) struct Absence {
     pub(crate) now_ms: u64,
 }
 
-/// A node's memory of retired entries. Follows [`ExchangeOpen`] if the sender is synced or has restored a state file, and
-/// ends the records of a state file.
+/// A node's memory of retired entries. Follows [`ExchangeOpen`] if the sender is synced or has
+/// restored a state file, and ends the records of a state file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Retired {
     /// By type, the wall times at which an entry was in use that has been retired.
     pub(crate) types: Vec<(TypeName, WireRanges)>,
     /// The time of the node's state: from its last exchange with a synced peer to its last record.
     pub(crate) as_of_ms: (u64, u64),
-    /// The node has an old state file, and sends its records only to peers that send this part or are synced.
+    /// The node has an old state file, and sends its records only to peers that send this part or
+    /// are synced.
     pub(crate) is_unchecked: bool,
 }
 
@@ -659,8 +675,8 @@ pub(crate) struct WallClock {
     pub(crate) wall_ms: u64,
 }
 
-/// Dots that both nodes know and for which the sender has no record. Sent to a peer that may have missed a tombstone
-/// before it was collected. Within a type, they ascend by source, epoch and dot.
+/// Dots that both nodes know and for which the sender has no record. Sent to a peer that may have
+/// missed a tombstone before it was collected. Within a type, they ascend by source, epoch and dot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Bygone {
     pub(crate) dots: Vec<Dots>,

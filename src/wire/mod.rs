@@ -1,5 +1,6 @@
-//! The wire format: introductions (`hello`), protocol messages (`message`), their encoding (`codec`, `decoder`, `packed`),
-//! direct messages (`direct`), `enrolment`, close codes (`close`) and `limits`. Contains no I/O and no protocol logic.
+//! The wire format: introductions (`hello`), protocol messages (`message`), their encoding
+//! (`codec`, `decoder`, `packed`), direct messages (`direct`), `enrolment`, close codes (`close`)
+//! and `limits`. Contains no I/O and no protocol logic.
 
 pub(crate) mod close;
 pub(crate) mod codec;
@@ -28,8 +29,8 @@ pub(crate) use self::close::CloseCode;
 pub(crate) use self::codec::{Malformed, Packet};
 pub(crate) use self::message::*;
 
-/// Identifies a bidirectional stream, uniquely for one core. The core gives odd numbers to the streams it opens; the
-/// driver gives even numbers, from 2, to those that peers open.
+/// Identifies a bidirectional stream, uniquely for one core. The core gives odd numbers to the
+/// streams it opens; the driver gives even numbers, from 2, to those that peers open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct StreamId(pub(crate) u64);
 
@@ -42,7 +43,8 @@ pub(crate) enum StreamEvent {
     Frame(Bytes),
     /// This many bytes of the next frame have arrived. Reported only while a frame takes long.
     Receiving(usize),
-    /// The peer is still acknowledging the bytes of earlier frames. Reported only while they take long.
+    /// The peer is still acknowledging the bytes of earlier frames. Reported only while they take
+    /// long.
     Sending,
     /// The oldest queued frame was passed to the connection, so there is room for another.
     Sent,
@@ -57,8 +59,8 @@ pub(crate) enum StreamEvent {
 pub(crate) enum Judgement {
     Admit,
     Refuse(CloseCode, String),
-    /// A member with this id is alive in another epoch. It must be found silent first, unless the newcomer dials from
-    /// its address.
+    /// A member with this id is alive in another epoch. It must be found silent first, unless the
+    /// newcomer dials from its address.
     Incumbent {
         epoch: u64,
         address: SocketAddr,

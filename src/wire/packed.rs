@@ -1,6 +1,8 @@
-//! Packs a run of unsigned records, each as its difference from the one before. Since wire version 2.
+//! Packs a run of unsigned records, each as its difference from the one before. Since wire
+//! version 2.
 //!
-//! Values are not compressed: their size would reveal secrets to whoever can write a value beside them.
+//! Values are not compressed: their size would reveal secrets to whoever can write a value beside
+//! them.
 
 use std::ops::Range;
 
@@ -18,14 +20,15 @@ use crate::{
 
 /// Shorter runs are not worth packing.
 const RECORDS_MIN: usize = 16;
-/// The longest prefix that a key takes from its predecessor, and the least mean size of a record. Together they bound
-/// the memory that a sender can make a reader use.
+/// The longest prefix that a key takes from its predecessor, and the least mean size of a record.
+/// Together they bound the memory that a sender can make a reader use.
 const PREFIX_MAX: u8 = 64;
 const MEAN_LEN_MIN: usize = 8;
 
 /// A record's sequence number, version, timestamp, time to live, key length and value length.
 type Numbers = [u64; 6];
-/// The usual step of each number. Bit `n` of a record's first byte is set if number `n` takes another.
+/// The usual step of each number. Bit `n` of a record's first byte is set if number `n` takes
+/// another.
 const STEPS: Numbers = [1, 1, 0, 0, 0, 0];
 const DELETED: u8 = 1 << 6;
 const HAS_TTL: u8 = 1 << 7;

@@ -1,11 +1,13 @@
-//! The transport's evidence about one connection, which the core consults before it blames a peer for a missing answer.
+//! The transport's evidence about one connection, which the core consults before it blames a peer
+//! for a missing answer.
 
 use std::time::Duration;
 
 /// A shortest round trip of this length leads to another site.
 pub(crate) const FAR: Duration = Duration::from_millis(10);
 
-/// The state of a connection, as QUIC sees it. The time since an event that has not happened is the connection's age.
+/// The state of a connection, as QUIC sees it. The time since an event that has not happened is the
+/// connection's age.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PathReport {
     /// An authenticated packet arrived at most this long ago.

@@ -1,5 +1,5 @@
-//! Property tests of the wire types: they round-trip, also with unknown fields, and damaged bytes give an error or a
-//! value no larger than them.
+//! Property tests of the wire types: they round-trip, also with unknown fields, and damaged bytes
+//! give an error or a value no larger than them.
 
 use std::{fmt::Debug, net::SocketAddr};
 

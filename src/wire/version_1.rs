@@ -1,4 +1,5 @@
-//! Keeps relayed data readable for nodes of wire version 1, which refuse a struct with a field that they do not know.
+//! Keeps relayed data readable for nodes of wire version 1, which refuse a struct with a field that
+//! they do not know.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -20,8 +21,9 @@ const SEVEN_FIELDS_WIDE: [u8; 3] = [0xdc, 0, 7];
 impl ClaimBody {
     /// Encodes the claim of a node whose newest wire version is `version`.
     ///
-    /// Version 1 would refuse a field for the version, and would show a tag to its users. It does read a wide array
-    /// header, and relays it under the signature, so members learn of version 2 without a connection.
+    /// Version 1 would refuse a field for the version, and would show a tag to its users. It does
+    /// read a wide array header, and relays it under the signature, so members learn of version 2
+    /// without a connection.
     pub(crate) fn encode(&self, version: u16) -> Bytes {
         let mut bytes = codec::encode(self);
         debug_assert_eq!(bytes[0], SEVEN_FIELDS);
@@ -37,7 +39,8 @@ pub(crate) fn is_later_claim(body: &[u8]) -> bool {
     body.first().is_some_and(|marker| *marker != SEVEN_FIELDS)
 }
 
-/// Unpacks a relayed batch and removes its unknown fields. A node of version 1 would close the relay's connection.
+/// Unpacks a relayed batch and removes its unknown fields. A node of version 1 would close the
+/// relay's connection.
 pub(crate) fn without_unknown_fields(payload: &Bytes) -> Bytes {
     let mut packet = Packet::new();
     for (kind, body) in codec::bare_parts(payload).unwrap_or_default() {

@@ -1,4 +1,5 @@
-//! Clusters on real sockets: starts and stops in every order, membership changes, state, and faulty user code.
+//! Clusters on real sockets: starts and stops in every order, membership changes, state, and faulty
+//! user code.
 
 use std::{
     collections::BTreeMap,

@@ -313,14 +313,16 @@ async fn a_message_dials_a_connection_and_reports_its_loss() {
     until("all are known", || a.cluster_size() == 4).await;
     for other in &others {
         let mut messages = other.messages("x").unwrap();
-        // With room for one, a connection may give way to another at any time: then it is for the program to try again.
+        // With room for one, a connection may give way to another at any time: then it is for the
+        // program to try again.
         while let Err(error) = a.send(&other.node_id(), "x", "").await {
             assert!(matches!(fault::<()>(Err(error)), DirectFault::Lost { .. }));
         }
         assert_eq!(messages.next().await.unwrap().from(), &id("a"));
     }
 
-    // Otherwise their connections could displace the one that carries the request, before that arrives.
+    // Otherwise their connections could displace the one that carries the request, before that
+    // arrives.
     for other in &others[1..] {
         other.stop().await.unwrap();
     }

@@ -1,4 +1,5 @@
-//! Tests a program through upgrades of its binary, outages of its peers, and a runtime that stands still.
+//! Tests a program through upgrades of its binary, outages of its peers, and a runtime that stands
+//! still.
 
 use std::time::Duration;
 
@@ -93,7 +94,8 @@ impl Site {
             .unwrap();
     }
 
-    /// Waits until the drain counts so many requests at the process that has `lb-2`. It must not complete before.
+    /// Waits until the drain counts so many requests at the process that has `lb-2`. It must not
+    /// complete before.
     async fn waits_for(&self, name: &str, open: u64, program: &Program) {
         let epoch = program.cluster.local_node().epoch;
         until("the drain counts the requests", || {

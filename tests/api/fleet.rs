@@ -18,7 +18,8 @@ use crate::support::{
     wait::until,
 };
 
-/// These tests and those of `embedding` take turns. Together, their nodes would exceed a hard limit of 256 open files.
+/// These tests and those of `embedding` take turns. Together, their nodes would exceed a hard limit
+/// of 256 open files.
 pub(crate) static TURN: Mutex<()> = Mutex::const_new(());
 
 fn attached(nodes: &[Cluster]) -> Vec<Fleet> {
@@ -184,7 +185,8 @@ async fn the_list_takes_an_address_alone_and_leaves_out_what_is_none() {
     nodes[0]
         .broadcast("backend", "web-4", "10.0.0.4:80")
         .unwrap();
-    nodes[0].broadcast("backend", "web-5", "up").unwrap(); // a program without the list may mean something else
+    // A program without the list may mean something else.
+    nodes[0].broadcast("backend", "web-5", "up").unwrap();
     until("one is none", || reader.backends().unreadable() == 1).await;
     until("the other is", || {
         reader.backends().get("web-4") == Some(Backend::at("10.0.0.4:80"))

@@ -348,8 +348,9 @@ async fn nothing_falls_to_a_node_without_tables() {
 #[tokio::test]
 async fn flows_pass_from_a_dead_node_each_to_one_survivor_that_is_told() {
     const FLOWS: u16 = 100;
-    // Both survivors must learn of the death together, or the first rightly takes over the other's share too. Only one
-    // of them may trust the closed port of a node that has just joined, and would be a whole suspicion ahead.
+    // Both survivors must learn of the death together, or the first rightly takes over the other's
+    // share too. Only one of them may trust the closed port of a node that has just joined, and
+    // would be a whole suspicion ahead.
     let without_port_probes = |mut config: Config| {
         config.port_probes = false;
         config

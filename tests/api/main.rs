@@ -1,4 +1,5 @@
-//! Tests the library's public API: with nodes on real sockets, and the tables with nodes in memory on paused time.
+//! Tests the library's public API: with nodes on real sockets, and the tables with nodes in memory
+//! on paused time.
 
 #![allow(
     clippy::unwrap_used,

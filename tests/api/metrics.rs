@@ -1,5 +1,5 @@
-//! What a recorder of the `metrics` facade hears of two nodes on real sockets. That it hears of everything, the library's
-//! own tests see to.
+//! What a recorder of the `metrics` facade hears of two nodes on real sockets. That it hears of
+//! everything, the library's own tests see to.
 
 use std::sync::Arc;
 
@@ -47,7 +47,8 @@ impl StateProvider for Weights {
 
 #[tokio::test]
 async fn a_recorder_hears_what_nodes_do() {
-    // A recorder hears every node of its process, so the test repeats itself in a process of its own.
+    // A recorder hears every node of its process, so the test repeats itself in a process of its
+    // own.
     if std::env::var_os(IS_ALONE).is_none() {
         let ran = outcome(
             &alone("metrics::a_recorder_hears_what_nodes_do")

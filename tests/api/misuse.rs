@@ -1,4 +1,5 @@
-//! Concurrent, misordered and re-entrant calls, and configurations from files and the environment. Nothing may hang.
+//! Concurrent, misordered and re-entrant calls, and configurations from files and the environment.
+//! Nothing may hang.
 
 use std::{
     net::{Ipv4Addr, UdpSocket},

@@ -1,4 +1,5 @@
-//! Certificates that a company's authority has issued for other purposes, and the rule that takes node ids from them.
+//! Certificates that a company's authority has issued for other purposes, and the rule that takes
+//! node ids from them.
 
 use std::fs;
 

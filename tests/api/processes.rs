@@ -140,7 +140,8 @@ fn a_fleet_a_pool_and_ten_maps_take_two_threads() {
     succeeds("thrifty");
 }
 
-/// Sets everything up, goes into the background, and only then starts its node: twice, the second time when it is told to.
+/// Sets everything up, goes into the background, and only then starts its node: twice, the second
+/// time when it is told to.
 fn daemon() {
     let notes = Arc::new(Notes(Mutex::new(fs::File::create("heard").unwrap())));
     let cluster = Cluster::new(Config::load("daemon.toml").unwrap()).unwrap();
@@ -265,7 +266,8 @@ async fn a_program_that_goes_into_the_background_after_its_set_up_misses_nothing
             dir.path().join("state").exists(),
             "relative paths are those of the set-up"
         );
-        let _ = fleet[0].request(&id("daemon"), "again", "", SOON).await; // it may leave before it has answered
+        // It may leave before it has answered.
+        let _ = fleet[0].request(&id("daemon"), "again", "", SOON).await;
         until("it has left", || !fleet[0].is_alive(&id("daemon"))).await;
     }
     daemon.hears(&["ended"], 1).await;
@@ -537,12 +539,13 @@ fn the_panic_hook_stays_in_place_and_sees_only_a_runtime_without_timers_or_socke
     succeeds("fragile");
 }
 
-/// Drops `start` at ever later moments, and starts again on the same port. It has a process of its own, because a child
-/// that another test forks would share the socket for a moment.
+/// Drops `start` at ever later moments, and starts again on the same port. It has a process of its
+/// own, because a child that another test forks would share the socket for a moment.
 fn impatient() {
     for mut builder in [Builder::new_current_thread(), Builder::new_multi_thread()] {
         builder.enable_all().build().unwrap().block_on(async {
-            let silent = UdpSocket::bind("127.0.0.1:0").unwrap(); // a seed that keeps every start pending
+            // A seed that keeps every start pending.
+            let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
             let address = reserved_udp_port();
             let mut config = node(&authority(), "lb", &[]);
             config.seeds = vec![silent.local_addr().unwrap().to_string()];
@@ -607,7 +610,8 @@ fn lives() {
     exit(0);
 }
 
-/// One version of a program after another: takes the node over, writes until the next has it, and says how much.
+/// One version of a program after another: takes the node over, writes until the next has it, and
+/// says how much.
 fn generation() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let written = runtime.block_on(async {

@@ -1,4 +1,5 @@
-//! Providers on real sockets: the calls they get, and the isolation of those that panic, block or are large.
+//! Providers on real sockets: the calls they get, and the isolation of those that panic, block or
+//! are large.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -333,7 +334,8 @@ async fn a_provider_hears_that_a_time_to_live_is_over() {
         told(&providers[0]) == [(version, false), (version, true)]
     })
     .await;
-    // The write itself too, if it came while the provider was still handed what there was before it.
+    // The write itself too, if it came while the provider was still handed what there was before
+    // it.
     until("its writer's provider hears of the end", || {
         told(&providers[1]).last() == Some(&(version, true))
     })

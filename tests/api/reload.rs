@@ -1,5 +1,5 @@
-//! Certificates that live for years without a restart: renewed, revoked, expired, on real sockets and under
-//! live connections.
+//! Certificates that live for years without a restart: renewed, revoked, expired, on real sockets
+//! and under live connections.
 
 #[cfg(unix)]
 mod mounted;

@@ -1,5 +1,5 @@
-//! Nodes that are restarted as `docs/operating.md` says, or by a supervisor after a crash: nothing is lost, and no setting is
-//! needed for it.
+//! Nodes that are restarted as `docs/operating.md` says, or by a supervisor after a crash: nothing
+//! is lost, and no setting is needed for it.
 
 use std::time::Duration;
 

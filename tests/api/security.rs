@@ -1,4 +1,5 @@
-//! Tests of refused identities, in handshakes and at the start: the message, the counter, and that the cluster runs on.
+//! Tests of refused identities, in handshakes and at the start: the message, the counter, and that
+//! the cluster runs on.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,5 @@
-//! Black-box tests of the agent, its commands and its control socket, with real processes and certificates.
+//! Black-box tests of the agent, its commands and its control socket, with real processes and
+//! certificates.
 
 use std::{
     fs,
@@ -543,7 +544,8 @@ fn the_example_configuration_is_one_that_an_agent_starts_with() {
         .unwrap();
     let example = include_str!("../../contrib/agent.toml").replace("/var/lib/phalanx", "state");
     let example = example.replace("/run/phalanx/", ""); // only root may write there
-    // Once as shipped and once with its commented settings, except those that need a missing file, group or feature.
+    // Once as shipped and once with its commented settings, except those that need a missing file,
+    // group or feature.
     let is_usable = |setting: &str| {
         !setting.contains("tls.crl")
             && !setting.contains("socket-readers")

@@ -171,7 +171,8 @@ async fn set_stores_a_value_that_its_table_cannot_read_and_warns() {
             .unwrap()
             .len()
     };
-    desk.ok(&one, &["set", "backend", "web-1", "10.0.0.1:80"]); // also asserts that there is no warning
+    // Also asserts that there is no warning.
+    desk.ok(&one, &["set", "backend", "web-1", "10.0.0.1:80"]);
     until("the entry is listed", || listed(&two) == 1).await;
 
     for of in ["backend", "health", "circuit-breaker", "lb-limit-rule"] {
@@ -300,7 +301,8 @@ async fn commands_report_what_an_order_did_and_did_not_change() {
 #[tokio::test(flavor = "multi_thread")]
 async fn watchers_that_give_up_on_an_unsynced_node_free_their_connections() {
     let desk = Desk::new();
-    let cluster = Cluster::new(node(&authority(), "lb-1", &[])).unwrap(); // never started, so never synced
+    // Never started, so never synced.
+    let cluster = Cluster::new(node(&authority(), "lb-1", &[])).unwrap();
     let fleet = Fleet::attach(&cluster).unwrap();
     let _control = control::serve(&cluster, Some(&fleet), desk.path("sock"))
         .await

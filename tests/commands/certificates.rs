@@ -1,4 +1,5 @@
-//! Tests of the certificate lifecycle: external renewal, root rotation, expiring authorities and mounted secrets.
+//! Tests of the certificate lifecycle: external renewal, root rotation, expiring authorities and
+//! mounted secrets.
 
 use std::{
     fs,
@@ -42,7 +43,8 @@ async fn compared_again(node: &Cluster) {
     until("it has compared itself again", || exchanges() >= before + 3).await;
 }
 
-/// A cluster with one node that leaves and one that dies, and then another root: its first node and the authority.
+/// A cluster with one node that leaves and one that dies, and then another root: its first node and
+/// the authority.
 async fn after_a_change_of_the_root(set: fn(Config) -> Config) -> (Cluster, Authority) {
     let mut ours = Authority::generate("test").unwrap();
     let mut fleet = fleet_of(&ours, 3, set).await;
@@ -394,7 +396,8 @@ mod slow {
             agents.iter().all(|agent| end_of(agent, "lb-2") == own)
         })
         .await;
-        // The connection was made with the old one; of `2027-03-21T04:46:31.000Z` people read the clock.
+        // The connection was made with the old one; of `2027-03-21T04:46:31.000Z` people read the
+        // clock.
         let told = desk.ok(&agents[0], &["explain", "lb-2"]);
         let shown = told
             .lines()

@@ -74,7 +74,8 @@ async fn zones(desk: &Desk, checks: &str) -> (Vec<Agent>, Vec<(Cluster, Fleet)>)
 async fn a_backend_that_answers_with_an_error_or_not_at_all_is_down() {
     let desk = Desk::new();
     let (failing, _serving, _) = serve("127.0.0.1:0", 503).await;
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap(); // it takes connections and says nothing
+    // It takes connections and says nothing.
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = (silent.local_addr().unwrap().to_string(), silent);
     let check = format!(
         "[[check]]\nhttp = \"/\"\ninterval = 0.2\nbackends = {{ failing = {failing:?}, silent = {:?} }}\n",
@@ -98,7 +99,8 @@ async fn a_backend_that_answers_with_an_error_or_not_at_all_is_down() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hanging_pool_delays_no_other_and_a_name_that_does_not_resolve_is_no_result() {
     let desk = Desk::new();
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap(); // it takes connections and says nothing
+    // It takes connections and says nothing.
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = (silent.local_addr().unwrap().to_string(), silent);
     let hanging: Vec<_> = (0..300)
         .map(|number| format!("b{number} = {:?}", silent.0))

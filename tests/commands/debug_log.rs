@@ -104,7 +104,8 @@ mod slow {
 
         desk.configure("lb-1", &cluster, "log = 'debug'");
         desk.ok(&operator, &["reload"]);
-        // Any later change of the members logs the wait too, so the line must precede that of the next command.
+        // Any later change of the members logs the wait too, so the line must precede that of the
+        // next command.
         desk.fails(&operator, &["drain", "webb-1"], 1);
         logged(&desk, &["a command was refused", "webb-1"]).await;
         let log = desk.log("lb-1");

@@ -1,4 +1,5 @@
-//! The sample configuration, the default path and the manual pages, as the package has them. `docs/try` installs the package.
+//! The sample configuration, the default path and the manual pages, as the package has them.
+//! `docs/try` installs the package.
 
 use std::{fs, path::Path};
 

@@ -144,7 +144,8 @@ impl Stage {
         until("requests arrive", || all() > before + 200).await;
     }
 
-    /// Drains the backend that has the download, removes another, and lists one that refuses connections.
+    /// Drains the backend that has the download, removes another, and lists one that refuses
+    /// connections.
     async fn play(&self) {
         until("all backends get requests", || {
             self.backends.iter().all(|server| server.requests() > 10)
@@ -209,7 +210,8 @@ impl Stage {
     }
 }
 
-/// A backend for HTTP/1.1 or gRPC. It sends the head of a download at once, and its end when it may.
+/// A backend for HTTP/1.1 or gRPC. It sends the head of a download at once, and its end when it
+/// may.
 struct Server {
     name: &'static str,
     address: SocketAddr,

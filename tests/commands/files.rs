@@ -1,5 +1,5 @@
-//! Tests of files that editors and shells have altered: each is read or refused with its cause, and no message has a
-//! key.
+//! Tests of files that editors and shells have altered: each is read or refused with its cause, and
+//! no message has a key.
 
 use std::{
     collections::HashSet,
@@ -21,8 +21,9 @@ use crate::support::{
     wait::{LIMIT, until},
 };
 
-/// Two authorities of one cluster, one node of each, and their files as they should be: `ca.pem`, `new.pem`,
-/// `lb-1.pem`, `lb-1.key`, and for `lb-2` the same, of the first authority or the second.
+/// Two authorities of one cluster, one node of each, and their files as they should be: `ca.pem`,
+/// `new.pem`, `lb-1.pem`, `lb-1.key`, and for `lb-2` the same, of the first authority or the
+/// second.
 struct Files {
     dir: TempDir,
     authority: Authority,
@@ -369,7 +370,8 @@ fn a_variable_of_another_program_keeps_no_node_from_starting() {
     }
 }
 
-/// Keys in forms that people paste, some of them broken: a name, the text, and the base64 of what is secret in it.
+/// Keys in forms that people paste, some of them broken: a name, the text, and the base64 of what
+/// is secret in it.
 fn keys() -> Vec<(&'static str, String, String)> {
     let mut random = fastrand::Rng::with_seed(7);
     let mut made = |head: &[u8], len: usize| {

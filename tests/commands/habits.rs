@@ -1,4 +1,5 @@
-//! First attempts at the command line: the help, words from other programs, and names of the wrong kind.
+//! First attempts at the command line: the help, words from other programs, and names of the wrong
+//! kind.
 
 use crate::support::{agents::Desk, wait::until};
 

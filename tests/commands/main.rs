@@ -1,4 +1,5 @@
-//! Tests the `phalanx` program as a process, without balancers: its commands, the agent, and files as people save them.
+//! Tests the `phalanx` program as a process, without balancers: its commands, the agent, and files
+//! as people save them.
 
 #![cfg(unix)]
 #![allow(

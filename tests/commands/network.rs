@@ -1,4 +1,5 @@
-//! Diagnostics for unreachable addresses. Cases that need their own networks are in `tests/system/netns`.
+//! Diagnostics for unreachable addresses. Cases that need their own networks are in
+//! `tests/system/netns`.
 
 use crate::support::{agents::Desk, ports::reserved_udp_port, process::outcome, wait::until};
 

@@ -1,4 +1,5 @@
-//! Orders through agents: how they name backends, that none cancels another, and the line that each leaves.
+//! Orders through agents: how they name backends, that none cancels another, and the line that each
+//! leaves.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,5 @@
-//! The summary and the list of backends agree in an outage, at a balancer's agent and at an operator's.
+//! The summary and the list of backends agree in an outage, at a balancer's agent and at an
+//! operator's.
 
 use serde_json::json;
 

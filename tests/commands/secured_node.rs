@@ -1,4 +1,5 @@
-//! Follows the instructions at the head of `examples/secured_node.rs`, with ports that the system chooses.
+//! Follows the instructions at the head of `examples/secured_node.rs`, with ports that the system
+//! chooses.
 
 #[path = "../../examples/secured_node.rs"]
 mod example;

@@ -76,7 +76,8 @@ async fn the_list_of_another_issuing_authority_reaches_those_who_know_only_the_r
     assert!(is_let_in(identity("kept", "two"), &b).await);
 }
 
-/// The identity of `name`, certified by the last of `issuers`, which follow one another from below `roots`.
+/// The identity of `name`, certified by the last of `issuers`, which follow one another from below
+/// `roots`.
 fn identity(name: &str, issuers: &[&Mint], roots: &[&Mint]) -> Identity {
     let shown =
         issuers[issuers.len() - 1].certificate(&format!("spiffe://test/node/{name}"), |_| {});
@@ -323,7 +324,8 @@ mod slow {
                 .all(|name| connected(&a, name) && connected(b, name))
         })
         .await;
-        // Half of the certificates in each; `openssl` writes all that it knows into one list, so each half has a database.
+        // Half of the certificates in each; `openssl` writes all that it knows into one list, so
+        // each half has a database.
         let part = |number: u8| {
             format!(
                 "authorityKeyIdentifier=keyid:always\nissuingDistributionPoint=critical,@at\n[at]\n\

@@ -1,4 +1,5 @@
-//! Commands in unusual situations: a hung agent, a silent peer, a value of the wrong type, `doctor` on a running node.
+//! Commands in unusual situations: a hung agent, a silent peer, a value of the wrong type, `doctor`
+//! on a running node.
 
 use std::{
     fs,

@@ -1,5 +1,5 @@
-//! The agent's HTTP server over plain sockets: metrics, the live view's routes, and misbehaving clients.
-//! `tests/browser` tests the page itself.
+//! The agent's HTTP server over plain sockets: metrics, the live view's routes, and misbehaving
+//! clients. `tests/browser` tests the page itself.
 
 use std::{
     collections::BTreeSet,
@@ -91,8 +91,8 @@ async fn dashboard_and_alerts_name_only_what_an_agent_serves() {
         page.contains(r#"phalanx_members{node_id="a",zone="",status="alive"} 1"#),
         "{page}"
     );
-    // Some are served only once there is a peer or a provider. The documentation lists all but the diagnostic
-    // counters, which describe themselves.
+    // Some are served only once there is a peer or a provider. The documentation lists all but the
+    // diagnostic counters, which describe themselves.
     let read =
         |file: &str| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap();
     let mut listed = names(&read("docs/metrics.md"));
@@ -375,7 +375,8 @@ mod slow {
         if !Path::new("/proc/net/tcp").exists() {
             return skip("only Linux's /proc shows whether the agent has closed its end");
         }
-        // A reading of /proc/net/tcp may miss or repeat rows while other sockets come and go, so it only finds the socket.
+        // A reading of /proc/net/tcp may miss or repeat rows while other sockets come and go, so it
+        // only finds the socket.
         let mut link = None;
         until("the agent has accepted the connection", || {
             link = accepted_at(site);

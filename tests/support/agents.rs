@@ -1,4 +1,5 @@
-//! Runs real agents with real certificates in a temporary directory, and the commands and sockets that control them.
+//! Runs real agents with real certificates in a temporary directory, and the commands and sockets
+//! that control them.
 
 use std::{
     ffi::OsStr,
@@ -22,7 +23,8 @@ use crate::support::{
 /// The program under test.
 pub(crate) const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
 
-/// A directory with an authority's nodes, and the agents that live in it. A test that fails prints the logs in it.
+/// A directory with an authority's nodes, and the agents that live in it. A test that fails prints
+/// the logs in it.
 pub(crate) struct Desk {
     pub(crate) dir: TempDir,
     pub(crate) authority: Authority,
@@ -94,8 +96,8 @@ impl Desk {
         }
     }
 
-    /// Certificates and a configuration for a node; `cluster` is added to its settings, `agent` to the agent's.
-    /// The timers are those of `nodes::config`.
+    /// Certificates and a configuration for a node; `cluster` is added to its settings, `agent` to
+    /// the agent's. The timers are those of `nodes::config`.
     pub(crate) fn configure(&self, name: &str, cluster: &str, agent: &str) {
         self.certify(name);
         let text = format!(
@@ -120,7 +122,8 @@ impl Desk {
         self.command_of(PHALANX, arguments)
     }
 
-    /// The command of any program in this directory, without the variables that an agent would obey.
+    /// The command of any program in this directory, without the variables that an agent would
+    /// obey.
     pub(crate) fn command_of(&self, program: impl AsRef<OsStr>, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
         without_settings(&mut command)

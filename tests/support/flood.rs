@@ -1,4 +1,5 @@
-//! First packets of handshakes that are never gone on with, from any address of this machine's own loop.
+//! First packets of handshakes that are never gone on with, from any address of this machine's own
+//! loop.
 
 use std::{
     net::{Ipv4Addr, SocketAddr, UdpSocket},

@@ -1,4 +1,5 @@
-//! Runs issuers and enrolled agents as the manual does: by the commands, with the configurations that those write.
+//! Runs issuers and enrolled agents as the manual does: by the commands, with the configurations
+//! that those write.
 
 use std::{fs, io::Write as _, process::Command};
 
@@ -32,7 +33,8 @@ impl Desk {
             .unwrap();
     }
 
-    /// Creates an issuer in the directory `name`, with `settings` in its table, and starts its agent.
+    /// Creates an issuer in the directory `name`, with `settings` in its table, and starts its
+    /// agent.
     pub(crate) async fn issuer(&self, name: &str, seeds: &[&Agent], settings: &str) -> Agent {
         let seeds: Vec<_> = seeds
             .iter()

@@ -30,8 +30,9 @@ impl Lines {
 
     /// The same at another level; a span makes a line at its end.
     pub(crate) fn keep_at(level: Level) -> (Self, tracing::subscriber::DefaultGuard) {
-        // While there is only one subscriber, `tracing` asks the first thread that reaches a log statement whether it is
-        // wanted, and caches the answer. That thread may belong to another test.
+        // While there is only one subscriber, `tracing` asks the first thread that reaches a log
+        // statement whether it is wanted, and caches the answer. That thread may belong to another
+        // test.
         static SECOND: OnceLock<Dispatch> = OnceLock::new();
         SECOND.get_or_init(|| Dispatch::new(NoSubscriber::new()));
         let lines = Self::default();

@@ -1,5 +1,5 @@
-//! Certificates that `Authority` would never issue, and bare QUIC peers that show them: what the door must
-//! refuse.
+//! Certificates that `Authority` would never issue, and bare QUIC peers that show them: what the
+//! door must refuse.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -70,7 +70,8 @@ impl Mint {
         }
     }
 
-    /// A revocation list with that number and one serial number on it, to be followed by another in `next`.
+    /// A revocation list with that number and one serial number on it, to be followed by another in
+    /// `next`.
     #[allow(dead_code, reason = "not every test binary uses it")]
     pub(crate) fn list(&self, number: u64, next: i32) -> Vec<u8> {
         let params = rcgen::CertificateRevocationListParams {
@@ -127,8 +128,8 @@ pub(crate) fn uri(text: &str) -> SanType {
     SanType::URI(text.try_into().unwrap())
 }
 
-/// How a member's door shut on a bare client that shows `shown`, or nothing: the code, whether it is a QUIC
-/// application's (else a TLS alert's), and the reason.
+/// How a member's door shut on a bare client that shows `shown`, or nothing: the code, whether it
+/// is a QUIC application's (else a TLS alert's), and the reason.
 pub(crate) async fn knock(
     door: SocketAddr,
     shown: Option<&Certificate>,

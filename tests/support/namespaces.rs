@@ -133,8 +133,9 @@ impl Net {
         router
     }
 
-    /// One more host, with the address `lan.number` and a cable to the router's switch of that network, which is made if
-    /// there is none. A network is the first three numbers of its addresses.
+    /// One more host, with the address `lan.number` and a cable to the router's switch of that
+    /// network, which is made if there is none. A network is the first three numbers of its
+    /// addresses.
     pub(crate) fn plug(&mut self, router: &Host, (lan, number): (&str, u8), name: &str) -> Host {
         let host = self.host(name);
         let switch = format!("lan{}", lan.rsplit('.').next().unwrap_or_default());

@@ -24,8 +24,8 @@ pub(crate) fn authority() -> Authority {
 
 /// A node's configuration, with quick probes.
 ///
-/// A suspicion lasts three seconds, as by default. With the default multiplier it would last 0.6 s, and a process that a busy
-/// machine stalls for so long would be declared dead.
+/// A suspicion lasts three seconds, as by default. With the default multiplier it would last 0.6 s,
+/// and a process that a busy machine stalls for so long would be declared dead.
 pub(crate) fn config(identity: Identity, seeds: &[&Cluster]) -> Config {
     #[cfg(unix)]
     super::process::allow_open_files();

@@ -7,7 +7,8 @@ use std::{
 
 /// A TCP port that refuses connections until a server binds it with `SO_REUSEADDR`.
 ///
-/// On Linux a socket stays bound to it without listening, so the kernel gives the port to no other process.
+/// On Linux a socket stays bound to it without listening, so the kernel gives the port to no other
+/// process.
 pub(crate) fn reserved_port() -> SocketAddr {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
@@ -21,8 +22,9 @@ pub(crate) fn reserved_port() -> SocketAddr {
 
 /// A UDP port that stays free until a node binds it, and again while that node is down.
 ///
-/// The system hands out no port of this range. Tests claim a number by listening on the TCP port of the same number until
-/// their process ends. The UDP port is probed at another address, since a child that is being forked would keep a probe open.
+/// The system hands out no port of this range. Tests claim a number by listening on the TCP port of
+/// the same number until their process ends. The UDP port is probed at another address, since a
+/// child that is being forked would keep a probe open.
 pub(crate) fn reserved_udp_port() -> SocketAddr {
     for port in 12_000..30_000 {
         let Ok(claim) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) else {

@@ -25,7 +25,8 @@ pub(crate) struct Outcome {
     pub(crate) err: String,
 }
 
-/// A child that answers each line on its input with a line on its output. It ends when its input is closed.
+/// A child that answers each line on its input with a line on its output. It ends when its input is
+/// closed.
 pub(crate) struct Worker {
     child: tokio::process::Child,
     stdin: ChildStdin,
@@ -86,7 +87,8 @@ pub(crate) fn outcome(output: &Output) -> Outcome {
     }
 }
 
-/// Keeps the variables of the tests, such as `PHALANX_ALL_CASES`, from a node. It would take them for settings.
+/// Keeps the variables of the tests, such as `PHALANX_ALL_CASES`, from a node. It would take them
+/// for settings.
 pub(crate) fn without_settings(command: &mut Command) -> &mut Command {
     for (name, _) in env::vars_os() {
         if name.to_string_lossy().starts_with("PHALANX_") {
@@ -96,7 +98,8 @@ pub(crate) fn without_settings(command: &mut Command) -> &mut Command {
     command
 }
 
-/// Raises the soft limit of open files to Linux's usual 1,024. The nodes of eight tests come close to the 256 of macOS.
+/// Raises the soft limit of open files to Linux's usual 1,024. The nodes of eight tests come close
+/// to the 256 of macOS.
 #[cfg(unix)]
 pub(crate) fn allow_open_files() {
     use rustix::process::{Resource, getrlimit, setrlimit};

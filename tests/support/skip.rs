@@ -1,4 +1,5 @@
-//! Decides what happens to a test that this machine cannot run. Every test that gives up early goes through `skip`.
+//! Decides what happens to a test that this machine cannot run. Every test that gives up early goes
+//! through `skip`.
 
 #![allow(
     dead_code,
@@ -16,7 +17,8 @@ use std::{
 /// Set by `.ci/run` and `.ci/release`.
 pub(crate) const REQUIRE_ALL: &str = "PHALANX_REQUIRE_ALL";
 
-/// Tells the user that the current test, or a part of it, does not run. Fails the test if `REQUIRE_ALL` is set.
+/// Tells the user that the current test, or a part of it, does not run. Fails the test if
+/// `REQUIRE_ALL` is set.
 #[track_caller]
 pub(crate) fn skip(reason: &str) {
     assert!(
@@ -44,13 +46,15 @@ pub(crate) fn require(program: &str, argument: &str) -> bool {
     is_installed
 }
 
-/// Whether `openssl` is OpenSSL's. Skips the test if not: that of macOS is `LibreSSL`, which has other options.
+/// Whether `openssl` is OpenSSL's. Skips the test if not: that of macOS is `LibreSSL`, which has
+/// other options.
 #[track_caller]
 pub(crate) fn require_openssl() -> bool {
     require_from("OpenSSL", "openssl", "version")
 }
 
-/// Whether `script`, which provides a terminal, is that of util-linux. Skips the test if not: BSD's has other options.
+/// Whether `script`, which provides a terminal, is that of util-linux. Skips the test if not: BSD's
+/// has other options.
 #[track_caller]
 pub(crate) fn require_script() -> bool {
     require_from("util-linux", "script", "--version")
@@ -67,7 +71,8 @@ fn require_from(project: &str, program: &str, argument: &str) -> bool {
     is_installed
 }
 
-/// Finds a program by the variable of its name, such as `HAPROXY`, or on the `PATH`. Skips the test if it is missing.
+/// Finds a program by the variable of its name, such as `HAPROXY`, or on the `PATH`. Skips the test
+/// if it is missing.
 pub(crate) fn find(program: &str) -> Option<PathBuf> {
     let variable = program.to_uppercase().replace('-', "_");
     let given = env::var_os(&variable).map(|path| fs::canonicalize(path).expect(&variable));

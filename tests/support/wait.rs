@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// The time limit of every wait. It is generous, because a dozen processes may share a busy processor.
+/// The time limit of every wait. It is generous, because a dozen processes may share a busy
+/// processor.
 pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 /// The longest pause after a look that took long.
 const REST_MAX: Duration = Duration::from_millis(250);
@@ -21,7 +22,8 @@ pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// The clock of a loop that `until` cannot express, because it awaits something or has more to say when it fails.
+/// The clock of a loop that `until` cannot express, because it awaits something or has more to say
+/// when it fails.
 pub(crate) struct Wait {
     begun: Instant,
     limit: Duration,
@@ -53,7 +55,8 @@ impl Wait {
         std::thread::park_timeout(self.next_pause(what));
     }
 
-    /// Pauses grow with the wait. Many looks start a process, and would otherwise starve what they wait for.
+    /// Pauses grow with the wait. Many looks start a process, and would otherwise starve what they
+    /// wait for.
     fn next_pause(&self, what: &str) -> Duration {
         let elapsed = self.elapsed();
         assert!(elapsed < self.limit, "not within {:?}: {what}", self.limit);

@@ -1,7 +1,9 @@
-//! Tests phalanx among real programs and networks: balancers, namespaces, hostile peers and earlier releases.
+//! Tests phalanx among real programs and networks: balancers, namespaces, hostile peers and earlier
+//! releases.
 //!
-//! These tests take minutes and need root, so `cargo test` leaves them out; `--test system` runs them. The variables `HAPROXY`,
-//! `ENVOY`, `NGINX`, `TRAEFIK` and `CADDY` name programs that are not on the `PATH`.
+//! These tests take minutes and need root, so `cargo test` leaves them out; `--test system` runs
+//! them. The variables `HAPROXY`, `ENVOY`, `NGINX`, `TRAEFIK` and `CADDY` name programs that are
+//! not on the `PATH`.
 
 #![cfg(target_os = "linux")]
 #![allow(

@@ -1,4 +1,5 @@
-//! Agents and commands that run as different users, as under `socket-readers`, or with mounts of their own.
+//! Agents and commands that run as different users, as under `socket-readers`, or with mounts of
+//! their own.
 
 use std::{
     fs,
@@ -39,8 +40,8 @@ impl SharedDesk {
         }
         let host = Self(Desk::new());
         host.set_mode("", 0o755);
-        // The build directory may be closed to other users. A copy by this process could be busy when it is run, because
-        // the children of other tests inherit the open file.
+        // The build directory may be closed to other users. A copy by this process could be busy
+        // when it is run, because the children of other tests inherit the open file.
         let (built, program) = (env!("CARGO_BIN_EXE_phalanx"), host.0.path("phalanx"));
         if fs::hard_link(built, &program).is_err() {
             assert!(
@@ -291,7 +292,8 @@ async fn a_foreign_user_is_turned_away_at_both_ends() {
 fn a_key_on_a_read_only_mount_gets_a_remedy_that_works_there() {
     let desk = Desk::new();
     desk.configure("lb-1", "bind-port = 0", "");
-    // As Kubernetes mounts a secret: 0644, links into a directory of the moment, nothing can be changed.
+    // As Kubernetes mounts a secret: 0644, links into a directory of the moment, nothing can be
+    // changed.
     let script = "mkdir mounted && mount -t tmpfs none mounted && cp -r lb-1 mounted/..now && chmod 644 mounted/..now/key.pem
         ln -s ..now mounted/..data && ln -s ..data/key.pem mounted/key.pem && mount -o remount,bind,ro mounted
         ! chmod 600 mounted/key.pem 2>/dev/null && sed -i s,lb-1/key.pem,mounted/key.pem, lb-1.toml

@@ -300,13 +300,15 @@ impl<'a> Vault<'a> {
         command
             .env("HOME", directory)
             .env("VAULT_ADDR", format!("http://{}", self.address));
-        // Vault links Snowflake's driver, which otherwise may probe the clouds' metadata addresses at each start.
+        // Vault links Snowflake's driver, which otherwise may probe the clouds' metadata addresses
+        // at each start.
         command.env("SNOWFLAKE_DISABLE_PLATFORM_DETECTION", "true");
         command
     }
 }
 
-/// Reserves a port as `reserved_port` does, and also the next one, which Vault binds for its cluster listener.
+/// Reserves a port as `reserved_port` does, and also the next one, which Vault binds for its
+/// cluster listener.
 fn reserved_port_pair() -> SocketAddr {
     loop {
         let (address, next) = (reserved_port(), TcpSocket::new_v4().unwrap());

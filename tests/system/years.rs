@@ -1,7 +1,9 @@
-//! A fleet with roles lives for three years on a faked clock. Its people do only what the summary and the manual say.
+//! A fleet with roles lives for three years on a faked clock. Its people do only what the summary
+//! and the manual say.
 //!
-//! It has two issuers, an operator, two fixed hosts and an autoscaling group. The agents keep running while the clock
-//! jumps, and a reload makes each look at its certificate, as it would within a minute.
+//! It has two issuers, an operator, two fixed hosts and an autoscaling group. The agents keep
+//! running while the clock jumps, and a reload makes each look at its certificate, as it would
+//! within a minute.
 
 use std::{
     collections::BTreeMap,
@@ -245,7 +247,8 @@ impl Years {
         }
     }
 
-    /// Runs each command that the operator's summary quotes, with the host's own directory for `DIR`.
+    /// Runs each command that the operator's summary quotes, with the host's own directory for
+    /// `DIR`.
     async fn follow_warnings(&mut self) {
         let summary = self.desk.summary(&self.agents["ops"]);
         for quoted in summary.split("phalanx ").skip(1) {

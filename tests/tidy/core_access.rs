@@ -1,4 +1,5 @@
-//! Keeps the protocol core out of `lb` and `control`, which use the named methods of `src/driver/table_access.rs`.
+//! Keeps the protocol core out of `lb` and `control`, which use the named methods of
+//! `src/driver/table_access.rs`.
 
 use super::{Source, none, sources};
 

@@ -1,4 +1,5 @@
-//! Tests the manual: its links, those that lead to it, its table of contents, and the wire notation of the specification.
+//! Tests the manual: its links, those that lead to it, its table of contents, and the wire notation
+//! of the specification.
 
 use std::{
     collections::BTreeSet,

@@ -1,7 +1,8 @@
 //! Keeps each log line under its released target, which users name in their filters.
 //!
-//! A line's target is its module's path, unless the call names one. So a line that moves must name its old target.
-//! `log_targets.txt` has the target and the start of the message of each released line.
+//! A line's target is its module's path, unless the call names one. So a line that moves must name
+//! its old target. `log_targets.txt` has the target and the start of the message of each released
+//! line.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
-//! Reads the sources and holds the walls that one crate has no compiler for: which way imports go, where the
-//! clock is, how long a file may be, and a few more. Runs nothing of the library. Each check has a test in
-//! which it fires.
+//! Reads the sources and holds the walls that one crate has no compiler for: which way imports go,
+//! where the clock is, how long a file may be, and a few more. Runs nothing of the library. Each
+//! check has a test in which it fires.
 
 #![expect(
     clippy::unwrap_used,
@@ -26,8 +26,8 @@ use std::{
 /// The rooms that every other may use.
 const VOCABULARY: [&str; 2] = ["types", "util"];
 
-/// What each room may use besides itself and the vocabulary; `a::b` allows that one module of `a`. A module that is listed
-/// itself has rules of its own.
+/// What each room may use besides itself and the vocabulary; `a::b` allows that one module of `a`.
+/// A module that is listed itself has rules of its own.
 const MAY_USE: [(&str, &[&str]); 21] = [
     ("util", &[]),
     ("types", &["wire::limits"]), // the bounds of a value
@@ -82,7 +82,8 @@ const MAY_USE: [(&str, &[&str]); 21] = [
         "lb",
         &["cluster", "driver", "map", "wire::decoder", "wire::limits"],
     ), // attached to a cluster in `table`; the bounds of keys
-    ("control", &["cluster", "driver", "lb", "config"]), // asks a cluster and its tables, and orders
+    // Asks a cluster and its tables, and orders.
+    ("control", &["cluster", "driver", "lb", "config"]),
     (
         "testing",
         &[
@@ -105,7 +106,8 @@ const MAY_USE: [(&str, &[&str]); 21] = [
 /// Where time enters: the library, and the agent, which deals with other programs.
 const CLOCKS: [&str; 2] = ["src/util/clock.rs", "src/bin/phalanx/agent/clock.rs"];
 
-/// Lines of code, without tests, comments and blank lines, over which a file is spoken of, and refused.
+/// Lines of code, without tests, comments and blank lines, over which a file is spoken of, and
+/// refused.
 const LINES_WARN: usize = 600;
 const LINES_MAX: usize = 800;
 
@@ -116,8 +118,8 @@ const FLOORS: [(&str, [u64; 3]); 3] = [
     ("rustls-webpki", [0, 103, 16]),
 ];
 
-/// Each function of the original API, and ours. `tests/api/functions.rs` has a test for each, under `// original:
-/// name`.
+/// Each function of the original API, and ours. `tests/api/functions.rs` has a test for each, under
+/// `// original: name`.
 const ORIGINALS: [(&str, &str); 24] = [
     ("start!", "start"),
     ("stop!", "stop"),
@@ -502,7 +504,8 @@ fn faults_in_words(source: &Source) -> Vec<String> {
             "an error may have many lines: log OneLine(&error)",
         );
     }
-    // The soak and the comparison pace their writes and their polls, and others play a link or a device.
+    // The soak and the comparison pace their writes and their polls, and others play a link or a
+    // device.
     let pacing = [
         "tools/src/bin/soak/rounds.rs",
         "tools/src/bin/soak/workload.rs",

@@ -45,7 +45,8 @@ fn the_product_assigns_to_no_tuple_and_has_one_way_for_each_job() {
     );
 }
 
-/// Our types' names begin with `lb-`. One that is spelt outside the table has not said who may write it.
+/// Our types' names begin with `lb-`. One that is spelt outside the table has not said who may
+/// write it.
 #[test]
 fn only_their_table_names_our_types_of_records() {
     assert!(
@@ -119,7 +120,8 @@ fn faults(source: &Source) -> Vec<String> {
         .collect()
 }
 
-/// Whether a line has a string that is the name or the path of a shell, or the option that gives one its command.
+/// Whether a line has a string that is the name or the path of a shell, or the option that gives
+/// one its command.
 fn names_a_shell(line: &str) -> bool {
     let mut strings = line.split('"').skip(1).step_by(2);
     strings.any(|text| text == "-c" || SHELLS.contains(&text.rsplit('/').next().unwrap()))

@@ -1,7 +1,7 @@
 //! Measures how easy the source is to enter, and keeps each measure within its limit.
 //!
-//! `cargo test --test tidy structure -- --nocapture` prints the table. To measure another checkout, run the test
-//! binary with `CARGO_MANIFEST_DIR` set to it.
+//! `cargo test --test tidy structure -- --nocapture` prints the table. To measure another checkout,
+//! run the test binary with `CARGO_MANIFEST_DIR` set to it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -129,7 +129,8 @@ fn import_circles(sources: &[&Source]) -> Vec<String> {
         .map(circle_of)
         .filter(|circle| !circle.is_empty())
         .collect();
-    // Errors name nodes, and the constructor of a node id returns an error. Both are public, so neither can yield.
+    // Errors name nodes, and the constructor of a node id returns an error. Both are public, so
+    // neither can yield.
     circles
         .into_iter()
         .filter(|circle| circle != "src/types/error, src/types/node")
@@ -145,8 +146,8 @@ fn module_of(source: &Source) -> &str {
         .unwrap()
 }
 
-/// The modules that a file names, also through the `exports` of a root. Its ancestors do not count: a file is a part of
-/// them.
+/// The modules that a file names, also through the `exports` of a root. Its ancestors do not count:
+/// a file is a part of them.
 fn imports_of<'a>(
     source: &Source,
     modules: &BTreeSet<&'a str>,
@@ -222,7 +223,8 @@ fn lines_in<'a>(head: &str, source: &'a Source) -> Vec<&'a str> {
         .collect()
 }
 
-/// The qualifiers and the name of each of a file's methods of `Protocol`, without those that only tests have.
+/// The qualifiers and the name of each of a file's methods of `Protocol`, without those that only
+/// tests have.
 fn method_heads(source: &Source) -> Vec<(&str, &str)> {
     if source.path.contains("/testing/") {
         return Vec::new();
@@ -243,7 +245,8 @@ fn methods(source: &Source) -> Vec<String> {
         .collect()
 }
 
-/// The methods that are visible outside their file. Private steps do not count, so a long method can be split.
+/// The methods that are visible outside their file. Private steps do not count, so a long method
+/// can be split.
 fn shared_methods(sources: &[&Source]) -> Vec<String> {
     let mut shared = Vec::new();
     for source in sources {

@@ -1,5 +1,6 @@
-//! Keeps the public types able to grow. Programs can name every field of an exhaustive struct or variant, so its shape
-//! can never change. `frozen.txt` lists those shapes; everything else must be `#[non_exhaustive]`.
+//! Keeps the public types able to grow. Programs can name every field of an exhaustive struct or
+//! variant, so its shape can never change. `frozen.txt` lists those shapes; everything else must be
+//! `#[non_exhaustive]`.
 
 use std::collections::BTreeSet;
 

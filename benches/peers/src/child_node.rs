@@ -1,5 +1,6 @@
-//! A node in a process of its own, so that it can be killed and stopped: this program again, which is told what to do
-//! line by line, and tells the same way. Times cross as wall-clock time, since both are on one machine.
+//! A node in a process of its own, so that it can be killed and stopped: this program again, which
+//! is told what to do line by line, and tells the same way. Times cross as wall-clock time, since
+//! both are on one machine.
 
 use std::{
     io::{BufRead as _, BufReader, Write as _},

@@ -1,5 +1,5 @@
-//! A cluster of one system: most nodes in this process, some in processes of their own. Starts them, waits for them, and
-//! collects their observations; measures nothing itself.
+//! A cluster of one system: most nodes in this process, some in processes of their own. Starts
+//! them, waits for them, and collects their observations; measures nothing itself.
 
 use std::{
     sync::{
@@ -26,8 +26,8 @@ pub struct Shape {
     pub nodes: usize,
     /// The last so many have processes of their own, so that they can be killed.
     pub children: usize,
-    /// All start at the same moment, as soon as the first is there. Otherwise one after the other, over a gossip interval
-    /// at least: those that start together tick together.
+    /// All start at the same moment, as soon as the first is there. Otherwise one after the other,
+    /// over a gossip interval at least: those that start together tick together.
     pub at_once: bool,
     pub quiet: bool,
     pub reporting: Reporting,
@@ -50,16 +50,18 @@ pub struct Fleet {
     runtimes: Vec<Runtime>,
 }
 
-/// Each cluster of a process has ports of its own: those of the last may take a moment to become free.
+/// Each cluster of a process has ports of its own: those of the last may take a moment to become
+/// free.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
 const PORTS: u16 = 1_100;
 /// How long nodes may take to find one another, and to come to rest.
 const LIMIT: Duration = Duration::from_mins(1);
-/// In clusters beyond this size, each join is followed by this pause for each member. Every member verifies a joiner,
-/// and two cores never catch up if 1,000 nodes join back to back.
+/// In clusters beyond this size, each join is followed by this pause for each member. Every member
+/// verifies a joiner, and two cores never catch up if 1,000 nodes join back to back.
 const PACED: (usize, Duration) = (256, Duration::from_micros(600));
 
-/// The factor for time limits. Every node checks every other, so the work of forming grows with the square.
+/// The factor for time limits. Every node checks every other, so the work of forming grows with the
+/// square.
 pub fn patience(nodes: usize) -> u32 {
     u32::try_from(1 + (nodes / 300).pow(2)).unwrap_or(u32::MAX)
 }
@@ -100,8 +102,8 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// Starts one whose nodes see one another. Some systems now and then lose a newcomer until they compare everything;
-    /// how often is measured elsewhere, and here they begin anew.
+    /// Starts one whose nodes see one another. Some systems now and then lose a newcomer until they
+    /// compare everything; how often is measured elsewhere, and here they begin anew.
     pub fn formed(system: System, shape: Shape) -> Result<Self, Failure> {
         Self::formed_in(None, system, shape)
     }
@@ -238,7 +240,8 @@ impl Fleet {
         })
     }
 
-    /// Waits while the start still keeps the processors busy: some connect every pair, and all pairs are here.
+    /// Waits while the start still keeps the processors busy: some connect every pair, and all
+    /// pairs are here.
     fn until_calm(&self) -> Result<(), Failure> {
         let own = std::process::id();
         let (begun, span) = (Instant::now(), Duration::from_secs(1));

@@ -1,5 +1,5 @@
-//! What the machine tells and can be told: networks of their own with counters, processor time and memory of processes,
-//! signals, and what it is. Linux only.
+//! What the machine tells and can be told: networks of their own with counters, processor time and
+//! memory of processes, signals, and what it is. Linux only.
 
 use std::{
     fs,
@@ -12,12 +12,14 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::Failure;
 
-/// A command that runs in a network and among processes of its own, and takes all of them with it when it ends.
+/// A command that runs in a network and among processes of its own, and takes all of them with it
+/// when it ends.
 const ISOLATED: [&str; 5] = ["--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
 /// The same for those who are not root, where that is allowed.
 const ISOLATED_AS_USER: [&str; 2] = ["--user", "--map-root-user"];
 
-/// The prefix that runs a command in namespaces of its own; `None` where the system does not allow that.
+/// The prefix that runs a command in namespaces of its own; `None` where the system does not allow
+/// that.
 pub fn isolation() -> Option<Vec<&'static str>> {
     let as_root = [&["unshare"], &ISOLATED[..]].concat();
     let as_user = [&["unshare"], &ISOLATED_AS_USER[..], &ISOLATED].concat();
@@ -33,8 +35,9 @@ pub fn isolation() -> Option<Vec<&'static str>> {
     [as_root, as_user].into_iter().find(is_allowed)
 }
 
-/// Opens this process's own network. What is counted there is what an Ethernet would carry: packets of 1,500 bytes at
-/// most. Where time is what counts, larger ones may be handed over whole, as network cards take them.
+/// Opens this process's own network. What is counted there is what an Ethernet would carry: packets
+/// of 1,500 bytes at most. Where time is what counts, larger ones may be handed over whole, as
+/// network cards take them.
 pub fn open_network(counted: bool) -> Result<(), Failure> {
     run("ip", &["link", "set", "lo", "up", "mtu", "1500"])?;
     if counted {

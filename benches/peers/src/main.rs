@@ -1,9 +1,10 @@
-//! The same work on `phalanx` and on what its users would pick instead, in turn, and one table of it. README.md says how
-//! to run it. Measures, and decides nothing for the library.
+//! The same work on `phalanx` and on what its users would pick instead, in turn, and one table of
+//! it. README.md says how to run it. Measures, and decides nothing for the library.
 //!
-//! `options` what is asked for · `plan` the cases in their order · `works` what is measured · `systems` who is measured ·
-//! `pressure` more than can be followed · `fleet`, `child_node` nodes in this process, and in their own · `zones` far links ·
-//! `machine` counters · `measures`, `report` the page
+//! `options` what is asked for · `plan` the cases in their order · `works` what is measured ·
+//! `systems` who is measured · `pressure` more than can be followed · `fleet`, `child_node` nodes
+//! in this process, and in their own · `zones` far links · `machine` counters · `measures`,
+//! `report` the page
 
 #![expect(clippy::disallowed_methods, reason = "it measures real time")]
 

@@ -1,5 +1,6 @@
-//! What runs, in which order, and for how long at most. Each case is a process with a network of its own; the systems
-//! take turns at each work, so that a machine which is slower for a while is so for all.
+//! What runs, in which order, and for how long at most. Each case is a process with a network of
+//! its own; the systems take turns at each work, so that a machine which is slower for a while is
+//! so for all.
 
 use std::{
     process::{Child, Command, Stdio},
@@ -87,7 +88,8 @@ fn can_do(system: System, work: Work, has_network: bool) -> bool {
     system.is_measured_at(work) && system.cannot(work).is_none() && (has_network || !needs_network)
 }
 
-/// How long a case usually takes, and the longest it may. Seconds, roughly: only the second is held to.
+/// How long a case usually takes, and the longest it may. Seconds, roughly: only the second is held
+/// to.
 fn spans(case: &Case) -> (u64, u64) {
     let quick = |quick, whole| if case.quick { quick } else { whole };
     let one = |work: &Work| match work {

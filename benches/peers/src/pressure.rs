@@ -1,5 +1,5 @@
-//! What becomes of a node that is given more to write than its cluster can follow: it is to be slowed, and nothing else.
-//! Shows that for `phalanx`; compares it with nobody.
+//! What becomes of a node that is given more to write than its cluster can follow: it is to be
+//! slowed, and nothing else. Shows that for `phalanx`; compares it with nobody.
 
 use std::{
     collections::VecDeque,
@@ -95,7 +95,8 @@ pub fn run(sustained: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Writes what is due as long as it is let; what could not be written in a phase is not made up for.
+/// Writes what is due as long as it is let; what could not be written in a phase is not made up
+/// for.
 fn write(publisher: &dyn Node, sustained: u64, written: &AtomicU64) {
     for (part, span) in PHASES {
         let (begun, first) = (Instant::now(), written.load(SeqCst));
@@ -108,7 +109,8 @@ fn write(publisher: &dyn Node, sustained: u64, written: &AtomicU64) {
             )]
             let due = first + (begun.elapsed().as_secs_f64() * rate) as u64;
             let done = written.load(SeqCst);
-            // At most a tenth of a second's, and the same keys over and over: what is held does not grow.
+            // At most a tenth of a second's, and the same keys over and over: what is held does not
+            // grow.
             let next = due.min(done + sustained / 10).min((done / KEYS + 1) * KEYS);
             if next > done {
                 publisher.load(done % KEYS..(done % KEYS + next - done), done / KEYS);

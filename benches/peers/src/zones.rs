@@ -1,7 +1,7 @@
 //! Three zones, each a network namespace, and links between them that delay and lose IP packets.
 //!
-//! The links are TUN devices that this process serves, so TCP and QUIC meet the same network, and no kernel module for
-//! traffic shaping is needed.
+//! The links are TUN devices that this process serves, so TCP and QUIC meet the same network, and
+//! no kernel module for traffic shaping is needed.
 
 use std::{
     fs::File,
@@ -73,7 +73,8 @@ impl Zones {
         })
     }
 
-    /// Moves the calling thread to a zone. The sockets, threads and processes that it makes there stay there.
+    /// Moves the calling thread to a zone. The sockets, threads and processes that it makes there
+    /// stay there.
     pub fn enter(&self, zone: usize) -> Result<(), Failure> {
         Ok(setns(&self.namespaces[zone], CloneFlags::CLONE_NEWNET)?)
     }

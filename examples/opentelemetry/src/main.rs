@@ -1,5 +1,5 @@
-//! Exports the traces of three nodes to an OpenTelemetry collector, or prints them if there is none. Each handshake,
-//! exchange, message, probe and membership change is a span.
+//! Exports the traces of three nodes to an OpenTelemetry collector, or prints them if there is
+//! none. Each handshake, exchange, message, probe and membership change is a span.
 //!
 //! ```sh
 //! OTEL_EXPORTER_OTLP_ENDPOINT=http://localhost:4318 cargo run --manifest-path examples/opentelemetry/Cargo.toml

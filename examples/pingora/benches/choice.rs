@@ -1,7 +1,9 @@
-//! Times a pool's `pick` with its drop beside Pingora's `select` and tower's `Balance`, with half of the backends drained.
-//! Then compares `pick_by` with Pingora's ketama, in its time and in how evenly it spreads keys.
+//! Times a pool's `pick` with its drop beside Pingora's `select` and tower's `Balance`, with half
+//! of the backends drained. Then compares `pick_by` with Pingora's ketama, in its time and in how
+//! evenly it spreads keys.
 //!
-//! The rounds of the three take turns, and the median counts. `cargo bench --manifest-path examples/pingora/Cargo.toml`
+//! The rounds of the three take turns, and the median counts.
+//! `cargo bench --manifest-path examples/pingora/Cargo.toml`
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -35,7 +37,8 @@ async fn main() -> Outcome {
     for size in [3, 100, 10_000] {
         let (_cluster, pool) = pool(size, is_drained).await?;
         let pingora = pingora(size)?;
-        // Threads share one balancer, as they share one pool. tower's own way, a `Buffer`, costs more than a lock.
+        // Threads share one balancer, as they share one pool. tower's own way, a `Buffer`, costs
+        // more than a lock.
         let tower = Mutex::new(tower(size));
         let choices: [Choice<'_>; 3] = [
             &|| black_box(pool.pick()).is_ok(),

@@ -132,7 +132,8 @@ impl Drop for Process {
     }
 }
 
-/// Prints an event and its effect. Only visitors of the balancer or backend that is `gone` may notice anything.
+/// Prints an event and its effect. Only visitors of the balancer or backend that is `gone` may
+/// notice anything.
 async fn show(what: &str, gone: &str) -> Outcome {
     sleep(SECOND).await;
     let visits = take(&mut *VISITS.lock().expect("no holder panics"));
@@ -198,7 +199,8 @@ async fn play() -> Outcome {
         Ok(Config::load(format!("{name}/cluster.toml"))?)
     };
     let address = || -> Outcome<String> {
-        let socket = Box::leak(Box::new(TcpSocket::new_v4()?)); // never listens, but keeps the port reserved
+        // Never listens, but keeps the port reserved.
+        let socket = Box::leak(Box::new(TcpSocket::new_v4()?));
         socket
             .set_reuseaddr(true)
             .and_then(|()| socket.bind(([127, 0, 0, 1], 0).into()))?;

@@ -1,4 +1,5 @@
-//! A proxy on Pingora whose processes share the state of their backends, and a demo of it: see README.md.
+//! A proxy on Pingora whose processes share the state of their backends, and a demo of it: see
+//! README.md.
 
 mod demo;
 mod proxy;

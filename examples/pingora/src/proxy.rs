@@ -1,4 +1,5 @@
-//! The proxy. Its processes share the list of backends, health checks, circuit breakers, drains and rate limits.
+//! The proxy. Its processes share the list of backends, health checks, circuit breakers, drains and
+//! rate limits.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,8 +22,8 @@ struct Proxy {
     limits: limits::Limits,
 }
 
-/// A request's current backend, whose drain waits for it, and the backends that have failed it. Pingora drops it after the
-/// last byte.
+/// A request's current backend, whose drain waits for it, and the backends that have failed it.
+/// Pingora drops it after the last byte.
 #[derive(Default)]
 struct Ctx {
     at: Option<Picked>,
@@ -84,7 +85,8 @@ impl ProxyHttp for Proxy {
             .insert(picked.or_err(HTTPStatus(503), "no backend is ready")?);
         let mut peer = HttpPeer::new(picked.address(), false, String::new());
         peer.options.connection_timeout = Some(Duration::from_secs(1));
-        // Without these, a backend that hangs would never fail a request, and so never be set aside.
+        // Without these, a backend that hangs would never fail a request, and so never be set
+        // aside.
         peer.options.read_timeout = Some(Duration::from_secs(60));
         peer.options.write_timeout = Some(Duration::from_secs(60));
         peer.options.idle_timeout = Some(Duration::from_secs(4)); // shorter than a backend's own
@@ -236,7 +238,8 @@ fn checks(pool: &Pool) -> impl Future<Output = ()> + use<> {
     })
 }
 
-/// Pingora's server, as `pingora.yaml` describes it: in the background with `-d`, in place of the running one with `-u`.
+/// Pingora's server, as `pingora.yaml` describes it: in the background with `-d`, in place of the
+/// running one with `-u`.
 pub fn server(options: &[&str]) -> Result<Server> {
     let (daemon, upgrade) = (options.contains(&"-d"), options.contains(&"-u"));
     Server::new(Opt {
@@ -253,8 +256,8 @@ fn values<'a>(options: &'a [&str], flag: &'a str) -> impl Iterator<Item = &'a st
         .filter_map(move |option| option.strip_prefix(flag))
 }
 
-/// Other processes' checks always leave half of a pool. `--min-ready=50%` holds orders too, and `--network=10.0.0.0/8`
-/// limits the backends' addresses.
+/// Other processes' checks always leave half of a pool. `--min-ready=50%` holds orders too, and
+/// `--network=10.0.0.0/8` limits the backends' addresses.
 fn fleet_rules(options: &[&str]) -> crate::Outcome<lb::FleetRules> {
     let mut rules = lb::FleetRules::default();
     let min_ready = values(options, "--min-ready=")
@@ -270,7 +273,8 @@ fn fleet_rules(options: &[&str]) -> crate::Outcome<lb::FleetRules> {
     Ok(rules)
 }
 
-/// Serves until shutdown, with TLS and HTTP/2 unless `--no-tls` is given. Files are read from the working directory.
+/// Serves until shutdown, with TLS and HTTP/2 unless `--no-tls` is given. Files are read from the
+/// working directory.
 pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
     let mut server = server(options)?;
     // No thread runs before the node starts, so Pingora can still daemonize.

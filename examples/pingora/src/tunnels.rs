@@ -1,4 +1,5 @@
-//! Ends a WebSocket when its backend is drained. Pingora calls no filter while one is quiet, so this wraps the connection.
+//! Ends a WebSocket when its backend is drained. Pingora calls no filter while one is quiet, so
+//! this wraps the connection.
 
 use std::{pin::Pin, sync::Arc};
 
@@ -11,7 +12,8 @@ tokio::task_local! {
     static DRAINS: mpsc::Sender<Pin<Box<dyn Future<Output = ()> + Send>>>;
 }
 
-/// Lets a drain of this backend end the current connection. The visitor's script then connects again.
+/// Lets a drain of this backend end the current connection. The visitor's script then connects
+/// again.
 pub fn end_at_drain(picked: &Picked) {
     // A stream of HTTP/2 runs in a task of its own, and is never upgraded.
     _ = DRAINS.try_with(|drains| drains.try_send(Box::pin(picked.draining())));

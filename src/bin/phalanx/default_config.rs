@@ -7,7 +7,8 @@ use clap::{ArgMatches, error::ErrorKind, parser::ValueSource};
 /// The configuration of the Debian package and of the container image.
 pub(crate) const SYSTEM_CONFIG: &str = "/etc/phalanx/agent.toml";
 
-/// Requires `--config` on a host without the default file. Otherwise a token would create that file unasked.
+/// Requires `--config` on a host without the default file. Otherwise a token would create that file
+/// unasked.
 pub(crate) fn check(matches: &ArgMatches) -> Result<(), clap::Error> {
     if let Some(("agent" | "doctor", given)) = matches.subcommand()
         && given.value_source("config") == Some(ValueSource::DefaultValue)

@@ -1,4 +1,5 @@
-//! The `doctor` command. Reports the faults that would prevent a start or the proof of a drain, and warns of what would not work.
+//! The `doctor` command. Reports the faults that would prevent a start or the proof of a drain, and
+//! warns of what would not work.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -118,8 +119,8 @@ pub(crate) fn doctor(config: &Path) -> Report {
         .no()
 }
 
-/// The address of the configured node, if it is running: its agent says so, or the process on its port presents the same
-/// name. The handshake comes last, because the node logs it as a stranger's.
+/// The address of the configured node, if it is running: its agent says so, or the process on its
+/// port presents the same name. The handshake comes last, because the node logs it as a stranger's.
 fn running(path: &Path, diagnosis: &Diagnosis, has_agent: bool) -> Option<SocketAddr> {
     if !diagnosis.faults.iter().any(|fault| fault.key == PORT) {
         return None;

@@ -51,7 +51,8 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ),
 ];
 
-/// The parser of the arguments. It needs a template for its help, because clap has one heading for all commands.
+/// The parser of the arguments. It needs a template for its help, because clap has one heading for
+/// all commands.
 pub(crate) fn command() -> Command {
     let command = Cli::command();
     let groups = groups(&command);

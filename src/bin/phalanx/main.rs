@@ -86,7 +86,8 @@ fn parse_arguments() -> Result<(Cli, String), clap::Error> {
     Ok((options, command_name(&matches)))
 }
 
-/// The field `command` of the JSON output: the subcommands as they were typed, such as `ca rotate begin`.
+/// The field `command` of the JSON output: the subcommands as they were typed, such as
+/// `ca rotate begin`.
 fn command_name(matches: &ArgMatches) -> String {
     let levels = std::iter::successors(matches.subcommand(), |(_, below)| below.subcommand());
     let words: Vec<_> = levels.map(|(word, _)| word).collect();

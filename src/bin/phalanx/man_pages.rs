@@ -77,7 +77,8 @@ fn write_pages(command: &Command, ending: &str, out: &Path) -> io::Result<usize>
     Ok(count)
 }
 
-/// Converts the end of a help text to roff. A paragraph's first line is a heading if the next one is indented.
+/// Converts the end of a help text to roff. A paragraph's first line is a heading if the next one
+/// is indented.
 fn sections(help: &str) -> String {
     let mut roff = Roff::new();
     for paragraph in help.split_terminator("\n\n") {
@@ -88,7 +89,8 @@ fn sections(help: &str) -> String {
         roff.control("SH", [heading.to_uppercase().as_str()])
             .control("nh", [])
             .control("na", []);
-        // A line continues the one before it if that ends with a backslash, or if it has a deeper indent.
+        // A line continues the one before it if that ends with a backslash, or if it has a deeper
+        // indent.
         let items = items.replace("\\\n    ", "");
         for item in items.replace("\n     ", " ").lines() {
             roff.control("PP", []).text([roman(item.trim())]);

@@ -34,7 +34,8 @@ pub(crate) struct Cli {
     /// Print one JSON object on standard output; `set` also parses its value as JSON
     #[arg(long, global = true)]
     pub(crate) json: bool,
-    /// The agent's control socket. Default: `PHALANX_SOCKET`, else the socket of this user's agent, else the system's
+    /// The agent's control socket. Default: `PHALANX_SOCKET`, else the socket of this user's agent,
+    /// else the system's
     #[cfg(feature = "agent")]
     #[arg(
         long,
@@ -78,9 +79,10 @@ Examples:
     Token(TokenOptions),
     /// On a new host: get a certificate with a token, and write a configuration for the agent
     ///
-    /// The private key is created on this host, and never leaves it. It is safe to repeat the command after any failure. Run
-    /// it as the agent's user, because the agent must replace the certificate when it renews. The Debian package's service
-    /// does not need this command: it enrols with the token in /etc/phalanx/token.
+    /// The private key is created on this host, and never leaves it. It is safe to repeat the
+    /// command after any failure. Run it as the agent's user, because the agent must replace the
+    /// certificate when it renews. The Debian package's service does not need this command: it
+    /// enrols with the token in /etc/phalanx/token.
     #[command(after_help = "Example:\n  phalanx enrol --token-file token --out lb-4")]
     Enrol {
         /// The file with the token, or - for standard input. Default: the variable `PHALANX_TOKEN`
@@ -102,10 +104,11 @@ Examples:
     },
     /// Check a configuration for anything that would keep its node from starting
     ///
-    /// The command also connects to the configured balancers. It needs no running agent, and exits with 1 if it finds a fault.
+    /// The command also connects to the configured balancers. It needs no running agent, and exits
+    /// with 1 if it finds a fault.
     ///
-    /// PHALANX_* variables override the file, as they do for the agent. The command binds the node's port briefly, unless the
-    /// node is already running.
+    /// PHALANX_* variables override the file, as they do for the agent. The command binds the
+    /// node's port briefly, unless the node is already running.
     #[command(after_help = "\
 Examples:
   phalanx doctor
@@ -180,7 +183,8 @@ pub(crate) enum Ca {
     },
     /// Re-sign a root certificate of 0.1.0, with the same key and name, so that it can have issuers
     ///
-    /// Existing certificates stay valid. Give the new ca.pem to every node before the first host enrols.
+    /// Existing certificates stay valid. Give the new ca.pem to every node before the first host
+    /// enrols.
     AllowIssuers {
         #[command(flatten)]
         home: Home,
@@ -194,7 +198,8 @@ pub(crate) enum Ca {
 pub(crate) enum Rotate {
     /// Create the new root, which signs all further certificates; nodes must trust both roots
     ///
-    /// Give every node the CA file with both roots before any node gets a certificate from the new root.
+    /// Give every node the CA file with both roots before any node gets a certificate from the new
+    /// root.
     Begin {
         #[command(flatten)]
         home: Home,
@@ -208,10 +213,11 @@ pub(crate) enum Rotate {
     },
     /// Drop the old root; refused while a node may still use one of its certificates
     ///
-    /// The CA cannot know whether a renewed certificate was installed. So each certificate that it has issued under the old
-    /// root counts as in use until it expires or is revoked. Use --shown or --ask to prove otherwise: a node that is seen
-    /// only with a certificate of the new root has moved. Any certificate of the old root that these options find counts
-    /// as in use, even if the CA has no record of it.
+    /// The CA cannot know whether a renewed certificate was installed. So each certificate that it
+    /// has issued under the old root counts as in use until it expires or is revoked. Use --shown
+    /// or --ask to prove otherwise: a node that is seen only with a certificate of the new root has
+    /// moved. Any certificate of the old root that these options find counts as in use, even if the
+    /// CA has no record of it.
     Finish {
         #[command(flatten)]
         home: Home,
@@ -223,8 +229,8 @@ pub(crate) enum Rotate {
 /// Evidence of the certificates that nodes use.
 #[derive(Debug, Args)]
 pub(crate) struct Seen {
-    /// A certificate in use on a node, or a directory searched for .pem and .crt files (skipping an authority's own
-    /// records); may be repeated
+    /// A certificate in use on a node, or a directory searched for .pem and .crt files (skipping an
+    /// authority's own records); may be repeated
     #[arg(long, value_name = "PATH")]
     pub(crate) shown: Vec<PathBuf>,
     /// The address of a running node whose certificate is fetched; may be repeated
@@ -235,16 +241,16 @@ pub(crate) struct Seen {
 /// Validity, zone and grants of a new certificate.
 #[derive(Debug, Args)]
 pub(crate) struct Terms {
-    /// Validity in days, randomly shortened by up to a tenth so that a fleet does not expire at once. A certificate
-    /// never expires after its CA, nor before the certificate that it replaces
+    /// Validity in days, randomly shortened by up to a tenth so that a fleet does not expire at
+    /// once. A certificate never expires after its CA, nor before the certificate that it replaces
     // Ten years: the authority itself lasts no longer.
     #[arg(long, default_value_t = 90, value_parser = clap::value_parser!(u32).range(1..=3_650))]
     pub(crate) days: u32,
     /// Restrict the node to this zone; renewals keep the restriction, and "" lifts it
     #[arg(long)]
     pub(crate) zone: Option<String>,
-    /// Let the node give orders: operator, or writes:TYPE for one type; may be repeated. Renewals keep the grants. To
-    /// take one away, revoke the node first
+    /// Let the node give orders: operator, or writes:TYPE for one type; may be repeated. Renewals
+    /// keep the grants. To take one away, revoke the node first
     #[arg(long)]
     pub(crate) grant: Vec<Grants>,
 }
@@ -281,7 +287,8 @@ Examples:
     },
     /// At the authority: certify the key of a signing request
     ///
-    /// Only the request's key and signature are used. Requested names and extensions are ignored; --id names the node.
+    /// Only the request's key and signature are used. Requested names and extensions are ignored;
+    /// --id names the node.
     #[command(after_help = "Example:\n  phalanx node sign node.csr --id lb-1 --out lb-1")]
     Sign {
         /// The file with the signing request, from `phalanx node csr`
@@ -299,7 +306,8 @@ Examples:
     },
     /// Renew a node's certificate, with a new serial number and a new key
     ///
-    /// The old certificate stays valid until it expires. If the node made its own key, use csr and sign, or --keep-key.
+    /// The old certificate stays valid until it expires. If the node made its own key, use csr and
+    /// sign, or --keep-key.
     #[command(after_help = "Example:\n  phalanx node renew lb-1 --out lb-1")]
     Renew {
         /// The node's id
@@ -364,15 +372,17 @@ pub(crate) enum IssuerCommand {
         after_help = "Example:\n  phalanx issuer create fra --address issuer.example:7947 --out issuer-fra"
     )]
     Create(NewIssuer),
-    /// Create an issuer's successor, with the same address and grants, and a new certificate for its agent
+    /// Create an issuer's successor, with the same address and grants, and a new certificate for
+    /// its agent
     ///
-    /// Copy the new files over the old files on the issuer's host, and restart its agent. Each node moves to the new issuer
-    /// when it renews its certificate.
+    /// Copy the new files over the old files on the issuer's host, and restart its agent. Each node
+    /// moves to the new issuer when it renews its certificate.
     #[command(after_help = "Example:\n  phalanx issuer renew fra --out issuer-fra")]
     Renew {
         /// The issuer's name
         name: String,
-        /// The directory for the files: a new directory, or that of `issuer create`. An agent.toml there is kept
+        /// The directory for the files: a new directory, or that of `issuer create`. An agent.toml
+        /// there is kept
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
         /// Validity in days
@@ -388,7 +398,8 @@ pub(crate) enum IssuerCommand {
     },
     /// Revoke an issuer, and with it every certificate that it made
     ///
-    /// To retire an issuer and keep its nodes, stop the issuer first, and wait until its nodes have renewed at another issuer.
+    /// To retire an issuer and keep its nodes, stop the issuer first, and wait until its nodes have
+    /// renewed at another issuer.
     Revoke {
         /// The issuer's serial number, or its name if no predecessor or successor has the same name
         #[arg(value_name = "NAME|SERIAL")]
@@ -402,26 +413,29 @@ pub(crate) enum IssuerCommand {
 pub(crate) struct NewIssuer {
     /// The issuer's name: 1 to 64 of A-Z a-z 0-9 . _ -. Its node is issuer-NAME
     pub(crate) name: String,
-    /// The UDP address at which nodes reach the issuer. The port must differ from the cluster's bind-port
+    /// The UDP address at which nodes reach the issuer. The port must differ from the cluster's
+    /// bind-port
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) address: String,
     /// The directory for the agent's files
     #[arg(long, value_name = "DIR")]
     pub(crate) out: PathBuf,
-    /// A seed for the issuer's agent; may be repeated. Default: port 7946 of the other issuers' hosts
+    /// A seed for the issuer's agent; may be repeated. Default: port 7946 of the other issuers'
+    /// hosts
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) seed: Vec<String>,
     /// Restrict the issuer's own agent to this zone; it still enrols nodes of any zone
     #[arg(long)]
     pub(crate) zone: Option<String>,
-    /// Let the issuer's own agent give orders. Unlike --grant, this gives nothing to the nodes that it enrols
+    /// Let the issuer's own agent give orders. Unlike --grant, this gives nothing to the nodes that
+    /// it enrols
     #[arg(long)]
     pub(crate) operator: bool,
     /// Validity in days. If you renew the issuer each year, the default leaves a month to spare
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..=3_650))]
     pub(crate) days: u32,
-    /// Let the issuer enrol and renew nodes with this grant: operator, or writes:TYPE; may be repeated. Whoever has the
-    /// issuer's key then has the grant too
+    /// Let the issuer enrol and renew nodes with this grant: operator, or writes:TYPE; may be
+    /// repeated. Whoever has the issuer's key then has the grant too
     #[arg(long)]
     pub(crate) grant: Vec<Grants>,
     #[command(flatten)]
@@ -436,7 +450,8 @@ pub(crate) struct TokenOptions {
     /// The id of the one node that the token enrols
     #[arg(required_unless_present = "group", conflicts_with = "group")]
     pub(crate) id: Option<String>,
-    /// Enrol many nodes. Each id is this name, a hyphen, and 20 digits of the hash of the node's key
+    /// Enrol many nodes. Each id is this name, a hyphen, and 20 digits of the hash of the node's
+    /// key
     #[arg(long, value_name = "NAME")]
     pub(crate) group: Option<String>,
     /// The most nodes that each issuer enrols for the group
@@ -448,10 +463,12 @@ pub(crate) struct TokenOptions {
     /// Restrict the token's nodes to this zone. They then need no zone in their configuration
     #[arg(long)]
     pub(crate) zone: Option<String>,
-    /// The issuer at which a token for one node works. Default: the issuer named like the zone, else the newest issuer
+    /// The issuer at which a token for one node works. Default: the issuer named like the zone,
+    /// else the newest issuer
     #[arg(long, value_name = "NAME", conflicts_with = "group")]
     pub(crate) issuer: Option<String>,
-    /// Let the token's nodes give orders: operator, or writes:TYPE for one type; may be repeated. The issuer needs the grant too
+    /// Let the token's nodes give orders: operator, or writes:TYPE for one type; may be repeated.
+    /// The issuer needs the grant too
     #[arg(long)]
     pub(crate) grant: Vec<Grants>,
     /// Write the token to a file that only you can read. Default: standard output

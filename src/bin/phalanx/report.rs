@@ -83,7 +83,8 @@ impl Report {
         self
     }
 
-    /// Sets a warning, unless there is one. It goes to standard error, so that scripts read the same output with and without it.
+    /// Sets a warning, unless there is one. It goes to standard error, so that scripts read the
+    /// same output with and without it.
     pub(crate) fn warning(mut self, warning: Option<String>) -> Self {
         self.warning = self.warning.or(warning);
         self
@@ -163,18 +164,21 @@ impl Report {
         let text = match self.product.take() {
             _ if json => self.into_json(command).to_string(),
             None if self.has_no_output => {
-                let _ = writeln!(io::stderr(), "{}", self.into_text()); // the exit code is what counts
+                // The exit code is what counts.
+                let _ = writeln!(io::stderr(), "{}", self.into_text());
                 return ExitCode::from(code);
             }
             None => self.into_text(),
             Some(product) => {
-                let _ = writeln!(io::stderr(), "{}", self.into_text()); // the product is what counts
+                // The product is what counts.
+                let _ = writeln!(io::stderr(), "{}", self.into_text());
                 product
             }
         };
         match is_read(writeln!(stdout(), "{text}")) {
             Ok(_) => ExitCode::from(code),
-            Err(failure) => failure.print(command, false), // standard output may hold part of an object
+            // Standard output may hold part of an object.
+            Err(failure) => failure.print(command, false),
         }
     }
 
@@ -295,7 +299,8 @@ impl Failure {
         self.code == UNHEARD
     }
 
-    /// Prints the failure, but gives up after `limit`, so that a full pipe cannot keep a service from exiting.
+    /// Prints the failure, but gives up after `limit`, so that a full pipe cannot keep a service
+    /// from exiting.
     pub(crate) fn print_within(self, limit: Duration, command: &str, json: bool) -> ExitCode {
         let code = self.code;
         let (done, printed) = sync_channel(1);

@@ -1,4 +1,5 @@
-//! Runs the shell commands of the agent's configuration and of a roll. No value from the cluster enters their text.
+//! Runs the shell commands of the agent's configuration and of a roll. No value from the cluster
+//! enters their text.
 
 use std::{
     env,
@@ -65,11 +66,13 @@ impl ShellCommand {
         Self::spawn(command, variables, stdout, stderr)
     }
 
-    /// Starts a command that cannot open the terminal, so that it fails at once if it has a question.
+    /// Starts a command that cannot open the terminal, so that it fails at once if it has a
+    /// question.
     ///
-    /// A command that is only in a process group of its own would be stopped at its prompt. The answer, which may be a password,
-    /// would then be echoed and left for the user's shell. Only a new process can begin a session without `unsafe`, so this
-    /// program starts itself: see [`become_session_if_asked`].
+    /// A command that is only in a process group of its own would be stopped at its prompt. The
+    /// answer, which may be a password, would then be echoed and left for the user's shell. Only a
+    /// new process can begin a session without `unsafe`, so this program starts itself: see
+    /// [`become_session_if_asked`].
     pub(crate) fn start_without_terminal(
         line: &str,
         variables: &[(&str, &str)],
@@ -110,8 +113,8 @@ impl ShellCommand {
         self.end.subscribe()
     }
 
-    /// Awaits the command's end, and `reading`, which empties its pipes. The limit covers both. If the limit passes or
-    /// `reading` fails while the command runs, all its processes are killed.
+    /// Awaits the command's end, and `reading`, which empties its pipes. The limit covers both. If
+    /// the limit passes or `reading` fails while the command runs, all its processes are killed.
     pub(crate) async fn finish<T>(
         mut self,
         limit: Duration,
@@ -145,9 +148,11 @@ impl ShellCommand {
             .and_then(|id| Pid::from_raw(id.try_into().ok()?))
         {
             if kill_process_group(group, signal).is_err() {
-                let _ = kill_process(group, signal); // it has not begun its session yet, or has just ended
+                // It has not begun its session yet, or has just ended.
+                let _ = kill_process(group, signal);
             }
-            // A command that has tried to read the terminal is stopped, and would not act on the signal.
+            // A command that has tried to read the terminal is stopped, and would not act on the
+            // signal.
             let _ = kill_process_group(group, Signal::CONT);
         }
     }
@@ -164,7 +169,8 @@ pub(crate) fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }
 
-/// If this program was started for that, begins a session and becomes the shell of a command. Returns only its failure.
+/// If this program was started for that, begins a session and becomes the shell of a command.
+/// Returns only its failure.
 pub(crate) fn become_session_if_asked() -> Result<(), ExitCode> {
     let mut arguments = env::args_os();
     if arguments.next().is_none_or(|name| name != SESSION) {
@@ -233,8 +239,8 @@ async fn holds(line: &str, text: &str) -> Result<bool, String> {
     }
 }
 
-/// Runs a command in `dir`. Its output goes to the file `output`, not to a pipe: a daemon that it starts would keep a pipe
-/// open, and die of it when the agent ends.
+/// Runs a command in `dir`. Its output goes to the file `output`, not to a pipe: a daemon that it
+/// starts would keep a pipe open, and die of it when the agent ends.
 pub(crate) async fn run_into_file(line: &str, dir: &Path, output: &Path) -> Result<(), String> {
     let why = match status_and_output(line, dir, output).await {
         Ok((status, _)) if status.success() => return Ok(()),

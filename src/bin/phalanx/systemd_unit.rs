@@ -1,4 +1,5 @@
-//! Finds the agent's systemd unit, so that advice starts the service and not a second agent beside it.
+//! Finds the agent's systemd unit, so that advice starts the service and not a second agent beside
+//! it.
 
 use std::path::Path;
 
@@ -13,7 +14,8 @@ const DIRS: [&str; 5] = [
     "lib/systemd/system",
 ];
 
-/// Whether the system below `root` has the unit. The first file of its name decides, and a masked one is a device.
+/// Whether the system below `root` has the unit. The first file of its name decides, and a masked
+/// one is a device.
 pub(crate) fn is_installed(root: &Path) -> bool {
     let mut files = DIRS
         .iter()

@@ -72,7 +72,8 @@ impl Config {
         warnings
     }
 
-    /// Warns of names in `sign-types` that resemble built-in types, and of `guard-types` without roles.
+    /// Warns of names in `sign-types` that resemble built-in types, and of `guard-types` without
+    /// roles.
     fn misspelt_types(&self) -> Vec<String> {
         let built_in = StateType::BUILT_IN.map(|of| of.to_string());
         let built_in = built_in.each_ref().map(String::as_str);

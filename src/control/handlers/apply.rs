@@ -247,7 +247,8 @@ fn plan_backends(
             declared.entry(),
             &EntryOwner::File,
         );
-        // An export must apply, even if an earlier release has stored a value that is refused today.
+        // An export must apply, even if an earlier release has stored a value that is refused
+        // today.
         if write.is_some() || !list_plan::is_declared(&old) {
             declared
                 .check()

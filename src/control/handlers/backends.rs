@@ -295,7 +295,8 @@ async fn watch(service: &Service, fleet: &Fleet, client: &mut ControlClient) -> 
     }
 }
 
-/// Sends the differences between `sent` and the current backends, and returns a stream of later changes.
+/// Sends the differences between `sent` and the current backends, and returns a stream of later
+/// changes.
 async fn resync(
     fleet: &Fleet,
     sent: &mut BTreeMap<String, SentBackend>,

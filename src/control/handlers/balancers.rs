@@ -26,7 +26,8 @@ use crate::{
 
 /// The least time between two records of a node.
 const EVERY: Duration = Duration::from_millis(500);
-/// Without a step of the fleet, the record is looked at this often. It must be renewed, and names a fault of the disk.
+/// Without a step of the fleet, the record is looked at this often. It must be renewed, and names a
+/// fault of the disk.
 const IDLE: Duration = Duration::from_secs(4);
 /// Short against [`EVERY`], by which the records lag anyway.
 const POOLS_FRESH: Duration = Duration::from_millis(20);
@@ -49,7 +50,8 @@ pub(in crate::control) async fn share(service: &Service) {
     }
 }
 
-/// Remembers the balancers' records for a moment, so that a run of `add-backend` does not read them all each time.
+/// Remembers the balancers' records for a moment, so that a run of `add-backend` does not read them
+/// all each time.
 #[derive(Default)]
 pub(in crate::control) struct PoolCache(Mutex<Option<(Instant, Arc<BalancerRecords>)>>);
 
@@ -87,7 +89,8 @@ pub(in crate::control) fn ignoring(
     let own = cluster.node_id();
     for member in known.live() {
         let node = &member.info.node_id;
-        // A record names a balancer's fault instead of its node's mode, but this node knows its own.
+        // A record names a balancer's fault instead of its node's mode, but this node knows its
+        // own.
         let is_own = *node == own;
         for status in member
             .last
@@ -210,11 +213,13 @@ fn row(
     }
 }
 
-/// Lists all balancers, the troubled ones first. Programs and older agents have no record, but answer the query.
+/// Lists all balancers, the troubled ones first. Programs and older agents have no record, but
+/// answer the query.
 pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, Refusal> {
     let fleet = service.fleet()?;
     let seen = service.shared.everywhere.ask(fleet).await?;
-    // A script may stop this agent as soon as it reads `stopped`. An outdated record would leave the balancer `unattended`.
+    // A script may stop this agent as soon as it reads `stopped`. An outdated record would leave
+    // the balancer `unattended`.
     fleet.share_record(service.cluster());
     let known = BalancerRecords::of(service.cluster(), fleet);
     let mut balancers = rows(&known);

@@ -37,7 +37,8 @@ use crate::{
     types::built_in::BuiltIn,
 };
 
-/// Records buffered for a slow client before the table scan blocks. As JSON, a record can grow thirtyfold.
+/// Records buffered for a slow client before the table scan blocks. As JSON, a record can grow
+/// thirtyfold.
 const AHEAD: usize = 4;
 
 /// The state that lasts from one request of a client to the next, and ends with its connection.
@@ -363,7 +364,8 @@ async fn set(
             "wait cannot be combined with ttl or urgent".into(),
         ));
     }
-    // On the node's thread, the record and its poll leave in one packet. A table's own work stays off that thread.
+    // On the node's thread, the record and its poll leave in one packet. A table's own work stays
+    // off that thread.
     let is_for_node = wait.is_some() && !state_type.is_reserved();
     let writing = write_and_confirm(cluster.clone(), state_type, key, value, options, wait);
     if is_for_node {
@@ -401,8 +403,9 @@ async fn write_and_confirm(
 
 /// Writes a record, and returns a warning with it if its table cannot read it.
 ///
-/// The agent attaches tables unasked, so they must not refuse the records of scripts that use these types in their own
-/// way. Only an unreadable drain is refused: it would put a drained backend back to work.
+/// The agent attaches tables unasked, so they must not refuse the records of scripts that use these
+/// types in their own way. Only an unreadable drain is refused: it would put a drained backend back
+/// to work.
 fn write(
     cluster: &Cluster,
     state_type: &StateType,
@@ -495,7 +498,8 @@ async fn keys(
     read(cluster, named(cluster, state_type), limit, wanted, client).await
 }
 
-/// Scans a table on a blocking thread, since it may be large, and sends the lines that `wanted` returns.
+/// Scans a table on a blocking thread, since it may be large, and sends the lines that `wanted`
+/// returns.
 async fn read(
     cluster: &Cluster,
     state_type: StateType,

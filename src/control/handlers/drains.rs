@@ -38,8 +38,8 @@ use crate::{
 
 /// Interval between progress reports to a client that waits for a drain.
 const PROGRESS: Duration = Duration::from_secs(1);
-/// With more backends, a drain that does not wait names only the awaited nodes, and not their balancers. Each balancer
-/// would have to count and send the connections of all its backends.
+/// With more backends, a drain that does not wait names only the awaited nodes, and not their
+/// balancers. Each balancer would have to count and send the connections of all its backends.
 const DETAILED_MAX: usize = 500;
 
 pub(super) struct DrainRequest {
@@ -71,8 +71,8 @@ impl<T: Into<Refusal>> From<T> for Abort {
     }
 }
 
-/// Orders a drain and optionally waits for it, sending progress items meanwhile. Returns `None` if the client has
-/// disconnected; the order stays in force.
+/// Orders a drain and optionally waits for it, sending progress items meanwhile. Returns `None` if
+/// the client has disconnected; the order stays in force.
 pub(super) async fn drain(
     service: &Service,
     request: &DrainRequest,
@@ -124,7 +124,8 @@ async fn carry_out(
     let mut reports = Vec::new();
     for (target, view) in targets.iter().zip(&views) {
         let mut report = report(service, request.strict, target, view, seen.as_ref()).await;
-        // The order has not reached these nodes yet, but their reports or records say that they will not obey.
+        // The order has not reached these nodes yet, but their reports or records say that they
+        // will not obey.
         for (node, _) in view
             .nodes
             .iter()
@@ -283,10 +284,11 @@ impl GivenOrders {
 
 /// Gives an order beside the standing ones, so that it shortens none and erases no name or reason.
 ///
-/// It replaces the order of a source, which the source would cancel. It also replaces an order of the same author that
-/// it repeats or extends.
+/// It replaces the order of a source, which the source would cancel. It also replaces an order of
+/// the same author that it repeats or extends.
 ///
-/// The other orders are written again. This node may have missed their end, and then the progress on them is stale too.
+/// The other orders are written again. This node may have missed their end, and then the progress
+/// on them is stale too.
 fn give(fleet: &Fleet, target: &str, mut asked: Drain) -> Result<(), Refusal> {
     asked.proxy_name = fleet
         .backends()
@@ -484,7 +486,8 @@ async fn doubt(
     ))
 }
 
-/// Cancels all drain orders for the targets, including those of other nodes, programs and the `running` rolls.
+/// Cancels all drain orders for the targets, including those of other nodes, programs and the
+/// `running` rolls.
 pub(super) async fn undrain(
     service: &Service,
     named: &Named,

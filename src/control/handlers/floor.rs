@@ -1,4 +1,5 @@
-//! Checks an order against the floor before it is given. Balancers enforce the floor again, because two commands can race.
+//! Checks an order against the floor before it is given. Balancers enforce the floor again, because
+//! two commands can race.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,8 @@ pub(super) struct Passed {
     pub(super) silent: BTreeSet<NodeId>,
 }
 
-/// Refuses an order that would cross the floor of any balancer. Uses the `answers` if they are on this change.
+/// Refuses an order that would cross the floor of any balancer. Uses the `answers` if they are on
+/// this change.
 pub(super) async fn check(
     service: &Service,
     change: &PoolChange,

@@ -1,4 +1,5 @@
-//! Handlers for control requests that edit the rules of rate limits, and read and reset the buckets of a key.
+//! Handlers for control requests that edit the rules of rate limits, and read and reset the buckets
+//! of a key.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -77,7 +78,8 @@ pub(super) fn declaration(name: &str, rule: &LimitRule) -> DeclaredRule {
     }
 }
 
-/// Validates a file's rule. The `stored` one passes as it is, because a program's pattern need not be in normal form.
+/// Validates a file's rule. The `stored` one passes as it is, because a program's pattern need not
+/// be in normal form.
 pub(super) fn declared(
     rule: &DeclaredRule,
     stored: Option<&LimitRule>,
@@ -200,7 +202,8 @@ pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, Refus
     Ok(as_typed)
 }
 
-/// Refills a key's buckets. A shared bucket is everybody's, so it is refilled only if `only` names its rule.
+/// Refills a key's buckets. A shared bucket is everybody's, so it is refilled only if `only` names
+/// its rule.
 pub(super) async fn reset(
     service: &Service,
     key: &str,

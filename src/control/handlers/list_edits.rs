@@ -29,8 +29,8 @@ use crate::{
     util::{clock, shown},
 };
 
-/// A node that has just started gets this long to learn an entry before it writes a new one. If only agents of an earlier
-/// release hold the entry, nobody could merge the two.
+/// A node that has just started gets this long to learn an entry before it writes a new one. If
+/// only agents of an earlier release hold the entry, nobody could merge the two.
 const SYNC_WITHIN: Duration = Duration::from_secs(2);
 
 pub(super) struct EntryEdit {

@@ -10,7 +10,8 @@ use crate::{
     util::clock,
 };
 
-/// The most writes of one step whose log lines name their author. Each note is a record that every node keeps for an hour.
+/// The most writes of one step whose log lines name their author. Each note is a record that every
+/// node keeps for an hour.
 pub(super) const NOTED_MAX: usize = 100;
 
 /// Whether an entry says more than an order on a backend of a balancer's own configuration does.
@@ -67,8 +68,8 @@ pub(in crate::control) fn declare(
     })
 }
 
-/// The write that takes a backend off the list. An order that switches it off stays, because the backend may return, or
-/// may be in a balancer's own configuration.
+/// The write that takes a backend off the list. An order that switches it off stays, because the
+/// backend may return, or may be in a balancer's own configuration.
 pub(in crate::control) fn withdraw(name: &str, old: Listing) -> EntryWrite {
     let mut new = Listing {
         entry: Backend::default(),

@@ -1,6 +1,8 @@
-//! Answers the plain `set` requests that have already arrived, with one lock of the core and one write to the socket.
+//! Answers the plain `set` requests that have already arrived, with one lock of the core and one
+//! write to the socket.
 //!
-//! Any other request, and any that would be refused, is left for `dispatch`. So this changes no answer.
+//! Any other request, and any that would be refused, is left for `dispatch`. So this changes no
+//! answer.
 
 use std::time::Duration;
 
@@ -55,7 +57,8 @@ impl<'a> PlainWrite<'a> {
     }
 }
 
-/// Writes the first requests of `input` that are for one type of a program's. Returns the bytes that they had.
+/// Writes the first requests of `input` that are for one type of a program's. Returns the bytes
+/// that they had.
 pub(in crate::control) fn answer_sets(
     cluster: &Cluster,
     input: &[u8],

@@ -1,9 +1,10 @@
-//! Chooses the keys under which an order is written, for the [servers](crate::control::selection) that its
-//! selectors or its zone mean.
+//! Chooses the keys under which an order is written, for the [servers](crate::control::selection)
+//! that its selectors or its zone mean.
 //!
-//! An order is written for a backend's name wherever that means the same servers, because every balancer understands
-//! names. Only otherwise is it written for a [scope](PoolServer::scopes). Unknown names are refused with a suggestion,
-//! because an order for a misspelt name would silently do nothing.
+//! An order is written for a backend's name wherever that means the same servers, because every
+//! balancer understands names. Only otherwise is it written for a [scope](PoolServer::scopes).
+//! Unknown names are refused with a suggestion, because an order for a misspelt name would silently
+//! do nothing.
 
 mod search;
 
@@ -64,7 +65,8 @@ impl Named {
 pub(in crate::control) enum Purpose {
     /// The order takes backends out or changes them. With `force`, any name passes.
     Give { force: bool },
-    /// The order was given, and now covers what else its selectors have come to mean. They may mean nothing any more.
+    /// The order was given, and now covers what else its selectors have come to mean. They may mean
+    /// nothing any more.
     Extend,
     /// The order ends a drain.
     Undrain,
@@ -149,7 +151,8 @@ pub(super) fn taking<'a>(targets: impl IntoIterator<Item = &'a OrderTarget>) -> 
     change
 }
 
-/// Returns the targets in the order of the selectors: at least one, unless the purpose is to extend an order.
+/// Returns the targets in the order of the selectors: at least one, unless the purpose is to extend
+/// an order.
 pub(super) async fn resolve(
     service: &Service,
     named: &Named,
@@ -160,7 +163,8 @@ pub(super) async fn resolve(
         .0)
 }
 
-/// Returns the targets as [`resolve`] does, and the answers on floors that have come in the same round trip.
+/// Returns the targets as [`resolve`] does, and the answers on floors that have come in the same
+/// round trip.
 pub(super) async fn resolve_with_floors(
     service: &Service,
     named: &Named,
@@ -168,7 +172,8 @@ pub(super) async fn resolve_with_floors(
     takes_out: TakesOut<'_>,
 ) -> Result<(Vec<OrderTarget>, FloorAnswers), Refusal> {
     match look_up(service, named, purpose, takes_out).await {
-        // The search for an unknown selector has made the agents read their balancers, where it may be new.
+        // The search for an unknown selector has made the agents read their balancers, where it may
+        // be new.
         Err(Refusal::Unknown { .. } | Refusal::UnknownHere { .. } | Refusal::Mistaken { .. }) => {
             look_up(service, named, purpose, takes_out).await
         }
@@ -245,7 +250,8 @@ async fn look_up(
     Ok((targets, floors))
 }
 
-/// The other entries that a pool has for the address of one of these. They are the same backend, and follow its orders.
+/// The other entries that a pool has for the address of one of these. They are the same backend,
+/// and follow its orders.
 fn twins(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
     let mut pools_at = BTreeMap::<String, BTreeSet<String>>::new();
     let pools = |entry: &Backend| entry.servers("").into_iter().map(|server| server.pool);
@@ -292,7 +298,8 @@ pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal>
     })
 }
 
-/// The standing orders that a selector ends: its own, and those for scopes of the one machine that has this name.
+/// The standing orders that a selector ends: its own, and those for scopes of the one machine that
+/// has this name.
 fn lifted(
     selector: &str,
     known: &KnownServers,
@@ -379,7 +386,8 @@ fn targets_of(
     Ok(targets.into_iter().map(target).collect())
 }
 
-/// Refuses a new order for a selector that stands for different machines, unless the order is forced.
+/// Refuses a new order for a selector that stands for different machines, unless the order is
+/// forced.
 fn check_unambiguous(
     selector: &str,
     meant: &[&KnownServer],
@@ -416,8 +424,8 @@ fn choices(servers: &[&KnownServer]) -> Vec<String> {
         .collect()
 }
 
-/// Names a balancer that has a server of a scope, and knows backends only by their names. It would ignore the order, and
-/// report that it has no such backend.
+/// Names a balancer that has a server of a scope, and knows backends only by their names. It would
+/// ignore the order, and report that it has no such backend.
 pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> Option<String> {
     if target.servers.is_empty() {
         return None;
@@ -444,7 +452,8 @@ pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> O
     None
 }
 
-/// Fails unless some node knows the backend. For an order, the nodes are asked anew, and the refusal offers `--force`.
+/// Fails unless some node knows the backend. For an order, the nodes are asked anew, and the
+/// refusal offers `--force`.
 pub(in crate::control) async fn known(
     service: &Service,
     name: &str,
@@ -461,7 +470,8 @@ pub(in crate::control) async fn known(
     if !names.contains(name) {
         // A backend without checks or orders is known only to the balancers that use it.
         if is_order {
-            names.extend(BalancerReports::ask(fleet).await?.names()); // its server may be a moment old
+            // Its server may be a moment old.
+            names.extend(BalancerReports::ask(fleet).await?.names());
         } else {
             names.extend(service.shared.everywhere.ask(fleet).await?.names());
         }
@@ -484,7 +494,8 @@ pub(in crate::control) async fn known(
     })
 }
 
-/// Fails if a name that no backend has is a node's. A backend of a similar name would be the wrong suggestion.
+/// Fails if a name that no backend has is a node's. A backend of a similar name would be the wrong
+/// suggestion.
 pub(super) fn check_no_node(service: &Service, name: &str) -> Result<(), Refusal> {
     if !service.cluster().all_nodes().contains_key(name) {
         return Ok(());

@@ -1,6 +1,7 @@
 //! Streams events and changes of records to a client, until it disconnects or the socket closes.
 //!
-//! In the agent a watch shares the node's thread, so it yields often and leaves long values to the blocking pool.
+//! In the agent a watch shares the node's thread, so it yields often and leaves long values to the
+//! blocking pool.
 
 use std::{
     io::{self, ErrorKind, Write as _},
@@ -26,7 +27,8 @@ use crate::{
     },
 };
 
-/// The bytes that a watch sends at once, and between two yields: about as many changes as the node takes in one turn.
+/// The bytes that a watch sends at once, and between two yields: about as many changes as the node
+/// takes in one turn.
 const TURN_LEN: usize = 256 * 1024;
 /// The longest values that a watch converts itself.
 const VALUE_LEN_MAX: usize = 8 * 1024;
@@ -136,7 +138,8 @@ impl ClientWatch {
                 }
                 (of, change) = next(&mut self.changes) => {
                     if let StateChange::Lagged { .. } = &change {
-                        self.changes[of] = cluster.driver().watch_for_client(&self.types[of]); // replays all records
+                        // Replays all records.
+                        self.changes[of] = cluster.driver().watch_for_client(&self.types[of]);
                     }
                     return WatchedItem::Change(change);
                 }
@@ -190,8 +193,8 @@ impl WatchedItem {
     }
 }
 
-/// A socket whose output the runtime watches only while it is waited for. Otherwise each line that the client reads would
-/// make the socket writable anew, and wake a thread.
+/// A socket whose output the runtime watches only while it is waited for. Otherwise each line that
+/// the client reads would make the socket writable anew, and wake a thread.
 struct WatchSocket(UnixStream);
 
 impl WatchSocket {
@@ -208,7 +211,8 @@ impl WatchSocket {
 
     /// Returns once the client has disconnected. A half-closed client still reads.
     async fn hung_up(&self) -> io::Result<()> {
-        // As a pipe, the copy is watched only for input. A client that sends some, or has shut its half down, is polled.
+        // As a pipe, the copy is watched only for input. A client that sends some, or has shut its
+        // half down, is polled.
         if let Ok(input) = self
             .0
             .try_clone()

@@ -1,5 +1,5 @@
-//! The control socket's answers about backends, balancers, limits and sources, for the agent that writes them and the
-//! commands that read them. A field that an older agent lacks has its default.
+//! The control socket's answers about backends, balancers, limits and sources, for the agent that
+//! writes them and the commands that read them. A field that an older agent lacks has its default.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +41,8 @@ impl SummaryLevel {
 pub struct Summary {
     pub level: SummaryLevel,
     pub text: String,
-    /// The worst fact, in one short sentence. An older agent sends neither this nor the lists below.
+    /// The worst fact, in one short sentence. An older agent sends neither this nor the lists
+    /// below.
     #[serde(default)]
     pub headline: String,
     /// The parts of `text` at the level `bad`.
@@ -90,13 +91,15 @@ pub struct UnreadBalancer {
 }
 
 impl UnreadBalancer {
-    /// Says why the balancer's use of backends in these pools is not known, unless it cannot serve them.
+    /// Says why the balancer's use of backends in these pools is not known, unless it cannot serve
+    /// them.
     pub(in crate::control) fn doubt_on(&self, pools: &BTreeSet<String>) -> Option<String> {
         (!are_apart(pools, self.pools.as_ref())).then(|| format!("{}: {}", self.place, self.why))
     }
 }
 
-/// A [`BackendView`](crate::lb::BackendView) with readable times, and the balancers that have the backend.
+/// A [`BackendView`](crate::lb::BackendView) with readable times, and the balancers that have the
+/// backend.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -117,7 +120,8 @@ pub struct BackendRow {
     /// The listed pools, and those in which the balancers have the backend.
     pub pools: BTreeSet<String>,
     pub balancers: Vec<AtBalancer>,
-    /// The number of `balancers` that send the backend requests, if one does not although no order says so.
+    /// The number of `balancers` that send the backend requests, if one does not although no order
+    /// says so.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub used_at: Option<usize>,
     /// The authors of the entry's `disabled` and `weight`.
@@ -227,7 +231,8 @@ impl AtBalancer {
         }
     }
 
-    /// The reason why the balancer sends the backend no requests in any pool, although no order says so.
+    /// The reason why the balancer sends the backend no requests in any pool, although no order
+    /// says so.
     #[must_use]
     pub fn why_unused(&self) -> Option<&String> {
         if self.unused.is_empty() {
@@ -264,7 +269,8 @@ pub struct BalancerRow {
 }
 
 impl BalancerRow {
-    /// The condition for people. A balancer that obeys, but has no backend for some pool, is not called `ok`.
+    /// The condition for people. A balancer that obeys, but has no backend for some pool, is not
+    /// called `ok`.
     #[must_use]
     pub fn shown_condition(&self) -> String {
         if self.condition == BalancerCondition::Ok && self.level != SummaryLevel::Ok {
@@ -394,7 +400,8 @@ pub struct DrainProgress {
     pub unknown: BTreeMap<NodeId, String>,
     /// The lost nodes that have never confirmed, and are no longer waited for.
     pub unconfirmed: BTreeSet<NodeId>,
-    /// The old or unseen workers that may still send a request, and that only a strict wait waits for, by node.
+    /// The old or unseen workers that may still send a request, and that only a strict wait waits
+    /// for, by node.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub old_workers: BTreeMap<NodeId, String>,
     /// The nodes whose confirmation proves less than usual, each with the reason.
@@ -557,7 +564,8 @@ pub struct RuleRow {
     pub debt: bool,
 }
 
-/// The answer to `show-limit`, and to `reset-limit`, for which it has the buckets as they were before.
+/// The answer to `show-limit`, and to `reset-limit`, for which it has the buckets as they were
+/// before.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct KeyUsage {

@@ -220,7 +220,8 @@ pub struct ApplyReport {
     pub limits: AppliedChanges,
     pub changed: bool,
     pub dry_run: bool,
-    /// The operators' orders that stay in force, and other consequences that the caller may not expect.
+    /// The operators' orders that stay in force, and other consequences that the caller may not
+    /// expect.
     pub notes: Vec<String>,
     pub emptied: Vec<PoolMargin>,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]

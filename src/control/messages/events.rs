@@ -6,7 +6,8 @@ use serde_json::Value;
 use super::node_answers::RecordRow;
 use crate::{NodeId, lb::BackendState};
 
-/// The answer to `events`. Commands read it with `E = Value`, because a newer agent may have other kinds of event.
+/// The answer to `events`. Commands read it with `E = Value`, because a newer agent may have other
+/// kinds of event.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct EventList<E> {

@@ -1,4 +1,5 @@
-//! Converts the library's types to JSON. Values that JSON cannot express are tagged rather than dropped.
+//! Converts the library's types to JSON. Values that JSON cannot express are tagged rather than
+//! dropped.
 
 use std::{
     fmt,
@@ -134,8 +135,9 @@ pub(in crate::control) fn of_event(event: &ClusterEvent) -> EventRow {
     }
 }
 
-/// Converts any MessagePack value. Bytes become `{"$bytes": "00ff"}`, extensions `{"$extension": [type, "00ff"]}`,
-/// NaN and infinities their names, and non-string keys their JSON text.
+/// Converts any MessagePack value. Bytes become `{"$bytes": "00ff"}`, extensions
+/// `{"$extension": [type, "00ff"]}`, NaN and infinities their names, and non-string keys their JSON
+/// text.
 pub fn of_value(value: &crate::Value) -> Value {
     match value.decode_compact::<Decoded>() {
         Ok(Decoded(decoded)) => decoded,
@@ -216,7 +218,8 @@ impl<'de> Visitor<'de> for AnyValue {
         while let Some((Decoded(key), Decoded(value))) = entries.next_entry()? {
             let key = match key {
                 Value::String(text) => text,
-                // Escaping doubles with each level of nested keys: seventy bytes could become gigabytes.
+                // Escaping doubles with each level of nested keys: seventy bytes could become
+                // gigabytes.
                 other => match other.to_string() {
                     text if text.contains('\\') => {
                         return Err(A::Error::custom("a key nests too deep"));

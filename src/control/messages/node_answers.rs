@@ -1,7 +1,8 @@
 //! The control socket's answers about the node, its members and its records.
 //!
-//! A field that an older agent lacks has its default. Statuses are text and unknown fields go to `rest`, so that a
-//! command can show and pass on what a newer agent sends. Durations are in milliseconds.
+//! A field that an older agent lacks has its default. Statuses are text and unknown fields go to
+//! `rest`, so that a command can show and pass on what a newer agent sends. Durations are in
+//! milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,8 @@ pub struct MemberList<M = MemberPart> {
     pub summary: Option<Summary>,
 }
 
-/// A [`NodeInfo`](crate::NodeInfo) with readable times, and with ages, which do not depend on the client's clock.
+/// A [`NodeInfo`](crate::NodeInfo) with readable times, and with ages, which do not depend on the
+/// client's clock.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]

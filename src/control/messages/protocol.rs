@@ -1,4 +1,5 @@
-//! The control socket's requests (one JSON object per line, see `docs/control-socket.md`) and its default paths.
+//! The control socket's requests (one JSON object per line, see `docs/control-socket.md`) and its
+//! default paths.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -129,8 +130,8 @@ pub enum Request {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         below_floor: bool,
     },
-    /// Like the four orders after it, applies to `backend` unless that is empty, to `also`, and to the listed backends of
-    /// `zone`.
+    /// Like the four orders after it, applies to `backend` unless that is empty, to `also`, and to
+    /// the listed backends of `zone`.
     Drain {
         backend: String,
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -284,7 +285,8 @@ fn limit() -> usize {
     LIMIT
 }
 
-/// The default socket paths in search order: `PHALANX_SOCKET` if set, else the user's own and then the system's.
+/// The default socket paths in search order: `PHALANX_SOCKET` if set, else the user's own and then
+/// the system's.
 #[must_use]
 pub fn default_sockets(user: u32) -> Vec<PathBuf> {
     if let Some(named) = std::env::var_os("PHALANX_SOCKET").filter(|named| !named.is_empty()) {

@@ -1,4 +1,5 @@
-//! Writes the frequent lines about records straight into a buffer: the answer to `set`, and the items of a watch.
+//! Writes the frequent lines about records straight into a buffer: the answer to `set`, and the
+//! items of a watch.
 //!
 //! The bytes are those of the general way through `serde_json::Value`, which sorts the keys.
 

@@ -27,7 +27,8 @@ pub(in crate::control) enum Refusal {
         backend: String,
         near: Option<String>,
     },
-    /// The name is not that of a backend which the request can mean, and `error` says what it is instead.
+    /// The name is not that of a backend which the request can mean, and `error` says what it is
+    /// instead.
     Mistaken {
         backend: String,
         error: String,

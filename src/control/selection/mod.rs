@@ -1,9 +1,11 @@
-//! Says which servers a selector means, where the address of each comes from, and where each is in use.
+//! Says which servers a selector means, where the address of each comes from, and where each is in
+//! use.
 //!
 //! A *selector* is an argument that names backends: a name, `pool/name`, an address or a host.
 //!
-//! [`KnownServers::meant_by`] is the one answer for `drain`, `undrain --wait` and `roll`. They differ only in how they
-//! gather the servers: an order asks for those of its selectors, and the other two read the reports of all balancers.
+//! [`KnownServers::meant_by`] is the one answer for `drain`, `undrain --wait` and `roll`. They
+//! differ only in how they gather the servers: an order asks for those of its selectors, and the
+//! other two read the reports of all balancers.
 
 pub(super) mod usage;
 
@@ -51,7 +53,8 @@ impl KnownServers {
             .insert(KnownServer::new(server, entry));
     }
 
-    /// The servers that a selector means: by name, as `pool/name`, by address or by host. A name means no others.
+    /// The servers that a selector means: by name, as `pool/name`, by address or by host. A name
+    /// means no others.
     pub(super) fn meant_by(&self, selector: &str) -> Vec<&KnownServer> {
         match self.0.get(selector) {
             Some(namesakes) => namesakes.iter().collect(),
@@ -141,7 +144,8 @@ impl KnownServer {
         is_same_ip || (self.server.host.is_some() && self.server.host == other.server.host)
     }
 
-    /// One machine may serve several pools on different ports. Within a pool, another port is another backend.
+    /// One machine may serve several pools on different ports. Within a pool, another port is
+    /// another backend.
     pub(super) fn may_be_machine_of(&self, other: &Self) -> bool {
         let (Some(at), Some(other_at)) = (self.server.address, other.server.address) else {
             return true;

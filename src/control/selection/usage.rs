@@ -15,7 +15,8 @@ pub struct ServerUsage {
     pub users: BTreeSet<String>,
     /// The places at which a server is ready to take over.
     pub backups: Vec<String>,
-    /// The places at which a configuration or an operator keeps a server out. No wait would change that.
+    /// The places at which a configuration or an operator keeps a server out. No wait would change
+    /// that.
     pub set_aside: Vec<String>,
     /// The places at which a server fails.
     pub failing: Vec<String>,
@@ -70,7 +71,8 @@ impl ServerUsage {
         for (name, pools) in &pools_by_name {
             self.add_backend(name, pools, &use_of(name));
         }
-        // A balancer reports an order for a pool or an address under that scope, and not under the server's name.
+        // A balancer reports an order for a pool or an address under that scope, and not under the
+        // server's name.
         for scope in servers
             .iter()
             .flat_map(PoolServer::scopes)
@@ -114,7 +116,8 @@ impl ServerUsage {
         }
     }
 
-    /// Adds one balancer's use of a backend in some pools. In other pools the name may be another machine.
+    /// Adds one balancer's use of a backend in some pools. In other pools the name may be another
+    /// machine.
     fn add_balancer(&mut self, name: &str, pools: &BTreeSet<&str>, at: &AtBalancer) {
         let is_meant = |pool: &str| pool.is_empty() || pools.contains("") || pools.contains(pool);
         if !at.servers.is_empty() && !at.servers.iter().any(|server| is_meant(&server.pool)) {

@@ -1,6 +1,7 @@
 //! Decides whether a client may make a request, and whether this node may give the order in it.
 //!
-//! The check precedes every handler, so that a refused order has no partial effect and never passes as "nothing to do".
+//! The check precedes every handler, so that a refused order has no partial effect and never passes
+//! as "nothing to do".
 
 use crate::{
     Cluster, StateType,

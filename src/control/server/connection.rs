@@ -1,4 +1,5 @@
-//! One connection to the control socket: reads requests and writes answers, one JSON object per line.
+//! One connection to the control socket: reads requests and writes answers, one JSON object per
+//! line.
 
 use std::{future::poll_fn, io, pin::Pin, task::Poll, time::Duration};
 
@@ -57,7 +58,8 @@ impl ControlClient {
         self.0.fill_buf().await.map(drop)
     }
 
-    /// Lets `answer` take requests that have arrived, and sends its answers together. Returns whether it took any.
+    /// Lets `answer` take requests that have arrived, and sends its answers together. Returns
+    /// whether it took any.
     pub(in crate::control) async fn answer_arrived(
         &mut self,
         answer: impl FnOnce(&[u8], &mut LineBuffer) -> usize,
@@ -69,7 +71,8 @@ impl ControlClient {
         Ok(taken > 0)
     }
 
-    /// Reads a request, or says why the line is none. An overlong line is discarded, and the connection stays usable.
+    /// Reads a request, or says why the line is none. An overlong line is discarded, and the
+    /// connection stays usable.
     pub(in crate::control) async fn read(&mut self) -> io::Result<Result<Request, String>> {
         let mut line = Vec::new();
         let mut is_too_long = false;
@@ -110,8 +113,8 @@ impl ControlClient {
         self.0.write_all(&line(answer)).await
     }
 
-    /// Returns once the client has disconnected. Checks only the write direction: a half-closed client still reads,
-    /// and pending input belongs to the next request.
+    /// Returns once the client has disconnected. Checks only the write direction: a half-closed
+    /// client still reads, and pending input belongs to the next request.
     pub(in crate::control) async fn hung_up(&self) {
         loop {
             sleep(POLL).await;

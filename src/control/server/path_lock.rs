@@ -1,5 +1,5 @@
-//! Serialises the processes that bind one socket path. Finding a socket stale and replacing it are two steps, and a
-//! second process would otherwise remove the socket that the first has just bound.
+//! Serialises the processes that bind one socket path. Finding a socket stale and replacing it are
+//! two steps, and a second process would otherwise remove the socket that the first has just bound.
 
 use std::{
     fs::{self, File},
@@ -15,7 +15,8 @@ use rustix::{
 
 use crate::{control::messages::protocol::me, util::files};
 
-/// An exclusive `flock` on a file next to the socket. The system releases it if the process is killed.
+/// An exclusive `flock` on a file next to the socket. The system releases it if the process is
+/// killed.
 pub(super) struct PathLock {
     path: PathBuf,
     file: File,
@@ -46,6 +47,7 @@ impl PathLock {
 impl Drop for PathLock {
     fn drop(&mut self) {
         let _ = files::remove(&self.path); // the next holder can use it
-        let _ = flock(&self.file, FlockOperation::Unlock); // closing is not enough if a child has inherited it
+        // Closing is not enough if a child has inherited it.
+        let _ = flock(&self.file, FlockOperation::Unlock);
     }
 }

@@ -1,4 +1,5 @@
-//! Logs at `debug` why a command that would change something was refused. Otherwise only its client would know.
+//! Logs at `debug` why a command that would change something was refused. Otherwise only its client
+//! would know.
 
 use serde_json::{Value, json};
 
@@ -15,7 +16,8 @@ impl RefusalLog {
         Self((matters && debug_log::is_on()).then(|| json!(request)))
     }
 
-    /// Logs the answer if it is a refusal. The request's other fields are left out, since a value may be a secret.
+    /// Logs the answer if it is a refusal. The request's other fields are left out, since a value
+    /// may be a secret.
     pub(in crate::control) fn note(&self, cluster: &Cluster, answer: &Value) {
         let Some(request) = &self.0 else { return };
         let Some(why) = answer["error"].as_str().or(answer["refusal"].as_str()) else {

@@ -79,7 +79,8 @@ impl ControlSocket {
     /// See [`open`](Self::open).
     pub fn open_with(path: &Path, readers: Option<u32>) -> Result<Self, Error> {
         let (socket, _lock) = bind(path, readers)?;
-        // Only the file's mode keeps strangers from reading, so the socket listens after that is set.
+        // Only the file's mode keeps strangers from reading, so the socket listens after that is
+        // set.
         let opened = set_access(path, readers).and_then(|inode| {
             let listener =
                 listen(socket).map_err(|error| unusable(path, "it cannot be opened", &error))?;
@@ -149,7 +150,8 @@ impl ControlSocket {
                 Ok((access, place)) => {
                     let service = service.clone();
                     clients.spawn(boxed(async move {
-                        let _ = serve_client(ControlClient::new(stream), access, &service).await; // the client is gone
+                        // The client is gone.
+                        let _ = serve_client(ControlClient::new(stream), access, &service).await;
                         drop(place);
                     }));
                     continue;
@@ -176,7 +178,8 @@ impl ControlSocket {
         let mine = me();
         match stream.peer_cred() {
             Ok(peer) if peer.uid() == mine || peer.uid() == 0 => Ok(ClientAccess::Full),
-            // The credentials lack supplementary groups, but the kernel has checked those against the file.
+            // The credentials lack supplementary groups, but the kernel has checked those against
+            // the file.
             Ok(_) if self.has_readers => Ok(ClientAccess::ReadOnly),
             Ok(peer) => Err(format!(
                 "user {} may not control the agent of user {mine}; become that user, or root",
@@ -224,7 +227,8 @@ fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> 
     if let Some(dir) = missing_dir(path) {
         let mut made = files::create_private_dir(dir);
         if made.is_ok() && readers.is_some() {
-            made = files::set_mode(dir, 0o711); // a second call, because the umask applies to the first
+            // A second call, because the umask applies to the first.
+            made = files::set_mode(dir, 0o711);
         }
         // Another agent may have made the directory meanwhile.
         if let Err(error) = made
@@ -265,7 +269,8 @@ fn set_access(path: &Path, readers: Option<u32>) -> Result<u64, Error> {
     }
     // A sandbox may forbid the call, so it is made only if needed.
     if let Some(group) = readers.filter(|group| *group != file.gid()) {
-        // To `chown`, the greatest id means "unchanged", which would admit the file's present group.
+        // To `chown`, the greatest id means "unchanged", which would admit the file's present
+        // group.
         let given = if group == u32::MAX {
             Err(ErrorKind::InvalidInput.into())
         } else {
@@ -334,7 +339,8 @@ fn remove_stale(path: &Path) -> Result<(), Error> {
 
 /// Sends a refused client the reason, without waiting for it to be read.
 async fn refuse(stream: UnixStream, fault: String) {
-    let _ = timeout(ACCEPT_PAUSE, stream.writable()).await; // `try_write` needs a readiness event first
+    // `try_write` needs a readiness event first.
+    let _ = timeout(ACCEPT_PAUSE, stream.writable()).await;
     let _ = stream.try_write(&line(&failure(&fault))); // best effort
 }
 

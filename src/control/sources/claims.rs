@@ -1,8 +1,9 @@
 //! Elects the writer of a source among the nodes that run it, and shows their condition.
 //!
-//! Each node has one record for each of its sources. A writer stays while it is able to. Without one, the able node with
-//! the lowest id claims the source, and of two claims the lower id's stands. This is no lock: both halves of an evenly
-//! split cluster have a writer. Their writes merge, and the one writer after the split corrects the result.
+//! Each node has one record for each of its sources. A writer stays while it is able to. Without
+//! one, the able node with the lowest id claims the source, and of two claims the lower id's
+//! stands. This is no lock: both halves of an evenly split cluster have a writer. Their writes
+//! merge, and the one writer after the split corrects the result.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -25,7 +26,8 @@ use crate::{
 /// A record expires, so that a node that has restarted without the source loses its claim.
 const LASTS: Duration = Duration::from_secs(30);
 const RENEW_AFTER: Duration = Duration::from_secs(10);
-/// A claim stands for this long before the first write, so that a concurrent claim from another continent arrives.
+/// A claim stands for this long before the first write, so that a concurrent claim from another
+/// continent arrives.
 const SETTLES: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,8 +58,8 @@ impl SourceCandidate {
         }
     }
 
-    /// Shares this node's condition, given the size of its last answer or the fault, and a writer's `trouble`. Returns the
-    /// time of its claim, if it may write now.
+    /// Shares this node's condition, given the size of its last answer or the fault, and a writer's
+    /// `trouble`. Returns the time of its claim, if it may write now.
     pub fn update(&mut self, answer: Result<usize, &str>, trouble: &str) -> Option<Instant> {
         let (state, why) = match (answer, self.obstacle()) {
             (Err(fault), _) => (SourceState::Failing, fault.into()),

@@ -1,7 +1,8 @@
-//! Moves the shared list towards a source's answer: adds at once, drains once another backend works, and removes after the
-//! drain.
+//! Moves the shared list towards a source's answer: adds at once, drains once another backend
+//! works, and removes after the drain.
 //!
-//! The entries name their source and the drains their author, so another node can go on at any point.
+//! The entries name their source and the drains their author, so another node can go on at any
+//! point.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +29,8 @@ use crate::{
     util::{clock, shown},
 };
 
-/// A drain outlasts its backend's removal by this long. A node that learnt of its end first would use the backend again.
+/// A drain outlasts its backend's removal by this long. A node that learnt of its end first would
+/// use the backend again.
 const DRAIN_LINGERS: Duration = Duration::from_secs(2);
 
 /// The writer's side of a source.
@@ -126,7 +128,8 @@ impl SourceFollower {
         Ok(has_drained || !draining.is_empty() || !self.lingering.is_empty())
     }
 
-    /// Lists the new backends, and updates the others. Returns whether it wrote, or `None` if the list is full.
+    /// Lists the new backends, and updates the others. Returns whether it wrote, or `None` if the
+    /// list is full.
     fn add(&mut self, fleet: &Fleet, found: &[DeclaredBackend]) -> Result<Option<bool>, Error> {
         let mut writes = Vec::new();
         let mut foreign = Vec::new();
@@ -156,7 +159,8 @@ impl SourceFollower {
         Ok(Some(!writes.is_empty()))
     }
 
-    /// Cancels this source's drains of the backends that have returned, or were removed. Returns whether one has returned.
+    /// Cancels this source's drains of the backends that have returned, or were removed. Returns
+    /// whether one has returned.
     fn undrain(
         &mut self,
         fleet: &Fleet,
@@ -223,8 +227,8 @@ impl SourceFollower {
         list_plan::commit(&self.service, fleet, &writes, &self.author)
     }
 
-    /// Drains these backends, unless no working one would remain. Without a floor, an empty answer may empty the pool.
-    /// Returns whether there was one to drain.
+    /// Drains these backends, unless no working one would remain. Without a floor, an empty answer
+    /// may empty the pool. Returns whether there was one to drain.
     async fn drain(
         &mut self,
         fleet: &Fleet,
@@ -256,7 +260,8 @@ impl SourceFollower {
             .filter(|name| fleet.drains().status(name).orders.is_empty())
         {
             let entry = fleet.backends().get(name).unwrap_or_default();
-            // The floor does not bound a removal. But a backend that fails here may be all that works elsewhere.
+            // The floor does not bound a removal. But a backend that fails here may be all that
+            // works elsewhere.
             let drain = Drain {
                 below_floor: ready.binary_search(name).is_ok(),
                 pools: entry.pools().map(Into::into).collect(),

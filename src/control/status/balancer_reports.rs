@@ -80,7 +80,8 @@ impl BalancerReports {
             .flat_map(|(node, all)| all.iter().map(move |(name, view)| (node, name, view)))
     }
 
-    /// Says why a node's balancers obey no order, if the node observes or is frozen. Its record may lag behind this.
+    /// Says why a node's balancers obey no order, if the node observes or is frozen. Its record may
+    /// lag behind this.
     pub(in crate::control) fn why_ignoring(&self, node: &NodeId) -> Option<String> {
         let mut statuses = self.nodes.get(node)?.values().map(BalancerView::status);
         statuses.find_map(|status| hold_of_all_drains(status.condition))
@@ -102,7 +103,8 @@ impl BalancerReports {
             .flat_map(|(.., view)| view.carried.keys().cloned())
     }
 
-    /// The balancers that have a backend. With its `drain`, each has its answer, and those that may have it count too.
+    /// The balancers that have a backend. With its `drain`, each has its answer, and those that may
+    /// have it count too.
     pub(in crate::control) fn of(
         &self,
         backend: &str,

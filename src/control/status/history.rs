@@ -36,7 +36,8 @@ pub(in crate::control) struct History {
 }
 
 impl History {
-    /// Records the cluster's events, and signals `end` when the node is handed over to another process.
+    /// Records the cluster's events, and signals `end` when the node is handed over to another
+    /// process.
     pub(in crate::control) fn of(cluster: &Cluster, end: Arc<watch::Sender<bool>>) -> Self {
         let kept = Kept::default();
         let events = Arc::clone(&kept);

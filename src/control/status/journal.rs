@@ -1,11 +1,13 @@
-//! Logs every order and its end once, and adds it to the history: what, who, at which node, and why.
+//! Logs every order and its end once, and adds it to the history: what, who, at which node, and
+//! why.
 //!
-//! A line is made from the change of a table, so the orders of programs and older agents have one too. Only a drain names
-//! its author. For other orders the command writes a short-lived note, under the text of the line. A reset of
-//! a limit changes no table, so its line is made from its note, and so are those of `forget` and of the sum of an `apply`.
+//! A line is made from the change of a table, so the orders of programs and older agents have one
+//! too. Only a drain names its author. For other orders the command writes a short-lived note,
+//! under the text of the line. A reset of a limit changes no table, so its line is made from its
+//! note, and so are those of `forget` and of the sum of an `apply`.
 //!
-//! The line of a signed order begins with the certificate. Every other part is the caller's text, which can therefore
-//! neither take that place nor push it past the end of a truncated line.
+//! The line of a signed order begins with the certificate. Every other part is the caller's text,
+//! which can therefore neither take that place nor push it past the end of a truncated line.
 
 use std::{
     collections::BTreeMap,
@@ -47,7 +49,8 @@ const NOTE_STAYS: Duration = Duration::from_secs(3_600);
 /// The wait for a note that follows its order, and the interval at which it is looked for.
 const NOTE_WITHIN: Duration = Duration::from_millis(250);
 const POLL: Duration = Duration::from_millis(2);
-/// For this long after its start, a node logs only orders that were given since. The others are its initial state.
+/// For this long after its start, a node logs only orders that were given since. The others are its
+/// initial state.
 const STARTING: Duration = Duration::from_secs(10);
 /// The lines that can wait; further ones are dropped.
 const WAITING_MAX: usize = 65_536;
@@ -344,7 +347,8 @@ impl OrderLine {
         shown::beginning(&self.what, 120)
     }
 
-    /// Tells all nodes who has given the order. Called after the order, so that a later one has a later version.
+    /// Tells all nodes who has given the order. Called after the order, so that a later one has a
+    /// later version.
     pub(in crate::control) fn note_author(&self, cluster: &Cluster, who: &str) {
         let note = Author {
             who: shown::beginning(who, 120),
@@ -354,7 +358,8 @@ impl OrderLine {
             ttl: Some(NOTE_STAYS),
             urgent: true,
         };
-        let _ = cluster.broadcast_with(StateType::shared(NOTES), self.key(), &note, options); // the line then lacks its author
+        // The line then lacks its author.
+        let _ = cluster.broadcast_with(StateType::shared(NOTES), self.key(), &note, options);
     }
 }
 
@@ -373,7 +378,8 @@ fn is_same(old: &Order, new: &Order) -> bool {
     old.id == new.id || is_plain(old) && is_plain(new) && is_adopted
 }
 
-/// Whether a drain was written as a plain record. Its id is then its version, which is shorter than a random id.
+/// Whether a drain was written as a plain record. Its id is then its version, which is shorter than
+/// a random id.
 fn is_plain(order: &Order) -> bool {
     order.id.len() < DRAIN_ID_LEN
 }
@@ -418,7 +424,8 @@ impl Journal {
         ));
     }
 
-    /// The callback looks the signer up at once, since the record may be replaced while its line waits for a note.
+    /// The callback looks the signer up at once, since the record may be replaced while its line
+    /// waits for a note.
     fn callback<V>(
         &self,
         cluster: &Cluster,
@@ -533,10 +540,11 @@ pub(in crate::control) async fn keep(service: &Service) {
     }
 }
 
-/// Finds who gave an order, at which node and when. `used` has the time of each note that a line has had.
-/// The version would not do, because an adoption changes it.
+/// Finds who gave an order, at which node and when. `used` has the time of each note that a line
+/// has had. The version would not do, because an adoption changes it.
 ///
-/// A note from before the journal `started` may be that of an earlier, equal order. It counts only if no other follows.
+/// A note from before the journal `started` may be that of an earlier, equal order. It counts only
+/// if no other follows.
 async fn author(
     cluster: &Cluster,
     line: &OrderLine,

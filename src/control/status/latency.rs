@@ -1,4 +1,5 @@
-//! Replication latency of recent changes, per writer. Depends on the wall clocks of writer and reader.
+//! Replication latency of recent changes, per writer. Depends on the wall clocks of writer and
+//! reader.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
 //! Decides which backends count as ready, for the summary, the live view and `phalanx top` alike.
 //!
-//! A backend is ready if no order keeps it out, and it fails at no balancer. Its state does not say that: a floor leaves
-//! a dead backend in the state `ready`, and so does a failure at only some balancers.
+//! A backend is ready if no order keeps it out, and it fails at no balancer. Its state does not say
+//! that: a floor leaves a dead backend in the state `ready`, and so does a failure at only some
+//! balancers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,8 @@ use crate::{
     util::shown,
 };
 
-/// Failures lead the summary once one backend in this many has them. With fewer, a dead node matters more.
+/// Failures lead the summary once one backend in this many has them. With fewer, a dead node
+/// matters more.
 const WIDESPREAD: usize = 10;
 /// The most characters of a name in a headline.
 const NAME_MAX: usize = 32;
@@ -46,7 +48,8 @@ impl BackendRow {
         self.readiness() == Readiness::Ready
     }
 
-    /// The state for people. It is `failing` or `partly down` if the state is `ready`, but the backend does not count.
+    /// The state for people. It is `failing` or `partly down` if the state is `ready`, but the
+    /// backend does not count.
     #[must_use]
     pub fn condition(&self) -> String {
         match (self.state, self.readiness()) {
@@ -82,7 +85,8 @@ impl BackendRow {
 }
 
 impl AtBalancer {
-    /// Whether the backend fails in all its pools at this balancer, even if a floor keeps it in use.
+    /// Whether the backend fails in all its pools at this balancer, even if a floor keeps it in
+    /// use.
     #[must_use]
     pub fn is_failing(&self) -> bool {
         if self.unused.is_empty() {
@@ -160,7 +164,8 @@ impl BackendCensus {
             .is_some_and(ReadinessCounts::has_working)
     }
 
-    /// Says in one sentence where no backend works. `empty_at` has the pools that some nodes report as empty.
+    /// Says in one sentence where no backend works. `empty_at` has the pools that some nodes report
+    /// as empty.
     pub(super) fn outage(&self, empty_at: &BTreeMap<String, BTreeSet<NodeId>>) -> Option<String> {
         let ReadinessCounts { total, down, .. } = self.all;
         if total > 1 && down == total {

@@ -1,4 +1,5 @@
-//! Finds the places where members' settings of `roles` do not fit together, so that an order or a report is lost.
+//! Finds the places where members' settings of `roles` do not fit together, so that an order or a
+//! report is lost.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -23,7 +24,8 @@ pub(in crate::control) fn status(cluster: &Cluster) -> Result<RolesStatus, Error
     Ok(status)
 }
 
-/// Refuses an order that enforcing members would ignore. A node that enforces has refused it by itself.
+/// Refuses an order that enforcing members would ignore. A node that enforces has refused it by
+/// itself.
 pub(in crate::control) fn check_obeyed(cluster: &Cluster, state_type: &str) -> Result<(), String> {
     let Some(status) = where_enforced(cluster).filter(|status| status.roles != Roles::Enforce)
     else {
@@ -47,7 +49,8 @@ pub(in crate::control) fn check_obeyed(cluster: &Cluster, state_type: &str) -> R
     ))
 }
 
-/// The live members that have roles off while others enforce them. They obey anybody, and drains wait for them in vain.
+/// The live members that have roles off while others enforce them. They obey anybody, and drains
+/// wait for them in vain.
 pub(super) fn unguarded(cluster: &Cluster) -> Vec<NodeId> {
     let Some(status) = where_enforced(cluster) else {
         return Vec::new();
@@ -71,7 +74,8 @@ pub(super) fn unguarded(cluster: &Cluster) -> Vec<NodeId> {
 
 /// The node's account of roles, if a live member enforces them.
 fn where_enforced(cluster: &Cluster) -> Option<RolesStatus> {
-    // The account costs a look at each member's certificate, which a cluster without roles is spared.
+    // The account costs a look at each member's certificate, which a cluster without roles is
+    // spared.
     if cluster
         .states(&BuiltIn::RoleSetting.state_type())
         .is_empty()

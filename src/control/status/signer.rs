@@ -5,10 +5,12 @@ use serde::de::DeserializeOwned;
 use crate::{Cluster, StateType, SyncableState, control::messages::events::OrderSigner};
 
 impl OrderSigner {
-    /// The signer of the record that gives a key this value, or of its tombstone if `value` is `None`.
+    /// The signer of the record that gives a key this value, or of its tombstone if `value` is
+    /// `None`.
     ///
-    /// The store may be ahead of the table that reported the order. If it holds another value, no signer is named, because
-    /// the later writer must not be blamed. An expired record keeps its signer, who has signed the time to live.
+    /// The store may be ahead of the table that reported the order. If it holds another value, no
+    /// signer is named, because the later writer must not be blamed. An expired record keeps its
+    /// signer, who has signed the time to live.
     pub(super) fn of<V: DeserializeOwned + PartialEq>(
         cluster: &Cluster,
         state_type: &str,

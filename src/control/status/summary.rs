@@ -60,7 +60,8 @@ struct Seen {
     reported: Reported,
 }
 
-/// The exceptions that the nodes have published. Each backend has its nodes and a reason behind its name.
+/// The exceptions that the nodes have published. Each backend has its nodes and a reason behind its
+/// name.
 #[derive(Default)]
 struct Reported {
     failing: BTreeMap<String, String>,
@@ -83,12 +84,14 @@ struct Local {
     empty_pools: BTreeSet<String>,
 }
 
-/// Summarises this node's replica, without asking another node. The records name only the first failing backends.
+/// Summarises this node's replica, without asking another node. The records name only the first
+/// failing backends.
 pub(in crate::control) fn of(cluster: &Cluster, fleet: Option<&Fleet>) -> Summary {
     summarise(cluster, fleet, None)
 }
 
-/// Summarises with the counts of a list of all backends, so that the two agree when they are shown together.
+/// Summarises with the counts of a list of all backends, so that the two agree when they are shown
+/// together.
 pub(super) fn of_list(cluster: &Cluster, fleet: &Fleet, backends: &[BackendRow]) -> Summary {
     summarise(cluster, Some(fleet), Some(BackendCensus::of(backends)))
 }
@@ -375,7 +378,8 @@ impl Seen {
         all
     }
 
-    /// Names the zones whose alive members are all reached through others, and then the remaining such members.
+    /// Names the zones whose alive members are all reached through others, and then the remaining
+    /// such members.
     fn report_indirect(&self, line: &mut SummaryLine) {
         let alive = || {
             self.nodes
@@ -426,7 +430,8 @@ impl Seen {
                 rows.iter()
                     .map(|row| format!("{}/{}", row.node_id, row.balancer)),
             );
-            // A cause may go on with its remedy, and a semicolon separates the parts of the summary.
+            // A cause may go on with its remedy, and a semicolon separates the parts of the
+            // summary.
             let why = shown::beginning(
                 rows[0].why.split("; ").next().unwrap_or_default(),
                 CAUSE_MAX,
@@ -487,8 +492,8 @@ impl Reported {
         all
     }
 
-    /// How widely a backend fails, if some record says so. The records do not say which balancers lack a backend, so it
-    /// is down only if it fails at every node with a balancer.
+    /// How widely a backend fails, if some record says so. The records do not say which balancers
+    /// lack a backend, so it is down only if it fails at every node with a balancer.
     fn failure(&self, view: &BackendView, records: &BalancerRecords) -> Option<Readiness> {
         let may_be_kept = view.held.is_some()
             || view.state == BackendState::Down
@@ -508,7 +513,8 @@ impl Reported {
     }
 }
 
-/// Applies the rule of [`BackendRow::is_ready`] to a backend of the replica, with the `failure` that the records report.
+/// Applies the rule of [`BackendRow::is_ready`] to a backend of the replica, with the `failure`
+/// that the records report.
 fn readiness(view: &BackendView, failure: Option<Readiness>) -> Readiness {
     let is_held = view
         .held
@@ -589,7 +595,8 @@ impl SummaryLine {
         }
     }
 
-    /// Joins the parts. The headline is `gravest` if something is bad, or else the first part of the worst level.
+    /// Joins the parts. The headline is `gravest` if something is bad, or else the first part of
+    /// the worst level.
     fn finish(self, gravest: Option<String>) -> Summary {
         let level = self
             .parts

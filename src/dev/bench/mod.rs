@@ -1,6 +1,6 @@
-//! Exposes internals to the instruction counts in `tools`: a store, encoded records, a protocol core in a cluster
-//! (`Hub`) and two that pass many records (`Pair`). `probe_holds` lets a benchmark time the lock of the core.
-//! Behind the feature `bench`; not stable API.
+//! Exposes internals to the instruction counts in `tools`: a store, encoded records, a protocol
+//! core in a cluster (`Hub`) and two that pass many records (`Pair`). `probe_holds` lets a
+//! benchmark time the lock of the core. Behind the feature `bench`; not stable API.
 
 mod hub;
 mod pair;

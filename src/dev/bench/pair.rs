@@ -69,7 +69,8 @@ impl Pair {
         numbers.map(record).collect()
     }
 
-    /// Writes records, and spreads them if the cores are connected. Returns the number that the reader holds.
+    /// Writes records, and spreads them if the cores are connected. Returns the number that the
+    /// reader holds.
     ///
     /// # Panics
     ///
@@ -81,7 +82,8 @@ impl Pair {
         self.settle()
     }
 
-    /// Connects the cores, and lets them finish their push-pull. Returns the number of records that the reader holds.
+    /// Connects the cores, and lets them finish their push-pull. Returns the number of records that
+    /// the reader holds.
     pub fn join(&mut self) -> u64 {
         let now = at(self.ms);
         let rtt = Duration::from_micros(500);

@@ -1,4 +1,5 @@
-//! Fuzz targets that feed a message, a stream or a hello from one peer to a core that has members and records.
+//! Fuzz targets that feed a message, a stream or a hello from one peer to a core that has members
+//! and records.
 
 use std::{
     cell::OnceCell,
@@ -160,7 +161,8 @@ fn refused_claims(node: &CheckedCore) -> u64 {
     counters.claims_refused + counters.claims_forged + counters.members_refused + counters.malformed
 }
 
-/// A core with three peers, two of them connected, and three records, the last unacknowledged. Built only once.
+/// A core with three peers, two of them connected, and three records, the last unacknowledged.
+/// Built only once.
 pub(super) fn settled() -> CheckedCore {
     static SETTLED: LazyLock<CheckedCore> = LazyLock::new(settle_one);
     SETTLED.clone()

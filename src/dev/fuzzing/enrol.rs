@@ -11,7 +11,8 @@ use crate::{
     },
 };
 
-/// Checks that messages survive a round trip, that only a key from the request is certified, and that errors stay short.
+/// Checks that messages survive a round trip, that only a key from the request is certified, and
+/// that errors stay short.
 pub(super) fn enrol(input: &[u8]) {
     if let Ok(request) = decode::<EnrolRequest>(input) {
         assert_eq!(

@@ -1,5 +1,5 @@
-//! Turns fuzzer bytes into protocol messages. Numbers are mostly small and names few, so that messages interact; some
-//! numbers are extreme or random.
+//! Turns fuzzer bytes into protocol messages. Numbers are mostly small and names few, so that
+//! messages interact; some numbers are extreme or random.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::LazyLock};
 
@@ -22,7 +22,8 @@ use crate::{
     },
 };
 
-/// The two real cores, then peers that exist only in the input. Cached, because validating an id is slow.
+/// The two real cores, then peers that exist only in the input. Cached, because validating an id is
+/// slow.
 static NODES: LazyLock<[NodeId; 6]> = LazyLock::new(|| ["a", "b", "c", "d", "e", "f"].map(id));
 /// How many of the sequence numbers that a core awaits are available to the input.
 const AWAITED_MAX: usize = 8;

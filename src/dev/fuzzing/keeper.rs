@@ -12,7 +12,8 @@ use crate::{
     },
 };
 
-/// Gives a message twice to a keeper that has a deputy, and checks that all it then sends can be decoded.
+/// Gives a message twice to a keeper that has a deputy, and checks that all it then sends can be
+/// decoded.
 pub(super) fn keeper(input: &[u8]) {
     let _ = TokenReply::decode_all(input);
     let Some(message) = KeeperMessage::decode(input) else {

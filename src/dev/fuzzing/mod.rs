@@ -1,8 +1,10 @@
-//! Fuzz targets: functions that take arbitrary bytes and panic only if an invariant of the library is violated. They
-//! use no socket or clock. Behind the feature `fuzzing`; not stable API. The unit tests replay the inputs in `fuzz`.
+//! Fuzz targets: functions that take arbitrary bytes and panic only if an invariant of the library
+//! is violated. They use no socket or clock. Behind the feature `fuzzing`; not stable API. The unit
+//! tests replay the inputs in `fuzz`.
 //!
-//! The targets are in `core`, `direct`, `enrol`, `keeper`, `script`, `value` and `files`. `input` generates messages, `node` checks a
-//! core, `seeds` has initial inputs, and `mutate` is a simple fuzzer.
+//! The targets are in `core`, `direct`, `enrol`, `keeper`, `script`, `value` and `files`. `input`
+//! generates messages, `node` checks a core, `seeds` has initial inputs, and `mutate` is a simple
+//! fuzzer.
 
 mod core;
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Wraps a fuzzed core and checks its outputs against invariants that hold for any sequence of inputs.
+//! Wraps a fuzzed core and checks its outputs against invariants that hold for any sequence of
+//! inputs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +15,8 @@ use crate::{
     wire::{CloseCode, StreamEvent, StreamId, codec, hello::Introduction, limits},
 };
 
-/// Outputs of one input before it counts as a loop: a frame full of the smallest records gives some 50,000.
+/// Outputs of one input before it counts as a loop: a frame full of the smallest records gives some
+/// 50,000.
 const OUTPUTS_MAX: usize = 100_000;
 /// Frames that may be queued on one stream. The transport ends the stream beyond this.
 const FRAMES_WAITING_MAX: usize = 32;
@@ -144,8 +146,8 @@ impl CheckedCore {
         outputs
     }
 
-    /// Checks that no member's epoch and incarnation decrease. This is the hottest check, so it copies only new
-    /// members.
+    /// Checks that no member's epoch and incarnation decrease. This is the hottest check, so it
+    /// copies only new members.
     fn see_incarnations(&mut self) {
         let mut at = 0;
         for (id, life) in self.core.lives() {
@@ -273,7 +275,8 @@ impl CheckedCore {
         }
     }
 
-    /// Checks that a member's events are in a legal order: it joins first, is suspected before it dies, and so on.
+    /// Checks that a member's events are in a legal order: it joins first, is suspected before it
+    /// dies, and so on.
     fn see_event(&mut self, event: &ClusterEvent) {
         let Some(node) = event.node_id.as_ref().filter(|node| **node != self.me) else {
             return;

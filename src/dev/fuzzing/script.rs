@@ -1,5 +1,6 @@
-//! The fuzz target that makes arbitrary calls on two real cores. They can talk to each other and to fake peers, whose
-//! messages may be validly signed or not. Every input is legal, and the invariants must hold throughout.
+//! The fuzz target that makes arbitrary calls on two real cores. They can talk to each other and to
+//! fake peers, whose messages may be validly signed or not. Every input is legal, and the
+//! invariants must hold throughout.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -21,12 +22,13 @@ use crate::{
 
 /// Calls of one script: more only take longer.
 const CALLS_MAX: usize = 256;
-/// Calls between full checks of the cores' state. A violation that is missed also occurs in other scripts, and the unit
-/// tests replay the corpus with a check after every call.
+/// Calls between full checks of the cores' state. A violation that is missed also occurs in other
+/// scripts, and the unit tests replay the corpus with a check after every call.
 const CHECKED: usize = if cfg!(test) { 1 } else { 4 };
 /// Outputs that may be in flight from one core to the other.
 const IN_FLIGHT_MAX: usize = 512;
-/// Steps of time, in milliseconds: within a round trip, around each interval of the defaults, and beyond all.
+/// Steps of time, in milliseconds: within a round trip, around each interval of the defaults, and
+/// beyond all.
 const STEPS_MS: [u64; 12] = [
     0, 1, 5, 30, 100, 250, 600, 1_100, 4_000, 15_000, 130_000, 90_000_000,
 ];
@@ -262,7 +264,8 @@ impl World {
             for at in [0, 1] {
                 let outputs: Vec<_> = self.ends[at].out.drain(..).collect();
                 for (number, output) in outputs.into_iter().enumerate() {
-                    // If the top bit of `loses` is set, its lower seven select the lost messages in turn.
+                    // If the top bit of `loses` is set, its lower seven select the lost messages in
+                    // turn.
                     let lost = loses > 0x80 && loses >> (number % 7) & 1 == 1;
                     self.arrive(1 - at, output, lost);
                     for at in [0, 1] {

@@ -1,4 +1,5 @@
-//! Initial inputs for each target: real traffic and one part of each kind, so that a fuzzer need not guess the format.
+//! Initial inputs for each target: real traffic and one part of each kind, so that a fuzzer need
+//! not guess the format.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,7 +80,8 @@ fn talk() -> (Vec<Bytes>, Vec<Vec<Bytes>>) {
             let (me, peer) = (id(["a", "b"][from]), id(["b", "a"][from]));
             for output in ends[from].settle() {
                 let to = 1 - from;
-                // A stream has an odd number at its opener, and the next even one at the other core.
+                // A stream has an odd number at its opener, and the next even one at the other
+                // core.
                 let twin = |stream: StreamId| {
                     StreamId(if stream.0 % 2 == 1 {
                         stream.0 + 1

@@ -1,4 +1,5 @@
-//! Simulates connection setup: dials, hello and welcome, checked on both sides as the transport does.
+//! Simulates connection setup: dials, hello and welcome, checked on both sides as the transport
+//! does.
 
 use std::{net::SocketAddr, time::Duration};
 

@@ -1,4 +1,5 @@
-//! Tracks whether the writes of honest nodes reach every honest node in time, despite a Byzantine member.
+//! Tracks whether the writes of honest nodes reach every honest node in time, despite a Byzantine
+//! member.
 
 use std::collections::{HashMap, VecDeque};
 

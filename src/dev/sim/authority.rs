@@ -1,4 +1,5 @@
-//! The simulated authority's grants and revocations, and how many of the revocations each node knows.
+//! The simulated authority's grants and revocations, and how many of the revocations each node
+//! knows.
 
 use std::collections::BTreeMap;
 

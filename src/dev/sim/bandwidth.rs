@@ -1,4 +1,5 @@
-//! Limits the bandwidth of hosts. Datagrams go first, and the streams share the rest packet by packet.
+//! Limits the bandwidth of hosts. Datagrams go first, and the streams share the rest packet by
+//! packet.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -73,7 +74,8 @@ struct Backlog {
 }
 
 impl World {
-    /// Limits the node's host to this many bytes per second in each direction, or lifts the limit. It outlasts restarts.
+    /// Limits the node's host to this many bytes per second in each direction, or lifts the limit.
+    /// It outlasts restarts.
     pub(crate) fn set_bandwidth(&mut self, node: &NodeId, rate: Option<u64>) {
         let address = self.address_of(node);
         for is_inward in [false, true] {
@@ -92,7 +94,8 @@ impl World {
         [true, false].map(|is_inward| self.lines.lines[&(self.address_of(node), is_inward)].carried)
     }
 
-    /// Reports the connections of a process on which a line is passing a stream. QUIC's acks are not simulated on others.
+    /// Reports the connections of a process on which a line is passing a stream. QUIC's acks are
+    /// not simulated on others.
     pub(super) fn paths_of(&self, pid: Pid) -> BTreeMap<NodeId, PathReport> {
         let mut paths = BTreeMap::new();
         for &(conn, end, _) in self.lines.backlogs.keys() {
@@ -138,7 +141,8 @@ impl World {
         (line.free_at <= now + micros(QUEUE_MAX)).then(|| line.carry(len, now))
     }
 
-    /// Queues a parcel for its line, or returns it if there is no limit. The line reports `Sent` for a queued frame.
+    /// Queues a parcel for its line, or returns it if there is no limit. The line reports `Sent`
+    /// for a queued frame.
     pub(super) fn queue_parcel(&mut self, lane_key: LaneKey, parcel: Parcel) -> Option<Parcel> {
         if !self.lines.backlogs.contains_key(&lane_key) {
             let [from, to] = self.conns[lane_key.0].seen_from(lane_key.1);

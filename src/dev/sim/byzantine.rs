@@ -1,9 +1,10 @@
-//! Simulates a Byzantine member, the *liar*. It runs a real core with a valid key, so it stays connected and answers
-//! probes. Its host corrupts the core's output and injects forged messages. Each sim seed draws a subset of the kinds
-//! of lies, so that each kind also runs alone for long. The invariants are in `check` and `arrivals`.
+//! Simulates a Byzantine member, the *liar*. It runs a real core with a valid key, so it stays
+//! connected and answers probes. Its host corrupts the core's output and injects forged messages.
+//! Each sim seed draws a subset of the kinds of lies, so that each kind also runs alone for long.
+//! The invariants are in `check` and `arrivals`.
 //!
-//! `memory` what it has heard and said · `words`, `frames` what it makes of that · `life` a cluster that lives
-//! with it
+//! `memory` what it has heard and said · `words`, `frames` what it makes of that · `life` a cluster
+//! that lives with it
 
 mod forge;
 mod frames;
@@ -28,8 +29,8 @@ use crate::{
     },
 };
 
-/// Mean intervals between lies, of which a seed draws one. With long ones nodes settle in between; with short ones
-/// never.
+/// Mean intervals between lies, of which a seed draws one. With long ones nodes settle in between;
+/// with short ones never.
 const PACES_MS: [u64; 6] = [200, 1_000, 4_000, 15_000, 30_000, 60_000];
 
 /// How many of its own claims the liar remembers, to contradict them.

@@ -1,5 +1,5 @@
-//! The simulator's invariants: safety after each step, and convergence once faults have ended. Each check depends only
-//! on the observations it is given, so that a test can make it fire.
+//! The simulator's invariants: safety after each step, and convergence once faults have ended. Each
+//! check depends only on the observations it is given, so that a test can make it fire.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
@@ -15,7 +15,8 @@ use crate::{
 
 /// Steps that may happen at one instant before it counts as a loop.
 pub(crate) const STEPS_AT_ONCE_MAX: u64 = 20_000;
-/// Outputs of one input before it counts as a loop: a frame full of the smallest records gives some 50,000.
+/// Outputs of one input before it counts as a loop: a frame full of the smallest records gives some
+/// 50,000.
 pub(crate) const OUTPUTS_AT_ONCE_MAX: u64 = 100_000;
 /// Frames that may be queued on one stream. The transport ends the stream beyond this.
 pub(crate) const FRAMES_WAITING_MAX: usize = 32;
@@ -30,8 +31,8 @@ enum Exit {
     Left,
 }
 
-/// Identifies a delivery. Includes the timestamp, because a restarted writer may reuse a version, and the tombstone
-/// flag, because an expired record becomes a tombstone with the same version.
+/// Identifies a delivery. Includes the timestamp, because a restarted writer may reuse a version,
+/// and the tombstone flag, because an expired record becomes a tombstone with the same version.
 type AppliedKey = (Pid, StateType, String, NodeId, u64, SystemTime, bool);
 /// A register at one process. The writer is set only for per-node types.
 type RegisterKey = (Pid, StateType, String, Option<NodeId>);
@@ -69,8 +70,8 @@ struct BadMember {
     id: NodeId,
     /// Types in which it cannot alter or forge other nodes' records.
     signed: Signed,
-    /// Whether it reports dots falsely as deleted or known. A node can then miss a superseding record, and store
-    /// neither version until the divergence is repaired.
+    /// Whether it reports dots falsely as deleted or known. A node can then miss a superseding
+    /// record, and store neither version until the divergence is repaired.
     hides: bool,
     /// Whether it makes others forget dead or left members.
     forgets_members: bool,
@@ -85,13 +86,15 @@ impl BadMember {
         record.source_node == self.id || !self.signed.covers(record.state_type.as_str()) || forgot
     }
 
-    /// Whether the liar can cause `record` to be delivered again or late, by having its successor dropped.
+    /// Whether the liar can cause `record` to be delivered again or late, by having its successor
+    /// dropped.
     fn may_bring_back(&self, record: &SyncableState) -> bool {
         self.may_invent(record) || self.hides
     }
 }
 
-/// The state of the safety checks. The hash maps are never iterated, so their order cannot affect a run.
+/// The state of the safety checks. The hash maps are never iterated, so their order cannot affect a
+/// run.
 #[derive(Debug, Default)]
 pub(crate) struct Checker {
     /// The latest epoch and incarnation seen, by observer and member.
@@ -102,11 +105,13 @@ pub(crate) struct Checker {
     epochs: HashMap<Pid, u64>,
     /// The latest write of each value and version. `None` stands for a removal of any version.
     written: HashMap<WriteKey, HashMap<Option<Versioned>, Write>>,
-    /// Removed keys. A node that was away for longer than the tombstone lived sees the removal with its old version.
+    /// Removed keys. A node that was away for longer than the tombstone lived sees the removal with
+    /// its old version.
     removed: HashSet<(StateType, String)>,
     /// When a key was last removed, or its removal last delivered.
     gone: HashMap<(StateType, String), u64>,
-    /// Types that a process has disabled and enabled again, so that their records are delivered again.
+    /// Types that a process has disabled and enabled again, so that their records are delivered
+    /// again.
     relearning: HashSet<(Pid, StateType)>,
     writes: u64,
     /// Each process's own writes, by version and timestamp.
@@ -119,8 +124,8 @@ pub(crate) struct Checker {
     paths: HashMap<(Pid, NodeId), NodeStatus>,
     /// Members forgotten on request. They may appear to join as new.
     forgotten: BTreeSet<NodeId>,
-    /// Nodes that have begun an epoch years ahead. A peer that accepted it repeats their shared writes with the next
-    /// version, and drops their registers.
+    /// Nodes that have begun an epoch years ahead. A peer that accepted it repeats their shared
+    /// writes with the next version, and drops their registers.
     years_ahead: BTreeSet<NodeId>,
     ends: HashMap<NodeId, Exit>,
     bad: Option<BadMember>,
@@ -130,7 +135,8 @@ pub(crate) struct Checker {
 }
 
 impl Checker {
-    /// Checks that a member's epoch and incarnation never decrease at one observer, nor exceed what it claimed.
+    /// Checks that a member's epoch and incarnation never decrease at one observer, nor exceed what
+    /// it claimed.
     pub(crate) fn see_incarnation(
         &mut self,
         observer: Pid,
@@ -155,7 +161,8 @@ impl Checker {
         }
     }
 
-    /// Records that `node` is the liar. Assumes that it is the only one and that the network has no faults.
+    /// Records that `node` is the liar. Assumes that it is the only one and that the network has no
+    /// faults.
     pub(crate) fn set_liar(
         &mut self,
         node: &NodeId,
@@ -285,8 +292,8 @@ impl Checker {
         self.goodbyes_lost = true;
     }
 
-    /// Checks a delivery to a provider: the record was written, arrives once per process and in its register's order,
-    /// and is not the process's own, except as its expiry.
+    /// Checks a delivery to a provider: the record was written, arrives once per process and in its
+    /// register's order, and is not the process's own, except as its expiry.
     pub(crate) fn apply(&mut self, observer: Pid, record: &SyncableState) -> Result<(), String> {
         let SyncableState {
             state_type,
@@ -327,10 +334,11 @@ impl Checker {
             self.arrivals
                 .delivers(self.instant.0, observer, record, write.is_some());
         }
-        // With a liar, tombstones may repeat: a divergence repair resends collected ones, and a writer that raises its
-        // epoch republishes its own.
+        // With a liar, tombstones may repeat: a divergence repair resends collected ones, and a
+        // writer that raises its epoch republishes its own.
         let resent = record.deleted && bad.is_some();
-        // A record also expires at its writer, and its tombstone may arrive again after it was collected.
+        // A record also expires at its writer, and its tombstone may arrive again after it was
+        // collected.
         let ends = record.deleted && write.is_some_and(|write| write.expires);
         if !bygone
             && !back
@@ -372,8 +380,8 @@ impl Checker {
             write,
         };
         match self.registers.insert(register, now) {
-            // A restarted writer's versions may be lower although its writes are later. Records of a greater epoch
-            // still win, until the writer learns of that epoch and moves beyond it.
+            // A restarted writer's versions may be lower although its writes are later. Records of
+            // a greater epoch still win, until the writer learns of that epoch and moves beyond it.
             Some(Applied {
                 version,
                 write: Some(late),
@@ -416,8 +424,8 @@ impl Checker {
             .copied()
     }
 
-    /// Whether this is an observation of a run that has ended. A liar can advance a node's calendar, so that the node retires
-    /// it early, and gets it again from a peer.
+    /// Whether this is an observation of a run that has ended. A liar can advance a node's
+    /// calendar, so that the node retires it early, and gets it again from a peer.
     fn may_be_retired(&self, record: &SyncableState) -> bool {
         if self.bad.is_none() || !record.state_type.stops_counting_at_death() {
             return false;
@@ -445,7 +453,8 @@ impl Checker {
             .find_map(|writer| self.write_of(record, writer, version))
     }
 
-    /// The write that the record's source has repeated with a higher version, to supersede one of its earlier run.
+    /// The write that the record's source has repeated with a higher version, to supersede one of
+    /// its earlier run.
     fn rewritten(&self, record: &SyncableState) -> Option<Write> {
         let written = self
             .written
@@ -480,8 +489,8 @@ impl Checker {
         self.applied.contains(&applied_key(observer, record))
     }
 
-    /// Checks that a node that left is not declared dead, and that each member's events are in a legal order: it joins
-    /// first, is suspected before it dies, and so on.
+    /// Checks that a node that left is not declared dead, and that each member's events are in a
+    /// legal order: it joins first, is suspected before it dies, and so on.
     pub(crate) fn event(
         &mut self,
         observer: Pid,
@@ -491,7 +500,8 @@ impl Checker {
         let Some(node) = event.node_id.as_ref().filter(|node| *node != me) else {
             return Ok(());
         };
-        // The liar can replay a forgotten member's claim to a joining node, which then finds that member silent.
+        // The liar can replay a forgotten member's claim to a joining node, which then finds that
+        // member silent.
         let taken_back = self.bad.is_some() && self.forgotten.contains(node);
         let left = !self.goodbyes_lost && !taken_back && self.ends.get(node) == Some(&Exit::Left);
         if event.kind == EventKind::NodeDead && left {
@@ -605,7 +615,8 @@ impl Checker {
         self.forgotten.insert(node.clone());
     }
 
-    /// Checks a belief about a stopped node against how it stopped. The error is the expected status.
+    /// Checks a belief about a stopped node against how it stopped. The error is the expected
+    /// status.
     fn fits(&self, node: &NodeId, (status, epoch, _): Belief) -> Result<(), NodeStatus> {
         let (fits, expected) = match self.ends.get(node) {
             None => return Ok(()),
@@ -655,7 +666,8 @@ fn applied_key(observer: Pid, record: &SyncableState) -> AppliedKey {
 /// Time allowed for a write to propagate, in microseconds.
 const PROPAGATION: u64 = 1_000_000;
 
-/// Checks that a node that reports `synced` has all but the newest records of a peer. Both maps give write times.
+/// Checks that a node that reports `synced` has all but the newest records of a peer. Both maps
+/// give write times.
 pub(crate) fn synced(
     stored: &BTreeMap<String, u64>,
     peer: &NodeId,

@@ -1,4 +1,5 @@
-//! The kinds of faults: those that are counted, those that are scheduled, and the lies of a Byzantine member.
+//! The kinds of faults: those that are counted, those that are scheduled, and the lies of a
+//! Byzantine member.
 
 use crate::{NodeId, dev::sim::link::LinkSettings, proto::testing::footprint::SavedSlices};
 

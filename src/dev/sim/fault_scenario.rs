@@ -1,4 +1,5 @@
-//! The fault scenario of `simulate run`: a cluster forms, suffers faults while users write, and must then converge.
+//! The fault scenario of `simulate run`: a cluster forms, suffers faults while users write, and
+//! must then converge.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -8,8 +9,8 @@ use crate::{
 };
 
 const AGREE_WITHIN: Duration = Duration::from_secs(300);
-/// Mean intervals between writes, of which a seed draws one. With short ones digests never settle; with long ones
-/// writes never overlap.
+/// Mean intervals between writes, of which a seed draws one. With short ones digests never settle;
+/// with long ones writes never overlap.
 const WRITE_EVERY_MS: [u64; 5] = [100, 300, 1_000, 3_000, 10_000];
 
 #[derive(Debug)]
@@ -20,7 +21,8 @@ pub(crate) struct StormOutcome {
     pub(crate) writes: u64,
 }
 
-/// Runs `nodes` nodes through `span` of faults of the given `kinds`, or of kinds that the seed draws.
+/// Runs `nodes` nodes through `span` of faults of the given `kinds`, or of kinds that the seed
+/// draws.
 ///
 /// # Panics
 /// As soon as a check fails, or if they do not agree in the end.
@@ -70,7 +72,8 @@ pub(super) fn draw_pace(world: &mut World) -> u64 {
     WRITE_EVERY_MS[world.rng.usize(..WRITE_EVERY_MS.len())]
 }
 
-/// Writes one of a few keys at a random node; sometimes with a time to live, and sometimes removes it instead.
+/// Writes one of a few keys at a random node; sometimes with a time to live, and sometimes removes
+/// it instead.
 pub(super) fn write_something(world: &mut World) {
     let live = world.live();
     if live.is_empty() {

@@ -1,5 +1,5 @@
-//! Draws a fault schedule from the sim seed: first a subset of the kinds, so that rare combinations occur (swarm
-//! testing, Groce et al., 2012), then their times, and their victims when they strike.
+//! Draws a fault schedule from the sim seed: first a subset of the kinds, so that rare combinations
+//! occur (swarm testing, Groce et al., 2012), then their times, and their victims when they strike.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -28,7 +28,8 @@ const HIDING_LEAVES: [Trouble; 12] = [
 const JOINS_MAX: usize = 8;
 
 impl World {
-    /// Draws kinds of faults and schedules them over `span`. At its end, cuts, bad links, lags and drift are removed.
+    /// Draws kinds of faults and schedules them over `span`. At its end, cuts, bad links, lags and
+    /// drift are removed.
     pub(crate) fn draw_troubles(&mut self, span: Duration) -> BTreeSet<Trouble> {
         let mut drawn = BTreeSet::new();
         while drawn.len() < 2 {

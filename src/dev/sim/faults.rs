@@ -1,4 +1,5 @@
-//! Injects faults into links, processes and clocks. Each is counted, since a run without faults proves nothing.
+//! Injects faults into links, processes and clocks. Each is counted, since a run without faults
+//! proves nothing.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -56,7 +57,8 @@ impl World {
         }
     }
 
-    /// Puts a node behind a NAT of its own, and ends its connections. It can dial, and nobody can dial it.
+    /// Puts a node behind a NAT of its own, and ends its connections. It can dial, and nobody can
+    /// dial it.
     pub(crate) fn put_behind_nat(&mut self, node: &NodeId) {
         self.behind_nat.insert(self.address_of(node));
         self.forget_connections(node);
@@ -103,7 +105,8 @@ impl World {
         self.fault(FaultKind::Lag);
     }
 
-    /// Stops the process without notifying its peers. Its host is silent too, as after a power loss.
+    /// Stops the process without notifying its peers. Its host is silent too, as after a power
+    /// loss.
     pub(crate) fn crash(&mut self, node: &NodeId) {
         let pid = self.pid_of(node);
         self.note(node, "crashes");
@@ -113,7 +116,8 @@ impl World {
         self.fault(FaultKind::Crash);
     }
 
-    /// Starts a new process with the node's id and address and a new epoch. It has no state, unless the node has a disk.
+    /// Starts a new process with the node's id and address and a new epoch. It has no state, unless
+    /// the node has a disk.
     pub(crate) fn restart(&mut self, node: &NodeId) {
         if self.has_disk.contains(node) {
             let file = self.state_file(node);
@@ -131,7 +135,8 @@ impl World {
     pub(crate) fn restart_from(&mut self, node: &NodeId, file: &SavedSlices) {
         self.restart_empty(node);
         self.command(self.pid_of(node), |core, now| core.load(file, now));
-        // A wrong clock lets a restored tombstone be collected early, and a peer may then send it again.
+        // A wrong clock lets a restored tombstone be collected early, and a peer may then send it
+        // again.
         for of in self.types.clone() {
             self.checks.relearns(self.pid_of(node), &of);
         }

@@ -1,8 +1,9 @@
-//! Simulates a fleet of balancers with the `lb` tables on real cores, under failing backends, drains, restarts, pauses,
-//! partitions and mass deaths, and compares the tables with the ground truth.
+//! Simulates a fleet of balancers with the `lb` tables on real cores, under failing backends,
+//! drains, restarts, pauses, partitions and mass deaths, and compares the tables with the ground
+//! truth.
 //!
-//! `tables` and `balancer` are one node, `plans` injects events, `ground_truth` gathers facts for the invariants in `check`.
-//! `circuit` opens circuits and follows them.
+//! `tables` and `balancer` are one node, `plans` injects events, `ground_truth` gathers facts for
+//! the invariants in `check`. `circuit` opens circuits and follows them.
 
 mod balancer;
 mod check;
@@ -134,7 +135,8 @@ pub(crate) struct SimFleet {
 }
 
 impl SimFleet {
-    /// Starts two to five balancers in one zone or, for every third seed, four or five in two zones.
+    /// Starts two to five balancers in one zone or, for every third seed, four or five in two
+    /// zones.
     pub(crate) fn start(world: &mut World) -> Self {
         Self::start_with(world, FLOOR)
     }

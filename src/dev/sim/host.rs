@@ -1,4 +1,5 @@
-//! Hosts the simulated processes: feeds inputs to each core and performs its outputs, in place of the driver.
+//! Hosts the simulated processes: feeds inputs to each core and performs its outputs, in place of
+//! the driver.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -1,8 +1,9 @@
 //! The scenario of `simulate keys`: through all faults, no key is lost and no deleted key returns.
 //!
-//! Each key is written once, and removed at most once. Most nodes restart without state or with an old state file, so a
-//! write counts only from when the *witness* has it: the first node, whose disk always works. In two of three runs a day
-//! is 30 s, so that faults outlast tombstones and the memory of ended epochs.
+//! Each key is written once, and removed at most once. Most nodes restart without state or with an
+//! old state file, so a write counts only from when the *witness* has it: the first node, whose
+//! disk always works. In two of three runs a day is 30 s, so that faults outlast tombstones and the
+//! memory of ended epochs.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -20,12 +21,12 @@ const KEYS: usize = 8;
 const LARGE: usize = 40_000;
 /// Only a clock that is years ahead begins an epoch this long after the start of the run.
 const REFUSED_FROM_MS: u64 = 365 * 86_400_000;
-/// A clock that has gone back further is set right in the end. With a boot 12 h ahead, it would exceed the day by which
-/// clocks may differ.
+/// A clock that has gone back further is set right in the end. With a boot 12 h ahead, it would
+/// exceed the day by which clocks may differ.
 const BEHIND_MAX_MS: i64 = 8 * 3_600_000;
 const AGREE_WITHIN: Duration = Duration::from_secs(300);
-/// Kinds that make a node write its records again under new dots, or leave clocks apart by many short days. Behind a cut
-/// that outlasts a tombstone, either is allowed to bring a key back.
+/// Kinds that make a node write its records again under new dots, or leave clocks apart by many
+/// short days. Behind a cut that outlasts a tombstone, either is allowed to bring a key back.
 const BEYOND_SHORT_DAYS: [Trouble; 3] = [Trouble::ClockJumps, Trouble::LostEpochs, Trouble::Twins];
 
 /// The keys by the witness's knowledge.
@@ -37,7 +38,8 @@ pub(crate) struct KeyLedger {
     /// Keys that were removed, and that it still has.
     removed: BTreeSet<String>,
     pub(crate) deleted: BTreeSet<String>,
-    /// Keys that it removed while peers refused its epoch. A restart loses such writes, so either outcome is right.
+    /// Keys that it removed while peers refused its epoch. A restart loses such writes, so either
+    /// outcome is right.
     undecided: BTreeSet<String>,
 }
 
@@ -124,7 +126,8 @@ pub(crate) fn keep_keys(world: &mut World, nodes: usize, span: Duration) -> KeyL
     ledger
 }
 
-/// Leases are excused during faults: after a boot with a wrong clock they are absent until a peer answers.
+/// Leases are excused during faults: after a boot with a wrong clock they are absent until a peer
+/// answers.
 fn look(world: &mut World, witness: &NodeId, ledger: &mut KeyLedger, is_excused: fn(&str) -> bool) {
     let held = world
         .process(witness)

@@ -1,4 +1,5 @@
-//! The state of the Byzantine member, including the captured traffic that it replays and forges from.
+//! The state of the Byzantine member, including the captured traffic that it replays and forges
+//! from.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,10 +1,13 @@
-//! A deterministic simulator of many nodes on one thread, with virtual time and one event queue. All randomness comes
-//! from one sim seed, so every failure can be replayed.
+//! A deterministic simulator of many nodes on one thread, with virtual time and one event queue.
+//! All randomness comes from one sim seed, so every failure can be replayed.
 //!
-//! - State: `World` holds that of `queue`, `process`, `clock`, `link`, `liar`, `authority` and `trace`.
-//! - Behaviour: `host` runs the cores, `admission`, `network`, `bandwidth` and `ports` connect them, `view` serves tests.
+//! - State: `World` holds that of `queue`, `process`, `clock`, `link`, `liar`, `authority` and
+//!   `trace`.
+//! - Behaviour: `host` runs the cores, `admission`, `network`, `bandwidth` and `ports` connect
+//!   them, `view` serves tests.
 //! - Faults: `faults`, scheduled by `fault_schedule`; `byzantine`. Invariants: `check`, `arrivals`.
-//! - Scenarios: `fault_scenario`, `keys`, `roles`, `rollout`, `fleet`, `years`. `lab` is the `simulate` command.
+//! - Scenarios: `fault_scenario`, `keys`, `roles`, `rollout`, `fleet`, `years`. `lab` is the
+//!   `simulate` command.
 
 mod admission;
 mod arrivals;
@@ -247,7 +250,8 @@ impl World {
         };
         self.now = at;
         self.steps += 1;
-        // A wake-up that has been moved does nothing. Thousands of nodes that start together leave many at one instant.
+        // A wake-up that has been moved does nothing. Thousands of nodes that start together leave
+        // many at one instant.
         if matches!(step, Step::Wake(pid) if self.procs[pid].wake_at != Some(at)) {
             return true;
         }
@@ -362,8 +366,8 @@ impl World {
     }
 }
 
-/// Runs `test` for the first sim seed of `band`, or for each with `PHALANX_ALL_CASES=1`. `PHALANX_SIM_SEED=7` and
-/// `PHALANX_SIM_SEEDS=0..200` override the band.
+/// Runs `test` for the first sim seed of `band`, or for each with `PHALANX_ALL_CASES=1`.
+/// `PHALANX_SIM_SEED=7` and `PHALANX_SIM_SEEDS=0..200` override the band.
 pub(crate) fn seeds(band: Range<u64>, test: impl Fn(&mut World)) {
     let band = if cases::all() {
         band

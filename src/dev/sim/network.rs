@@ -1,5 +1,5 @@
-//! Simulates a QUIC transport. Datagrams may be lost, duplicated and reordered; streams are reliable and ordered. A
-//! connection ends by a close frame, an idle time-out or a stateless reset.
+//! Simulates a QUIC transport. Datagrams may be lost, duplicated and reordered; streams are
+//! reliable and ordered. A connection ends by a close frame, an idle time-out or a stateless reset.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -195,7 +195,8 @@ impl World {
         }
     }
 
-    /// Answers a packet to a closed end with a close frame or a stateless reset, if a process listens there.
+    /// Answers a packet to a closed end with a close frame or a stateless reset, if a process
+    /// listens there.
     fn answer_stray(&mut self, conn: usize, end: usize) {
         let [pid, stray] = self.conns[conn].seen_from(end);
         let serves = self.at_address.get(&self.procs[pid].address).copied();
@@ -217,7 +218,8 @@ impl World {
         self.at_micros(at, step);
     }
 
-    /// Returns the time at which the parcel will have been transmitted, unless it waits for a bandwidth limit.
+    /// Returns the time at which the parcel will have been transmitted, unless it waits for a
+    /// bandwidth limit.
     fn put_parcel(&mut self, key: LaneKey, parcel: Parcel) -> Option<u64> {
         let parcel = self.queue_parcel(key, parcel)?;
         let is_frame = matches!(parcel, Parcel::Frame(_));
@@ -396,7 +398,8 @@ impl World {
         }
     }
 
-    /// Returns the time at which the frame will have been transmitted, unless it waits for a bandwidth limit.
+    /// Returns the time at which the frame will have been transmitted, unless it waits for a
+    /// bandwidth limit.
     pub(super) fn transmit_frame(
         &mut self,
         pid: Pid,

@@ -59,7 +59,8 @@ type Entry = (u64, u64, usize);
 #[derive(Debug, Default)]
 pub(crate) struct StepQueue {
     heap: BinaryHeap<Reverse<Entry>>,
-    /// Entries that were pushed in time order, such as keep-alives, which are most steps of a large cluster.
+    /// Entries that were pushed in time order, such as keep-alives, which are most steps of a large
+    /// cluster.
     regular: VecDeque<Entry>,
     planned: u64,
     /// The steps themselves, which are too large to be moved about in a heap.

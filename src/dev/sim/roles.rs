@@ -1,8 +1,10 @@
-//! The scenario of `simulate roles`: two operators, four plain members and a liar, with roles enforced.
+//! The scenario of `simulate roles`: two operators, four plain members and a liar, with roles
+//! enforced.
 //!
-//! Each round has orders, and may have a partition, a restart and the revocation of an operator. Besides its usual lies, the
-//! liar replays old orders, gives its own, and signs with the keys of the operators that were revoked in earlier rounds.
-//! It is never revoked, and the honest nodes must agree at the end of every round.
+//! Each round has orders, and may have a partition, a restart and the revocation of an operator.
+//! Besides its usual lies, the liar replays old orders, gives its own, and signs with the keys of
+//! the operators that were revoked in earlier rounds. It is never revoked, and the honest nodes
+//! must agree at the end of every round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,7 +49,8 @@ pub(super) struct OrderLedger {
 }
 
 impl OrderLedger {
-    /// Checks a node's orders. One that has just lost its state may have synced with the liar alone, and lack some.
+    /// Checks a node's orders. One that has just lost its state may have synced with the liar
+    /// alone, and lack some.
     pub(super) fn check(&self, view: &OrderView, is_whole: bool, now: u64) -> Result<(), String> {
         for (key, value) in view {
             match self.given.get(&(key.clone(), value.clone())) {
@@ -97,7 +100,8 @@ impl World {
         self.give_list(node, ISSUER, number);
     }
 
-    /// Revokes a node, and gives the list to one other. Its connections stay, as if it used a second member's.
+    /// Revokes a node, and gives the list to one other. Its connections stay, as if it used a
+    /// second member's.
     pub(super) fn revoke_at(&mut self, revoked: &NodeId, first: &NodeId) {
         self.note(revoked, "is revoked");
         lock(&self.authority).revoked.push(revoked.clone());
@@ -111,7 +115,8 @@ impl World {
             .collect()
     }
 
-    /// Whether these nodes are synced, know all revocations, and hold the same orders, all of which count.
+    /// Whether these nodes are synced, know all revocations, and hold the same orders, all of which
+    /// count.
     pub(super) fn agree_on_orders(&self, nodes: &[NodeId]) -> bool {
         let digests: BTreeSet<_> = nodes
             .iter()
@@ -127,7 +132,8 @@ impl World {
         digests.len() == 1 && !digests.contains(&None) && nodes.iter().all(knows_all)
     }
 
-    /// An order or a deletion with a version an hour ahead, signed with the key of `signer`, which need not run.
+    /// An order or a deletion with a version an hour ahead, signed with the key of `signer`, which
+    /// need not run.
     pub(super) fn forged_order(
         &mut self,
         signer: &NodeId,
@@ -155,7 +161,8 @@ impl World {
         batch
     }
 
-    /// Has a node store orders unchecked, so that it offers them in push-pulls, and send them to all its peers.
+    /// Has a node store orders unchecked, so that it offers them in push-pulls, and send them to
+    /// all its peers.
     pub(super) fn push_orders(&mut self, from: &NodeId, batch: &RecordBatch) {
         let pid = self.pid_of(from);
         self.command(pid, |core, now| core.store_unchecked(batch, now));
@@ -188,7 +195,8 @@ struct RolesRun<'a> {
 /// Runs rounds for `span`.
 ///
 /// # Panics
-/// If an order counts that no operator gave, an order is lost, or the honest nodes do not agree after a round.
+/// If an order counts that no operator gave, an order is lost, or the honest nodes do not agree
+/// after a round.
 pub(crate) fn give_orders(world: &mut World, span: Duration) -> RolesOutcome {
     world.checked = false; // the checkers of each step assume that only its writer repeats a record
     world.settings.roles.mode = Roles::Enforce;
@@ -383,7 +391,8 @@ impl RolesRun<'_> {
             .collect()
     }
 
-    /// Waits for agreement, and checks that it has the orders of every operator that was not revoked meanwhile.
+    /// Waits for agreement, and checks that it has the orders of every operator that was not
+    /// revoked meanwhile.
     fn settle(&mut self) {
         let (begun, honest) = (self.world.now, self.honest());
         loop {

@@ -1,5 +1,6 @@
-//! The rolling-restart scenario: nodes leave or crash and restart while users write, with every choice of seeds. One
-//! synced node always stays up, so no acknowledged write may be lost and no node may report `synced` early.
+//! The rolling-restart scenario: nodes leave or crash and restart while users write, with every
+//! choice of seeds. One synced node always stays up, so no acknowledged write may be lost and no
+//! node may report `synced` early.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -43,7 +44,8 @@ const OF: StateType = StateType::DRAIN;
 pub(crate) struct RolloutOutcome {
     pub(crate) choice: Choice,
     pub(crate) acknowledged: usize,
-    /// Time from each restart until the node and all others knew one another, and until it was synced.
+    /// Time from each restart until the node and all others knew one another, and until it was
+    /// synced.
     pub(crate) met_after: Vec<Duration>,
     pub(crate) synced_after: Vec<Duration>,
 }

@@ -1,4 +1,5 @@
-//! The trace of a run: its last lines, to report a failure, and a hash of all, to compare runs. Formatting is lazy.
+//! The trace of a run: its last lines, to report a failure, and a hash of all, to compare runs.
+//! Formatting is lazy.
 
 use std::{collections::VecDeque, fmt, hash::Hasher as _};
 

@@ -1,4 +1,5 @@
-//! The interface of a `World` for tests: starts nodes, writes as their users would, and inspects their state.
+//! The interface of a `World` for tests: starts nodes, writes as their users would, and inspects
+//! their state.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -252,8 +253,8 @@ impl World {
             && live.iter().all(|id| self.is_right(id))
     }
 
-    /// Runs until all nodes agree, and returns the time taken. The full comparison is expensive, so it runs at most
-    /// five times a second.
+    /// Runs until all nodes agree, and returns the time taken. The full comparison is expensive, so
+    /// it runs at most five times a second.
     pub(crate) fn run_to_agreement(&mut self, limit: Duration) -> Duration {
         let mut look_again = self.now;
         self.run_until(limit, |world| {
@@ -300,7 +301,8 @@ impl World {
         let mut states = BTreeMap::new();
         for state_type in &self.types {
             for record in core.states(state_type) {
-                // An isolated node still shows the observations of members that it has declared dead.
+                // An isolated node still shows the observations of members that it has declared
+                // dead.
                 if state_type.stops_counting_at_death() && core.is_isolated() {
                     let owner = core.node(&record.source_node);
                     if owner.is_none_or(|owner| owner.status == NodeStatus::Dead) {

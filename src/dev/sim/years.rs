@@ -1,7 +1,8 @@
-//! A fleet over many days. Each node is replaced daily under a new name, while all write, delete and track flows. There
-//! are cuts, a node that is off for weeks, and weekends without power.
+//! A fleet over many days. Each node is replaced daily under a new name, while all write, delete
+//! and track flows. There are cuts, a node that is off for weeks, and weekends without power.
 //!
-//! The whole protocol runs, but a day is one minute: `tombstone-ttl` and `dead-node-reclaim` are set to that.
+//! The whole protocol runs, but a day is one minute: `tombstone-ttl` and `dead-node-reclaim` are
+//! set to that.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The times that the latest records of peers took to arrive. They depend on the wall clocks of writer and reader.
+//! The times that the latest records of peers took to arrive. They depend on the wall clocks of
+//! writer and reader.
 
 use std::{
     collections::VecDeque,
@@ -33,7 +34,8 @@ impl ArrivalTimes {
         let now = clock::wall_now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
-        let took = now.saturating_sub(Duration::from_millis(written_ms)); // zero if the writer's clock is ahead
+        // Zero if the writer's clock is ahead.
+        let took = now.saturating_sub(Duration::from_millis(written_ms));
         let mut batches = lock(&self.batches);
         if batches.len() == SAMPLES_MAX {
             batches.pop_front();

@@ -1,5 +1,5 @@
-//! A bounded queue from the protocol to one reader. Pushing never blocks: items that do not fit are dropped, and the
-//! reader gets their exact number at the position of the gap.
+//! A bounded queue from the protocol to one reader. Pushing never blocks: items that do not fit are
+//! dropped, and the reader gets their exact number at the position of the gap.
 
 use std::{
     collections::VecDeque,
@@ -38,7 +38,8 @@ pub(in crate::driver) struct BoundedQueue<T> {
 }
 
 struct State<T> {
-    /// Invariant: at most `capacity` are bulk, at most `capacity` are usual, and no two `Lagged` are adjacent.
+    /// Invariant: at most `capacity` are bulk, at most `capacity` are usual, and no two `Lagged`
+    /// are adjacent.
     items: VecDeque<(Item<T>, Rank)>,
     /// How many `items` are `Next`.
     waiting: usize,
@@ -87,7 +88,8 @@ impl<T> BoundedQueue<T> {
             }
             return;
         }
-        // The reader only sleeps on an empty queue, and a notification costs even when nobody sleeps.
+        // The reader only sleeps on an empty queue, and a notification costs even when nobody
+        // sleeps.
         let was_empty = state.items.is_empty();
         state.items.push_back((Item::Next(item), rank));
         state.waiting += 1;

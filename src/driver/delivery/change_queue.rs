@@ -1,7 +1,8 @@
-//! The queue of changes on their way to one watcher. Once it is long, it keeps one change for each key, so that a slow
-//! reader skips versions but still ends with the right records.
+//! The queue of changes on their way to one watcher. Once it is long, it keeps one change for each
+//! key, so that a slow reader skips versions but still ends with the right records.
 //!
-//! It is made of B-trees, because it grows under the core's lock, where a hash table or a ring would stall to move its items.
+//! It is made of B-trees, because it grows under the core's lock, where a hash table or a ring
+//! would stall to move its items.
 
 use std::collections::BTreeMap;
 use std::task::{Context, Poll, Waker};
@@ -14,7 +15,8 @@ use crate::{NodeId, StateChange, SyncableState};
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "nearly all are records")]
 pub(crate) enum TableInput {
-    /// A record change and, for types that are hidden when their source dies, the epoch of the write.
+    /// A record change and, for types that are hidden when their source dies, the epoch of the
+    /// write.
     Record(StateChange, u64),
     /// The members have changed, or the node has begun to serve from saved state.
     Members,
@@ -31,9 +33,11 @@ pub(crate) enum TableInput {
 pub(in crate::driver) enum ChangeReader {
     /// Changes of one key are merged, and a record that comes and goes is left out.
     Program,
-    /// Changes of one key are merged. No removal is left out, since a table also learns of records in other ways.
+    /// Changes of one key are merged. No removal is left out, since a table also learns of records
+    /// in other ways.
     Feed,
-    /// Further changes are dropped. A stalled client of the control socket must not cost a copy of the type.
+    /// Further changes are dropped. A stalled client of the control socket must not cost a copy of
+    /// the type.
     Client,
 }
 
@@ -82,7 +86,8 @@ impl ChangeQueue {
         }
     }
 
-    /// Queues a change. With `has_old_records`, the reader may have records of an earlier run, which the store lacks.
+    /// Queues a change. With `has_old_records`, the reader may have records of an earlier run,
+    /// which the store lacks.
     pub(super) fn push_change(&mut self, change: &StateChange, epoch: u64, has_old_records: bool) {
         let Some(record) = change.record() else {
             return;
@@ -134,8 +139,8 @@ impl ChangeQueue {
         self.wake();
     }
 
-    /// Yields the next input. After merges, `Lagged` comes once the queue is empty, so that a reader who then drops the
-    /// stream has had every removal.
+    /// Yields the next input. After merges, `Lagged` comes once the queue is empty, so that a
+    /// reader who then drops the stream has had every removal.
     pub(super) fn poll_next(&mut self, cx: &Context<'_>) -> Poll<Option<TableInput>> {
         let may_report = self.reader == ChangeReader::Client || self.waiting.by_number.is_empty();
         if self.missed > 0 && may_report {
@@ -241,7 +246,8 @@ mod tests {
         )
     }
 
-    /// Applies the next change, which must replace what the copy has. Returns how many changes it stands for.
+    /// Applies the next change, which must replace what the copy has. Returns how many changes it
+    /// stands for.
     fn read_one(queue: &mut ChangeQueue, copy: &mut Records) -> Option<u64> {
         let Poll::Ready(Some(TableInput::Record(change, _))) =
             queue.poll_next(&Context::from_waker(Waker::noop()))

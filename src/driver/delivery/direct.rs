@@ -1,5 +1,5 @@
-//! Routes direct messages to their channel's reader, and its replies back. Each handler of the program has its own thread,
-//! runtime and bounded queue, so it cannot affect anything else.
+//! Routes direct messages to their channel's reader, and its replies back. Each handler of the
+//! program has its own thread, runtime and bounded queue, so it cannot affect anything else.
 
 use std::{
     fmt, io,
@@ -47,8 +47,8 @@ use crate::{
 
 /// The longest error text of a handler that is sent back, in bytes.
 const REASON_LEN_MAX: usize = 1_024;
-/// How long a message to the node itself waits for a full channel to finish another. No network paces such messages, so a
-/// burst would otherwise overrun a handler that keeps up with any peer.
+/// How long a message to the node itself waits for a full channel to finish another. No network
+/// paces such messages, so a burst would otherwise overrun a handler that keeps up with any peer.
 const OWN_PATIENCE: Duration = Duration::from_millis(100);
 
 pub(crate) type HandlerResult = Result<Bytes, Box<dyn std::error::Error + Send + Sync>>;
@@ -115,7 +115,8 @@ impl Driver {
         let sent = Arc::new(AtomicBool::new(false));
         let replied = match self.ask(to, &head, message, &sent)? {
             Ok(asking) => match self.within(limit, asking).await {
-                // The node stopped meanwhile. A caller that retries must know that the message may have arrived.
+                // The node stopped meanwhile. A caller that retries must know that the message may
+                // have arrived.
                 Err(_) if sent.load(SeqCst) => Some(Err(DirectFault::Lost {
                     may_have_arrived: true,
                 })),
@@ -378,7 +379,8 @@ impl Channels {
 
 fn run_on_own_runtime(threads: &Threads, task: BoxedTask) -> io::Result<Option<u64>> {
     let (built, result) = std::sync::mpsc::channel();
-    // Built on the new thread: if spawning failed, the runtime would be dropped inside the caller's, which panics.
+    // Built on the new thread: if spawning failed, the runtime would be dropped inside the
+    // caller's, which panics.
     let work = move || match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
             drop(built);

@@ -1,5 +1,5 @@
-//! Delivers events to callbacks and streams. Each reader has a bounded queue, and each callback of the program its
-//! own thread, so a slow or panicking reader affects no other.
+//! Delivers events to callbacks and streams. Each reader has a bounded queue, and each callback of
+//! the program its own thread, so a slow or panicking reader affects no other.
 
 use std::{
     fmt, io,
@@ -220,7 +220,8 @@ impl<T: Publishable> Subscribers<T> {
         write(&self.readers).remove(&id)
     }
 
-    /// Starts the callback's thread if it has none. Logs nothing, because events are published under locks.
+    /// Starts the callback's thread if it has none. Logs nothing, because events are published
+    /// under locks.
     fn start_thread(&self, subscriber: &Arc<Subscriber<T>>) -> io::Result<()> {
         self.threads
             .ensure("phalanx-events", &subscriber.has_thread, || {
@@ -293,8 +294,8 @@ impl Subscription {
         }
     }
 
-    /// Ends the subscription: the callback is not called again, though a call under way on another thread may
-    /// still be ending. May be called from within the callback.
+    /// Ends the subscription: the callback is not called again, though a call under way on another
+    /// thread may still be ending. May be called from within the callback.
     pub fn unsubscribe(self) {
         (self.end)();
     }

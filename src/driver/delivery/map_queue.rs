@@ -1,7 +1,8 @@
 //! The queue of packed changes on their way to one map.
 //!
-//! Changes get their numbers under the core's lock, so a higher number means a later state of the store. A queue that has grown
-//! much larger than the stored type takes no more changes, and its map reads the store again.
+//! Changes get their numbers under the core's lock, so a higher number means a later state of the
+//! store. A queue that has grown much larger than the stored type takes no more changes, and its
+//! map reads the store again.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, RwLock, Weak};
@@ -22,7 +23,8 @@ const RECORD_OVERHEAD: usize = 64;
 pub(crate) trait MapReader: Send + Sync {
     /// Wakes the map's thread. May be called under any lock.
     fn wake(&self);
-    /// Applies a few waiting changes on this thread, or else wakes the map's own. The caller holds no lock.
+    /// Applies a few waiting changes on this thread, or else wakes the map's own. The caller holds
+    /// no lock.
     fn catch_up(&self);
     /// The number of stored entries that do not decode. Takes no lock.
     #[cfg(feature = "metrics")]
@@ -63,7 +65,8 @@ struct WaitingInputs {
     is_muted: bool,
 }
 
-/// The queues of a node's maps. A type has one for each Rust type into which the program decodes it.
+/// The queues of a node's maps. A type has one for each Rust type into which the program decodes
+/// it.
 #[derive(Default)]
 pub(crate) struct MapQueues(RwLock<Vec<Arc<MapQueue>>>);
 
@@ -139,7 +142,8 @@ impl MapQueue {
         waiting.next_number()
     }
 
-    /// Queues a page of the store, which thus has its place among the changes. Returns whether there is a store.
+    /// Queues a page of the store, which thus has its place among the changes. Returns whether
+    /// there is a store.
     pub(crate) fn read_page(&self, driver: &Driver, first: u32) -> bool {
         let Some(run) = driver.lifecycle.readable() else {
             return false;

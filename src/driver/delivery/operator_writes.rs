@@ -1,7 +1,8 @@
 //! Marks the writes that an operator makes through the node's own control socket.
 //!
-//! A provider gets no writes of its own node, because the program knows of them. It knows nothing of an operator's.
-//! Commands write in many ways, directly and through tables, so the mark is on the task that answers them.
+//! A provider gets no writes of its own node, because the program knows of them. It knows nothing
+//! of an operator's. Commands write in many ways, directly and through tables, so the mark is on
+//! the task that answers them.
 
 use crate::{StateChange, SyncableState, proto::Protocol};
 

@@ -1,4 +1,5 @@
-//! The queue of records on their way to a provider. When it grows long, it keeps only the newest version of each key.
+//! The queue of records on their way to a provider. When it grows long, it keeps only the newest
+//! version of each key.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -7,21 +8,24 @@ use crate::{
     proto::store::{Delivery, ProviderBatch},
 };
 
-/// Queue length from which a newer version replaces a queued one of the same key. Below it a provider sees every
-/// version; above it the number of keys bounds the queue.
+/// Queue length from which a newer version replaces a queued one of the same key. Below it a
+/// provider sees every version; above it the number of keys bounds the queue.
 const PENDING_MAX: usize = 4_096;
 
 /// Records in the order of their acceptance: first `records`, then `packed`.
 #[derive(Default)]
 pub(in crate::driver) struct ProviderQueue {
     records: VecDeque<SyncableState>,
-    /// Left packed for as long as possible, so that the provider's own thread allocates the records.
+    /// Left packed for as long as possible, so that the provider's own thread allocates the
+    /// records.
     packed: VecDeque<Delivery>,
     /// The number of records in `packed`.
     packed_len: usize,
-    /// The number dequeued from `records` so far. A record's index is its sequence number minus this.
+    /// The number dequeued from `records` so far. A record's index is its sequence number minus
+    /// this.
     taken: usize,
-    /// The sequence number of each register's newest record before `indexed`. The record may have been dequeued.
+    /// The sequence number of each register's newest record before `indexed`. The record may have
+    /// been dequeued.
     newest: HashMap<(String, Option<NodeId>), usize>,
     indexed: usize,
 }
@@ -102,7 +106,8 @@ impl ProviderQueue {
         self.packed_len = 0;
     }
 
-    /// Indexes only the records queued since the last call, so that a queue that hovers around `PENDING_MAX` stays cheap.
+    /// Indexes only the records queued since the last call, so that a queue that hovers around
+    /// `PENDING_MAX` stays cheap.
     fn update_index(&mut self) {
         let end = self.taken + self.records.len();
         for number in self.indexed.max(self.taken)..end {

@@ -1,5 +1,6 @@
-//! Runs each `StateProvider` on its own thread, behind a bounded queue. A provider that blocks delays only itself, and
-//! one that panics is called again. Providers are never called under a lock.
+//! Runs each `StateProvider` on its own thread, behind a bounded queue. A provider that blocks
+//! delays only itself, and one that panics is called again. Providers are never called under a
+//! lock.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
@@ -120,7 +121,8 @@ impl Providers {
         }
     }
 
-    /// Asks the providers of the matching types for all their records, because the store has none of them.
+    /// Asks the providers of the matching types for all their records, because the store has none
+    /// of them.
     pub(in crate::driver) fn offer_if(&self, meant: impl Fn(&StateType) -> bool) {
         for (_, worker) in read(&self.workers)
             .iter()
@@ -131,8 +133,8 @@ impl Providers {
         }
     }
 
-    /// Discards queued work and waits for calls in progress, for at most `limit` in total. Returns the removals that
-    /// were not delivered.
+    /// Discards queued work and waits for calls in progress, for at most `limit` in total. Returns
+    /// the removals that were not delivered.
     pub(in crate::driver) fn rest(&self, limit: Duration) -> Vec<SyncableState> {
         let workers: Vec<_> = read(&self.workers).values().cloned().collect();
         let end = clock::monotonic() + limit;
@@ -285,8 +287,8 @@ impl Worker {
         }
     }
 
-    /// Returns whether the thread needs waking. It only sleeps on an empty queue, and a notification costs even when
-    /// nobody sleeps.
+    /// Returns whether the thread needs waking. It only sleeps on an empty queue, and a
+    /// notification costs even when nobody sleeps.
     fn enqueue_quietly(&self, add: impl FnOnce(&mut Queue)) -> bool {
         let mut queue = lock(&self.queue);
         let was_idle = queue.is_idle();
@@ -384,8 +386,8 @@ impl Worker {
         }
     }
 
-    /// Delivers the removals of the keys that the store knows nothing of. It has delivered a record or a tombstone for
-    /// each of the others.
+    /// Delivers the removals of the keys that the store knows nothing of. It has delivered a record
+    /// or a tombstone for each of the others.
     fn remove_vanished(&self, removals: &[SyncableState]) {
         for page in removals.chunks(OFFER_LEN) {
             let unknown = |core: &Protocol| {
@@ -398,8 +400,8 @@ impl Worker {
         }
     }
 
-    /// Delivers the existing records page by page, so that a large table neither stalls the protocol nor is copied
-    /// whole. Queued changes that a later page covers are dropped.
+    /// Delivers the existing records page by page, so that a large table neither stalls the
+    /// protocol nor is copied whole. Queued changes that a later page covers are dropped.
     fn catch_up(&self) {
         lock(&self.queue).busy = true;
         let mut next = Some(0);
@@ -431,7 +433,8 @@ impl Worker {
         }
     }
 
-    /// Delivers this node's own earlier records, unless the provider has that version or a newer one.
+    /// Delivers this node's own earlier records, unless the provider has that version or a newer
+    /// one.
     fn deliver_own(
         &self,
         mut own: Vec<SyncableState>,
@@ -454,8 +457,9 @@ impl Worker {
         self.apply_all(&own);
     }
 
-    /// Queues local writes that supersede records just delivered. Providers are not notified of local writes, so a
-    /// remote record that waited in the queue would otherwise overwrite a newer value.
+    /// Queues local writes that supersede records just delivered. Providers are not notified of
+    /// local writes, so a remote record that waited in the queue would otherwise overwrite a newer
+    /// value.
     fn queue_superseding(&self, delivered: &ProviderBatch) {
         if self.state_type.is_per_node() && !delivered.has_source(&self.node_id) {
             return;
@@ -529,7 +533,8 @@ impl Worker {
         result
     }
 
-    /// Delivers a batch. After a panic it retries record by record, to quarantine the culprits and keep the rest.
+    /// Delivers a batch. After a panic it retries record by record, to quarantine the culprits and
+    /// keep the rest.
     fn apply(&self, batch: &ProviderBatch) {
         let records = self.admitted(batch);
         let len = records.len();
@@ -617,8 +622,8 @@ impl Worker {
             .fold(0, u64::wrapping_add)
     }
 
-    /// Offers the provider's records unless its digest is unchanged. An empty digest counts as changed, since providers
-    /// that keep none return that.
+    /// Offers the provider's records unless its digest is unchanged. An empty digest counts as
+    /// changed, since providers that keep none return that.
     fn ask(&self, ask: Ask, last: &mut Option<u64>) {
         // Read before the records, so that a change in between is noticed next time.
         let digest = self.call(StateProvider::state_digest);

@@ -1,4 +1,5 @@
-//! Registers the program's subscribers, watchers and providers, and publishes events and changes to them.
+//! Registers the program's subscribers, watchers and providers, and publishes events and changes to
+//! them.
 
 use std::sync::Arc;
 
@@ -111,7 +112,8 @@ impl Driver {
         })
     }
 
-    /// Publishes a record change. A million may arrive at once, so records are cloned only for actual readers.
+    /// Publishes a record change. A million may arrive at once, so records are cloned only for
+    /// actual readers.
     pub(in crate::driver) fn publish_change(&self, change: &StateChange) {
         self.watchers.publish(change);
         if let Some(record) = change.record()

@@ -1,8 +1,9 @@
-//! Spawns a node's threads, but none before the first `start`: a daemon forks between its set-up and `start`, and a fork
-//! keeps only the calling thread.
+//! Spawns a node's threads, but none before the first `start`: a daemon forks between its set-up
+//! and `start`, and a fork keeps only the calling thread.
 //!
-//! Each callback of the program gets a thread. The library's own tasks share the *background thread*, where busy workers of
-//! the program cannot delay them. That thread ends with its last task.
+//! Each callback of the program gets a thread. The library's own tasks share the *background
+//! thread*, where busy workers of the program cannot delay them. That thread ends with its last
+//! task.
 
 use std::{
     io,
@@ -71,7 +72,8 @@ impl Threads {
         }
     }
 
-    /// Gives a queue its thread unless it `has_thread`. Called after each push, so that a failed spawn is retried.
+    /// Gives a queue its thread unless it `has_thread`. Called after each push, so that a failed
+    /// spawn is retried.
     pub(super) fn ensure(
         &self,
         name: &str,
@@ -99,7 +101,8 @@ impl Threads {
         self.have_begun.load(SeqCst)
     }
 
-    /// Runs a job on its own thread. Before the first `start` it is deferred, and its id for `forget` is returned.
+    /// Runs a job on its own thread. Before the first `start` it is deferred, and its id for
+    /// `forget` is returned.
     pub(crate) fn run(
         &self,
         name: &'static str,
@@ -118,9 +121,11 @@ impl Threads {
         Ok(None)
     }
 
-    /// Like `run`, for a task of the background thread. It must not block, and has timers but no sockets.
+    /// Like `run`, for a task of the background thread. It must not block, and has timers but no
+    /// sockets.
     pub(crate) fn run_task(&self, task: BoxedTask) -> io::Result<Option<u64>> {
-        // Paused time advances as soon as the test's runtime is idle, and would not wait for a thread.
+        // Paused time advances as soon as the test's runtime is idle, and would not wait for a
+        // thread.
         if let Some(runtime) = core_clock::paused() {
             runtime.spawn(task);
             return Ok(None);
@@ -166,7 +171,8 @@ impl Threads {
         drop((job, task)); // user code may run in a drop: not under the lock
     }
 
-    /// Spawns the deferred jobs. If the system runs out of threads, the rest wait for the next call.
+    /// Spawns the deferred jobs. If the system runs out of threads, the rest wait for the next
+    /// call.
     pub(in crate::driver) fn begin(&self) -> io::Result<()> {
         let mut waiting = lock(&self.waiting);
         while let Some((number, (name, job))) = waiting.jobs.pop_first() {

@@ -1,8 +1,9 @@
 //! Reports the records that vanished while the node was stopped.
 //!
-//! The store ends with a run, but a stream's reader and a provider keep their copies. A record that expires meanwhile
-//! leaves no tombstone, and a tombstone removes nothing from an empty store. So the driver remembers the last records of
-//! these readers, and compares them with the store after the next sync.
+//! The store ends with a run, but a stream's reader and a provider keep their copies. A record that
+//! expires meanwhile leaves no tombstone, and a tombstone removes nothing from an empty store. So
+//! the driver remembers the last records of these readers, and compares them with the store after
+//! the next sync.
 
 use std::{collections::BTreeMap, sync::atomic::Ordering::SeqCst};
 
@@ -75,12 +76,14 @@ impl Driver {
         !lock(&self.last_seen).records.is_empty()
     }
 
-    /// Reports a page of vanished records, after a sync with `peers` nodes. Returns whether there may be more.
+    /// Reports a page of vanished records, after a sync with `peers` nodes. Returns whether there
+    /// may be more.
     pub(in crate::driver) fn report_vanished_page(&self, core: &Protocol, peers: usize) -> bool {
         let page = lock(&self.last_seen).take_page();
         let is_full = page.len() == PAGE;
         for old in page.into_iter().filter(|old| !core.is_shown(old)) {
-            // A node without peers has only lost its store. A provider may have the last copy, so it keeps that.
+            // A node without peers has only lost its store. A provider may have the last copy, so
+            // it keeps that.
             if peers > 0 {
                 self.providers.vanished(old.gone());
             }

@@ -1,4 +1,5 @@
-//! Delivers a type's records and then its changes, to the program's streams and to the feeds of tables.
+//! Delivers a type's records and then its changes, to the program's streams and to the feeds of
+//! tables.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -151,7 +152,8 @@ impl Watchers {
     }
 }
 
-/// A stream of a type's records, followed by every change. [`Cluster::watch`](crate::Cluster::watch) returns it.
+/// A stream of a type's records, followed by every change.
+/// [`Cluster::watch`](crate::Cluster::watch) returns it.
 ///
 /// The stream ends when the last handle of the cluster is dropped.
 #[must_use = "streams do nothing unless polled"]
@@ -208,8 +210,8 @@ impl StateStream {
 
     /// Reads a page of existing records, and the changes since the previous page.
     ///
-    /// A put that a later page covers is skipped: that page has the current value. Removals are always kept, since the
-    /// record may have been yielded earlier from another position.
+    /// A put that a later page covers is skipped: that page has the current value. Removals are
+    /// always kept, since the record may have been yielded earlier from another position.
     fn read_page(&mut self) {
         let Some(first) = self.next_page.take() else {
             return;

@@ -1,10 +1,11 @@
 //! Chooses the address that this node advertises to its peers.
 //!
-//! A configured address or name takes precedence. Otherwise a node bound to the wildcard address advertises the source
-//! address from which it reaches most seeds and peers. The address that peers observe is logged, but never adopted.
+//! A configured address or name takes precedence. Otherwise a node bound to the wildcard address
+//! advertises the source address from which it reaches most seeds and peers. The address that peers
+//! observe is logged, but never adopted.
 //!
-//! A loopback is advertised only until the node knows of another host, even if it is configured. That host would dial
-//! itself (RFC 1122 §3.2.1.3 g).
+//! A loopback is advertised only until the node knows of another host, even if it is configured.
+//! That host would dial itself (RFC 1122 §3.2.1.3 g).
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -116,8 +117,8 @@ pub(in crate::driver) async fn follow_host(run: Weak<Running>) {
     keep_checking(&run).await;
 }
 
-/// Chooses again whenever the advertised address is a loopback, or the host has lost a detected one. No handshake
-/// would prompt that, since peers cannot dial such an address.
+/// Chooses again whenever the advertised address is a loopback, or the host has lost a detected
+/// one. No handshake would prompt that, since peers cannot dial such an address.
 async fn keep_checking(run: &Weak<Running>) {
     loop {
         let Some(run) = run.upgrade() else { return };
@@ -133,7 +134,8 @@ async fn keep_checking(run: &Weak<Running>) {
 impl Running {
     fn advertise_at(&self, address: SocketAddr) {
         self.step(|protocol, now| {
-            // Checked under the core's lock, since another host may have connected during the choice.
+            // Checked under the core's lock, since another host may have connected during the
+            // choice.
             if !self.is_withheld(address.ip()) {
                 protocol.move_to(address, now);
             }
@@ -176,7 +178,8 @@ impl Running {
         }
     }
 
-    /// Chooses the advertised address from the seeds, the peers and a `newcomer`, unless a usable one is configured.
+    /// Chooses the advertised address from the seeds, the peers and a `newcomer`, unless a usable
+    /// one is configured.
     fn choose_address(&self, newcomer: Option<SocketAddr>) {
         let bound = self.bound;
         let current = self.advertised().ip();
@@ -217,7 +220,8 @@ impl Running {
             .unwrap_or_default();
         peers.extend(newcomer);
         if is_loopback(self.advertised().ip()) {
-            // A peer on this host passes the loopback on to members that have no connection to this node.
+            // A peer on this host passes the loopback on to members that have no connection to this
+            // node.
             let members = self
                 .read_core(Protocol::peer_addresses)
                 .unwrap_or_default()
@@ -246,15 +250,16 @@ impl Running {
         }
     }
 
-    /// Chooses again before an authenticated peer is sent an address that may not suit it. A node without seeds has no
-    /// other hint of the network that its peers use.
+    /// Chooses again before an authenticated peer is sent an address that may not suit it. A node
+    /// without seeds has no other hint of the network that its peers use.
     pub(in crate::driver) fn prepare_address_for(&self, remote: SocketAddr) {
         if source(self.bound.ip(), remote) != Some(self.advertised().ip()) {
             self.choose_address(Some(remote));
         }
     }
 
-    /// Records resolved seeds. They decide the address even while none answers, which is when an operator looks at it.
+    /// Records resolved seeds. They decide the address even while none answers, which is when an
+    /// operator looks at it.
     pub(super) fn note_seeds_at<'a>(&self, found: impl Iterator<Item = &'a SocketAddr>) {
         let mut seeds = lock(&self.address_hints.seeds);
         let known = seeds.clone();
@@ -269,8 +274,8 @@ impl Running {
         self.choose_address(None);
     }
 
-    /// Warns that a peer sees this node at an address other than the advertised one. If the host has both, either may
-    /// work, so there is no warning unless the advertised one is a loopback.
+    /// Warns that a peer sees this node at an address other than the advertised one. If the host
+    /// has both, either may work, so there is no warning unless the advertised one is a loopback.
     pub(in crate::driver) fn note_seen_at(&self, by: &NodeId, seen: SocketAddr) {
         let current = self.advertised();
         let is_current = current.ip().to_canonical() == seen.ip().to_canonical();
@@ -292,8 +297,9 @@ impl Running {
         }
     }
 
-    /// Warns that a member answers indirect pings but cannot be dialled. If no two nodes can dial each other, the
-    /// cluster depends on the seed that they joined through. If its whole zone is affected, the address is not the cause.
+    /// Warns that a member answers indirect pings but cannot be dialled. If no two nodes can dial
+    /// each other, the cluster depends on the seed that they joined through. If its whole zone is
+    /// affected, the address is not the cause.
     pub(in crate::driver) fn note_unreachable(&self, peer: &NodeId) {
         let Some((error, at)) = self.unanswered_dial(peer) else {
             return;

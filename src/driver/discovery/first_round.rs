@@ -26,7 +26,8 @@ impl Driver {
     pub(crate) fn add_seed_source(&self, source: Arc<dyn SeedSource>) {
         let mut sources = lock(&self.sources);
         sources.all.push(Arc::clone(&source));
-        // Checked under the lock: a concurrent start has either read the list already or will see this source.
+        // Checked under the lock: a concurrent start has either read the list already or will see
+        // this source.
         if let Some(run) = self.run().filter(|run| run.run_id == sources.asked_in) {
             let (first, _) = tokio::sync::mpsc::channel(1); // nobody waits for it
             run.spawn(seeds::contact(
@@ -37,9 +38,11 @@ impl Driver {
         }
     }
 
-    /// Waits until a seed admits this node, a peer connects, all seeds have failed, or `FIRST_ROUND` is over.
+    /// Waits until a seed admits this node, a peer connects, all seeds have failed, or
+    /// `FIRST_ROUND` is over.
     ///
-    /// A duplicate node id is an error only if no seed admits us: one bad member must not keep others from starting.
+    /// A duplicate node id is an error only if no seed admits us: one bad member must not keep
+    /// others from starting.
     pub(in crate::driver) async fn first_round(
         self: &Arc<Self>,
         run: &Arc<Running>,

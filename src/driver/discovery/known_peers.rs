@@ -1,7 +1,7 @@
 //! Remembers peers across runs, so that a restarted node finds its cluster without seeds.
 //!
-//! A peer's absence is measured in this node's running time: neither downtime nor a step of the wall clock is evidence
-//! that the peer is gone.
+//! A peer's absence is measured in this node's running time: neither downtime nor a step of the
+//! wall clock is evidence that the peer is gone.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Mutex, time::Duration};
 
@@ -34,7 +34,8 @@ impl KnownPeers {
         }
     }
 
-    /// Notes the live peers of a run, and forgets overdue ones. A lone node forgets none: it may be cut off itself.
+    /// Notes the live peers of a run, and forgets overdue ones. A lone node forgets none: it may be
+    /// cut off itself.
     pub(in crate::driver) fn see(
         &self,
         live: &BTreeSet<SocketAddr>,

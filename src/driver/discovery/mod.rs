@@ -1,4 +1,5 @@
-//! Finds peers through seeds, DNS and earlier runs, and chooses the address at which they find this node.
+//! Finds peers through seeds, DNS and earlier runs, and chooses the address at which they find this
+//! node.
 
 pub(super) mod advertise;
 pub(super) mod first_round;

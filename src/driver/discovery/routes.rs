@@ -7,7 +7,8 @@ use std::{
 
 use crate::{config::Seed, util::log_backoff::Repeats};
 
-/// The most seed addresses, and the most peer addresses, that are considered. Each costs a route lookup.
+/// The most seed addresses, and the most peer addresses, that are considered. Each costs a route
+/// lookup.
 pub(super) const ROUTES_MAX: usize = 32;
 
 /// Inputs to the choice of the advertised address, and the back-off of its warnings.
@@ -36,8 +37,9 @@ impl AddressHints {
 
 /// Whether this host has the address: it can be bound and reached from itself.
 ///
-/// Binding alone proves nothing, since balancers with floating addresses set `net.ipv4.ip_nonlocal_bind`. But Linux
-/// refuses to send from a foreign IPv4 address, and reaches a local IPv6 address from that very address.
+/// Binding alone proves nothing, since balancers with floating addresses set
+/// `net.ipv4.ip_nonlocal_bind`. But Linux refuses to send from a foreign IPv4 address, and reaches
+/// a local IPv6 address from that very address.
 pub(super) fn is_local(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     // Both can be bound, but identify no host.
@@ -59,7 +61,8 @@ pub(super) fn is_other_host(bound: IpAddr, address: SocketAddr) -> bool {
         && !is_local(address.ip())
 }
 
-/// The address to advertise at start-up. Seeds given by name are ignored: resolving them could delay the start.
+/// The address to advertise at start-up. Seeds given by name are ignored: resolving them could
+/// delay the start.
 pub(in crate::driver) fn at_start(bound: SocketAddr, seeds: &[Seed]) -> SocketAddr {
     if !bound.ip().is_unspecified() {
         return bound;
@@ -81,11 +84,12 @@ fn addresses(seeds: &[Seed]) -> Vec<SocketAddr> {
     seeds.iter().filter_map(address).take(ROUTES_MAX).collect()
 }
 
-/// Chooses the address for a wildcard socket. `current` is the advertised address, if the host still has it; `route`
-/// gives the source address for a destination.
+/// Chooses the address for a wildcard socket. `current` is the advertised address, if the host
+/// still has it; `route` gives the source address for a destination.
 ///
-/// In order of preference: the source for most of `others`; a local address among `others` (a shared seed list names
-/// this host too); `current`; a loopback, if all `others` are local; the source of the default route; the loopback.
+/// In order of preference: the source for most of `others`; a local address among `others` (a
+/// shared seed list names this host too); `current`; a loopback, if all `others` are local; the
+/// source of the default route; the loopback.
 pub(super) fn choose(
     bound: IpAddr,
     current: Option<IpAddr>,
@@ -104,7 +108,8 @@ pub(super) fn choose(
     } else {
         Ipv6Addr::LOCALHOST.into()
     };
-    // Documentation addresses (RFC 5737, RFC 3849): nobody has them, so the default route leads there.
+    // Documentation addresses (RFC 5737, RFC 3849): nobody has them, so the default route leads
+    // there.
     let far_v4 = SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), 9));
     let far_v6 = SocketAddr::from((Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), 9));
     most_frequent(&elsewhere, current)
@@ -122,7 +127,8 @@ pub(super) fn choose(
         .unwrap_or(here)
 }
 
-/// The most frequent source of these routes. A tie goes to `current`, to avoid flapping, or else to the first.
+/// The most frequent source of these routes. A tie goes to `current`, to avoid flapping, or else to
+/// the first.
 fn most_frequent(routes: &[(IpAddr, IpAddr)], current: Option<IpAddr>) -> Option<IpAddr> {
     let count = |ip: IpAddr| routes.iter().filter(|(from, _)| *from == ip).count();
     let most = routes.iter().map(|(from, _)| count(*from)).max()?;
@@ -136,7 +142,8 @@ fn most_frequent(routes: &[(IpAddr, IpAddr)], current: Option<IpAddr>) -> Option
         })
 }
 
-/// Whether other hosts can use the address. A link-local one needs a scope id, which differs between hosts.
+/// Whether other hosts can use the address. A link-local one needs a scope id, which differs
+/// between hosts.
 pub(super) fn is_routable(ip: IpAddr) -> bool {
     !ip.to_canonical().is_loopback() && !is_link_local(ip)
 }
@@ -152,7 +159,8 @@ pub(in crate::driver) fn source(bound: IpAddr, target: SocketAddr) -> Option<IpA
     let mut target = target;
     target.set_ip(target.ip().to_canonical());
     let any = match (bound, target) {
-        (_, SocketAddr::V4(_)) => IpAddr::V4(Ipv4Addr::UNSPECIFIED), // one bound to `::` takes IPv4 as well
+        // One bound to `::` takes IPv4 as well.
+        (_, SocketAddr::V4(_)) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         (IpAddr::V6(_), SocketAddr::V6(_)) => bound,
         (IpAddr::V4(_), SocketAddr::V6(_)) => return None,
     };
@@ -230,7 +238,8 @@ mod tests {
         assert!(!advertised("[::]:4711", &[]).ip().is_unspecified());
     }
 
-    /// The choice on a host with `172.31.0.1` (management, default route) and `10.9.0.1` and `fd00::1` (cluster).
+    /// The choice on a host with `172.31.0.1` (management, default route) and `10.9.0.1` and
+    /// `fd00::1` (cluster).
     fn chosen(current: Option<&str>, others: &[&str]) -> String {
         let others: Vec<_> = others
             .iter()

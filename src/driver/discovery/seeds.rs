@@ -1,7 +1,8 @@
 //! Resolves and dials seeds from the configuration, a file or a `SeedSource`.
 //!
-//! Seeds are contacted for as long as the node runs, so that partitions merge, and are resolved again at each attempt.
-//! The core decides when (`proto::membership::links::seeds`), and `dialling` which addresses. `log` explains the results.
+//! Seeds are contacted for as long as the node runs, so that partitions merge, and are resolved
+//! again at each attempt. The core decides when (`proto::membership::links::seeds`), and `dialling`
+//! which addresses. `log` explains the results.
 
 mod dialling;
 mod log;
@@ -42,9 +43,11 @@ use crate::{
 #[cfg(feature = "srv")]
 use super::srv::{ALL_HOSTS_MAX, HOSTS_MAX, Resolver};
 
-/// How often a silent seed gets the full handshake timeout, which suits slow paths and allows a diagnosis.
+/// How often a silent seed gets the full handshake timeout, which suits slow paths and allows a
+/// diagnosis.
 const THOROUGH: Duration = Duration::from_secs(60);
-/// Time limit for resolving a name. The system's resolver waits 5 s for each dead server, in each search domain.
+/// Time limit for resolving a name. The system's resolver waits 5 s for each dead server, in each
+/// search domain.
 const RESOLVE_MAX: Duration = Duration::from_secs(30);
 
 /// How often a seeds file is checked for changes.
@@ -77,7 +80,8 @@ pub(in crate::driver) enum SeedOutcome {
     Joined(NodeId),
     /// Every address belongs to a member already, or to this node.
     Known,
-    /// Some addresses belong to members, and others do not. Has the failure of one that this attempt has dialled.
+    /// Some addresses belong to members, and others do not. Has the failure of one that this
+    /// attempt has dialled.
     InPart(Option<Error>),
     Failed(Error),
 }
@@ -164,7 +168,8 @@ pub(in crate::driver) async fn contact(
     if let SeedOrigin::Seed(_) = seed
         && let Some(run) = run.upgrade()
     {
-        run.step(|protocol, _| protocol.search_seed(registration.number)); // its first lookup may take long
+        // Its first lookup may take long.
+        run.step(|protocol, _| protocol.search_seed(registration.number));
     }
     let Some(node) = run.upgrade().map(|run| run.node_id.clone()) else {
         return;
@@ -187,7 +192,8 @@ pub(in crate::driver) async fn contact(
             limits::ANSWER
         };
         let outcome = try_seed(&alive, &seed, &mut dialler, patience).await;
-        // Overdue peers do not delay the initial sync, but a lone node keeps dialling them: it may be cut off itself.
+        // Overdue peers do not delay the initial sync, but a lone node keeps dialling them: it may
+        // be cut off itself.
         let is_overdue = matches!(seed, SeedOrigin::Known(_))
             && (begun.elapsed() >= ABSENT_MAX || alive.peers.are_all_overdue());
         let is_given_up = is_overdue
@@ -237,7 +243,8 @@ pub(in crate::driver) async fn contact(
 
 /// Warns of the invalid lines of a seeds file, unless they are unchanged.
 async fn log_faulty_lines(path: &Path, logged: &mut Vec<String>) {
-    let lines = read_seeds(path).await.unwrap_or_default(); // the attempt itself reports a missing file
+    // The attempt itself reports a missing file.
+    let lines = read_seeds(path).await.unwrap_or_default();
     let faults: Vec<_> = lines.into_iter().filter_map(Result::err).collect();
     if faults != *logged {
         for fault in faults.iter().take(FAULTS_LOGGED) {
@@ -260,7 +267,8 @@ async fn read_seeds(path: &Path) -> Result<Vec<Result<Seed, String>>, Error> {
         .map(|bytes| seeds_in(&bytes))
 }
 
-/// Contacts each seed once. Returns how many admitted this node, and leaves their other addresses to the background.
+/// Contacts each seed once. Returns how many admitted this node, and leaves their other addresses
+/// to the background.
 pub(in crate::driver) async fn join(run: &Arc<Running>, seeds: Vec<Seed>) -> usize {
     let (first, mut outcomes) = mpsc::channel(seeds.len().max(1));
     for seed in seeds {

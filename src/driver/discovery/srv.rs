@@ -1,5 +1,5 @@
-//! Resolves seeds from DNS SRV records (RFC 2782). Answers need not be trusted, since every peer authenticates itself.
-//! Caches nothing, and a dropped lookup leaves no task behind.
+//! Resolves seeds from DNS SRV records (RFC 2782). Answers need not be trusted, since every peer
+//! authenticates itself. Caches nothing, and a dropped lookup leaves no task behind.
 
 mod query;
 #[cfg(feature = "agent")]
@@ -36,7 +36,8 @@ use crate::{
 
 /// Time limit of a seed's query.
 const ASK_MAX: Duration = Duration::from_secs(2);
-/// The next server is asked after this long, and the earlier ones may still answer. Three fit [`ASK_MAX`].
+/// The next server is asked after this long, and the earlier ones may still answer. Three fit
+/// [`ASK_MAX`].
 const NEXT_SERVER: Duration = Duration::from_millis(600);
 /// The most system name servers queried, as in resolver(5).
 const SERVERS_MAX: usize = 3;
@@ -44,7 +45,8 @@ const SERVERS_MAX: usize = 3;
 pub(super) const HOSTS_MAX: usize = 16;
 /// The most targets that a complete lookup resolves.
 pub(super) const ALL_HOSTS_MAX: usize = 256;
-/// So many targets are drawn without regard to priority and weight, so that every target is tried in time.
+/// So many targets are drawn without regard to priority and weight, so that every target is tried
+/// in time.
 const HOSTS_AT_RANDOM: usize = 4;
 /// How many addresses of one host are taken, of each family.
 const ADDRESSES_MAX: usize = 8;
@@ -54,12 +56,15 @@ const FILE_LEN_MAX: u64 = 1 << 16;
 #[derive(Clone)]
 pub(in crate::driver) struct Resolver {
     servers: Arc<[SocketAddr]>,
-    /// The position of the server that has answered last. It is asked first, so that a silent one costs time only once.
+    /// The position of the server that has answered last. It is asked first, so that a silent one
+    /// costs time only once.
     first: Arc<AtomicUsize>,
-    /// Only the system's name servers have search domains. The hosts in service records are never completed.
+    /// Only the system's name servers have search domains. The hosts in service records are never
+    /// completed.
     search: Arc<SearchList>,
     transport: DnsTransport,
-    /// The end of a source's whole lookup. With it, an answer that is truncated even over TCP is an error.
+    /// The end of a source's whole lookup. With it, an answer that is truncated even over TCP is an
+    /// error.
     deadline: Option<Instant>,
 }
 
@@ -81,7 +86,8 @@ impl Resolver {
         }
     }
 
-    /// The system's name servers and search domains, read again for each lookup because they change with the network.
+    /// The system's name servers and search domains, read again for each lookup because they change
+    /// with the network.
     pub(super) async fn of_the_system() -> Self {
         let read =
             spawn_blocking(|| read_bounded(Path::new("/etc/resolv.conf"), FILE_LEN_MAX)).await;
@@ -171,8 +177,8 @@ impl Resolver {
         Ok(ips)
     }
 
-    /// Maps the records of the first answer with `read`. Owner names are not checked: a CNAME may intervene, and a lying
-    /// server could use the right name anyway.
+    /// Maps the records of the first answer with `read`. Owner names are not checked: a CNAME may
+    /// intervene, and a lying server could use the right name anyway.
     async fn ask<T>(
         &self,
         name: &str,
@@ -268,7 +274,8 @@ impl Resolver {
     }
 }
 
-/// Whether an empty response only points to other servers, and so does not say that there is no record (RFC 2308 §2.2).
+/// Whether an empty response only points to other servers, and so does not say that there is no
+/// record (RFC 2308 §2.2).
 fn is_referral(packet: &Packet<'_>) -> bool {
     let has = |kind| {
         packet
@@ -305,7 +312,8 @@ fn ip(data: &RData<'_>) -> Option<IpAddr> {
 /// Selects targets by priority, and within a priority at random in proportion to weight.
 fn chosen(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Target> {
     let mut random = fastrand::Rng::with_seed(clock::entropy());
-    // Each exponential draw is the smallest with a probability proportional to its rate. Weight 0 gets a small rate.
+    // Each exponential draw is the smallest with a probability proportional to its rate. Weight 0
+    // gets a small rate.
     let mut draw = |target: &Target| -random.f64().ln() / (f64::from(target.weight) + 0.01);
     let mut drawn: Vec<_> = targets
         .into_iter()

@@ -1,7 +1,8 @@
 //! Polls the identity's files, reloads them when they change, and reports each fault once.
 //!
-//! File notifications miss changes on network file systems and where a symlinked directory is swapped (Kubernetes,
-//! Vault), so polling would be needed anyway. It reads a few kilobytes per interval.
+//! File notifications miss changes on network file systems and where a symlinked directory is
+//! swapped (Kubernetes, Vault), so polling would be needed anyway. It reads a few kilobytes per
+//! interval.
 
 use std::{sync::Weak, time::Duration};
 
@@ -105,7 +106,8 @@ async fn steady(paths: &FilePaths, rule: Option<NameRule>, known: &PolledFiles) 
 }
 
 impl Driver {
-    /// Applies new contents. Invalid files are retried at each poll, since a certificate may become valid later.
+    /// Applies new contents. Invalid files are retried at each poll, since a certificate may become
+    /// valid later.
     fn apply_files(&self, reading: Reading) {
         lock(&self.settings).watched.looks += 1;
         let (rejected, error) = match reading {

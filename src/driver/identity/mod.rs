@@ -1,4 +1,5 @@
-//! Keeps a running node's certificate, key and CRLs current, and signs and verifies with them for the core.
+//! Keeps a running node's certificate, key and CRLs current, and signs and verifies with them for
+//! the core.
 
 pub(super) mod certificate_expiry;
 pub(super) mod crypto;

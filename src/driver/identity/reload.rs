@@ -1,5 +1,5 @@
-//! Reloads the identity, and applies newer revocation lists (CRLs) that peers send. Everything is validated first;
-//! after a fault the old identity stays in use.
+//! Reloads the identity, and applies newer revocation lists (CRLs) that peers send. Everything is
+//! validated first; after a fault the old identity stays in use.
 
 use std::{
     sync::{Arc, Weak},
@@ -36,7 +36,8 @@ pub(in crate::driver) struct Renewals {
     refused: Option<Bytes>,
     /// The serial number of the node's certificate, if a list has revoked it.
     revoked: Option<String>,
-    /// The serial number of the node's certificate, while an issuer calls it revoked without proof and none contradicts it.
+    /// The serial number of the node's certificate, while an issuer calls it revoked without proof
+    /// and none contradicts it.
     #[cfg(any(feature = "authority", all(feature = "control", unix)))]
     pub(super) called_revoked: Option<String>,
 }
@@ -151,7 +152,8 @@ impl Driver {
     ) -> Result<Option<ConfigChange>, Error> {
         let setup = self.setup();
         let mut settings = lock(&self.settings);
-        // An unrelated change must not restore an identity that `reload_identity` or a peer's list has replaced.
+        // An unrelated change must not restore an identity that `reload_identity` or a peer's list
+        // has replaced.
         let known = [&setup.checked.identity, &settings.given, &settings.identity];
         let new = new.filter(|new| {
             !known
@@ -257,7 +259,8 @@ impl Driver {
         self.enrolment.wake();
     }
 
-    /// Adds intermediate CAs to the identity in use, so that their revocation lists can be verified.
+    /// Adds intermediate CAs to the identity in use, so that their revocation lists can be
+    /// verified.
     pub(super) fn learn(&self, shown: Vec<CertificateDer<'static>>) {
         let Some(run) = self.run() else { return };
         let mut settings = lock(&self.settings);
@@ -273,7 +276,8 @@ impl Driver {
         }
     }
 
-    /// Adds the lists of an earlier run, unless they revoke this node, which its peers will tell it.
+    /// Adds the lists of an earlier run, unless they revoke this node, which its peers will tell
+    /// it.
     pub(in crate::driver) fn take_saved_lists(&self, saved: &Identity) {
         let mut settings = lock(&self.settings);
         // The identity may have been reloaded meanwhile.
@@ -349,7 +353,8 @@ impl Driver {
     }
 }
 
-/// Learns intermediate CAs from peers' chains. With the roots alone, their revocation lists could not be verified.
+/// Learns intermediate CAs from peers' chains. With the roots alone, their revocation lists could
+/// not be verified.
 pub(in crate::driver) async fn take_authorities(driver: Weak<Driver>, shown: Arc<NewAuthorities>) {
     loop {
         let new = shown.next().await;
@@ -365,7 +370,8 @@ pub(in crate::driver) async fn take_authorities(driver: Weak<Driver>, shown: Arc
     }
 }
 
-/// Verifies peers' revocation lists one at a time, on the blocking pool because a long list is slow.
+/// Verifies peers' revocation lists one at a time, on the blocking pool because a long list is
+/// slow.
 pub(in crate::driver) async fn judge_lists(
     driver: Weak<Driver>,
     mut lists: mpsc::Receiver<(NodeId, List)>,
@@ -383,8 +389,8 @@ pub(in crate::driver) async fn judge_lists(
     }
 }
 
-/// The current lists for the core, each under its partition's id. A CA's newest list also goes under the CA's id, the
-/// only one that version 0.1 knows.
+/// The current lists for the core, each under its partition's id. A CA's newest list also goes
+/// under the CA's id, the only one that version 0.1 knows.
 pub(in crate::driver) fn lists_of(identity: &Identity) -> Vec<List> {
     let lists = identity.lists();
     let mut announced = Vec::new();

@@ -1,4 +1,5 @@
-//! Background tasks that the configuration asks for: contacting seeds, watching files, announcing the address.
+//! Background tasks that the configuration asks for: contacting seeds, watching files, announcing
+//! the address.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -56,7 +57,8 @@ impl Setup {
 }
 
 impl Driver {
-    /// Starts the tasks of a new run, and one for each of `others`. Each seed task reports its first outcome.
+    /// Starts the tasks of a new run, and one for each of `others`. Each seed task reports its
+    /// first outcome.
     pub(in crate::driver) fn start_background(
         self: &Arc<Self>,
         run: &Arc<Running>,

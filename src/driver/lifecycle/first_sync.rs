@@ -1,4 +1,5 @@
-//! Ends the waits for a run's first sync, once its maps, tables and providers have applied the state.
+//! Ends the waits for a run's first sync, once its maps, tables and providers have applied the
+//! state.
 
 use std::{
     sync::{Arc, Weak},
@@ -18,7 +19,8 @@ const APPLY_MAX: Duration = Duration::from_secs(10);
 const PARTICIPANT_MAX: Duration = Duration::from_secs(600);
 
 impl Running {
-    /// Marks the node as synced once its readers have applied the peers' state, and its participant is ready.
+    /// Marks the node as synced once its readers have applied the peers' state, and its participant
+    /// is ready.
     pub(in crate::driver) fn finish_sync(&self, driver: &Driver, peers: usize) {
         driver.watchers.notify_tables(&TableInput::Synced);
         let fed = mark_feeds(driver);
@@ -43,8 +45,8 @@ impl Running {
         });
     }
 
-    /// Ends the waits for a sync once the readers have applied inherited state. An upgrade must not leave a node less
-    /// ready than it was.
+    /// Ends the waits for a sync once the readers have applied inherited state. An upgrade must not
+    /// leave a node less ready than it was.
     pub(in crate::driver) fn settle_for_inherited(&self, driver: &Driver) {
         let fed = mark_feeds(driver);
         let providers = Arc::clone(&driver.providers);
@@ -73,7 +75,8 @@ fn mark_feeds(driver: &Driver) -> mpsc::Receiver<()> {
     fed
 }
 
-/// Waits for the providers, within a limit, and for the feeds however long they take: a synced node's maps are whole.
+/// Waits for the providers, within a limit, and for the feeds however long they take: a synced
+/// node's maps are whole.
 async fn await_readers(fed: mpsc::Receiver<()>, providers: &Providers) {
     let (mark, applied) = mpsc::channel(1);
     providers.mark(&mark);

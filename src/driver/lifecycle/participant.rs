@@ -1,11 +1,13 @@
-//! Lets a *participant* take part in the node's sync, leave and upgrade. That is a service above the driver whose state is
-//! not in records, so that the core does not carry it. The driver waits for the participant, and never reads its state.
+//! Lets a *participant* take part in the node's sync, leave and upgrade. That is a service above
+//! the driver whose state is not in records, so that the core does not carry it. The driver waits
+//! for the participant, and never reads its state.
 
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{driver::Driver, util::sync::lock};
 
-/// The node waits for each duty, so only a participant that hangs lets so many queue up. Further ones are skipped.
+/// The node waits for each duty, so only a participant that hangs lets so many queue up. Further
+/// ones are skipped.
 const DUTIES_MAX: usize = 8;
 
 /// A step for which the node waits. The participant drops the reply's sender when it is done.
@@ -40,7 +42,8 @@ impl Driver {
         let (sender, duties) = mpsc::channel(DUTIES_MAX);
         let mut link = lock(&self.participant);
         if let Some(state) = link.inherited.take() {
-            let _ = sender.try_send((ParticipantDuty::Import(state), oneshot::channel().0)); // nobody waits any more
+            // Nobody waits any more.
+            let _ = sender.try_send((ParticipantDuty::Import(state), oneshot::channel().0));
         }
         link.duties = Some(sender);
         duties

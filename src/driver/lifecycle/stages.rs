@@ -1,7 +1,8 @@
-//! The stages of a handle, and the transitions between them. A handle has at most one run at a time.
+//! The stages of a handle, and the transitions between them. A handle has at most one run at a
+//! time.
 //!
-//! `Stopped → Starting → Running → Stopping → Stopped`; a failed or cancelled run skips stages. Transitions name their
-//! run, so that a late caller cannot affect the next one.
+//! `Stopped → Starting → Running → Stopping → Stopped`; a failed or cancelled run skips stages.
+//! Transitions name their run, so that a late caller cannot affect the next one.
 
 use std::sync::{Arc, Mutex};
 
@@ -141,8 +142,8 @@ impl Lifecycle {
         (stage.run_id, duty)
     }
 
-    /// Ends a run at any stage, once. `close` runs unlocked and before the status changes, or the next start would find
-    /// the port in use.
+    /// Ends a run at any stage, once. `close` runs unlocked and before the status changes, or the
+    /// next start would find the port in use.
     pub(in crate::driver) fn end(&self, run_id: u64, close: impl FnOnce(&Running)) -> bool {
         let mut stage = lock(&self.stage);
         if stage.run_id != run_id || stage.status == Status::Stopped || stage.ending {

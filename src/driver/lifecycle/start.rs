@@ -146,7 +146,8 @@ impl Driver {
             .filter(is_usable)
             .max()
             .unwrap_or(0);
-        // Random, because the file may be an old one, from which another run has started. The two would share dots.
+        // Random, because the file may be an old one, from which another run has started. The two
+        // would share dots.
         let step = fastrand::Rng::with_seed(clock::entropy()).u64(1..=proto::EPOCH_STEP_MAX_MS);
         let is_from_file = last > settings.last_epoch && last >= now;
         let epoch = now.max(last.saturating_add(if is_from_file { step } else { 1 }));

@@ -19,7 +19,8 @@ const STOP_MAX: Duration = Duration::from_secs(4);
 impl Driver {
     /// Leaves the cluster; returns once everything is closed.
     pub(crate) async fn stop(self: &Arc<Self>) {
-        // Direct messages end with the run. The stop goes on even if this future is dropped meanwhile.
+        // Direct messages end with the run. The stop goes on even if this future is dropped
+        // meanwhile.
         let mut stop = PendingStop(Some(self));
         if self.run().is_some() {
             let _ = self.ask_participant(ParticipantDuty::Flush).await;
@@ -37,7 +38,8 @@ impl Driver {
         match duty {
             StopDuty::Leave(run) => self.close_down(run_id, run),
             StopDuty::CancelStart => {
-                // The start's future may never be polled again. If it is opening a run right now, it closes that first.
+                // The start's future may never be polled again. If it is opening a run right now,
+                // it closes that first.
                 let _no_start = lock(&self.updating);
                 self.end(run_id);
             }
@@ -65,8 +67,8 @@ impl Driver {
         self.threads.close();
     }
 
-    /// Spreads the leave on the run's runtime and ends the run from a thread, so that a stop completes even if its
-    /// future is dropped or the runtime is gone or stalled.
+    /// Spreads the leave on the run's runtime and ends the run from a thread, so that a stop
+    /// completes even if its future is dropped or the runtime is gone or stalled.
     pub(in crate::driver) fn close_down(self: &Arc<Self>, run_id: u64, run: Arc<Running>) {
         let (alive, gone) = mpsc::channel::<()>();
         let leaving = Arc::clone(&run);
@@ -95,7 +97,8 @@ impl Driver {
             .name("phalanx-stop".into())
             .spawn(move || {
                 let _ = gone.recv_timeout(STOP_MAX); // ends when the sender does
-                // A writer of the state file finishes first or finds the run ended: the file never changes after a stop.
+                // A writer of the state file finishes first or finds the run ended: the file never
+                // changes after a stop.
                 let writing = state_file::lock_within(&driver.writing, QUIESCE_MAX);
                 run.kill();
                 drop(writing);

@@ -1,4 +1,5 @@
-//! Tells a fleet of the node's starts, stops and upgrades before they happen. An event would come too late for that.
+//! Tells a fleet of the node's starts, stops and upgrades before they happen. An event would come
+//! too late for that.
 
 #[cfg(unix)]
 use std::path::{Path, PathBuf};

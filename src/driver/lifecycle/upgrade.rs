@@ -1,8 +1,9 @@
 //! Graceful upgrade: hands a running node over to a new process through a Unix socket.
 //!
-//! Only the node's user can open the socket, so a stolen certificate cannot displace a live node. The new process likewise
-//! believes only a listener of its own user or of root. The old process stops writing, passes on its state and port, and
-//! resumes the node unless the new one confirms that it serves.
+//! Only the node's user can open the socket, so a stolen certificate cannot displace a live node.
+//! The new process likewise believes only a listener of its own user or of root. The old process
+//! stops writing, passes on its state and port, and resumes the node unless the new one confirms
+//! that it serves.
 //!
 //! ```text
 //! next: phalanx upgrade 1 <cluster> <node> <port, or 0 for the old one's>
@@ -51,7 +52,8 @@ use crate::{
 const GREETING: &str = "phalanx upgrade 1";
 /// Time limit for each read and write. A million records take seconds to save or load.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
-/// The wait for the participant's state. The node serves by then, so a process that hangs must not hold up its program for long.
+/// The wait for the participant's state. The node serves by then, so a process that hangs must not
+/// hold up its program for long.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a port may take to be free after its socket was closed.
 const PORT_FREE: Duration = Duration::from_millis(500);
@@ -123,8 +125,8 @@ impl Predecessor {
     }
 }
 
-/// Returns the connection if this user or root listens at its other end. Anybody else could have bound a free path, and
-/// would choose the node's records.
+/// Returns the connection if this user or root listens at its other end. Anybody else could have
+/// bound a free path, and would choose the node's records.
 fn of_trusted_listener(stream: UnixStream, socket: &Path) -> io::Result<UnixStream> {
     // Only tokio's stream has a stable way to read the credentials.
     stream.set_nonblocking(true)?;
@@ -195,7 +197,8 @@ struct UpgradeSocket {
 }
 
 impl UpgradeSocket {
-    /// Binds a socket for this user only. Replaces a stale socket or, if `is_ours`, that of the predecessor.
+    /// Binds a socket for this user only. Replaces a stale socket or, if `is_ours`, that of the
+    /// predecessor.
     fn open(path: &Path, is_ours: bool) -> io::Result<Self> {
         files::check_links(path)?;
         if is_ours {
@@ -287,7 +290,8 @@ async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: 
 }
 
 impl Driver {
-    /// Starts the node, taking it over from a running process if there is one, and listens for the next process.
+    /// Starts the node, taking it over from a running process if there is one, and listens for the
+    /// next process.
     pub(crate) fn upgrade(
         self: &Arc<Self>,
         socket: PathBuf,
@@ -326,7 +330,8 @@ impl Driver {
             .map_err(io::Error::other)
             .and_then(|asked| asked)
         {
-            // The old process has exited. If not, it still has the port and the id, and the start fails.
+            // The old process has exited. If not, it still has the port and the id, and the start
+            // fails.
             Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {
                 None
             }
@@ -427,7 +432,8 @@ impl Driver {
         }
     }
 
-    /// Begins the hand-over and returns the port that the next process wants, or else the reason for the refusal.
+    /// Begins the hand-over and returns the port that the next process wants, or else the reason
+    /// for the refusal.
     fn accept_request(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
         let port = self.wanted_port(request, run)?;
         let has_begun = self.lifecycle.begin_hand_over(run.run_id);
@@ -468,7 +474,8 @@ impl Driver {
         next.get_mut().write_all(&state)?;
         drop(state);
         expect(next, "ready")?;
-        // Wait for a write of the state file in progress: from now on the file belongs to the new process.
+        // Wait for a write of the state file in progress: from now on the file belongs to the new
+        // process.
         let writing = state_file::lock_within(&self.writing, QUIESCE_MAX);
         run.retire(wanted == 0 || wanted == port);
         drop(writing);

@@ -1,4 +1,5 @@
-//! Logs the core's decisions at `debug`. A peer can cause them at will, so a repeated one is counted in the field `times`.
+//! Logs the core's decisions at `debug`. A peer can cause them at will, so a repeated one is
+//! counted in the field `times`.
 
 use std::sync::Mutex;
 

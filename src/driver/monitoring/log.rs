@@ -1,5 +1,5 @@
-//! Logs probes, cluster events and direct messages. Each gets a span, since span exporters drop events outside of one.
-//! Callers hold no lock.
+//! Logs probes, cluster events and direct messages. Each gets a span, since span exporters drop
+//! events outside of one. Callers hold no lock.
 
 use std::time::Duration;
 

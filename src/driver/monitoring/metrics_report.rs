@@ -104,7 +104,8 @@ impl Driver {
         report.update(&self.stats(), &levels);
     }
 
-    /// Each queue's name, length and peak since the last call; the maximum where there is one per reader.
+    /// Each queue's name, length and peak since the last call; the maximum where there is one per
+    /// reader.
     fn queues(&self) -> Vec<(&'static str, usize, usize)> {
         let mut queues = self.run().map(|run| run.queues()).unwrap_or_default();
         for (name, waiting) in [

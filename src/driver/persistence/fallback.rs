@@ -1,6 +1,7 @@
 //! Lets a node serve from saved or inherited state while no peer answers.
 //!
-//! The core stays unsynced: such a node must not found a cluster, nor confirm a drain for peers that it does not know.
+//! The core stays unsynced: such a node must not found a cluster, nor confirm a drain for peers
+//! that it does not know.
 
 use std::sync::Weak;
 

@@ -1,7 +1,8 @@
-//! Saves the revocation lists that came from peers, so that a node does not trust a revoked one again after a restart.
+//! Saves the revocation lists that came from peers, so that a node does not trust a revoked one
+//! again after a restart.
 //!
-//! The file is `NODE.lists` beside the state file: a first line, then a MessagePack map. Each list is verified again when
-//! it is loaded, as if a peer had sent it.
+//! The file is `NODE.lists` beside the state file: a first line, then a MessagePack map. Each list
+//! is verified again when it is loaded, as if a peer had sent it.
 
 use std::{
     io,
@@ -27,7 +28,8 @@ const MAGIC: &[u8] = b"phalanx lists 1\n";
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct SavedLists {
-    /// The intermediate CAs that peers have shown. Their lists cannot be verified with the roots alone.
+    /// The intermediate CAs that peers have shown. Their lists cannot be verified with the roots
+    /// alone.
     authorities: Vec<Bytes>,
     lists: Vec<Bytes>,
 }
@@ -79,7 +81,8 @@ impl UnsavedLists {
         };
         let written = write(&contents);
         if written.is_err() {
-            lock(&self.contents).get_or_insert(contents); // unless newer contents have come meanwhile
+            // Unless newer contents have come meanwhile.
+            lock(&self.contents).get_or_insert(contents);
         }
         written
     }

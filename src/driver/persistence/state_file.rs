@@ -1,6 +1,6 @@
-//! The state file: a node's peers, epoch and version clock and, with `persist-state`, its records. It is replaced
-//! atomically and read once per start. Faults are reported, and the node runs without it. A file that could not be read
-//! is never replaced.
+//! The state file: a node's peers, epoch and version clock and, with `persist-state`, its records.
+//! It is replaced atomically and read once per start. Faults are reported, and the node runs
+//! without it. A file that could not be read is never replaced.
 
 mod format;
 #[cfg(test)]
@@ -45,7 +45,8 @@ const EVERY: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 30;
 /// How often the file is written when only its ages have changed.
 const REFRESH: Duration = Duration::from_secs(3_600);
-/// The file is also written when the wall clock has been set by this much: its date would misstate the downtime.
+/// The file is also written when the wall clock has been set by this much: its date would misstate
+/// the downtime.
 const CLOCK_STEP: Duration = Duration::from_secs(10);
 
 /// The state that a run starts from: read from disk, or handed over by another process.
@@ -90,7 +91,8 @@ impl StateFile {
         }
     }
 
-    /// Returns the saved state, or an empty one and the fault. A damaged or foreign file is renamed.
+    /// Returns the saved state, or an empty one and the fault. A damaged or foreign file is
+    /// renamed.
     pub(in crate::driver) fn read(&self, cluster: &str) -> (SavedState, Option<ReadFault>) {
         let path = &self.path;
         let read = match fs::metadata(path) {
@@ -237,7 +239,8 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
                 .ok_or_else(over)?,
         )?;
     }
-    // Last, so that the clock covers all records and a run that ends meanwhile leaves no valid file.
+    // Last, so that the clock covers all records and a run that ends meanwhile leaves no valid
+    // file.
     let (epoch, clock) = run.read_core(Protocol::epoch_and_clock).ok_or_else(over)?;
     let seen =
         |absence: Duration| written_ms.saturating_sub(absence.as_secs().saturating_mul(1_000));
@@ -264,7 +267,8 @@ impl SavedState {
         self.slices.is_empty() && self.summary.peers.is_empty()
     }
 
-    /// The use of this state while no peer answers; `None` if it has no records, or only a part of the cluster's.
+    /// The use of this state while no peer answers; `None` if it has no records, or only a part of
+    /// the cluster's.
     pub(in crate::driver) fn fallback(&self, is_inherited: bool) -> Option<Fallback> {
         match self.basis {
             _ if self.slices.is_empty() => None,
@@ -297,7 +301,8 @@ impl SavedState {
 }
 
 impl Running {
-    /// Adopts an earlier process's peers. This node's downtime does not count towards forgetting them.
+    /// Adopts an earlier process's peers. This node's downtime does not count towards forgetting
+    /// them.
     pub(in crate::driver) fn expect_peers(&self, summary: &StateSummary) {
         let absence = |seen| Duration::from_millis(summary.written_ms.saturating_sub(seen));
         self.peers.adopt(
@@ -308,7 +313,8 @@ impl Running {
         );
     }
 
-    /// Remembers the current peers for the next run, and forgets those that left: they have no state to offer.
+    /// Remembers the current peers for the next run, and forgets those that left: they have no
+    /// state to offer.
     pub(in crate::driver) fn note_peers(&self) {
         let Some((peers, left)) =
             self.read_core(|core| (core.peer_addresses(), core.left_addresses()))
@@ -453,7 +459,8 @@ impl Driver {
         }
     }
 
-    /// With `persist-state`, writes the records to the disk now, and fails with the reason if they are not there.
+    /// With `persist-state`, writes the records to the disk now, and fails with the reason if they
+    /// are not there.
     #[cfg(all(feature = "control", unix))]
     pub(crate) async fn save(&self) -> Result<(), String> {
         let Some(file) = self.state_file().filter(|file| file.with_records) else {

@@ -1,4 +1,5 @@
-//! Dials seeds, and remembers whether one has admitted this node or knows another process with its id.
+//! Dials seeds, and remembers whether one has admitted this node or knows another process with its
+//! id.
 
 use std::{net::SocketAddr, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -6,7 +7,8 @@ use super::Running;
 use crate::{Error, NodeId, util::sync::lock, wire::CloseCode};
 
 impl Running {
-    /// Dials a seed. Returns the peer that admitted us, or `None` if the address leads to this node.
+    /// Dials a seed. Returns the peer that admitted us, or `None` if the address leads to this
+    /// node.
     pub(in crate::driver) async fn dial_seed(
         &self,
         address: SocketAddr,
@@ -45,8 +47,8 @@ impl Running {
     }
 }
 
-/// The address of the other process, if the refusal is for a duplicate node id. Only the code decides; the address is
-/// parsed from the reason for display.
+/// The address of the other process, if the refusal is for a duplicate node id. Only the code
+/// decides; the address is parsed from the reason for display.
 pub(in crate::driver) fn incumbent(error: &Error) -> Option<String> {
     let Error::Refused { code, reason, .. } = error else {
         return None;

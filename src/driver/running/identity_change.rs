@@ -10,7 +10,8 @@ use crate::{
 };
 
 impl Running {
-    /// Switches to a new identity, or keeps the old on error. Returns the number of connections closed.
+    /// Switches to a new identity, or keeps the old on error. Returns the number of connections
+    /// closed.
     pub(in crate::driver) fn reload(
         &self,
         identity: &Identity,

@@ -44,7 +44,8 @@ use crate::{
 const LISTS_WAITING_MAX: usize = 4;
 
 impl Running {
-    /// Binds the socket and starts the core on the current runtime, which `runtime::check` must have checked.
+    /// Binds the socket and starts the core on the current runtime, which `runtime::check` must
+    /// have checked.
     pub(in crate::driver) fn open(
         driver: &Arc<Driver>,
         run_id: u64,

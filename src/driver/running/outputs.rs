@@ -26,8 +26,8 @@ impl Running {
             let has_member_news = core.presence != presence;
             if has_member_news {
                 core.presence = presence;
-                // Before the outputs, so that the snapshot has an event's change, and tables see a node revive before
-                // they see its records.
+                // Before the outputs, so that the snapshot has an event's change, and tables see a
+                // node revive before they see its records.
                 driver
                     .lifecycle
                     .update_members(self.run_id, |before| core.protocol.live_members(before));
@@ -37,10 +37,12 @@ impl Running {
                 self.perform(core, &driver, output, &mut lines);
             }
             if has_member_news {
-                // After the outputs, so that this node's entries have moved to a new epoch before the old one is hidden.
+                // After the outputs, so that this node's entries have moved to a new epoch before
+                // the old one is hidden.
                 driver.map_queues().note_members();
             }
-            // Never the last reference, whose drop would lock again: the caller holds a handle or the run.
+            // Never the last reference, whose drop would lock again: the caller holds a handle or
+            // the run.
             drop(driver);
         }
         if self.waiting.receiver_count() > 0 {

@@ -39,7 +39,8 @@ impl Running {
         }
     }
 
-    /// Closes the socket, aborts the tasks and wakes all waiters. Without a prior `leave`, peers see a crash.
+    /// Closes the socket, aborts the tasks and wakes all waiters. Without a prior `leave`, peers
+    /// see a crash.
     pub(in crate::driver) fn kill(&self) {
         // First, so that `RuntimeGuard` does not mistake this for a runtime shutdown.
         let tasks = lock(&self.tasks).take();
@@ -56,8 +57,9 @@ impl Running {
         }
     }
 
-    /// Yields the node to another process. State stays readable, but nothing is sent or received. If the socket stays
-    /// open, it answers echoes as a stranger, so that peers admit the successor.
+    /// Yields the node to another process. State stays readable, but nothing is sent or received.
+    /// If the socket stays open, it answers echoes as a stranger, so that peers admit the
+    /// successor.
     #[cfg(unix)]
     pub(in crate::driver) fn retire(&self, frees_port: bool) {
         self.has_retired.store(true, Relaxed);

@@ -14,10 +14,12 @@ use crate::{
     util::sync::lock,
 };
 
-/// A node whose timer is this late does not run. By default its peers declare it dead after that time.
+/// A node whose timer is this late does not run. By default its peers declare it dead after that
+/// time.
 const STALLED: Duration = Duration::from_secs(3);
 
-/// Ends the run when the runtime drops the timer task, even unpolled. A stop or kill ends the run itself.
+/// Ends the run when the runtime drops the timer task, even unpolled. A stop or kill ends the run
+/// itself.
 pub(super) struct RuntimeGuard(pub(super) Weak<Running>);
 
 impl Drop for RuntimeGuard {

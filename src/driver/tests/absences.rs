@@ -3,7 +3,8 @@
 use super::*;
 use crate::DirectFault;
 
-/// Nodes that remember the dead for a minute. The first two are each other's seed, and the first that of the rest.
+/// Nodes that remember the dead for a minute. The first two are each other's seed, and the first
+/// that of the rest.
 async fn forgetful(world: &World, size: u8) -> Vec<Cluster> {
     let mut fleet = Vec::new();
     for number in 1..=size {

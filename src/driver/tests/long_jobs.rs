@@ -1,4 +1,5 @@
-//! Long jobs keep their cryptography outside the core's lock, and let the program's tasks run between their steps.
+//! Long jobs keep their cryptography outside the core's lock, and let the program's tasks run
+//! between their steps.
 
 use std::{future::poll_fn, pin::pin, time::Duration};
 
@@ -74,7 +75,8 @@ async fn relayed_and_synced_records_are_verified_outside_the_lock() {
         writer.broadcast_many(records(&writer, count)).unwrap();
         until("the peer has the records", || stored(&peer) == count).await;
     }
-    // With a new certificate in the writer's claim, the old one comes in the frame of the first records.
+    // With a new certificate in the writer's claim, the old one comes in the frame of the first
+    // records.
     writer.stop().await.unwrap();
     let restarted = signing(world.config("n1", 1, &[2])).await;
     until("the joiner has the records", || stored(&restarted) == 300).await;

@@ -1,5 +1,6 @@
-//! Nodes whose key blocks at a gate. All share one runtime thread, so any wait for the key would stop them all. They use
-//! real sockets, because paused time stands still during a blocked handshake.
+//! Nodes whose key blocks at a gate. All share one runtime thread, so any wait for the key would
+//! stop them all. They use real sockets, because paused time stands still during a blocked
+//! handshake.
 
 use std::sync::Condvar;
 

@@ -1,5 +1,5 @@
-//! The format mark of an authority's directory. It keeps this version from issuing or revoking in a directory whose
-//! rules it does not know. A directory without a mark has format 1.
+//! The format mark of an authority's directory. It keeps this version from issuing or revoking in a
+//! directory whose rules it does not know. A directory without a mark has format 1.
 
 use std::path::Path;
 
@@ -9,7 +9,8 @@ use crate::{
 };
 
 const FILE: &str = "ca.format";
-/// The first line is this and the oldest format whose readers may use the directory. Further lines are skipped.
+/// The first line is this and the oldest format whose readers may use the directory. Further lines
+/// are skipped.
 const PREFIX: &str = "phalanx authority ";
 const FORMAT: u32 = 1;
 

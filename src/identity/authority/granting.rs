@@ -1,5 +1,5 @@
-//! The authority's rules for grants. A key can backdate orders after its certificate has expired, so a grant ends only
-//! by revocation.
+//! The authority's rules for grants. A key can backdate orders after its certificate has expired,
+//! so a grant ends only by revocation.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,8 @@ use crate::{
 
 /// # Grants
 impl Authority {
-    /// Issues an identity as [`Authority::issue`] does, with grants in the certificate. Renewals keep them.
+    /// Issues an identity as [`Authority::issue`] does, with grants in the certificate. Renewals
+    /// keep them.
     ///
     /// # Errors
     /// Fails like [`Authority::issue`], and if there are more than 32 grants.
@@ -44,8 +45,8 @@ impl Authority {
         )
     }
 
-    /// Sets the grants of the node's next certificate, whether that is issued, renewed or signed from a request.
-    /// [`write_to`](Self::write_to) does not store them before that.
+    /// Sets the grants of the node's next certificate, whether that is issued, renewed or signed
+    /// from a request. [`write_to`](Self::write_to) does not store them before that.
     ///
     /// # Examples
     /// ```
@@ -60,11 +61,11 @@ impl Authority {
         self.ledger().grant_next(node.clone(), grants.clone());
     }
 
-    /// Returns the nodes and groups that can be operators now, by a valid certificate or by a token and a valid issuer.
-    /// The authority knows neither which nodes run nor which tokens were used.
+    /// Returns the nodes and groups that can be operators now, by a valid certificate or by a token
+    /// and a valid issuer. The authority knows neither which nodes run nor which tokens were used.
     ///
-    /// Check this between a revocation and [`write_to`](Self::write_to), because another operator must remain to adopt
-    /// the orders of a revoked one.
+    /// Check this between a revocation and [`write_to`](Self::write_to), because another operator
+    /// must remain to adopt the orders of a revoked one.
     ///
     /// # Examples
     /// See [`Authority::issue_granted`].
@@ -92,7 +93,8 @@ impl Authority {
         operators
     }
 
-    /// The grants of a node's next certificate: those that were set for it, or else those of the one that it renews.
+    /// The grants of a node's next certificate: those that were set for it, or else those of the
+    /// one that it renews.
     pub(super) fn next_grants(&self, node: Option<&NodeId>, renewed: Option<&Leaf>) -> Grants {
         if let Some(node) = node
             && let Some(grants) = self.ledger().next_grants(node)
@@ -157,7 +159,8 @@ impl Authority {
             .collect()
     }
 
-    /// Whether all nodes of a token are revoked, or `node` among them. The token's own status does not affect its nodes.
+    /// Whether all nodes of a token are revoked, or `node` among them. The token's own status does
+    /// not affect its nodes.
     fn has_revoked_enrolled(&self, token: &TokenInfo, node: Option<&NodeId>) -> bool {
         self.roots().any(|root| {
             let by_id = node.and_then(|node| root.revoked_at(&entry_of_node(node.as_str())));
@@ -167,8 +170,8 @@ impl Authority {
     }
 }
 
-/// Whether a valid issuer can have certified a token's nodes. A node renews at its issuer's address first, so it is
-/// assumed to end with that issuer, unless that has a successor of its name.
+/// Whether a valid issuer can have certified a token's nodes. A node renews at its issuer's address
+/// first, so it is assumed to end with that issuer, unless that has a successor of its name.
 fn has_issuer(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
     let own = issuers
         .iter()

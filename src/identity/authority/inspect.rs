@@ -91,7 +91,8 @@ pub struct InspectedCertificate {
     pub fingerprint: String,
     /// A defect for which nodes would refuse it under any issuer.
     pub fault: Option<String>,
-    /// The grants that its subject names. Each is effective only if every intermediate above has it too.
+    /// The grants that its subject names. Each is effective only if every intermediate above has it
+    /// too.
     pub grants: Grants,
 }
 

@@ -1,4 +1,5 @@
-//! The authority's part in enrolment: it makes and revokes issuers and tokens, and revokes enrolled nodes by id.
+//! The authority's part in enrolment: it makes and revokes issuers and tokens, and revokes enrolled
+//! nodes by id.
 
 use std::{path::Path, time::SystemTime};
 
@@ -32,12 +33,13 @@ use crate::{
 
 /// # Issuers
 impl Authority {
-    /// Lets the root have issuers. A root with `pathlen:0` is signed again for that, with the same key and name.
-    /// Returns whether that was needed. Existing certificates stay valid. Give [`Authority::ca_pem`] to every node
-    /// before any host enrols.
+    /// Lets the root have issuers. A root with `pathlen:0` is signed again for that, with the same
+    /// key and name. Returns whether that was needed. Existing certificates stay valid. Give
+    /// [`Authority::ca_pem`] to every node before any host enrols.
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] if another program made the root, and its name or extensions cannot be copied.
+    /// Returns [`Error::Identity`] if another program made the root, and its name or extensions
+    /// cannot be copied.
     ///
     /// # Examples
     /// ```
@@ -58,12 +60,12 @@ impl Authority {
         x509::facts(&self.current.certificate).is_ok_and(|root| root.path_len != Some(0))
     }
 
-    /// Makes an issuer: an intermediate key, with which a node enrols and renews others while the root stays offline.
-    /// `address` is the `HOST:PORT` at which they reach it over UDP.
+    /// Makes an issuer: an intermediate key, with which a node enrols and renews others while the
+    /// root stays offline. `address` is the `HOST:PORT` at which they reach it over UDP.
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] if the name or the address is invalid, the root has expired, or it [allows no
-    /// issuers](Authority::allow_issuers).
+    /// Returns [`Error::Identity`] if the name or the address is invalid, the root has expired, or
+    /// it [allows no issuers](Authority::allow_issuers).
     ///
     /// # Examples
     /// See [`Token`].
@@ -76,8 +78,8 @@ impl Authority {
         self.create_issuer_granted(name, address, validity, &Grants::default())
     }
 
-    /// Makes an issuer that can enrol and renew nodes with these grants. Its key can give them to anybody until the
-    /// issuer is revoked, even after it has expired.
+    /// Makes an issuer that can enrol and renew nodes with these grants. Its key can give them to
+    /// anybody until the issuer is revoked, even after it has expired.
     ///
     /// # Errors
     /// Fails like [`Authority::create_issuer`], and if there are more than 32 grants.
@@ -171,8 +173,8 @@ impl Authority {
         })
     }
 
-    /// Revokes an issuer by its serial number, and with it every certificate that it made. To retire an issuer without
-    /// that, stop it and let its nodes renew elsewhere first.
+    /// Revokes an issuer by its serial number, and with it every certificate that it made. To
+    /// retire an issuer without that, stop it and let its nodes renew elsewhere first.
     ///
     /// # Errors
     /// Returns [`Error::Identity`] if the issuer is not on record.
@@ -191,8 +193,8 @@ impl Authority {
         Ok(())
     }
 
-    /// Writes the revocation list as [`Authority::write_crl`] does, and adds the empty list of each valid issuer. Nodes
-    /// with `tls.crl-required` need those to admit enrolled nodes.
+    /// Writes the revocation list as [`Authority::write_crl`] does, and adds the empty list of each
+    /// valid issuer. Nodes with `tls.crl-required` need those to admit enrolled nodes.
     ///
     /// # Errors
     /// Fails like [`Authority::write_crl`].
@@ -220,7 +222,8 @@ impl Authority {
 }
 
 impl Issuer {
-    /// Signs an empty revocation list, in DER. It has the lowest number, so the list on record at the authority replaces it.
+    /// Signs an empty revocation list, in DER. It has the lowest number, so the list on record at
+    /// the authority replaces it.
     pub(crate) fn empty_list(&self) -> Result<Vec<u8>, Error> {
         Ok(Revocations::sign_numbered(&self.signer(), 1, Vec::new())?
             .list
@@ -233,8 +236,9 @@ impl Authority {
     /// Makes a token, with which a host gets its first certificate from an issuer.
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] if the terms are invalid, or no valid issuer on record has the grants. Like
-    /// [`Authority::issue`], it refuses to give a node or a group fewer grants than it has.
+    /// Returns [`Error::Identity`] if the terms are invalid, or no valid issuer on record has the
+    /// grants. Like [`Authority::issue`], it refuses to give a node or a group fewer grants than it
+    /// has.
     ///
     /// # Examples
     /// See [`Token`].
@@ -289,10 +293,12 @@ impl Authority {
         Ok(token)
     }
 
-    /// Dates a group's token after the revocations of this very second, so that it readmits their hosts. The lists name
-    /// nodes by hashes, so the entries of one group cannot be told from the others.
+    /// Dates a group's token after the revocations of this very second, so that it readmits their
+    /// hosts. The lists name nodes by hashes, so the entries of one group cannot be told from the
+    /// others.
     fn after_recent_revocations(&self, now: i64) -> i64 {
-        // A revocation is ahead of the clock if it followed such a token. One that is far ahead had a wrong clock.
+        // A revocation is ahead of the clock if it followed such a token. One that is far ahead had
+        // a wrong clock.
         let recent = now..now + 60;
         let mut since = now;
         for root in self.roots() {
@@ -356,7 +362,8 @@ impl Authority {
         })
     }
 
-    /// Revokes a token by its serial number, so that it enrols nobody. The nodes that it has enrolled stay.
+    /// Revokes a token by its serial number, so that it enrols nobody. The nodes that it has
+    /// enrolled stay.
     ///
     /// # Errors
     /// Returns [`Error::Identity`] if the token is not on record.
@@ -388,12 +395,13 @@ impl Authority {
         Ok(())
     }
 
-    /// Revokes every certificate that issuers have made or will make for an id, from the tokens that exist now. A new
-    /// token for the id works. Unlike [`Authority::revoke_node`], this needs no record, and so it cannot detect a
-    /// misspelt id.
+    /// Revokes every certificate that issuers have made or will make for an id, from the tokens
+    /// that exist now. A new token for the id works. Unlike [`Authority::revoke_node`], this needs
+    /// no record, and so it cannot detect a misspelt id.
     ///
-    /// A group's token can still enrol a new key, which gets a new id. The revoked host does not do that by itself, but
-    /// somebody who has stolen the token can. [`Authority::revoke_token`] prevents it.
+    /// A group's token can still enrol a new key, which gets a new id. The revoked host does not do
+    /// that by itself, but somebody who has stolen the token can. [`Authority::revoke_token`]
+    /// prevents it.
     ///
     /// # Errors
     /// Returns [`Error::Identity`] if the list cannot be signed.
@@ -404,7 +412,8 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn revoke_id(&self, node: &NodeId) -> Result<(), Error> {
-        // A token's date is ahead if it followed a revocation at once, or if the clock was set back.
+        // A token's date is ahead if it followed a revocation at once, or if the clock was set
+        // back.
         let dates = self
             .tokens()
             .into_iter()

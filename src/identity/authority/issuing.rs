@@ -1,4 +1,5 @@
-//! Issues node certificates, with a new key or for the key of a signing request, and puts each on record.
+//! Issues node certificates, with a new key or for the key of a signing request, and puts each on
+//! record.
 
 use std::{path::Path, time::Duration};
 
@@ -28,14 +29,16 @@ use crate::{
 
 /// # Issuing
 impl Authority {
-    /// Issues an identity for about 90 days: a new key, a certificate, the trust roots and revocation lists.
+    /// Issues an identity for about 90 days: a new key, a certificate, the trust roots and
+    /// revocation lists.
     ///
-    /// The lifetime is randomly up to a tenth shorter, so that a fleet issued together does not expire together.
+    /// The lifetime is randomly up to a tenth shorter, so that a fleet issued together does not
+    /// expire together.
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] if the authority itself has expired, or the system has no randomness. It also
-    /// refuses to give a node fewer grants than it has. To do that, first [revoke](Authority::revoke_node) earlier
-    /// certificates and tokens that have more [`Grants`].
+    /// Returns [`Error::Identity`] if the authority itself has expired, or the system has no
+    /// randomness. It also refuses to give a node fewer grants than it has. To do that, first
+    /// [revoke](Authority::revoke_node) earlier certificates and tokens that have more [`Grants`].
     ///
     /// # Examples
     /// See [`Authority`].
@@ -43,11 +46,12 @@ impl Authority {
         self.issue_named(Some(node.clone()), self.validity(LIFE_DAYS)?)
     }
 
-    /// Issues an identity for the given period, capped at the authority's own expiry. See [`Identity::not_after`].
+    /// Issues an identity for the given period, capped at the authority's own expiry. See
+    /// [`Identity::not_after`].
     ///
     /// # Errors
-    /// Fails like [`Authority::issue`], and if the period ends before it begins, begins after the authority expires, or
-    /// lies outside the years 1970 to 9999.
+    /// Fails like [`Authority::issue`], and if the period ends before it begins, begins after the
+    /// authority expires, or lies outside the years 1970 to 9999.
     ///
     /// # Examples
     /// ```
@@ -61,10 +65,12 @@ impl Authority {
         self.issue_named(Some(node.clone()), validity)
     }
 
-    /// Pins a zone in the node's future certificates, so that peers refuse the node in any other zone. `None` removes
-    /// the pin. Each certificate inherits the zone of the previous one; existing certificates are unaffected.
+    /// Pins a zone in the node's future certificates, so that peers refuse the node in any other
+    /// zone. `None` removes the pin. Each certificate inherits the zone of the previous one;
+    /// existing certificates are unaffected.
     ///
-    /// Issue a certificate before dropping the authority: [`write_to`](Self::write_to) does not store a pending pin.
+    /// Issue a certificate before dropping the authority: [`write_to`](Self::write_to) does not
+    /// store a pending pin.
     ///
     /// # Errors
     /// Returns [`Error::Identity`] unless the zone has 1 to 64 characters of `A-Z a-z 0-9 . _ -`.
@@ -87,8 +93,8 @@ impl Authority {
         Ok(())
     }
 
-    /// Issues an identity that several nodes may share if `tls.shared-certificate` is on. It is valid for about 90
-    /// days. Such nodes cannot be authenticated or revoked individually.
+    /// Issues an identity that several nodes may share if `tls.shared-certificate` is on. It is
+    /// valid for about 90 days. Such nodes cannot be authenticated or revoked individually.
     ///
     /// # Errors
     /// Fails like [`Authority::issue`].
@@ -105,12 +111,12 @@ impl Authority {
 
     /// Certifies the key of a signing request (PKCS #10, PEM) for `node`, for about 90 days.
     ///
-    /// Only the request's key and signature are used. The names and extensions that it asks for are ignored. The node keeps
-    /// the grants of its newest certificate, unless that is revoked.
+    /// Only the request's key and signature are used. The names and extensions that it asks for are
+    /// ignored. The node keeps the grants of its newest certificate, unless that is revoked.
     ///
     /// # Errors
-    /// Fails like [`Authority::issue`], and with [`Error::Identity`] if the request is unreadable or not signed by its
-    /// key, or if the key is weak or unsupported.
+    /// Fails like [`Authority::issue`], and with [`Error::Identity`] if the request is unreadable
+    /// or not signed by its key, or if the key is weak or unsupported.
     ///
     /// # Examples
     /// See [`SigningRequest`](crate::SigningRequest).
@@ -118,8 +124,8 @@ impl Authority {
         self.sign_csr_for(csr_pem, node, self.validity(LIFE_DAYS)?)
     }
 
-    /// Certifies a request as [`Authority::sign_csr`] does, for the given period. A renewal is extended as in
-    /// [`Authority::renew_for`].
+    /// Certifies a request as [`Authority::sign_csr`] does, for the given period. A renewal is
+    /// extended as in [`Authority::renew_for`].
     ///
     /// # Errors
     /// Fails like [`Authority::sign_csr`] and [`Authority::issue_for`].
@@ -181,7 +187,8 @@ impl Authority {
         self.certify(&key, &name, validity, &grants)
     }
 
-    /// Returns a period of `days` from now, randomly up to a tenth shorter and capped at the authority's own expiry.
+    /// Returns a period of `days` from now, randomly up to a tenth shorter and capped at the
+    /// authority's own expiry.
     ///
     /// # Errors
     /// Returns [`Error::Identity`] if the authority itself has expired.
@@ -231,8 +238,8 @@ impl Authority {
         })
     }
 
-    /// Extends `validity` past the expiry of `leaf`, so that a renewal never shortens a node's validity and is visible
-    /// to peers.
+    /// Extends `validity` past the expiry of `leaf`, so that a renewal never shortens a node's
+    /// validity and is visible to peers.
     pub(super) fn after(&self, leaf: &Leaf, validity: Validity) -> Validity {
         const SECOND: Duration = Duration::from_secs(1); // the resolution of certificates
         if self.standing(leaf) != Standing::Valid {

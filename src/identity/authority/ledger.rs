@@ -1,5 +1,6 @@
-//! An authority's record of issued certificates: one public file each, named by serial number. Those of nodes are in
-//! `issued/`. Issuers and tokens have directories of their own, which older versions do not read.
+//! An authority's record of issued certificates: one public file each, named by serial number.
+//! Those of nodes are in `issued/`. Issuers and tokens have directories of their own, which older
+//! versions do not read.
 
 use std::{
     collections::BTreeMap,
@@ -259,8 +260,8 @@ impl IssueLedger {
             .max_by_key(|leaf| leaf.not_before)
     }
 
-    /// Delays the start of `validity` by whole seconds until no other certificate of the node shares it. Certificates
-    /// have no finer resolution, and the newest must be identifiable.
+    /// Delays the start of `validity` by whole seconds until no other certificate of the node
+    /// shares it. Certificates have no finer resolution, and the newest must be identifiable.
     pub(super) fn with_unique_start(&self, name: &SpiffeName, validity: Validity) -> Validity {
         const SECOND: Duration = Duration::from_secs(1);
         let mut later = validity;
@@ -275,7 +276,8 @@ impl IssueLedger {
         later
     }
 
-    /// Writes the records that `dir` lacks. Files are only added, so concurrent issuers lose nothing.
+    /// Writes the records that `dir` lacks. Files are only added, so concurrent issuers lose
+    /// nothing.
     pub(super) fn write_to(&self, dir: &Path) -> Result<(), Error> {
         let pem = |leaf: &Leaf| pem::encode("CERTIFICATE", &leaf.der).into_bytes();
         let leaves = self

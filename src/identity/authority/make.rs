@@ -1,4 +1,5 @@
-//! Building blocks of an authority's certificates and lists: validity, serial numbers, names and keys.
+//! Building blocks of an authority's certificates and lists: validity, serial numbers, names and
+//! keys.
 
 use std::{
     path::Path,
@@ -26,14 +27,15 @@ use crate::{
 
 pub(in crate::identity) const DAY: Duration = Duration::from_secs(86_400);
 pub(super) const AUTHORITY_LIFE: Duration = Duration::from_secs(3_650 * 86_400);
-/// A node certificate's lifetime: short enough to keep revocations few, long enough for a monthly renewal to fail
-/// twice.
+/// A node certificate's lifetime: short enough to keep revocations few, long enough for a monthly
+/// renewal to fail twice.
 pub(super) const LIFE_DAYS: u32 = 90;
 /// A span beyond the year 9999, which `moment` refuses, but which overflows no system's clock.
 const DAYS_MAX: u32 = 3_000_000;
 /// How far back validity begins, for hosts whose clocks run behind.
 pub(in crate::identity) const BACKDATED: Duration = Duration::from_secs(300);
-/// A lifetime is shortened by up to this fraction, so that a fleet issued together does not expire together.
+/// A lifetime is shortened by up to this fraction, so that a fleet issued together does not expire
+/// together.
 const JITTER_PART: u32 = 10;
 
 /// The validity period of a certificate.
@@ -49,7 +51,8 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Returns a period that ends `days` from now. It starts five minutes ago, for hosts whose clocks run behind.
+    /// Returns a period that ends `days` from now. It starts five minutes ago, for hosts whose
+    /// clocks run behind.
     ///
     /// # Examples
     /// ```
@@ -100,7 +103,8 @@ impl Validity {
     }
 }
 
-/// Overrides rcgen's defaults: validity from 1975 to 4096, and a serial number derived from the public key.
+/// Overrides rcgen's defaults: validity from 1975 to 4096, and a serial number derived from the
+/// public key.
 pub(in crate::identity) fn parameters(validity: Validity) -> Result<CertificateParams, Error> {
     if validity.not_after < validity.not_before {
         return Err(fault(
@@ -155,7 +159,8 @@ pub(in crate::identity) fn serial_of(params: &CertificateParams) -> String {
         .unwrap_or_default()
 }
 
-/// A unique name for a root. Issuers are found by name, so equal names would be confused during a rotation.
+/// A unique name for a root. Issuers are found by name, so equal names would be confused during a
+/// rotation.
 pub(in crate::identity) fn distinguished_name() -> Result<DistinguishedName, Error> {
     Ok(common_name(format!(
         "phalanx CA {}",

@@ -1,7 +1,10 @@
-//! A private certificate authority that issues, renews and revokes identities. Running nodes never need it.
+//! A private certificate authority that issues, renews and revokes identities. Running nodes never
+//! need it.
 //!
-//! - The operations: `issuing`, `renewing`, `revoking`, `granting`, `rotate`, and `issuers` for enrolment.
-//! - The state: `root` has a key and its revocation list, `ledger` the issued certificates, and `store` writes both.
+//! - The operations: `issuing`, `renewing`, `revoking`, `granting`, `rotate`, and `issuers` for
+//!   enrolment.
+//! - The state: `root` has a key and its revocation list, `ledger` the issued certificates, and
+//!   `store` writes both.
 
 mod certificate;
 mod format;
@@ -47,12 +50,14 @@ use crate::{
 
 const NO_RECORD: &str = "this authority has no record of a certificate for it";
 
-/// A private certificate authority, which issues, renews and revokes the identities of one cluster's nodes.
+/// A private certificate authority, which issues, renews and revokes the identities of one
+/// cluster's nodes.
 ///
 /// Needs the feature `authority`.
 ///
 /// Anyone with its key can impersonate any node, so keep its directory away from the nodes. Call
-/// [`write_to`](Self::write_to) after every change: renewal, revocation and rotation rely on the record stored there.
+/// [`write_to`](Self::write_to) after every change: renewal, revocation and rotation rely on the
+/// record stored there.
 ///
 /// # Examples
 /// ```
@@ -83,10 +88,12 @@ pub struct Authority {
 
 /// # Creation
 impl Authority {
-    /// Creates an authority for a cluster: a key, a ten-year root certificate and an empty revocation list.
+    /// Creates an authority for a cluster: a key, a ten-year root certificate and an empty
+    /// revocation list.
     ///
     /// # Errors
-    /// Returns [`Error::InvalidClusterName`] unless the name has 1 to 255 characters of `a-z 0-9 . _ -`.
+    /// Returns [`Error::InvalidClusterName`] unless the name has 1 to 255 characters of
+    /// `a-z 0-9 . _ -`.
     ///
     /// # Examples
     /// ```
@@ -118,7 +125,8 @@ impl Authority {
         &self.cluster
     }
 
-    /// Returns the root certificate in PEM, for `tls.ca`. During a rotation it has both roots, the new one first.
+    /// Returns the root certificate in PEM, for `tls.ca`. During a rotation it has both roots, the
+    /// new one first.
     ///
     /// # Examples
     /// ```
@@ -199,7 +207,8 @@ impl Authority {
         self.standing_under(&leaf.issuer, &leaf.raw_serial, leaf.not_after)
     }
 
-    /// The status of any certificate, given its issuer's name in DER, its serial number and its expiry.
+    /// The status of any certificate, given its issuer's name in DER, its serial number and its
+    /// expiry.
     fn standing_under(&self, issuer: &[u8], serial: &[u8], not_after: SystemTime) -> Standing {
         match self.root_named(issuer) {
             None => Standing::Dropped,

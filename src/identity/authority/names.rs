@@ -1,5 +1,6 @@
-//! Signs certificates and lists whose names have grants. rcgen keeps one value for each type of attribute, so it can
-//! neither write several units nor copy them from an issuer. Its output is therefore edited, and signed again.
+//! Signs certificates and lists whose names have grants. rcgen keeps one value for each type of
+//! attribute, so it can neither write several units nor copy them from an issuer. Its output is
+//! therefore edited, and signed again.
 
 use rcgen::{CertificateParams, Issuer, KeyPair, PublicKeyData, SigningKey as _};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
@@ -11,7 +12,8 @@ use crate::{
     identity::{file::fault, subject_grants::PREFIX, x509},
 };
 
-/// An enrolled node's chain has its grants up to three times, in 90 bytes each, and must stay under 16 KiB.
+/// An enrolled node's chain has its grants up to three times, in 90 bytes each, and must stay under
+/// 16 KiB.
 const GRANTS_MAX: usize = 32;
 
 const BIT_STRING: u8 = 0x03;
@@ -86,7 +88,8 @@ impl NamedSigner<'_> {
             .map_err(refused("sign the revocation list"))
     }
 
-    /// Edits the fields of the signed part (RFC 5280 §4.1, §5.1), and signs again if that changes any.
+    /// Edits the fields of the signed part (RFC 5280 §4.1, §5.1), and signs again if that changes
+    /// any.
     fn edited(
         &self,
         der: &[u8],
@@ -104,7 +107,8 @@ impl NamedSigner<'_> {
         if new == old {
             return Ok(der.into());
         }
-        let signature = encode(BIT_STRING, &[vec![0], self.issuer.key().sign(&new)?]); // no unused bits
+        // No unused bits.
+        let signature = encode(BIT_STRING, &[vec![0], self.issuer.key().sign(&new)?]);
         Ok(encode(SEQUENCE, &[new, algorithm, signature]))
     }
 }

@@ -15,12 +15,13 @@ use crate::{
 
 /// # Renewing
 impl Authority {
-    /// Issues a new identity to a node that has one. It has a new key and a new serial number, and is valid for about
-    /// 90 days. The old certificate stays valid until it expires. The new one has the same grants.
+    /// Issues a new identity to a node that has one. It has a new key and a new serial number, and
+    /// is valid for about 90 days. The old certificate stays valid until it expires. The new one
+    /// has the same grants.
     ///
     /// # Errors
-    /// Fails like [`Authority::issue`], and with [`Error::Identity`] if the node has no certificate on record or its
-    /// newest was revoked. Use [`Authority::issue`] to readmit a revoked node.
+    /// Fails like [`Authority::issue`], and with [`Error::Identity`] if the node has no certificate
+    /// on record or its newest was revoked. Use [`Authority::issue`] to readmit a revoked node.
     ///
     /// # Examples
     /// See [`Authority`].
@@ -28,8 +29,9 @@ impl Authority {
         self.renew_for(node, self.validity(LIFE_DAYS)?)
     }
 
-    /// Renews an identity as [`Authority::renew`] does, for the given period. The period is extended if it would end
-    /// before the node's current certificate, which stays valid until then anyway.
+    /// Renews an identity as [`Authority::renew`] does, for the given period. The period is
+    /// extended if it would end before the node's current certificate, which stays valid until then
+    /// anyway.
     ///
     /// # Errors
     /// Fails like [`Authority::renew`] and [`Authority::issue_for`].
@@ -53,8 +55,8 @@ impl Authority {
         )
     }
 
-    /// Renews a certificate as [`Authority::renew_for`] does, but keeps the node's key. Prefer a new key where it can
-    /// be replaced.
+    /// Renews a certificate as [`Authority::renew_for`] does, but keeps the node's key. Prefer a
+    /// new key where it can be replaced.
     ///
     /// # Errors
     /// Fails like [`Authority::renew_for`].

@@ -19,8 +19,8 @@ use crate::{
 ///
 /// Needs the feature `authority`.
 ///
-/// Create it on the node and send only the request. The authority takes the public key from it, and chooses the name,
-/// validity and usages itself ([`Authority::sign_csr`]).
+/// Create it on the node and send only the request. The authority takes the public key from it, and
+/// chooses the name, validity and usages itself ([`Authority::sign_csr`]).
 ///
 /// [`Authority::sign_csr`]: crate::Authority::sign_csr
 ///
@@ -74,7 +74,8 @@ impl SigningRequest {
     /// Makes a request for a key that the node has already.
     ///
     /// # Errors
-    /// Returns [`Error::File`] or [`Error::Identity`], as for the key of [`Identity::from_pem_files`].
+    /// Returns [`Error::File`] or [`Error::Identity`], as for the key of
+    /// [`Identity::from_pem_files`].
     ///
     /// [`Identity::from_pem_files`]: crate::Identity::from_pem_files
     ///
@@ -113,12 +114,13 @@ impl SigningRequest {
         pem::encode("CERTIFICATE REQUEST", &self.der).into_bytes()
     }
 
-    /// Writes `node.csr` into `dir`, which is made if it is missing, and a new key as `key.pem`, which only
-    /// the owner may read.
+    /// Writes `node.csr` into `dir`, which is made if it is missing, and a new key as `key.pem`,
+    /// which only the owner may read.
     ///
     /// # Errors
     /// - [`Error::File`] if the directory cannot be written.
-    /// - [`Error::Identity`] if it has a `key.pem` already, which a running node may be using. Nothing was written then.
+    /// - [`Error::Identity`] if it has a `key.pem` already, which a running node may be using.
+    ///   Nothing was written then.
     ///
     /// # Examples
     /// See [`SigningRequest`].
@@ -164,7 +166,8 @@ impl std::fmt::Debug for SigningRequest {
     }
 }
 
-/// The public key of a PEM request, after checking proof of possession. Its other fields are untrusted.
+/// The public key of a PEM request, after checking proof of possession. Its other fields are
+/// untrusted.
 pub(super) fn requested_key(pem: &[u8], what: &str) -> Result<SubjectPublicKeyInfo, Error> {
     const REMEDY: &str = "make it again on the node: phalanx node csr";
     if pem.len() as u64 > PEM_LEN_MAX {
@@ -209,7 +212,8 @@ pub(crate) fn key_of(der: &[u8]) -> Result<SubjectPublicKeyInfo, String> {
         .map_err(|error| format!("its key is of a kind that cannot be certified ({error})"))
 }
 
-/// Whether a DER public key has the algorithm `id`. A mislabelled key would verify, but make a useless certificate.
+/// Whether a DER public key has the algorithm `id`. A mislabelled key would verify, but make a
+/// useless certificate.
 fn is_of(key: &[u8], id: &[u8]) -> bool {
     // The outer header: two bytes, and more if the length needs more than seven bits.
     let header = match key.get(1) {

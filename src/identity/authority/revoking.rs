@@ -1,4 +1,5 @@
-//! Revokes node certificates, and gives out the revocation lists. Issuers and tokens are revoked in `issuers`.
+//! Revokes node certificates, and gives out the revocation lists. Issuers and tokens are revoked in
+//! `issuers`.
 
 use std::path::Path;
 
@@ -20,14 +21,16 @@ use crate::{
 
 /// # Revoking
 impl Authority {
-    /// Revokes an identity: its certificate is on the authority's list from now on. Peers refuse it once they
-    /// have that list ([`Authority::crl_pem`], [`Identity::with_crl_pem`]). To revoke twice changes nothing.
+    /// Revokes an identity: its certificate is on the authority's list from now on. Peers refuse it
+    /// once they have that list ([`Authority::crl_pem`], [`Identity::with_crl_pem`]). To revoke
+    /// twice changes nothing.
     ///
-    /// The list's number grows with each revocation and never falls behind the wall clock, so even a recreated list
-    /// supersedes the old one.
+    /// The list's number grows with each revocation and never falls behind the wall clock, so even
+    /// a recreated list supersedes the old one.
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] if another authority issued the identity. Nothing was revoked then.
+    /// Returns [`Error::Identity`] if another authority issued the identity. Nothing was revoked
+    /// then.
     ///
     /// # Examples
     /// See [`Identity::with_crl_pem`].
@@ -37,7 +40,8 @@ impl Authority {
         Ok(())
     }
 
-    /// Revokes the first certificate of a PEM text. It must be signed by this authority, but need not be on record.
+    /// Revokes the first certificate of a PEM text. It must be signed by this authority, but need
+    /// not be on record.
     ///
     /// # Errors
     /// Fails like [`Authority::revoke`], and if the text holds no node certificate.
@@ -59,7 +63,8 @@ impl Authority {
     /// Reads a certificate from a file, and revokes it as [`Authority::revoke_certificate`] does.
     ///
     /// # Errors
-    /// Fails like [`Authority::revoke_certificate`], and with [`Error::File`] if the file cannot be read.
+    /// Fails like [`Authority::revoke_certificate`], and with [`Error::File`] if the file cannot be
+    /// read.
     ///
     /// # Examples
     /// ```
@@ -108,14 +113,16 @@ impl Authority {
         Err(fault(what, text, "ask the authority that did"))
     }
 
-    /// Revokes all valid certificates on record for a node, under either root, and returns them. If a token on record
-    /// can have enrolled the node, this also [revokes its id](Authority::revoke_id).
+    /// Revokes all valid certificates on record for a node, under either root, and returns them. If
+    /// a token on record can have enrolled the node, this also
+    /// [revokes its id](Authority::revoke_id).
     ///
-    /// Expired certificates are revoked too if they have a grant, because their keys can backdate orders.
+    /// Expired certificates are revoked too if they have a grant, because their keys can backdate
+    /// orders.
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] if neither a certificate nor a token for the node is on record. Nothing was revoked
-    /// then.
+    /// Returns [`Error::Identity`] if neither a certificate nor a token for the node is on record.
+    /// Nothing was revoked then.
     ///
     /// # Examples
     /// See [`Authority`].
@@ -144,10 +151,12 @@ impl Authority {
         Ok(known.iter().map(|leaf| self.describe(leaf)).collect())
     }
 
-    /// Revokes a certificate on record by its hexadecimal serial number: `4f0a`, `0x4F0A` or `4F:0A`.
+    /// Revokes a certificate on record by its hexadecimal serial number: `4f0a`, `0x4F0A` or
+    /// `4F:0A`.
     ///
     /// # Errors
-    /// Returns [`Error::Identity`] if the number is malformed or not on record. Nothing was revoked then.
+    /// Returns [`Error::Identity`] if the number is malformed or not on record. Nothing was revoked
+    /// then.
     ///
     /// # Examples
     /// ```
@@ -184,8 +193,8 @@ impl Authority {
         Ok(self.describe(&leaf))
     }
 
-    /// Signs the revocation lists again with greater numbers and returns them in PEM, for systems that require fresh
-    /// lists. phalanx itself accepts a list of any age.
+    /// Signs the revocation lists again with greater numbers and returns them in PEM, for systems
+    /// that require fresh lists. phalanx itself accepts a list of any age.
     ///
     /// # Errors
     /// Returns [`Error::Identity`] if a list cannot be signed.
@@ -204,7 +213,8 @@ impl Authority {
         Ok(self.crl_pem())
     }
 
-    /// Returns the current revocation list in PEM. During a rotation, the text has one list for each root.
+    /// Returns the current revocation list in PEM. During a rotation, the text has one list for
+    /// each root.
     ///
     /// # Examples
     /// ```

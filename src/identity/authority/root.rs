@@ -46,8 +46,9 @@ pub(super) struct Root {
 pub(super) struct Revocations {
     pub(super) list: CertificateRevocationListDer<'static>,
     pub(super) number: u64,
-    /// Serial numbers, as DER has them, with the time of revocation in seconds since 1970. Entries stay after their
-    /// certificates expire, because an expired key with a grant can backdate orders.
+    /// Serial numbers, as DER has them, with the time of revocation in seconds since 1970. Entries
+    /// stay after their certificates expire, because an expired key with a grant can backdate
+    /// orders.
     pub(super) revoked: Vec<(Vec<u8>, i64)>,
 }
 
@@ -56,7 +57,8 @@ impl Root {
         let now = clock::wall_now();
         let mut params = parameters(Validity::between(now - DAY, now + AUTHORITY_LIFE))?;
         params.distinguished_name = distinguished_name()?;
-        // An authority's own name is the trust domain (SPIFFE X.509-SVID §2); `load` finds the cluster there.
+        // An authority's own name is the trust domain (SPIFFE X.509-SVID §2); `load` finds the
+        // cluster there.
         params.subject_alt_names = vec![uri(&format!("spiffe://{cluster}"))?];
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1)); // room for issuers
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -117,7 +119,8 @@ impl Root {
         }
     }
 
-    /// Signs the root's certificate again, with the same key, name and validity, and with room for issuers below it.
+    /// Signs the root's certificate again, with the same key, name and validity, and with room for
+    /// issuers below it.
     pub(super) fn with_room_for_issuers(
         &self,
         cluster: &str,
@@ -171,7 +174,8 @@ impl Root {
         self.subject == issuer
     }
 
-    /// Whether this root signed `leaf` for use in a cluster, by its signature. The time does not matter.
+    /// Whether this root signed `leaf` for use in a cluster, by its signature. The time does not
+    /// matter.
     pub(super) fn check_issued(&self, leaf: &CertificateDer<'_>) -> Result<(), webpki::Error> {
         let end = webpki::EndEntityCert::try_from(leaf)?;
         let anchor = webpki::anchor_from_trusted_cert(&self.certificate)?;
@@ -345,7 +349,8 @@ fn copy_of(name: &X509Name<'_>) -> Option<DistinguishedName> {
     Some(copy)
 }
 
-/// Each root's newest list, if any. Ignores lists of other roots, which an interrupted rotation leaves behind.
+/// Each root's newest list, if any. Ignores lists of other roots, which an interrupted rotation
+/// leaves behind.
 pub(super) fn lists_of(
     roots: &[CertificateDer<'static>],
     lists: &[CertificateRevocationListDer<'static>],

@@ -1,4 +1,5 @@
-//! Root rotation: both roots are trusted and the new one issues, until no node uses a certificate of the old one.
+//! Root rotation: both roots are trusted and the new one issues, until no node uses a certificate
+//! of the old one.
 
 use std::{fs, path::Path, time::SystemTime};
 
@@ -29,7 +30,8 @@ const DEPTH_MAX: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rotation {
-    /// Valid certificates of the old root that may still be in use. If empty, the rotation can be finished.
+    /// Valid certificates of the old root that may still be in use. If empty, the rotation can be
+    /// finished.
     pub waiting: Vec<Waiting>,
     /// The number of valid certificates on record under the new root.
     pub moved: usize,
@@ -49,11 +51,13 @@ pub struct Waiting {
     pub node_id: Option<NodeId>,
     /// The end of its validity.
     pub not_after: SystemTime,
-    /// The serial number of the node's certificate under the new root, which it may not be using yet.
+    /// The serial number of the node's certificate under the new root, which it may not be using
+    /// yet.
     pub renewed_as: Option<String>,
     /// Whether the certificate is among those [`Shown`].
     pub seen: bool,
-    /// The issuer's name, if the certificate is an issuer's. The nodes that it has certified depend on the old root.
+    /// The issuer's name, if the certificate is an issuer's. The nodes that it has certified depend
+    /// on the old root.
     pub issuer: Option<String>,
 }
 
@@ -61,8 +65,8 @@ pub struct Waiting {
 ///
 /// Needs the feature `authority`.
 ///
-/// An authority knows what it issued, not what is in use. Add the nodes' certificate files, or the certificates that
-/// they present in a handshake.
+/// An authority knows what it issued, not what is in use. Add the nodes' certificate files, or the
+/// certificates that they present in a handshake.
 ///
 /// # Examples
 /// ```
@@ -125,8 +129,8 @@ impl Shown {
         self.add_one(CertificateDer::from(der.to_vec()), "certificate")
     }
 
-    /// Adds the certificates of a file, or of all `.pem` and `.crt` files in and below a directory that have
-    /// any. Symbolic links and an authority's own records are skipped.
+    /// Adds the certificates of a file, or of all `.pem` and `.crt` files in and below a directory
+    /// that have any. Symbolic links and an authority's own records are skipped.
     ///
     /// # Errors
     /// Returns [`Error::File`] or [`Error::Identity`] if a file cannot be read.
@@ -212,10 +216,11 @@ fn holds_certificate(path: &Path) -> Result<bool, Error> {
 
 /// # Replacing the root
 impl Authority {
-    /// Makes a second root and issues under it from now on. The old root stays trusted. Continue with these steps:
+    /// Makes a second root and issues under it from now on. The old root stays trusted. Continue
+    /// with these steps:
     ///
-    /// 1. Write the authority, and give every node its [`Authority::ca_pem`], which now has both roots. A
-    ///    node that has not got it would refuse the new certificates.
+    /// 1. Write the authority, and give every node its [`Authority::ca_pem`], which now has both
+    ///    roots. A node that has not got it would refuse the new certificates.
     /// 2. Renew the certificate of every node.
     /// 3. [`Authority::finish_rotation`], and give every node the CA file with the new root alone.
     ///
@@ -247,10 +252,12 @@ impl Authority {
 
     /// Returns the rotation in progress, if any.
     ///
-    /// The rotation waits for each valid certificate of the old root that is in `shown`. It also waits for each such
-    /// certificate on record, until `shown` proves that its node has moved to the new root.
+    /// The rotation waits for each valid certificate of the old root that is in `shown`. It also
+    /// waits for each such certificate on record, until `shown` proves that its node has moved to
+    /// the new root.
     ///
-    /// A shared certificate is awaited until it is revoked or expires, since any node may still use it.
+    /// A shared certificate is awaited until it is revoked or expires, since any node may still use
+    /// it.
     ///
     /// # Examples
     /// See [`Authority::begin_rotation`].
@@ -323,13 +330,13 @@ impl Authority {
         })
     }
 
-    /// Drops the old root. Write the authority afterwards, then give every node the CA file with the new root
-    /// alone.
+    /// Drops the old root. Write the authority afterwards, then give every node the CA file with
+    /// the new root alone.
     ///
     /// # Errors
     /// Returns [`Error::Identity`] if no rotation is under way, or if it still waits for something
-    /// ([`Authority::rotation`]): a node that shows a certificate of the old root would be cut off. Nothing was changed
-    /// then.
+    /// ([`Authority::rotation`]): a node that shows a certificate of the old root would be cut off.
+    /// Nothing was changed then.
     ///
     /// # Examples
     /// See [`Shown`].
@@ -366,7 +373,8 @@ impl Authority {
     }
 }
 
-/// The serial number of the newest unexpired certificate that `root` has issued to the node of `leaf`.
+/// The serial number of the newest unexpired certificate that `root` has issued to the node of
+/// `leaf`.
 fn renewal_of(leaf: &Leaf, ledger: &IssueLedger, root: &Root, now: SystemTime) -> Option<String> {
     let renewals = ledger.iter().filter(|other| {
         other.name.is_same_node(&leaf.name) && root.is_named(&other.issuer) && other.not_after > now

@@ -1,8 +1,10 @@
-//! Loads and stores an authority's directory. A writer killed at any step leaves a directory that still loads.
+//! Loads and stores an authority's directory. A writer killed at any step leaves a directory that
+//! still loads.
 //!
-//! `ca.pem` decides which roots are in use, the issuing one first. `ca.key` is the root's key; during a rotation it is
-//! the old root's, and `next.key` the new one's. Keys are matched to roots by public key, so an interrupted rename is
-//! harmless. `crl.pem` has each root's list, `issued/` the ledger, `ca.format` the format mark.
+//! `ca.pem` decides which roots are in use, the issuing one first. `ca.key` is the root's key;
+//! during a rotation it is the old root's, and `next.key` the new one's. Keys are matched to roots
+//! by public key, so an interrupted rename is harmless. `crl.pem` has each root's list, `issued/`
+//! the ledger, `ca.format` the format mark.
 
 use std::{
     fs,
@@ -38,13 +40,13 @@ const LOCK: &str = ".lock";
 
 /// # Loading and saving
 impl Authority {
-    /// Loads an authority written by [`Authority::write_to`]: `ca.pem`, `ca.key`, `crl.pem`, `issued/`, and during a
-    /// rotation `next.key`.
+    /// Loads an authority written by [`Authority::write_to`]: `ca.pem`, `ca.key`, `crl.pem`,
+    /// `issued/`, and during a rotation `next.key`.
     ///
     /// # Errors
     /// - [`Error::File`] if a file cannot be read.
-    /// - [`Error::Identity`] if a file is invalid, the files do not match, other users may read the key, or `ca.format`
-    ///   names a later format.
+    /// - [`Error::Identity`] if a file is invalid, the files do not match, other users may read the
+    ///   key, or `ca.format` names a later format.
     ///
     /// # Examples
     /// See [`Authority`].
@@ -93,15 +95,16 @@ impl Authority {
         })
     }
 
-    /// Writes `ca.pem`, `crl.pem`, `ca.key` (readable only by its owner), `ca.format` and `issued/` into `dir`,
-    /// creating it if needed.
+    /// Writes `ca.pem`, `crl.pem`, `ca.key` (readable only by its owner), `ca.format` and `issued/`
+    /// into `dir`, creating it if needed.
     ///
-    /// Each file is replaced atomically: a concurrent reader or a crash sees the old authority or the new one.
+    /// Each file is replaced atomically: a concurrent reader or a crash sees the old authority or
+    /// the new one.
     ///
     /// # Errors
     /// - [`Error::File`] if the directory cannot be written.
-    /// - [`Error::Identity`] if another process is writing there, or if the directory holds another authority, or a
-    ///   newer revocation list or rotation of this one. Nothing was written then.
+    /// - [`Error::Identity`] if another process is writing there, or if the directory holds another
+    ///   authority, or a newer revocation list or rotation of this one. Nothing was written then.
     ///
     /// # Examples
     /// See [`Authority`].
@@ -130,7 +133,8 @@ impl Authority {
         let issuing = self.current.key_pem();
         let old = self.previous.as_ref().map(Root::key_pem);
         let drafts = match old {
-            // Adding a root: its key and list go first, since a root without its key cannot be loaded.
+            // Adding a root: its key and list go first, since a root without its key cannot be
+            // loaded.
             Some(old) => vec![
                 draft(NEXT_KEY, issuing, true),
                 draft(KEY, old, true),
@@ -148,8 +152,8 @@ impl Authority {
         Ok(())
     }
 
-    /// Writes [`Authority::crl_pem`] to a file atomically, for the nodes' `tls.crl`. Write the authority first.
-    /// Otherwise a crash could make it lose a revocation that the nodes have seen.
+    /// Writes [`Authority::crl_pem`] to a file atomically, for the nodes' `tls.crl`. Write the
+    /// authority first. Otherwise a crash could make it lose a revocation that the nodes have seen.
     ///
     /// # Errors
     /// Returns [`Error::File`] or [`Error::Identity`] if its directory cannot be written.
@@ -177,7 +181,8 @@ impl Authority {
             }
     }
 
-    /// Refuses a write that would undo a revocation or a rotation, or overwrite another authority's key.
+    /// Refuses a write that would undo a revocation or a rotation, or overwrite another authority's
+    /// key.
     fn refuse_to_destroy(&self, dir: &Path, stored: &Stored) -> Result<(), Error> {
         let refuse = |text: &str, remedy: &str| Err(fault(named("directory", dir), text, remedy));
         let own: Vec<_> = self.roots().map(|root| &root.certificate).collect();
@@ -290,7 +295,8 @@ impl Lock {
         let path = dir.join(LOCK);
         match files::create_new(&path, 0o666) {
             Ok(mut file) => {
-                let _ = write!(file, "{}", std::process::id()); // for people; the file alone is the lock
+                // For people; the file alone is the lock.
+                let _ = write!(file, "{}", std::process::id());
                 Ok(Self(path))
             }
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {

@@ -1,6 +1,6 @@
-//! The addresses that an enrolled node saves beside its certificate: issuers to renew at, and members to join through.
-//! They need no trust, since whoever answers there must authenticate itself. Until the node has started, the file also
-//! has the roles of its issuer.
+//! The addresses that an enrolled node saves beside its certificate: issuers to renew at, and
+//! members to join through. They need no trust, since whoever answers there must authenticate
+//! itself. Until the node has started, the file also has the roles of its issuer.
 
 use std::{
     fmt::Write as _,
@@ -15,7 +15,8 @@ use crate::{
     types::roles::FleetRoles,
 };
 
-/// The most addresses of each kind. Members can advertise any, and each costs a dial while no issuer answers.
+/// The most addresses of each kind. Members can advertise any, and each costs a dial while no
+/// issuer answers.
 const ADDRESSES_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,7 +46,8 @@ impl Contacts {
         }
     }
 
-    /// Reads the contacts beside a certificate file. Without them, a node still knows the issuer of its certificate.
+    /// Reads the contacts beside a certificate file. Without them, a node still knows the issuer of
+    /// its certificate.
     pub(crate) fn beside(cert: &Path) -> Self {
         let bytes = file::read(&path_beside(cert), "contacts", PEM_LEN_MAX).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);

@@ -1,5 +1,5 @@
-//! Decides an issuer's requests. Name, zone, grants and origin come from the client's certificate; only a key comes from
-//! the request, and only with a token.
+//! Decides an issuer's requests. Name, zone, grants and origin come from the client's certificate;
+//! only a key comes from the request, and only with a token.
 
 use std::time::SystemTime;
 
@@ -62,7 +62,8 @@ impl From<Error> for Denied {
     }
 }
 
-/// Whether a root has ever certified the client. Expired and revoked ones pass, so that they are told the reason.
+/// Whether a root has ever certified the client. Expired and revoked ones pass, so that they are
+/// told the reason.
 pub(crate) fn check_client(
     trust: &Trust,
     chain: &[CertificateDer<'_>],
@@ -71,7 +72,8 @@ pub(crate) fn check_client(
     trust.validate(chain, Role::Writer, now, None).map(drop)
 }
 
-/// The name under which a client's requests are counted: a token's serial number, or an enrolled node's id.
+/// The name under which a client's requests are counted: a token's serial number, or an enrolled
+/// node's id.
 pub(crate) fn client_name(chain: &[CertificateDer<'_>]) -> String {
     let Some(leaf) = chain.first() else {
         return String::new();
@@ -120,7 +122,8 @@ impl Issuer {
         }
     }
 
-    /// Decides the request of a client that has proved to have the key of `chain`. Blocks on the disk.
+    /// Decides the request of a client that has proved to have the key of `chain`. Blocks on the
+    /// disk.
     pub(crate) fn decide(
         &self,
         trust: &Trust,
@@ -143,7 +146,8 @@ impl Issuer {
             self.check_grants(&token.grants)?;
             return self.enrol(trust, uses, &token, csr, now);
         }
-        // The leaf's own grants would let an issuer without them make an operator, by a renewal here.
+        // The leaf's own grants would let an issuer without them make an operator, by a renewal
+        // here.
         let grants = trust.grants_of(chain).unrevoked.unwrap_or_default();
         self.check_grants(&grants)?;
         self.renew(trust, &chain[0], &path, &grants, now)

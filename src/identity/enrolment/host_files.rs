@@ -1,5 +1,6 @@
-//! A host's files during its enrolment. The new key is on disk before an issuer hears of it, as `<key>.new`, so that a
-//! retry asks for the same key. The certificate comes last: a host that has it has everything.
+//! A host's files during its enrolment. The new key is on disk before an issuer hears of it, as
+//! `<key>.new`, so that a retry asks for the same key. The certificate comes last: a host that has
+//! it has everything.
 
 use std::{
     fmt,
@@ -79,7 +80,8 @@ impl Made {
     }
 }
 
-/// Whether a node needs its token at the start: it has no certificate, or one of a group that has expired.
+/// Whether a node needs its token at the start: it has no certificate, or one of a group that has
+/// expired.
 pub(crate) fn needs_token(cert: &Path, now: SystemTime) -> bool {
     let Ok(held) = held(cert) else { return false };
     let Some((_, facts)) = held else { return true };
@@ -213,8 +215,8 @@ impl Newcomer {
             .into())
     }
 
-    /// Refuses a group's token that is no younger than the revocation of the host's present id. An issuer cannot do that,
-    /// since a new key has a new id.
+    /// Refuses a group's token that is no younger than the revocation of the host's present id. An
+    /// issuer cannot do that, since a new key has a new id.
     pub(crate) fn check_readmitted(&self, lists: &[Bytes]) -> Result<(), Error> {
         let Some((_, facts)) = held(&self.files.cert)? else {
             return Ok(());
@@ -260,7 +262,8 @@ impl Newcomer {
         }
     }
 
-    /// Checks an issuer's answer, and writes the node's files. A CA file or revocation list that exists is kept.
+    /// Checks an issuer's answer, and writes the node's files. A CA file or revocation list that
+    /// exists is kept.
     pub(crate) fn complete(
         &self,
         answer: &Enrolment<'_>,
@@ -323,7 +326,8 @@ impl Newcomer {
         }
         .write_beside(cert)?;
         if held(cert)?.is_some_and(|(_, facts)| facts.key != self.key.der_bytes()) {
-            // After a crash, a certificate beside another key would fail every start. Without one, the node enrols.
+            // After a crash, a certificate beside another key would fail every start. Without one,
+            // the node enrols.
             files::remove(cert)
                 .map_err(|source| Error::file("remove", cert, source, "check its directory"))?;
         }

@@ -42,14 +42,16 @@ const LIFETIME: Duration = DAY.saturating_mul(30);
 /// Certificates count in seconds, and a renewal has a third of the lifetime for its retries.
 const LIFETIME_MIN: Duration = Duration::from_secs(6);
 const GRACE: Duration = DAY.saturating_mul(30);
-/// An issuer's end is announced for this long: 30 days to replace it, and 30 in which its nodes renew at the successor.
+/// An issuer's end is announced for this long: 30 days to replace it, and 30 in which its nodes
+/// renew at the successor.
 const NOTICE: Duration = DAY.saturating_mul(60);
 
-/// An intermediate authority, with which a running node enrols other nodes and renews their certificates.
+/// An intermediate authority, with which a running node enrols other nodes and renews their
+/// certificates.
 ///
 /// [`Authority::create_issuer`](crate::Authority::create_issuer) makes one, and
-/// [`Cluster::serve_issuer`](crate::Cluster::serve_issuer) runs it. Anyone with its key can impersonate any node, until
-/// the issuer is revoked.
+/// [`Cluster::serve_issuer`](crate::Cluster::serve_issuer) runs it. Anyone with its key can
+/// impersonate any node, until the issuer is revoked.
 ///
 /// Needs the feature `authority`.
 ///
@@ -92,8 +94,8 @@ pub struct IssuerInfo {
     pub address: String,
     /// The end of its validity, and of every certificate that it signs.
     pub not_after: SystemTime,
-    /// The status, as [`Authority::issuers`](crate::Authority::issuers) reports it. Only the authority knows the
-    /// status, so other calls always report `Valid`.
+    /// The status, as [`Authority::issuers`](crate::Authority::issuers) reports it. Only the
+    /// authority knows the status, so other calls always report `Valid`.
     pub standing: Standing,
     /// Whether the root that signed it is the one that a rotation is about to drop.
     pub under_old_root: bool,
@@ -210,7 +212,8 @@ impl Issuer {
     ///
     /// # Errors
     /// - [`Error::File`] if a file cannot be read.
-    /// - [`Error::Identity`] if a file is invalid, the files do not match, or others may read the key.
+    /// - [`Error::Identity`] if a file is invalid, the files do not match, or others may read the
+    ///   key.
     pub fn from_pem_files(cert: impl AsRef<Path>, key: impl AsRef<Path>) -> Result<Self, Error> {
         let cert = cert.as_ref();
         let what = named("issuer", cert);
@@ -241,9 +244,9 @@ impl Issuer {
         file::write_all(dir.as_ref(), &[key, cert]).map(drop)
     }
 
-    /// Sets how long its certificates last. Default: 30 days. Nodes renew between half and two thirds of that, so
-    /// issuers may be down for the last third. With a shorter time, peers that run older versions refuse a revoked node
-    /// sooner.
+    /// Sets how long its certificates last. Default: 30 days. Nodes renew between half and two
+    /// thirds of that, so issuers may be down for the last third. With a shorter time, peers that
+    /// run older versions refuse a revoked node sooner.
     ///
     /// # Errors
     /// Returns [`Error::Identity`] if the lifetime is under six seconds.
@@ -258,8 +261,8 @@ impl Issuer {
         Ok(Self { lifetime, ..self })
     }
 
-    /// Sets how long after its expiry a certificate is still renewed. Default: 30 days. This does not apply to nodes
-    /// that enrolled with a group's token.
+    /// Sets how long after its expiry a certificate is still renewed. Default: 30 days. This does
+    /// not apply to nodes that enrolled with a group's token.
     #[must_use]
     pub fn with_grace(self, grace: Duration) -> Self {
         Self { grace, ..self }
@@ -271,8 +274,8 @@ impl Issuer {
         &self.info
     }
 
-    /// Returns the tag for [`Config::tags`](crate::Config::tags) of the issuer's node. From it, nodes learn the
-    /// addresses of issuers that were created after their tokens.
+    /// Returns the tag for [`Config::tags`](crate::Config::tags) of the issuer's node. From it,
+    /// nodes learn the addresses of issuers that were created after their tokens.
     #[must_use]
     pub fn tag(&self) -> (String, String) {
         (TAG.into(), self.info.address.clone())
@@ -289,8 +292,8 @@ impl Issuer {
         }
     }
 
-    /// A new key for the issuer's port, because TLS takes no authority's certificate as a server's. Its chain ends in the
-    /// root, of which a new host knows only the hash.
+    /// A new key for the issuer's port, because TLS takes no authority's certificate as a server's.
+    /// Its chain ends in the root, of which a new host knows only the hash.
     pub(crate) fn server_key(
         &self,
         roots: &[CertificateDer<'static>],
@@ -339,7 +342,8 @@ impl Issuer {
         grants: &Grants,
         now: SystemTime,
     ) -> Result<Vec<CertificateDer<'static>>, Error> {
-        // Nodes plan their renewal by the whole period, so only a small part of it may lie in the past.
+        // Nodes plan their renewal by the whole period, so only a small part of it may lie in the
+        // past.
         let begin = now - BACKDATED.min(self.lifetime / 10);
         let end = now
             .checked_add(self.lifetime)

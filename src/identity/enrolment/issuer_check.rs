@@ -1,4 +1,5 @@
-//! Recognises an issuer of this cluster by its chain. TLS runs this before the client shows its own certificate.
+//! Recognises an issuer of this cluster by its chain. TLS runs this before the client shows its own
+//! certificate.
 
 use std::{sync::Arc, time::SystemTime};
 
@@ -77,7 +78,8 @@ impl Applicant {
         })
     }
 
-    /// Returns the lists among `offered` that a root has signed, if they revoke the node. A token has no roots to check them.
+    /// Returns the lists among `offered` that a root has signed, if they revoke the node. A token
+    /// has no roots to check them.
     pub(crate) fn proof_of_revocation(
         &self,
         offered: &[Bytes],
@@ -113,8 +115,8 @@ pub(crate) fn lists_by(authority: &CertificateDer<'_>, lists: &[Bytes]) -> Vec<B
     lists.iter().filter(is_by_it).cloned().collect()
 }
 
-/// The roots among `offered` whose keys are pinned. Each must be signed by that key, or an issuer could wrap the key in
-/// a certificate of its own making.
+/// The roots among `offered` whose keys are pinned. Each must be signed by that key, or an issuer
+/// could wrap the key in a certificate of its own making.
 pub(super) fn pinned(
     pins: &[Bytes],
     offered: &[CertificateDer<'_>],

@@ -1,15 +1,18 @@
-//! An issuer's final refusal. The wire carries it as a text, and clients of all releases act on two of those texts.
+//! An issuer's final refusal. The wire carries it as a text, and clients of all releases act on two
+//! of those texts.
 
 use std::fmt;
 
 const REVOKED: &str = "it was revoked";
 const FAULTY_REQUEST: &str = "its signing request is faulty: ";
 
-/// The reason for a final refusal. It displays as on the wire: a clause about the client's token or certificate.
+/// The reason for a final refusal. It displays as on the wire: a clause about the client's token or
+/// certificate.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum IssuerRefusal {
     Revoked,
-    /// The signing request has this fault. An issuer checks the request last, so the token itself is good.
+    /// The signing request has this fault. An issuer checks the request last, so the token itself
+    /// is good.
     FaultyRequest(String),
     /// A reason that is only shown.
     Other(String),

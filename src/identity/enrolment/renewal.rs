@@ -1,5 +1,6 @@
-//! Renews an enrolled node's identity. It keeps its key and its roots, so only the certificate's file changes.
-//! A node with `tls.crl-required` also saves the revocation list of an issuer that is new to it.
+//! Renews an enrolled node's identity. It keeps its key and its roots, so only the certificate's
+//! file changes. A node with `tls.crl-required` also saves the revocation list of an issuer that is
+//! new to it.
 
 use std::{
     path::Path,
@@ -47,7 +48,8 @@ impl Identity {
             .unwrap_or_default()
     }
 
-    /// Adds the revocation list of the certificate's issuer from `offered`, unless the identity has one.
+    /// Adds the revocation list of the certificate's issuer from `offered`, unless the identity has
+    /// one.
     pub(crate) fn with_issuers_list(self, offered: &[Bytes]) -> Result<Self, Error> {
         if !self.issuers_lists(&self.list_ders()).is_empty() {
             return Ok(self);
@@ -83,8 +85,9 @@ impl Identity {
         )
     }
 
-    /// The time to renew: between half and two thirds of the certificate's validity, as `chance` picks. A certificate that
-    /// ends with its issuer is counted from `received`, or it would be renewed without pause.
+    /// The time to renew: between half and two thirds of the certificate's validity, as `chance`
+    /// picks. A certificate that ends with its issuer is counted from `received`, or it would be
+    /// renewed without pause.
     pub(crate) fn renewal_time(&self, received: Option<SystemTime>, chance: u16) -> SystemTime {
         let begin = self
             .own
@@ -118,7 +121,8 @@ impl Identity {
         }
     }
 
-    /// This identity with an issuer's new chain, which must certify the same key, name, origin and grants.
+    /// This identity with an issuer's new chain, which must certify the same key, name, origin and
+    /// grants.
     pub(crate) fn with_chain(&self, chain: &[Bytes]) -> Result<Self, Error> {
         let labels = Labels {
             cert: "the issuer's answer".into(),

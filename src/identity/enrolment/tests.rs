@@ -1,4 +1,5 @@
-//! Tests of tokens, decisions and a newcomer's files. The two sides meet without a network, at any time of day.
+//! Tests of tokens, decisions and a newcomer's files. The two sides meet without a network, at any
+//! time of day.
 
 use std::{
     fs,
@@ -622,7 +623,8 @@ mod slow {
         (office, Token::read_file(dir.join("token")).unwrap())
     }
 
-    /// One process plays both sides, so its death at a step is that of either, with the answer lost.
+    /// One process plays both sides, so its death at a step is that of either, with the answer
+    /// lost.
     #[test]
     fn after_a_kill_at_any_step_the_retry_succeeds_and_the_token_yields_no_second_key() {
         const NAME: &str = "identity::enrolment::tests::slow::after_a_kill_at_any_step_the_retry_succeeds_and_the_token_yields_no_second_key";

@@ -1,5 +1,6 @@
-//! A token: one line with a certificate for `clientAuth`, its key, the hashes of the roots' keys, and the addresses of
-//! the issuers. The line is `phalanx-token-1.<base64url of MessagePack>.<checksum>`. No error quotes any of it.
+//! A token: one line with a certificate for `clientAuth`, its key, the hashes of the roots' keys,
+//! and the addresses of the issuers. The line is
+//! `phalanx-token-1.<base64url of MessagePack>.<checksum>`. No error quotes any of it.
 
 use std::{
     fmt,
@@ -30,11 +31,13 @@ use crate::{
 };
 
 const VERSION: &str = "1";
-/// The hexadecimal digits of the checksum, which tells a token that was cut or mistyped from one that is refused.
+/// The hexadecimal digits of the checksum, which tells a token that was cut or mistyped from one
+/// that is refused.
 const CHECKSUM_LEN: usize = 8;
 /// The longest text that is read. A token has about 1,000 characters, and 30 more for each issuer.
 const LEN_MAX: u64 = 64 * 1024;
-/// The bytes of a key's hash in the id of a group's node: 80 bits, so that nobody finds a key for an existing id.
+/// The bytes of a key's hash in the id of a group's node: 80 bits, so that nobody finds a key for
+/// an existing id.
 const SUFFIX_BYTES: usize = 10;
 /// The most uses of a group token. An issuer counts them in one directory at each enrolment.
 const USES_MAX: u32 = 100_000;
@@ -44,8 +47,8 @@ const COPY_AGAIN: &str = "copy the whole line that phalanx token printed, and no
 ///
 /// Needs the feature `authority`.
 ///
-/// Give it to a node as [`Config::token_file`](crate::Config::token_file) or in `PHALANX_TOKEN`, or call
-/// [`enrol`](Self::enrol). `Debug` shows only its terms.
+/// Give it to a node as [`Config::token_file`](crate::Config::token_file) or in `PHALANX_TOKEN`, or
+/// call [`enrol`](Self::enrol). `Debug` shows only its terms.
 ///
 /// # Examples
 /// ```
@@ -85,7 +88,8 @@ pub struct TokenInfo {
     pub cluster: String,
     /// The node's id, or the name of the group.
     pub name: NodeId,
-    /// Whether it enrols a group. Each node's id is then the group's name, a hyphen, and 20 digits of its key's hash.
+    /// Whether it enrols a group. Each node's id is then the group's name, a hyphen, and 20 digits
+    /// of its key's hash.
     pub is_group: bool,
     /// The zone that its certificates pin, if any.
     pub zone: Option<String>,
@@ -95,18 +99,20 @@ pub struct TokenInfo {
     pub since: SystemTime,
     /// The end of its validity.
     pub not_after: SystemTime,
-    /// The status, as [`Authority::tokens`](crate::Authority::tokens) reports it. Only the authority knows the status,
-    /// so other calls always report `Valid`.
+    /// The status, as [`Authority::tokens`](crate::Authority::tokens) reports it. Only the
+    /// authority knows the status, so other calls always report `Valid`.
     pub standing: Standing,
     /// The grants of its nodes.
     pub grants: Grants,
     /// The serial number of the only issuer that takes it, or `None` for a group.
     pub issuer: Option<String>,
-    /// Whether the root that signed it is the one that a rotation is about to drop. It then knows no issuer of the new root.
+    /// Whether the root that signed it is the one that a rotation is about to drop. It then knows
+    /// no issuer of the new root.
     pub under_old_root: bool,
 }
 
-/// The terms for [`Authority::create_token`](crate::Authority::create_token). By default a token lasts an hour.
+/// The terms for [`Authority::create_token`](crate::Authority::create_token). By default a token
+/// lasts an hour.
 ///
 /// Needs the feature `authority`.
 ///
@@ -143,8 +149,8 @@ impl TokenTerms {
         }
     }
 
-    /// Creates the terms for the nodes of an autoscaling group. The token works at every issuer, and each issuer counts
-    /// `uses` by itself.
+    /// Creates the terms for the nodes of an autoscaling group. The token works at every issuer,
+    /// and each issuer counts `uses` by itself.
     pub fn for_group(name: NodeId, uses: u32) -> Self {
         Self {
             uses: Some(uses),
@@ -160,7 +166,8 @@ impl TokenTerms {
         }
     }
 
-    /// Names the issuer of a token for one node. Default: the one named like the zone, or else the newest.
+    /// Names the issuer of a token for one node. Default: the one named like the zone, or else the
+    /// newest.
     pub fn at_issuer(self, name: impl Into<String>) -> Self {
         Self {
             issuer: Some(name.into()),
@@ -168,12 +175,14 @@ impl TokenTerms {
         }
     }
 
-    /// Sets how long the token is valid. The nodes that it has enrolled remain members after it expires.
+    /// Sets how long the token is valid. The nodes that it has enrolled remain members after it
+    /// expires.
     pub fn valid_for(self, lifetime: Duration) -> Self {
         Self { lifetime, ..self }
     }
 
-    /// Sets the grants of the token's nodes. Only issuers that have those grants enrol and renew them.
+    /// Sets the grants of the token's nodes. Only issuers that have those grants enrol and renew
+    /// them.
     pub fn with_grants(self, grants: Grants) -> Self {
         Self { grants, ..self }
     }
@@ -298,7 +307,8 @@ impl TokenInfo {
             return None;
         }
         let (name, uses, issuer) = match marks.get("group") {
-            Some(group) if id_in_group(group, b"").is_none() => return None, // no room in its nodes' ids
+            // No room in its nodes' ids.
+            Some(group) if id_in_group(group, b"").is_none() => return None,
             Some(group) => (group, marks.get("uses")?.parse::<u32>().ok()?, None),
             None => (marks.get("node")?, 1, Some(marks.get("issuer")?.to_owned())),
         };
@@ -408,7 +418,8 @@ impl Token {
 
     pub(crate) fn parse(bytes: &[u8], what: &str) -> Result<Self, Error> {
         let payload = payload_of(bytes).map_err(|(text, remedy)| fault(what, text, remedy))?;
-        // Invalid base64 passes only with a forged checksum. `decode` then refuses the empty payload.
+        // Invalid base64 passes only with a forged checksum. `decode` then refuses the empty
+        // payload.
         Self::decode(
             &Zeroizing::new(URL_SAFE_NO_PAD.decode(payload).unwrap_or_default()),
             what,
@@ -422,7 +433,8 @@ impl Token {
         Self::new(certificate.to_vec().into(), key.into(), pins, addresses)
     }
 
-    /// Returns the token as one line. Whoever has it can enrol, so keep it out of logs and command lines.
+    /// Returns the token as one line. Whoever has it can enrol, so keep it out of logs and command
+    /// lines.
     ///
     /// # Examples
     /// See [`Token`].
@@ -431,7 +443,8 @@ impl Token {
         let key = self.key.secret().map_or(&[][..], PrivateKeyDer::secret_der);
         let [certificate, key] = [&self.certificate[..], key].map(serde_bytes::Bytes::new);
         let payload = rmp_serde::to_vec(&(certificate, key, &self.pins, &self.addresses));
-        let payload = URL_SAFE_NO_PAD.encode(Zeroizing::new(payload.unwrap_or_default())); // a `Vec` takes any write
+        // A `Vec` takes any write.
+        let payload = URL_SAFE_NO_PAD.encode(Zeroizing::new(payload.unwrap_or_default()));
         format!("{TOKEN_PREFIX}{VERSION}.{payload}.{}", checksum(&payload))
     }
 

@@ -1,5 +1,5 @@
-//! An issuer's record of the keys that each token has yielded: a directory for each token, and in it an empty file for
-//! each key. A key is on disk before its certificate leaves the issuer.
+//! An issuer's record of the keys that each token has yielded: a directory for each token, and in
+//! it an empty file for each key. A key is on disk before its certificate leaves the issuer.
 
 use std::{
     fs, io,
@@ -19,7 +19,8 @@ use crate::{
     util::{files, sync::lock},
 };
 
-/// The record outlasts its token by this many days, so that a clock that was ahead for a while revives no token.
+/// The record outlasts its token by this many days, so that a clock that was ahead for a while
+/// revives no token.
 const KEPT_DAYS: u32 = 366;
 
 pub(crate) struct TokenUses {
@@ -56,7 +57,8 @@ impl TokenUses {
     /// Records that a token yields a key. Returns `false` if other keys have used it up.
     pub(super) fn take(&self, token: &TokenInfo, key: &[u8]) -> io::Result<bool> {
         let root = lock(&self.dir);
-        // By serial number, never by a hash of the certificate: an ECDSA signature has two valid forms.
+        // By serial number, never by a hash of the certificate: an ECDSA signature has two valid
+        // forms.
         let dir = root.join(format!("{}-{}", seconds(token.not_after), token.serial));
         let path = dir.join(x509::hex(&digest(key)));
         files::create_dir(&dir)?;
@@ -64,7 +66,8 @@ impl TokenUses {
         if !path.try_exists()? && fs::read_dir(&dir)?.count() >= token.uses as usize {
             return Ok(false);
         }
-        // Also for a known key: the process that recorded it may have been killed before these calls.
+        // Also for a known key: the process that recorded it may have been killed before these
+        // calls.
         files::create_marker(&path)?.sync_all()?;
         file::step();
         files::sync(&dir)?;

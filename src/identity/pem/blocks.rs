@@ -1,5 +1,5 @@
-//! Finds PEM blocks in untidy files: concatenated without a newline, indented, on one line, with byte order marks, or
-//! in UTF-16. A damaged block is reported with its line, never skipped.
+//! Finds PEM blocks in untidy files: concatenated without a newline, indented, on one line, with
+//! byte order marks, or in UTF-16. A damaged block is reported with its line, never skipped.
 
 use zeroize::Zeroizing;
 
@@ -158,7 +158,8 @@ fn boundaries(text: &[u8], is_known: fn(&str) -> bool) -> Vec<Boundary> {
         if count != 5 || len != 5 {
             boundary.form = Form::Loose;
         }
-        // A loose boundary may be a heading or a list item, unless it has a known label and more than a hyphen.
+        // A loose boundary may be a heading or a list item, unless it has a known label and more
+        // than a hyphen.
         if boundary.form != Form::Loose || len > 1 && is_known(&boundary.label) {
             at = boundary.end;
             found.push(boundary);
@@ -238,7 +239,8 @@ fn is_commented(text: &[u8], at: usize) -> bool {
     matches!(line.next(), Some(b'#' | b';'))
 }
 
-/// Extracts a block's base64, and whether it is encrypted. `Err` is the offset of an invalid character.
+/// Extracts a block's base64, and whether it is encrypted. `Err` is the offset of an invalid
+/// character.
 fn contents(body: &[u8]) -> Result<(Zeroizing<Vec<u8>>, bool), usize> {
     // Allocated at once: a growing buffer would leave copies of a secret behind.
     let mut base64 = Zeroizing::new(Vec::with_capacity(body.len()));
@@ -270,7 +272,8 @@ fn add_line(line: &[u8], base64: &mut Vec<u8>) -> Result<(), usize> {
                 1
             }
             _ if byte.is_ascii_whitespace() => 1,
-            // Newlines escaped once or twice, as in JSON and variables; Unicode spaces; byte order marks.
+            // Newlines escaped once or twice, as in JSON and variables; Unicode spaces; byte order
+            // marks.
             [b'\\', b'\\' | b'/', ..] => 1,
             [b'\\', b'n' | b'r' | b't', ..]
             | [0xc2, 0xa0, ..]

@@ -44,7 +44,8 @@ fn the_openssl_commands_of_the_readme_make_identities_that_trust_one_another() {
     }
     let ([ca, node, _, list], dir) = (recipes(), tempfile::tempdir().unwrap());
     let run = |script: &str| run_in(dir.path(), script);
-    // A repeated attribute must survive in the certificates and lists of the authority that takes over.
+    // A repeated attribute must survive in the certificates and lists of the authority that takes
+    // over.
     run(&ca.replace("/CN=", "/OU=a/OU=b/CN="));
     run(node);
     run(&node.replace("lb-1", "lb-2"));

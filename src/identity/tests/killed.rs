@@ -1,4 +1,5 @@
-//! Kills a writer at each step, and checks that the old or the new identity or authority remains complete.
+//! Kills a writer at each step, and checks that the old or the new identity or authority remains
+//! complete.
 
 use std::{
     path::{Path, PathBuf},

@@ -574,7 +574,8 @@ fn a_list_that_cannot_be_used_is_refused_at_loading() {
         assert!(load(&good[..cut]).is_err(), "cut at {cut}");
         let mut changed = good.clone();
         changed[cut] ^= 0x04;
-        // Where the name of its issuer or of the key was changed it seems to be of another authority.
+        // Where the name of its issuer or of the key was changed it seems to be of another
+        // authority.
         if let Ok(identity) = load(&changed) {
             assert_eq!(
                 (identity.lists().len(), identity.warnings().len()),
@@ -583,7 +584,8 @@ fn a_list_that_cannot_be_used_is_refused_at_loading() {
             );
         }
     }
-    // The last digit of the first UTCTime. With its lowest bit changed, it is a valid time on any day.
+    // The last digit of the first UTCTime. With its lowest bit changed, it is a valid time on any
+    // day.
     let second = good.windows(2).position(|head| head == [0x17, 13]).unwrap() + 13;
     let changed = [&good[..second], &[good[second] ^ 1], &good[second + 1..]].concat();
     let error = load(&changed).unwrap_err().to_string();

@@ -214,8 +214,8 @@ fn an_authority_that_was_killed_at_any_step_loads() {
     authority.write_to(&new).unwrap();
     assert!(!new.join("next.key").exists());
 
-    // The order in which `write_to` puts the files in place: `ca.pem` decides, so one root more comes last
-    // and one root less comes first.
+    // The order in which `write_to` puts the files in place: `ca.pem` decides, so one root more
+    // comes last and one root less comes first.
     let begun = ["next.key", "ca.key", "crl.pem", "ca.pem"];
     let finished = ["ca.pem", "ca.key", "crl.pem", "next.key"];
     for (name, from, to, order) in [

@@ -6,9 +6,11 @@ use crate::driver::RecordEditor;
 use crate::lb::{drain::TARGET_LEN_MAX, list::SharedList, validate};
 use crate::{Error, Options, util::small_map::SmallMap};
 
-/// The most entries that commands and sources list: twice the size at which the agent's cost is measured.
+/// The most entries that commands and sources list: twice the size at which the agent's cost is
+/// measured.
 pub(crate) const BACKENDS_MAX: usize = 20_000;
-/// The most pools that commands and sources list. A node's record of its pools then still fits one value.
+/// The most pools that commands and sources list. A node's record of its pools then still fits one
+/// value.
 pub(crate) const POOLS_MAX: usize = 2_000;
 
 /// A change of one entry. A missing entry is the default.
@@ -47,14 +49,15 @@ impl Backends {
         self.0.look(|list| list.past(name)).merged.listing
     }
 
-    /// Whether an entry's weight was written with the whole entry, as earlier releases write an operator's order.
+    /// Whether an entry's weight was written with the whole entry, as earlier releases write an
+    /// operator's order.
     pub(crate) fn has_weight_of_unknown_origin(&self, name: &str) -> bool {
         let stamped = self.0.look(|list| list.past(name)).merged;
         stamped.listing.entry.weight.is_some() && !stamped.is_edited(EntryField::Weight)
     }
 
-    /// Maps the listings in the order of their names, without copying the list. `select` runs under the fleet's lock, and
-    /// must not use the fleet.
+    /// Maps the listings in the order of their names, without copying the list. `select` runs under
+    /// the fleet's lock, and must not use the fleet.
     pub(crate) fn select<T>(&self, mut select: impl FnMut(&str, &Listing) -> Option<T>) -> Vec<T> {
         self.0.look(|list| {
             list.listings()
@@ -102,7 +105,8 @@ impl Backends {
         Ok(())
     }
 
-    /// Performs validated writes in their order, in one step of the core. A refusal hits the first write, or none.
+    /// Performs validated writes in their order, in one step of the core. A refusal hits the first
+    /// write, or none.
     pub(crate) fn write_all(&self, writes: &[EntryWrite]) -> Result<(), Error> {
         self.0
             .attachment
@@ -114,7 +118,8 @@ impl Backends {
         let pasts: Vec<_> = self
             .0
             .look(|list| writes.iter().map(|write| list.past(&write.name)).collect());
-        // A tombstone is never urgent, so urgent records would overtake it on their way to the peers.
+        // A tombstone is never urgent, so urgent records would overtake it on their way to the
+        // peers.
         let urgent = writes.iter().all(|write| !write.fields.is_empty());
         let write = |editor: &mut RecordEditor<'_>| {
             editor.check_grant(&TYPE)?;
@@ -134,7 +139,8 @@ impl Backends {
                 let old = past.current(last.as_ref(), self.0.node());
                 let stamp = editor.version_above(old.latest(), last.as_ref());
                 let (value, options) = old.edited(fields, new, stamp).record()?;
-                // With the next version, a concurrent write of an earlier release wins, and so is seen and merged.
+                // With the next version, a concurrent write of an earlier release wins, and so is
+                // seen and merged.
                 let version = last
                     .filter(|last| !last.deleted)
                     .map(|last| last.version.saturating_add(1));

@@ -1,11 +1,14 @@
-//! Merges concurrent edits of a backend's entry: each field is a last-writer-wins register of its own.
+//! Merges concurrent edits of a backend's entry: each field is a last-writer-wins register of its
+//! own.
 //!
-//! An entry stays one record, which earlier releases read as it is. The record also has the version of each field. A node
-//! that sees a record win over one with a later field writes the merged entry, and uses that meanwhile.
+//! An entry stays one record, which earlier releases read as it is. The record also has the version
+//! of each field. A node that sees a record win over one with a later field writes the merged
+//! entry, and uses that meanwhile.
 //!
-//! Earlier releases write whole entries without versions, and drop the fields that they do not know. Each of their commands
-//! changes one thing, so a record that changes more and takes back a command's value was written without knowledge of that
-//! command. They never repair a record, so one repair ends the matter.
+//! Earlier releases write whole entries without versions, and drop the fields that they do not
+//! know. Each of their commands changes one thing, so a record that changes more and takes back a
+//! command's value was written without knowledge of that command. They never repair a record, so
+//! one repair ends the matter.
 
 #[cfg(test)]
 mod tests;
@@ -20,7 +23,8 @@ use super::{Backend, or_default};
 use crate::lb::list::{ListEntry, ReadEntry};
 use crate::{Error, NodeId, Options, StateType, SyncableState, Value, util::cold::CollectMap as _};
 
-/// An entry whose last field was unset stays as a record for this long. A removal would win over concurrent edits.
+/// An entry whose last field was unset stays as a record for this long. A removal would win over
+/// concurrent edits.
 const EMPTY_STAYS: Duration = Duration::from_secs(24 * 3_600);
 
 /// The part of a record that stands beside the fields of [`Backend`].
@@ -175,12 +179,14 @@ impl Stamped {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EntryPast {
     pub(super) merged: Stamped,
-    /// The value that each field had before its last change. Most entries never change, and need no room for this.
+    /// The value that each field had before its last change. Most entries never change, and need no
+    /// room for this.
     replaced: Option<Box<Listing>>,
 }
 
 impl EntryPast {
-    /// The entry to edit, given the store's record or tombstone, which the table may not have seen yet.
+    /// The entry to edit, given the store's record or tombstone, which the table may not have seen
+    /// yet.
     pub(super) fn current(mut self, last: Option<&SyncableState>, me: &NodeId) -> Stamped {
         let Some(last) = last else {
             return Stamped::default();
@@ -230,7 +236,8 @@ impl EntryPast {
                 }
             }
             Ok(_) if !is_own => needs_repair = self.merge_unversioned(&mut new),
-            // This node has replaced the entry on purpose. Without versions, its peers would keep the edits.
+            // This node has replaced the entry on purpose. Without versions, its peers would keep
+            // the edits.
             Ok(_) => {
                 let drops_unknown_fields = self.with_unknown_fields(&new.listing) != new.listing;
                 let changed = known.listing.differences(&new.listing);
@@ -287,7 +294,8 @@ impl EntryPast {
             EntryField::Pool.copy(known, &mut new);
         }
         if known.operator_weight.is_some() {
-            // An earlier release has one weight. It ends the operator's by writing the declared one, or none.
+            // An earlier release has one weight. It ends the operator's by writing the declared
+            // one, or none.
             let weight = written.entry.weight;
             let is_operators = weight == known.operator_weight || weight != known.entry.weight;
             new.operator_weight = if is_operators { weight } else { None };
@@ -296,7 +304,8 @@ impl EntryPast {
         new
     }
 
-    /// Adds the edits that the writer of an entry without versions has not known, or has left as they are.
+    /// Adds the edits that the writer of an entry without versions has not known, or has left as
+    /// they are.
     fn keep_unknown_edits(&self, new: &mut Stamped) {
         let known = &self.merged;
         let written = new.base;

@@ -1,4 +1,5 @@
-//! An entry with its bookkeeping: who has declared it, and an operator's weight apart from the declared one.
+//! An entry with its bookkeeping: who has declared it, and an operator's weight apart from the
+//! declared one.
 //!
 //! Balancers need none of this, so it is not part of [`Backend`], of which each table holds a copy.
 
@@ -54,7 +55,8 @@ pub(crate) struct Listing {
     /// The weight of `phalanx weight`, which outranks the declared one.
     pub(crate) operator_weight: Option<u32>,
     pub(crate) owner: EntryOwner,
-    /// The authors of `disabled` and of `operator_weight`, if a command has set them. Each merges with its field.
+    /// The authors of `disabled` and of `operator_weight`, if a command has set them. Each merges
+    /// with its field.
     pub(crate) disabled_by: Option<Box<Author>>,
     pub(crate) weight_by: Option<Box<Author>>,
 }

@@ -1,4 +1,5 @@
-//! Flows and their compact encoding: a key of 18 characters over IPv4 (50 over IPv6) and a value of about 20 bytes.
+//! Flows and their compact encoding: a key of 18 characters over IPv4 (50 over IPv6) and a value of
+//! about 20 bytes.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};

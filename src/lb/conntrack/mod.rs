@@ -1,6 +1,8 @@
-//! Shared connection tracking: each flow has one owner, and passes to another node when the owner dies.
+//! Shared connection tracking: each flow has one owner, and passes to another node when the owner
+//! dies.
 //!
-//! This is for balancers that forward packets. A [`Conntrack`] is attached alone, and needs no fleet.
+//! This is for balancers that forward packets. A [`Conntrack`] is attached alone, and needs no
+//! fleet.
 //!
 //! | to | use |
 //! |---|---|
@@ -9,7 +11,8 @@
 //! | find the backend of a connection that began at another node | [`Conntrack::lookup`] |
 //! | learn which connections this node takes over or gives up | [`Conntrack::on_handover`] |
 
-// `flow` encodes flows, `ownership` decides owners, `shards` stores entries and `work` schedules them.
+// `flow` encodes flows, `ownership` decides owners, `shards` stores entries and `work` schedules
+// them.
 
 mod flow;
 mod ownership;
@@ -47,15 +50,16 @@ use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::clock}
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConntrackRules {
-    /// A flow without packets for this long expires on every node. A value below the clients' idle time loses flows; a
-    /// higher one keeps dead flows for longer. Default: 60 s.
+    /// A flow without packets for this long expires on every node. A value below the clients' idle
+    /// time loses flows; a higher one keeps dead flows for longer. Default: 60 s.
     pub ttl: Duration,
-    /// Younger flows are not shared: they cost other nodes nothing, but are lost with their node. Default: 1 s.
+    /// Younger flows are not shared: they cost other nodes nothing, but are lost with their node.
+    /// Default: 1 s.
     pub min_age: Duration,
     /// A flow with this many packets is shared whatever its age. Default: 8.
     pub min_packets: u64,
-    /// The most flows that the table tracks per other node; further ones are skipped and counted. Their records are
-    /// still stored and replicated. Default: 262,144.
+    /// The most flows that the table tracks per other node; further ones are skipped and counted.
+    /// Their records are still stored and replicated. Default: 262,144.
     pub max_per_source: usize,
 }
 
@@ -81,7 +85,8 @@ impl ConntrackRules {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct FlowView {
-    /// The flow's data. It is current at the owner; other nodes have the copy that the owner last shared.
+    /// The flow's data. It is current at the owner; other nodes have the copy that the owner last
+    /// shared.
     pub flow: Flow,
     /// The node that carries the flow.
     pub owner: NodeId,
@@ -117,7 +122,8 @@ pub struct ConntrackStats {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Handover {
-    /// This node now carries the flow. The previous owner is gone, or was this node before its process restarted.
+    /// This node now carries the flow. The previous owner is gone, or was this node before its
+    /// process restarted.
     Taken {
         /// The flow as the previous owner last shared it.
         flow: Flow,
@@ -143,15 +149,17 @@ impl Publishable for Handovers {
 
 /// Shared connection tracking: a flow survives the balancer that carries it.
 ///
-/// The node that inserts a flow owns it. Once the flow is old or busy enough, other nodes get a shadow copy with a time
-/// to live, refreshed while packets arrive. When the owner is declared dead or leaves, each flow passes to one
-/// survivor, chosen by rendezvous hashing and notified through [`on_handover`](Self::on_handover). If two nodes take
-/// over the same flow, one yields and is notified too. A returning owner does not reclaim its flows.
+/// The node that inserts a flow owns it. Once the flow is old or busy enough, other nodes get a
+/// shadow copy with a time to live, refreshed while packets arrive. When the owner is declared dead
+/// or leaves, each flow passes to one survivor, chosen by rendezvous hashing and notified through
+/// [`on_handover`](Self::on_handover). If two nodes take over the same flow, one yields and is
+/// notified too. A returning owner does not reclaim its flows.
 ///
-/// Flows are sent after all other state, at about 75 bytes each over IPv4. Clones are cheap. The table is detached when
-/// the last clone is dropped.
+/// Flows are sent after all other state, at about 75 bytes each over IPv4. Clones are cheap. The
+/// table is detached when the last clone is dropped.
 ///
-/// Flows make up most records by far. If losing them with their node is acceptable, set `sync-conntrack = false` on all nodes.
+/// Flows make up most records by far. If losing them with their node is acceptable, set
+/// `sync-conntrack = false` on all nodes.
 ///
 /// # Examples
 /// ```
@@ -218,8 +226,8 @@ impl Conntrack {
         })))
     }
 
-    /// Makes this node the owner of a flow. Returns `true` if the flow is new or taken from another node, and `false`
-    /// if it only replaced the data of a flow that this node already carries.
+    /// Makes this node the owner of a flow. Returns `true` if the flow is new or taken from another
+    /// node, and `false` if it only replaced the data of a flow that this node already carries.
     #[expect(
         clippy::must_use_candidate,
         reason = "most callers know that it is new"
@@ -230,8 +238,8 @@ impl Conntrack {
             .act(|logic, now, changes| logic.insert(key.plain(), flow, now, changes))
     }
 
-    /// Replaces a flow's data after packets have arrived. It takes the flow over, or returns `false`, in the same cases as
-    /// [`seen`](Self::seen).
+    /// Replaces a flow's data after packets have arrived. It takes the flow over, or returns
+    /// `false`, in the same cases as [`seen`](Self::seen).
     #[expect(
         clippy::must_use_candidate,
         reason = "a flow that has passed on needs no update"
@@ -243,9 +251,9 @@ impl Conntrack {
             .act(|logic, now, changes| logic.update(&key.plain(), now, changes, take))
     }
 
-    /// Counts packets of a flow, and takes it over if its owner is suspect or gone. Returns `false` and does nothing if
-    /// the flow is unknown or another live node carries it.
-    /// If its packets now come here, call [`insert`](Self::insert) to take it over.
+    /// Counts packets of a flow, and takes it over if its owner is suspect or gone. Returns `false`
+    /// and does nothing if the flow is unknown or another live node carries it. If its packets now
+    /// come here, call [`insert`](Self::insert) to take it over.
     #[expect(
         clippy::must_use_candidate,
         reason = "a flow that has passed on needs no update"
@@ -274,7 +282,8 @@ impl Conntrack {
         self.0.table.look(|logic| logic.view(&key.plain()))
     }
 
-    /// Copies all known flows, ordered by key, for display and tests. The copy is not an atomic snapshot.
+    /// Copies all known flows, ordered by key, for display and tests. The copy is not an atomic
+    /// snapshot.
     #[must_use]
     pub fn all(&self) -> Vec<(FlowKey, FlowView)> {
         let views = |place| self.0.table.look(|logic| logic.views(place));
@@ -283,12 +292,14 @@ impl Conntrack {
         all
     }
 
-    /// Calls `callback` for every flow that this node takes over or yields, in order, on a dedicated thread. A callback
-    /// that falls 1,024 batches behind misses some, which is logged; [`all`](Self::all) still has them.
+    /// Calls `callback` for every flow that this node takes over or yields, in order, on a
+    /// dedicated thread. A callback that falls 1,024 batches behind misses some, which is logged;
+    /// [`all`](Self::all) still has them.
     ///
-    /// A node yields a flow after a double takeover, after another node's [`insert`](Self::insert), or after it was
-    /// declared dead. A local `insert` may bring the flow back before the callback runs. Drop it only if
-    /// [`lookup`](Self::lookup) does not say `is_own`, under a lock that the program also holds around its inserts.
+    /// A node yields a flow after a double takeover, after another node's [`insert`](Self::insert),
+    /// or after it was declared dead. A local `insert` may bring the flow back before the callback
+    /// runs. Drop it only if [`lookup`](Self::lookup) does not say `is_own`, under a lock that the
+    /// program also holds around its inserts.
     ///
     /// A callback that has a handle of the table keeps it attached until it is
     /// [unsubscribed](Subscription::unsubscribe).
@@ -333,8 +344,8 @@ impl Conntrack {
             }))
     }
 
-    /// Like [`on_handover`](Self::on_handover), for takeovers only. A data path should use `on_handover`, because this
-    /// node may have to yield the flow again.
+    /// Like [`on_handover`](Self::on_handover), for takeovers only. A data path should use
+    /// `on_handover`, because this node may have to yield the flow again.
     pub fn on_promote(
         &self,
         callback: impl Fn(&FlowKey, &Flow) + Send + Sync + 'static,
@@ -346,8 +357,9 @@ impl Conntrack {
         })
     }
 
-    /// Calls `callback` with every change of a flow, keyed by the flow's text, in order, on a dedicated thread. This
-    /// slows down every counted packet, so use it only at low rates or for debugging.
+    /// Calls `callback` with every change of a flow, keyed by the flow's text, in order, on a
+    /// dedicated thread. This slows down every counted packet, so use it only at low rates or for
+    /// debugging.
     pub fn on_change(
         &self,
         callback: impl Fn(&Change<FlowView>) + Send + Sync + 'static,

@@ -1,4 +1,5 @@
-//! A map of flows split into many small shards, so that growing or scanning one blocks readers only briefly.
+//! A map of flows split into many small shards, so that growing or scanning one blocks readers only
+//! briefly.
 
 use std::collections::{HashMap, hash_map::Entry as Slot};
 use std::hash::{Hash as _, Hasher as _};
@@ -7,8 +8,8 @@ use siphasher::sip::SipHasher13;
 
 use super::flow::FlowKey;
 
-/// At a million flows each shard has about 250, which take some ten microseconds to go through; empty ones take
-/// 200 kB in all.
+/// At a million flows each shard has about 250, which take some ten microseconds to go through;
+/// empty ones take 200 kB in all.
 pub(super) const SHARDS: usize = 4_096;
 
 pub(super) struct Shards<T> {

@@ -1,4 +1,5 @@
-//! The queue of pending work on flows, handed out in pages so that the table's lock is never held for long.
+//! The queue of pending work on flows, handed out in pages so that the table's lock is never held
+//! for long.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -221,13 +221,14 @@ impl TableLogic for CounterLogic {
     }
 }
 
-/// Approximate shared counters for fleet-wide limits, such as a backend's `maxconn` or a client's rate. Each node
-/// writes its own part, and all nodes see the sum and the maximum.
+/// Approximate shared counters for fleet-wide limits, such as a backend's `maxconn` or a client's
+/// rate. Each node writes its own part, and all nodes see the sum and the maximum.
 ///
-/// [`set`](Self::set) stores a level, such as open connections; [`add`](Self::add) counts over a sliding window. A part
-/// stops counting when its node dies or leaves, or when its window passes without a write. `add` counts in memory, where
-/// this node reads it at once. Subscribers and other nodes lag by up to a tenth of the window plus the network delay, so
-/// a limit that must hold needs [`Limits`](super::Limits).
+/// [`set`](Self::set) stores a level, such as open connections; [`add`](Self::add) counts over a
+/// sliding window. A part stops counting when its node dies or leaves, or when its window passes
+/// without a write. `add` counts in memory, where this node reads it at once. Subscribers and other
+/// nodes lag by up to a tenth of the window plus the network delay, so a limit that must hold needs
+/// [`Limits`](super::Limits).
 ///
 /// Clones are cheap. The table is detached when the last clone is dropped.
 ///
@@ -298,11 +299,12 @@ impl Counters {
         Ok(())
     }
 
-    /// Adds `by` to this node's count over a sliding `window`. Changing the window resets the count.
+    /// Adds `by` to this node's count over a sliding `window`. Changing the window resets the
+    /// count.
     ///
     /// # Errors
-    /// [`Error::InvalidKey`] unless the name has 1 to 512 bytes; [`Error::InvalidReport`] unless the window
-    /// has 1 ms to 366 days.
+    /// [`Error::InvalidKey`] unless the name has 1 to 512 bytes; [`Error::InvalidReport`] unless
+    /// the window has 1 ms to 366 days.
     pub fn add(&self, name: impl AsRef<str>, by: u64, window: Duration) -> Result<(), Error> {
         validate::key(name.as_ref())?;
         validate::period("the window", window)?;
@@ -380,7 +382,8 @@ impl Counters {
         self.0.table.look(TableLogic::unreadable)
     }
 
-    /// Combines a counter's parts, with this node's window in place of the part that it shared last.
+    /// Combines a counter's parts, with this node's window in place of the part that it shared
+    /// last.
     fn fold(&self, name: &str, combine: fn(u64, u64) -> u64) -> u64 {
         let views = self.0.table.views();
         let me = self.0.table.node();

@@ -1,4 +1,5 @@
-//! This node's sliding windows. A request locks one of many shards, and never waits for the table or the store.
+//! This node's sliding windows. A request locks one of many shards, and never waits for the table
+//! or the store.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -76,7 +77,8 @@ pub(super) struct Windows {
 }
 
 impl Windows {
-    /// Counts in a window, which begins again if its span differs. Returns whether that started a batch.
+    /// Counts in a window, which begins again if its span differs. Returns whether that started a
+    /// batch.
     pub(super) fn add(&self, key: &str, by: u64, span: Duration, now: Moment) -> bool {
         let mut shard = lock(self.shards.of(key));
         if let Some(window) = shard.get_mut(key).filter(|window| window.span == span) {

@@ -137,7 +137,8 @@ impl BalancerStatus {
     }
 }
 
-/// A backend in one pool of a balancer. An order can name it by its name, as `pool/name`, or by its address.
+/// A backend in one pool of a balancer. An order can name it by its name, as `pool/name`, or by its
+/// address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PoolServer {
@@ -157,7 +158,8 @@ pub struct PoolServer {
 }
 
 impl PoolServer {
-    /// The targets by which an order can name this server apart from others with its name: `pool/name`, and its address.
+    /// The targets by which an order can name this server apart from others with its name:
+    /// `pool/name`, and its address.
     pub fn scopes(&self) -> impl Iterator<Item = String> + use<> {
         let in_pool = (!self.pool.is_empty()).then(|| format!("{}/{}", self.pool, self.name));
         in_pool
@@ -173,7 +175,8 @@ impl PoolServer {
             || (self.address.is_some() && target.parse().ok() == self.address)
     }
 
-    /// Whether a selector means this server: its name, a scope, or its host with or without the port.
+    /// Whether a selector means this server: its name, a scope, or its host with or without the
+    /// port.
     pub(crate) fn is_meant_by(&self, selector: &str) -> bool {
         if selector == self.name
             || self.has_scope(selector)
@@ -227,9 +230,11 @@ pub struct Unused {
     pub pool: String,
     /// The cause, for programs.
     pub cause: UnusedCause,
-    /// The explanation, for people. It goes to all nodes whenever it changes, so it should have no counts or times.
+    /// The explanation, for people. It goes to all nodes whenever it changes, so it should have no
+    /// counts or times.
     pub why: String,
-    /// The balancer uses the backend in another pool, as with a replica that takes reads and no writes.
+    /// The balancer uses the backend in another pool, as with a replica that takes reads and no
+    /// writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_used_elsewhere: bool,
 }
@@ -246,8 +251,8 @@ impl Unused {
         }
     }
 
-    /// Creates the reason for a backend that the balancer keeps out because of an order. That order may have ended
-    /// meanwhile.
+    /// Creates the reason for a backend that the balancer keeps out because of an order. That order
+    /// may have ended meanwhile.
     #[must_use]
     pub fn by_order() -> Self {
         Self::new("", UnusedCause::Pending, "an order keeps it out")
@@ -264,21 +269,25 @@ pub struct BalancerView {
     pub is_silent: bool,
     /// Manual settings on the balancer that differ from the fleet's state, by backend.
     pub differs: BTreeMap<String, String>,
-    /// The backends that the balancer cannot use although the fleet has them ready, each with the reason.
+    /// The backends that the balancer cannot use although the fleet has them ready, each with the
+    /// reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unusable: BTreeMap<String, String>,
-    /// The pools in which each backend gets no requests. The [floor](crate::lb::FloorRules) does not count it there.
+    /// The pools in which each backend gets no requests. The [floor](crate::lb::FloorRules) does
+    /// not count it there.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unused: BTreeMap<String, Vec<Unused>>,
-    /// The draining backends of which the balancer cannot tell whether they get requests, each with the cause.
+    /// The draining backends of which the balancer cannot tell whether they get requests, each with
+    /// the cause.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unknown: BTreeMap<String, String>,
     /// The draining backends to which requests can still begin, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lingering: BTreeMap<String, String>,
-    /// The backends whose drain an old worker process does not know of, each with that worker's description. Such a backend
-    /// is drained once the worker has not used it for a while, but a strict wait goes on until the worker has exited. An
-    /// agent that cannot see a balancer's processes enters its drained backends here too.
+    /// The backends whose drain an old worker process does not know of, each with that worker's
+    /// description. Such a backend is drained once the worker has not used it for a while, but a
+    /// strict wait goes on until the worker has exited. An agent that cannot see a balancer's
+    /// processes enters its drained backends here too.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub old_workers: BTreeMap<String, String>,
     /// The drained backends for which the evidence proves less than usual, each with the reason.
@@ -287,7 +296,8 @@ pub struct BalancerView {
     /// A fault that affects the whole balancer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<BalancerStatus>,
-    /// The balancer obeys orders for the [scopes](PoolServer::scopes) of its `servers`, and reports on them in `carried`.
+    /// The balancer obeys orders for the [scopes](PoolServer::scopes) of its `servers`, and reports
+    /// on them in `carried`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_scopes: bool,
     /// The names of the backends in each pool of the balancer's own configuration.
@@ -296,16 +306,17 @@ pub struct BalancerView {
     /// The balancer's servers. An answer to another node's query omits them if there are thousands.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<PoolServer>,
-    /// The pools from which the balancer can take backends; `None` if that is not known. A silent balancer without a report
-    /// holds up only the drains in these pools.
+    /// The pools from which the balancer can take backends; `None` if that is not known. A silent
+    /// balancer without a report holds up only the drains in these pools.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pools: Option<BTreeSet<String>>,
-    /// The balancer takes all its backends from the shared list. If its node is lost, it holds up only the drains in its
-    /// `pools`.
+    /// The balancer takes all its backends from the shared list. If its node is lost, it holds up
+    /// only the drains in its `pools`.
     #[serde(skip)]
     pub follows_only_list: bool,
-    /// The [ids](super::Order::id) of the latest orders that were known before the balancer was read. The report confirms
-    /// no other drain, even if it does not list that drain's backend. With `None`, it can confirm every drain.
+    /// The [ids](super::Order::id) of the latest orders that were known before the balancer was
+    /// read. The report confirms no other drain, even if it does not list that drain's backend.
+    /// With `None`, it can confirm every drain.
     #[serde(skip)]
     pub read_after: Option<BTreeSet<String>>,
 }

@@ -1,4 +1,5 @@
-//! Logs at `debug` where each drain waits, and why. A mere change in the number of connections makes no line.
+//! Logs at `debug` where each drain waits, and why. A mere change in the number of connections
+//! makes no line.
 
 use std::collections::BTreeMap;
 
@@ -112,7 +113,8 @@ fn why_at_balancer(answer: DrainAnswer) -> Option<String> {
     }
 }
 
-/// Logs why each standing drain waits, after the log level was raised. A held drain may not change for hours.
+/// Logs why each standing drain waits, after the log level was raised. A held drain may not change
+/// for hours.
 #[cfg(feature = "agent")]
 pub fn log_standing_drains(drains: &super::Drains) {
     drains

@@ -1,7 +1,8 @@
-//! Shared drains: every balancer stops using a backend, and reports when its last request there has ended.
+//! Shared drains: every balancer stops using a backend, and reports when its last request there has
+//! ended.
 //!
-//! Take the [`Drains`] from [`Fleet::drains`](super::Fleet::drains), or attach them alone. A [`Pool`](super::Pool) obeys
-//! drains and reports its progress by itself.
+//! Take the [`Drains`] from [`Fleet::drains`](super::Fleet::drains), or attach them alone. A
+//! [`Pool`](super::Pool) obeys drains and reports its progress by itself.
 //!
 //! | to | use |
 //! |---|---|
@@ -10,8 +11,8 @@
 //! | put it back | [`Drains::cancel`] |
 //! | obey drains without a fleet | [`Drains::is_active`], then [`Drains::complete`] |
 
-// `orders` has the logic; `open_counts` sums up this node's open requests, `program` counts those of the program, and
-// `evidence` is a balancer's report. `log` explains why a drain waits.
+// `orders` has the logic; `open_counts` sums up this node's open requests, `program` counts those
+// of the program, and `evidence` is a balancer's report. `log` explains why a drain waits.
 
 pub(super) mod evidence;
 pub(crate) mod log;
@@ -52,9 +53,9 @@ const REST_MIN: Duration = Duration::from_secs(1);
 
 /// An order to drain a target.
 ///
-/// An operator can write one by hand:
-/// `phalanx --json set drain web-1 '{"proxy_name":"web","who":"alice","why":"kernel update"}'`. `phalanx remove drain web-1`
-/// ends an order, even if a program gave it.
+/// An operator can write one by hand: `phalanx --json set drain web-1
+/// '{"proxy_name":"web","who":"alice","why":"kernel update"}'`. `phalanx remove drain
+/// web-1` ends an order, even if a program gave it.
 ///
 /// # Examples
 /// ```
@@ -74,15 +75,16 @@ pub struct Drain {
     /// A human-readable reason.
     #[serde(default)]
     pub why: String,
-    /// How long the order lasts before the target is active again; `None` means until it is cancelled. An order written
-    /// as a plain record, without [`Drains::start`], expires only through its
-    /// [time to live](crate::state::WriteOptions::with_ttl).
+    /// How long the order lasts before the target is active again; `None` means until it is
+    /// cancelled. An order written as a plain record, without [`Drains::start`], expires only
+    /// through its [time to live](crate::state::WriteOptions::with_ttl).
     #[serde(default, rename = "deadline_ms", with = "super::ms_option")]
     pub deadline: Option<Duration>,
     /// Balancers obey the order even if that takes a pool below its [floor](super::FloorRules).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub below_floor: bool,
-    /// Agents end the connections that are still open after this time, if their balancer can. A program must do so itself.
+    /// Agents end the connections that are still open after this time, if their balancer can. A
+    /// program must do so itself.
     #[serde(
         default,
         rename = "close_after_ms",
@@ -90,7 +92,8 @@ pub struct Drain {
         skip_serializing_if = "Option::is_none"
     )]
     pub close_after: Option<Duration>,
-    /// The time of the order that this one repeats, in milliseconds since 1970. The deadline counts from then.
+    /// The time of the order that this one repeats, in milliseconds since 1970. The deadline counts
+    /// from then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) repeats: Option<u64>,
     /// All pools in which the order's author has found the target. Empty if they are not known.
@@ -116,14 +119,17 @@ pub struct Drain {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DrainRules {
-    /// How long a drain waits for a node that may still have connections: one that vanished without leaving, or that left
-    /// while its [`Fleet`](super::Fleet) counted open requests. A program also has this long to show that it has the
-    /// target, by reporting progress or by calling [`Drains::is_active`] in the second half of the period. A shorter time
-    /// risks the connections of balancers that come back; a longer one keeps drains waiting for dead nodes. Default: 60 s.
+    /// How long a drain waits for a node that may still have connections: one that vanished without
+    /// leaving, or that left while its [`Fleet`](super::Fleet) counted open requests. A program
+    /// also has this long to show that it has the target, by reporting progress or by calling
+    /// [`Drains::is_active`] in the second half of the period. A shorter time risks the connections
+    /// of balancers that come back; a longer one keeps drains waiting for dead nodes. Default:
+    /// 60 s.
     pub absence: Duration,
-    /// Whether drains also wait for a node that has left without reporting whether its balancers keep running. They then
-    /// treat it like a vanished node. A [`Fleet`](super::Fleet) of this version reports that. An agent of an earlier
-    /// version does not, although its balancer goes on serving. Agents set this. Default: `false`.
+    /// Whether drains also wait for a node that has left without reporting whether its balancers
+    /// keep running. They then treat it like a vanished node. A [`Fleet`](super::Fleet) of this
+    /// version reports that. An agent of an earlier version does not, although its balancer goes on
+    /// serving. Agents set this. Default: `false`.
     pub doubts_leavers: bool,
 }
 
@@ -228,21 +234,23 @@ pub struct NodeProgress {
     /// The node is gone, and may still have connections: see [`DrainRules::absence`].
     #[serde(default)]
     pub is_missing: bool,
-    /// The reason why the node does not obey the order: a pool is at its floor, or the node is frozen or only observes.
+    /// The reason why the node does not obey the order: a pool is at its floor, or the node is
+    /// frozen or only observes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<String>,
-    /// Set if one of the node's balancers cannot tell whether the target gets requests. The text names that balancer and
-    /// the cause.
+    /// Set if one of the node's balancers cannot tell whether the target gets requests. The text
+    /// names that balancer and the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unknown: Option<String>,
-    /// Describes an old worker process of a balancer that could not be given the order. `done` disregards it, because it
-    /// has not used the target for a while. It may still send a request.
+    /// Describes an old worker process of a balancer that could not be given the order. `done`
+    /// disregards it, because it has not used the target for a while. It may still send a request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub old_worker: Option<String>,
     /// The reason why `done` proves less than usual at a balancer of the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caveat: Option<String>,
-    /// The node is `done` by its program's count of requests. The program may keep idle connections to the target.
+    /// The node is `done` by its program's count of requests. The program may keep idle connections
+    /// to the target.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub counts_requests: bool,
 }
@@ -261,21 +269,24 @@ pub struct DrainView {
     pub waiting_for: BTreeSet<NodeId>,
     /// The progress of each live or missing node.
     pub nodes: BTreeMap<NodeId, NodeProgress>,
-    /// The nodes that are no longer waited for, and have never confirmed. Their balancers may still use the target.
+    /// The nodes that are no longer waited for, and have never confirmed. Their balancers may still
+    /// use the target.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unconfirmed: BTreeSet<NodeId>,
 }
 
 /// Shared drains: a target drained through any node is drained at every node.
 ///
-/// An order lasts until it is cancelled or its deadline passes, even if the node that gave it dies or this node is
-/// stopped. An order wins over a concurrent cancel, which ends only the orders that its node has seen.
+/// An order lasts until it is cancelled or its deadline passes, even if the node that gave it dies
+/// or this node is stopped. An order wins over a concurrent cancel, which ends only the orders that
+/// its node has seen.
 ///
-/// The target is drained once every node that has it has called [`complete`](Self::complete). The drain does not wait
-/// for a node that left, unless its [balancer](super::Fleet::balancer) keeps running. For such a node, and for one that has
-/// vanished, it waits a minute ([`DrainRules::absence`]) or until the node is [forgotten](crate::Cluster::forget). A
-/// program that neither reports progress nor keeps calling [`is_active`](Self::is_active) for a minute is assumed not to
-/// have the target; [`set_serving`](Self::set_serving) avoids that wait.
+/// The target is drained once every node that has it has called [`complete`](Self::complete). The
+/// drain does not wait for a node that left, unless its [balancer](super::Fleet::balancer) keeps
+/// running. For such a node, and for one that has vanished, it waits a minute
+/// ([`DrainRules::absence`]) or until the node is [forgotten](crate::Cluster::forget). A program
+/// that neither reports progress nor keeps calling [`is_active`](Self::is_active) for a minute is
+/// assumed not to have the target; [`set_serving`](Self::set_serving) avoids that wait.
 ///
 /// Clones are cheap. The table is detached when the last clone is dropped.
 ///
@@ -334,7 +345,8 @@ impl Drains {
     /// Attaches a table with custom rules.
     ///
     /// # Errors
-    /// [`Error::InvalidReport`] unless the absence has 1 ms to 366 days; those of [`attach`](Self::attach).
+    /// [`Error::InvalidReport`] unless the absence has 1 ms to 366 days; those of
+    /// [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: DrainRules) -> Result<Self, Error> {
         let table = AttachedTable::attach(cluster, Self::prepare(cluster, rules)?, check_record)?;
         Ok(Self::new(table, Arc::default()))
@@ -353,13 +365,14 @@ impl Drains {
         }))
     }
 
-    /// Starts draining a target and returns the order. It replaces earlier orders for the target and keeps their
-    /// progress.
+    /// Starts draining a target and returns the order. It replaces earlier orders for the target
+    /// and keeps their progress.
     ///
     /// # Errors
-    /// [`Error::NotRunning`] or [`Error::TypeDisabled`] if the order cannot be shared; [`Error::InvalidKey`] unless the
-    /// target's name has 1 to 479 bytes; [`Error::InvalidReport`] if a text has more than 1,024 bytes or the deadline
-    /// is not between 1 ms and 366 days; [`Error::Forbidden`].
+    /// [`Error::NotRunning`] or [`Error::TypeDisabled`] if the order cannot be shared;
+    /// [`Error::InvalidKey`] unless the target's name has 1 to 479 bytes; [`Error::InvalidReport`]
+    /// if a text has more than 1,024 bytes or the deadline is not between 1 ms and 366 days;
+    /// [`Error::Forbidden`].
     pub fn start(&self, target: impl AsRef<str>, drain: Drain) -> Result<Order, Error> {
         let target = target.as_ref();
         self.replace(
@@ -413,7 +426,8 @@ impl Drains {
         })
     }
 
-    /// Cancels the target's orders that this node has seen, making it active again. Returns whether there were any.
+    /// Cancels the target's orders that this node has seen, making it active again. Returns whether
+    /// there were any.
     ///
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::TypeDisabled`]; [`Error::Forbidden`].
@@ -466,7 +480,8 @@ impl Drains {
 
     /// Reports that this node has no connections to a target and opens no new ones.
     ///
-    /// The report stays valid while the target drains without interruption, even under another order.
+    /// The report stays valid while the target drains without interruption, even under another
+    /// order.
     ///
     /// # Errors
     /// [`Error::NotDraining`] if no order is in force.
@@ -489,8 +504,8 @@ impl Drains {
         }
     }
 
-    /// Declares whether this node uses a target at all, so that drains need not wait to find out. Needs no order in
-    /// force.
+    /// Declares whether this node uses a target at all, so that drains need not wait to find out.
+    /// Needs no order in force.
     ///
     /// # Errors
     /// [`Error::InvalidKey`] unless the target's name has 1 to 479 bytes.
@@ -511,7 +526,8 @@ impl Drains {
             .look(target.as_ref(), |view| view.cloned().unwrap_or_default())
     }
 
-    /// Whether a target takes new connections. This does not take the table's lock, so it can be called for each request.
+    /// Whether a target takes new connections. This does not take the table's lock, so it can be
+    /// called for each request.
     #[must_use]
     pub fn is_active(&self, target: impl AsRef<str>) -> bool {
         let target = target.as_ref();
@@ -523,7 +539,8 @@ impl Drains {
         false
     }
 
-    /// Notes a question about a drained target. A program that keeps asking has the target, and may have connections to it.
+    /// Notes a question about a drained target. A program that keeps asking has the target, and may
+    /// have connections to it.
     pub(super) fn note_interest(&self, target: &str) {
         self.0.asked.look(target, |asked| {
             if let Some(asked) = asked {
@@ -538,14 +555,17 @@ impl Drains {
         self.0.table.views().all_cloned()
     }
 
-    /// Waits until a target is drained, even if the order has not reached this node yet. A zero limit checks once.
+    /// Waits until a target is drained, even if the order has not reached this node yet. A zero
+    /// limit checks once.
     ///
-    /// After [`DrainRules::absence`], a node that is cut off or has never joined counts only the nodes that it reaches. Before
-    /// you stop the backend, check [`Cluster::wait_synced`] and [`DrainView::unconfirmed`].
+    /// After [`DrainRules::absence`], a node that is cut off or has never joined counts only the
+    /// nodes that it reaches. Before you stop the backend, check [`Cluster::wait_synced`] and
+    /// [`DrainView::unconfirmed`].
     ///
     /// # Errors
-    /// [`Error::Timeout`] after `limit`, naming the pending nodes; [`Error::NotDraining`] if the orders are cancelled
-    /// or expire meanwhile; [`Error::NotRunning`] if the node is or gets stopped.
+    /// [`Error::Timeout`] after `limit`, naming the pending nodes; [`Error::NotDraining`] if the
+    /// orders are cancelled or expire meanwhile; [`Error::NotRunning`] if the node is or gets
+    /// stopped.
     ///
     /// # Examples
     /// ```

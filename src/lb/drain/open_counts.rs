@@ -1,4 +1,5 @@
-//! Sums up the requests and connections that this node's program and external balancers have open, for drain progress.
+//! Sums up the requests and connections that this node's program and external balancers have open,
+//! for drain progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,7 +14,8 @@ pub(in crate::lb) const PROGRAM: &str = "program";
 /// The reports of this node's balancers, and the other local facts on which its progress depends.
 #[derive(Default)]
 pub(crate) struct Locals {
-    /// The fleet is attached, and knows whether a replaced process lives. Before, it confirms no drain.
+    /// The fleet is attached, and knows whether a replaced process lives. Before, it confirms no
+    /// drain.
     pub(crate) is_fleet: bool,
     /// The node tells the others whether its load outlasts it. An onlooker need not.
     pub(in crate::lb) is_announced: bool,
@@ -21,13 +23,14 @@ pub(crate) struct Locals {
     pub(in crate::lb) left_with_requests: bool,
     /// Shared, so that a reader copies a large report outside the fleet's lock.
     pub(crate) balancers: BTreeMap<String, Arc<BalancerView>>,
-    /// The ids of the orders that are on this node's disk, or the reason why none gets there. `None` if the node keeps no
-    /// records there.
+    /// The ids of the orders that are on this node's disk, or the reason why none gets there.
+    /// `None` if the node keeps no records there.
     pub(in crate::lb) saved: Option<Result<BTreeSet<String>, String>>,
 }
 
 impl Locals {
-    /// The node's report on itself: whether a balancer or the program would go on serving after it has left.
+    /// The node's report on itself: whether a balancer or the program would go on serving after it
+    /// has left.
     pub(super) fn of_node(&self, program: &ProgramLoad) -> Progress {
         let mut conditions = self
             .balancers
@@ -43,7 +46,8 @@ impl Locals {
         }
     }
 
-    /// The only pools to which the node's balancers send requests, if they take all their backends from the shared list.
+    /// The only pools to which the node's balancers send requests, if they take all their backends
+    /// from the shared list.
     ///
     /// A balancer's own configuration may have any backend, in a section that no other node knows.
     fn only_pools(&self, program: &ProgramLoad) -> Option<BTreeSet<String>> {
@@ -112,7 +116,8 @@ impl Locals {
             .any(|balancer| balancer.carried.contains_key(target))
     }
 
-    /// The first note on a target in one of the maps of the balancers' reports, with the balancer's name.
+    /// The first note on a target in one of the maps of the balancers' reports, with the balancer's
+    /// name.
     fn note_on(
         &self,
         target: &str,
@@ -123,7 +128,8 @@ impl Locals {
             .find_map(|(name, view)| Some(format!("{name}: {}", notes(view).get(target)?)))
     }
 
-    /// The answer on an order by the disk alone. After a power cut, an order that is not there would be gone.
+    /// The answer on an order by the disk alone. After a power cut, an order that is not there
+    /// would be gone.
     pub(super) fn answer_of_disk(&self, order: &str) -> DrainAnswer {
         match &self.saved {
             Some(Ok(saved)) if !saved.contains(order) => DrainAnswer::Open {

@@ -1,7 +1,8 @@
 //! The logic of drains: the orders in force, each node's progress, and the resulting view.
 //!
-//! Orders are an add-wins set: each has a unique name under its target, and a cancel removes only the orders that its
-//! node has seen. An order therefore survives a concurrent cancel, whatever the order of arrival.
+//! Orders are an add-wins set: each has a unique name under its target, and a cancel removes only
+//! the orders that its node has seen. An order therefore survives a concurrent cancel, whatever the
+//! order of arrival.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,8 +24,9 @@ use crate::{
     NodeId, StateChange, StateType, SyncableState, util::cold::ColdSort as _, util::debug_log,
 };
 
-/// The key of a node's report on itself, which is there before any order: `outlasts` if it has balancers or requests that
-/// would go on without it, and otherwise `apart`. Earlier releases take it for a target that nobody drains.
+/// The key of a node's report on itself, which is there before any order: `outlasts` if it has
+/// balancers or requests that would go on without it, and otherwise `apart`. Earlier releases take
+/// it for a target that nobody drains.
 const OF_NODE: &str = "#balancers";
 
 /// A node's progress report for a target.
@@ -64,7 +66,8 @@ pub(crate) struct Progress {
     pub(super) pools: Option<BTreeSet<String>>,
 }
 
-/// The open requests of the processes that had this node before, by target. A missing target is unknown.
+/// The open requests of the processes that had this node before, by target. A missing target is
+/// unknown.
 pub(in crate::lb) type EarlierLoad = BTreeMap<String, u64>;
 
 #[derive(Clone, Debug)]
@@ -72,7 +75,8 @@ struct Stored {
     order: Order,
     version: u64,
     reading: u64,
-    /// The latest expiry. The store normally expires the order first, but not while the node is stopped.
+    /// The latest expiry. The store normally expires the order first, but not while the node is
+    /// stopped.
     ends: Option<Moment>,
 }
 
@@ -239,7 +243,8 @@ impl DrainLogic {
         }
     }
 
-    /// Reports progress where the load or the orders have changed. A fleet calls this last in each step.
+    /// Reports progress where the load or the orders have changed. A fleet calls this last in each
+    /// step.
     pub(crate) fn report_loads(
         &mut self,
         program: &ProgramLoad,
@@ -319,8 +324,8 @@ impl DrainLogic {
         }
     }
 
-    /// Reports progress from the local load, and returns whether that has changed. A mere change of count waits until it
-    /// `is_due`.
+    /// Reports progress from the local load, and returns whether that has changed. A mere change of
+    /// count waits until it `is_due`.
     fn report_load(
         &mut self,
         target: &Arc<str>,
@@ -339,7 +344,8 @@ impl DrainLogic {
         let reported = self.reported(target);
         let (progress, used) = match load {
             None if reported.apart || (held.is_none() && reported.held.is_none()) => return false,
-            // The hold has ended. The program now reports for itself, or shows that it lacks the target.
+            // The hold has ended. The program now reports for itself, or shows that it lacks the
+            // target.
             None if held.is_none() => (Progress::default(), self.first_use(target, now)),
             None => (
                 Progress {
@@ -616,7 +622,8 @@ impl DrainLogic {
         asked.swap(false, SeqCst)
     }
 
-    /// Drops the orders that are over. Then updates the progress and the views of their targets, and of the `touched` ones.
+    /// Drops the orders that are over. Then updates the progress and the views of their targets,
+    /// and of the `touched` ones.
     fn end_orders(
         &mut self,
         is_over: impl Fn(&Stored) -> bool,

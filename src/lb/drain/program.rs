@@ -1,4 +1,5 @@
-//! Counts the embedding program's open requests, and knows whether it may have some that it does not count.
+//! Counts the embedding program's open requests, and knows whether it may have some that it does
+//! not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -39,7 +40,8 @@ impl Count {
     }
 }
 
-/// Sets a flag on the request path. Only a change writes, so that cores keep sharing its cache line.
+/// Sets a flag on the request path. Only a change writes, so that cores keep sharing its cache
+/// line.
 fn set_seldom(flag: &AtomicBool, value: bool) {
     if flag.load(Relaxed) != value {
         flag.store(value, SeqCst);
@@ -101,7 +103,8 @@ impl ProgramLoad {
         (count, was_idle)
     }
 
-    /// The counter of a listed backend, which stays for as long as the caller keeps it and the backend is listed.
+    /// The counter of a listed backend, which stays for as long as the caller keeps it and the
+    /// backend is listed.
     pub(in crate::lb) fn counter(&self, target: &str) -> Arc<Count> {
         self.counts.get_or(target, Count::new, |count| {
             count.is_removed.store(false, SeqCst)
@@ -144,7 +147,8 @@ impl ProgramLoad {
         }
     }
 
-    /// Forgets the counters that no request or pool has, and that were not used since the last call.
+    /// Forgets the counters that no request or pool has, and that were not used since the last
+    /// call.
     pub(super) fn sweep(&self) {
         self.counts
             .retain(|count| count.was_used.swap(false, SeqCst) || Arc::strong_count(count) > 1);

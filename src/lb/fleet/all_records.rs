@@ -25,7 +25,8 @@ impl MemberRecord {
         matches!(self.info.status, NodeStatus::Dead | NodeStatus::Left)
     }
 
-    /// The whole record of a running process. An earlier release has none, nor has a program without a control socket.
+    /// The whole record of a running process. An earlier release has none, nor has a program
+    /// without a control socket.
     pub(super) fn current(&self) -> Option<&BalancerRecord> {
         self.last
             .as_ref()
@@ -115,7 +116,8 @@ impl BalancerRecords {
         all
     }
 
-    /// Whether every live node with a balancer reports a backend as failing, even if its floor keeps it.
+    /// Whether every live node with a balancer reports a backend as failing, even if its floor
+    /// keeps it.
     pub(crate) fn fails_everywhere(&self, view: &BackendView) -> bool {
         self.current()
             .filter(|(_, record)| record.has_balancer)
@@ -128,7 +130,8 @@ impl BalancerRecords {
             })
     }
 
-    /// Whether a node's floor keeps a backend although it fails. Beyond a record's bound, this node's verdict decides.
+    /// Whether a node's floor keeps a backend although it fails. Beyond a record's bound, this
+    /// node's verdict decides.
     pub(crate) fn is_kept_at(&self, node: &str, view: &BackendView) -> bool {
         let Some(record) = self.0.get(node).and_then(MemberRecord::current) else {
             return false;
@@ -141,7 +144,8 @@ impl BalancerRecords {
         record.kept.contains(&view.name) || (fails_here && record.may_omit_kept())
     }
 
-    /// Takes this node's own verdict out of a view, and says instead where a floor keeps the backend although it fails.
+    /// Takes this node's own verdict out of a view, and says instead where a floor keeps the
+    /// backend although it fails.
     pub(crate) fn replace_verdict(&self, view: &mut BackendView) {
         view.held.take_if(|held| held.cause == HoldCause::Health);
         if !matches!(
@@ -180,7 +184,8 @@ impl BalancerRecords {
 }
 
 impl Fleet {
-    /// For the agent's metrics: the nodes at which each backend gets no requests. A node with balancers has only its own.
+    /// For the agent's metrics: the nodes at which each backend gets no requests. A node with
+    /// balancers has only its own.
     #[doc(hidden)]
     #[must_use]
     pub fn unused_backends(&self, cluster: &Cluster) -> Vec<(NodeId, String, Unused)> {

@@ -6,11 +6,12 @@ use super::{Inner, LoadQueries};
 use crate::lb::external::Carried;
 use crate::lb::{BalancerStatus, BalancerView, DrainAnswer, PoolMember};
 
-/// A handle for reporting an external balancer's load: see [`Fleet::balancer`](super::Fleet::balancer). Dropping it
-/// unregisters the balancer.
+/// A handle for reporting an external balancer's load: see
+/// [`Fleet::balancer`](super::Fleet::balancer). Dropping it unregisters the balancer.
 ///
-/// A drain is complete at this node once all of its balancers obey it and none has anything open. While the node has
-/// a balancer, other nodes' drains wait for it after it has left, as if it had vanished.
+/// A drain is complete at this node once all of its balancers obey it and none has anything open.
+/// While the node has a balancer, other nodes' drains wait for it after it has left, as if it had
+/// vanished.
 ///
 /// # Examples
 /// ```
@@ -71,7 +72,8 @@ impl Balancer {
         }
     }
 
-    /// Replaces the load and the notes of the backends in `part.carried`. The rest of the last report stays.
+    /// Replaces the load and the notes of the backends in `part.carried`. The rest of the last
+    /// report stays.
     pub fn report_part(&self, part: BalancerView) {
         self.update(|balancer| balancer.amend(part));
     }
@@ -81,7 +83,8 @@ impl Balancer {
         self.update(|balancer| balancer.is_silent = true);
     }
 
-    /// Reports that the load on the balancer's backends is unknown, and why. Their drains wait for the next report.
+    /// Reports that the load on the balancer's backends is unknown, and why. Their drains wait for
+    /// the next report.
     pub fn report_silence(&self, fault: BalancerStatus) {
         self.update(|balancer| {
             balancer.is_silent = true;
@@ -89,7 +92,8 @@ impl Balancer {
         });
     }
 
-    /// Returns the balancer's answer on a drain, by its last report; `None` if it does not have that backend.
+    /// Returns the balancer's answer on a drain, by its last report; `None` if it does not have
+    /// that backend.
     #[must_use]
     pub fn answer(&self, backend: impl AsRef<str>) -> Option<DrainAnswer> {
         self.fleet
@@ -98,8 +102,9 @@ impl Balancer {
             .answer(backend.as_ref())
     }
 
-    /// Makes each node's [`Fleet::everywhere`](super::Fleet::everywhere) wait for a fresh report. A balancer whose
-    /// connections are costly to count then needs to count only for these queries, and while a drain waits for it.
+    /// Makes each node's [`Fleet::everywhere`](super::Fleet::everywhere) wait for a fresh report. A
+    /// balancer whose connections are costly to count then needs to count only for these queries,
+    /// and while a drain waits for it.
     ///
     /// # Examples
     /// ```
@@ -117,19 +122,21 @@ impl Balancer {
         self.fleet.on_demand.add()
     }
 
-    /// Reports all manual settings on the balancer that differ from the fleet's state: one readable line per backend.
+    /// Reports all manual settings on the balancer that differ from the fleet's state: one readable
+    /// line per backend.
     pub fn report_overrides(&self, differences: BTreeMap<String, String>) {
         self.update(|balancer| balancer.differs = differences);
     }
 
-    /// Reports all backends that the balancer cannot use although they are ready, each with the reason.
+    /// Reports all backends that the balancer cannot use although they are ready, each with the
+    /// reason.
     pub fn report_unusable(&self, unusable: BTreeMap<String, String>) {
         self.update(|balancer| balancer.unusable = unusable);
     }
 
     /// Reports the backends of the balancer's own configuration, by pool and name, so that the
-    /// [floor](crate::lb::FloorRules) protects these pools too. Report them before the node starts: an order for a
-    /// backend that is in no pool is obeyed at once.
+    /// [floor](crate::lb::FloorRules) protects these pools too. Report them before the node starts:
+    /// an order for a backend that is in no pool is obeyed at once.
     pub fn report_pools(&self, pools: BTreeMap<String, BTreeMap<String, PoolMember>>) {
         self.fleet.configure(&self.name, pools);
     }

@@ -1,5 +1,5 @@
-//! Runs a program's [`HealthRule::Custom`](crate::lb::HealthRule::Custom) outside the fleet's lock and thread, where it would
-//! delay drains. The verdicts return as an input.
+//! Runs a program's [`HealthRule::Custom`](crate::lb::HealthRule::Custom) outside the fleet's lock
+//! and thread, where it would delay drains. The verdicts return as an input.
 
 use std::sync::{Arc, Mutex, Weak, mpsc};
 
@@ -49,7 +49,8 @@ impl RunningFleet {
     }
 }
 
-/// `turn` is locked from the reading of the reports until their verdicts are published, so that verdicts keep their order.
+/// `turn` is locked from the reading of the reports until their verdicts are published, so that
+/// verdicts keep their order.
 fn run_rule(host: &Weak<TableHost<RunningFleet>>, turn: &Mutex<()>) {
     let Some(host) = host.upgrade() else { return };
     let mut lines = DeferredLogs::default();

@@ -1,4 +1,5 @@
-//! A precomputed set of the backends that take no requests, which the request path reads without locks.
+//! A precomputed set of the backends that take no requests, which the request path reads without
+//! locks.
 
 use std::sync::Arc;
 
@@ -15,7 +16,8 @@ type Shard = ArcSwap<HashTable<(Arc<str>, BackendState)>>;
 pub(super) struct RequestGate(Sharded<Shard>);
 
 impl RequestGate {
-    /// The reason why a backend takes no requests, if there is one. Every drain counts as `Draining`.
+    /// The reason why a backend takes no requests, if there is one. Every drain counts as
+    /// `Draining`.
     pub(super) fn get(&self, name: &str) -> Option<BackendState> {
         let (hash, shard) = self.0.place(name);
         shard

@@ -1,4 +1,5 @@
-//! Resolves host names in the background, and chooses the one address of a backend that balancers and checks both use.
+//! Resolves host names in the background, and chooses the one address of a backend that balancers
+//! and checks both use.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,10 +17,12 @@ use crate::util::task::boxed;
 use crate::util::{clock, human::is_mistyped_ip, sync::lock};
 
 const REFRESH: Duration = Duration::from_secs(30);
-/// A name that nobody has asked for during this time is forgotten. The longest interval of checks is an hour.
+/// A name that nobody has asked for during this time is forgotten. The longest interval of checks
+/// is an hour.
 const UNUSED: Duration = Duration::from_secs(2 * 3_600);
 
-/// A cache of lookups, shared by a node's pools, balancers and checks. Its methods need a tokio runtime.
+/// A cache of lookups, shared by a node's pools, balancers and checks. Its methods need a tokio
+/// runtime.
 #[derive(Clone)]
 pub struct Names {
     fleet: Weak<Inner>,
@@ -31,9 +34,11 @@ pub struct Names {
 #[derive(Default)]
 struct Known {
     lookups: BTreeMap<String, Lookup>,
-    /// The address in use, by backend. It stays while the backend's name resolves to nothing that is allowed.
+    /// The address in use, by backend. It stays while the backend's name resolves to nothing that
+    /// is allowed.
     chosen: BTreeMap<String, SocketAddr>,
-    /// The addresses at which this node's pools have failed, by backend, the latest last. They take turns after the others.
+    /// The addresses at which this node's pools have failed, by backend, the latest last. They take
+    /// turns after the others.
     failed: BTreeMap<String, Vec<SocketAddr>>,
 }
 
@@ -74,7 +79,8 @@ impl Names {
         (allowed.first().copied(), found.is_none())
     }
 
-    /// Returns the allowed addresses of a listed backend, beginning with the one in use. Waits for the first lookup.
+    /// Returns the allowed addresses of a listed backend, beginning with the one in use. Waits for
+    /// the first lookup.
     pub async fn of_listed(&self, backend: &str, text: &str) -> Vec<SocketAddr> {
         if let Ok(address) = text.parse() {
             return vec![address];
@@ -97,8 +103,8 @@ impl Names {
         }
     }
 
-    /// Notes that a pool could not connect. If the backend's name has other addresses, returns the one to use now, and
-    /// whether that has failed too. Needs no runtime.
+    /// Notes that a pool could not connect. If the backend's name has other addresses, returns the
+    /// one to use now, and whether that has failed too. Needs no runtime.
     pub(super) fn after_failure(
         &self,
         view: &BackendView,
@@ -181,7 +187,8 @@ impl Names {
         allowed
     }
 
-    /// Returns the cached addresses, or `None` until the first lookup has ended. Starts a lookup if one is due.
+    /// Returns the cached addresses, or `None` until the first lookup has ended. Starts a lookup if
+    /// one is due.
     #[must_use]
     pub fn lookup(&self, text: &str) -> Option<Vec<SocketAddr>> {
         if let Ok(address) = text.parse() {
@@ -233,7 +240,8 @@ impl Names {
         known.failed.remove(backend);
     }
 
-    /// Forgets the addresses of the backends that are not listed, and the names that are no longer asked for.
+    /// Forgets the addresses of the backends that are not listed, and the names that are no longer
+    /// asked for.
     pub fn retain(&self, is_listed: impl Fn(&str) -> bool) {
         let Known {
             lookups,

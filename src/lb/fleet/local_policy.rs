@@ -1,4 +1,5 @@
-//! The part of a fleet that no other node can change: the floor, the allowed networks, and freezing.
+//! The part of a fleet that no other node can change: the floor, the allowed networks, and
+//! freezing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,13 +15,15 @@ use crate::lb::{
 };
 use crate::{Error, Options, Value};
 
-/// A node that is cut off for longer misses the waiver, and keeps a pool's last backend until that fails its checks.
+/// A node that is cut off for longer misses the waiver, and keeps a pool's last backend until that
+/// fails its checks.
 const WAIVER_LASTS: Duration = Duration::from_secs(600);
 
 impl Fleet {
-    /// The shared list as this node follows it, by name. Unlike [`Backends::all`](crate::lb::Backends::all), it keeps a
-    /// removed entry that the floor holds, has no address outside the allowed networks, and does not change while the node
-    /// is frozen. A balancer should take its backends from here.
+    /// The shared list as this node follows it, by name. Unlike
+    /// [`Backends::all`](crate::lb::Backends::all), it keeps a removed entry that the floor holds,
+    /// has no address outside the allowed networks, and does not change while the node is frozen. A
+    /// balancer should take its backends from here.
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Backend> {
         let all = self.0.look(FleetState::snapshot).rows.into_iter();
@@ -30,9 +33,9 @@ impl Fleet {
         .collect()
     }
 
-    /// Declares the pools of the program's own configuration, by name, so that the [floor](crate::lb::FloorRules)
-    /// protects them too. The pools of the shared list need no declaration. Call it before the node starts, and whenever
-    /// they change.
+    /// Declares the pools of the program's own configuration, by name, so that the
+    /// [floor](crate::lb::FloorRules) protects them too. The pools of the shared list need no
+    /// declaration. Call it before the node starts, and whenever they change.
     ///
     /// # Examples
     /// ```
@@ -61,14 +64,15 @@ impl Fleet {
         self.0.configure(PROGRAM, pools.collect());
     }
 
-    /// Returns what a drain of the backend would leave of each of its pools at this node. The list is empty if the
-    /// backend is in no pool, or is out of use by an order already.
+    /// Returns what a drain of the backend would leave of each of its pools at this node. The list
+    /// is empty if the backend is in no pool, or is out of use by an order already.
     #[must_use]
     pub fn margins(&self, name: impl AsRef<str>) -> Vec<PoolMargin> {
         self.margins_of(&[(name.as_ref().into(), None)], &[])
     }
 
-    /// The margins after some backends are taken out and others are removed, each from one pool or from all.
+    /// The margins after some backends are taken out and others are removed, each from one pool or
+    /// from all.
     #[doc(hidden)]
     #[must_use]
     pub fn margins_of(
@@ -122,7 +126,8 @@ impl Fleet {
         lacking
     }
 
-    /// The last report of each balancer of this node, by name. The program's own requests are listed under `program`.
+    /// The last report of each balancer of this node, by name. The program's own requests are
+    /// listed under `program`.
     #[must_use]
     pub fn balancers(&self) -> BTreeMap<String, BalancerView> {
         let reports = self.0.reports().into_iter();
@@ -180,8 +185,8 @@ impl Fleet {
         })
     }
 
-    /// Removes a backend from the shared list, and tells all nodes to obey that even below their floor. Returns whether
-    /// it was listed.
+    /// Removes a backend from the shared list, and tells all nodes to obey that even below their
+    /// floor. Returns whether it was listed.
     ///
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::InvalidKey`] unless the name has 1 to 512 bytes.
@@ -205,8 +210,9 @@ impl Fleet {
         Ok(())
     }
 
-    /// Takes the addresses to which a backend's host name has resolved, and returns those that lie in the
-    /// [allowed networks](super::FleetRules::backend_networks). If none does, the backend's view says so.
+    /// Takes the addresses to which a backend's host name has resolved, and returns those that lie
+    /// in the [allowed networks](super::FleetRules::backend_networks). If none does, the backend's
+    /// view says so.
     pub fn allowed_addresses(
         &self,
         name: impl AsRef<str>,
@@ -231,7 +237,8 @@ impl Fleet {
         allowed
     }
 
-    /// Whether a listed `HOST:PORT` lies in the allowed networks; `None` until its host's first lookup has ended.
+    /// Whether a listed `HOST:PORT` lies in the allowed networks; `None` until its host's first
+    /// lookup has ended.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn allows_address(&self, text: &str) -> Option<bool> {
         let networks = &self.0.local.networks;
@@ -242,13 +249,14 @@ impl Fleet {
         Some(resolved.iter().any(|at| network::allows(networks, at.ip())))
     }
 
-    /// Makes this node ignore the fleet until [`thaw`](Self::thaw). It keeps the entries and drains that it has now, and
-    /// follows only its own checks and breakers. A drain that it does not obey shows this node as the cause of the wait.
-    /// The call needs no network. Returns `false` if the node was frozen already.
+    /// Makes this node ignore the fleet until [`thaw`](Self::thaw). It keeps the entries and drains
+    /// that it has now, and follows only its own checks and breakers. A drain that it does not obey
+    /// shows this node as the cause of the wait. The call needs no network. Returns `false` if the
+    /// node was frozen already.
     ///
     /// # Errors
-    /// [`Error::File`] if the [memory file](super::FleetRules::memory_file) cannot be written. The node is frozen all
-    /// the same, but a restart would thaw it.
+    /// [`Error::File`] if the [memory file](super::FleetRules::memory_file) cannot be written. The
+    /// node is frozen all the same, but a restart would thaw it.
     pub fn freeze(&self) -> Result<bool, Error> {
         self.0.set_frozen(true)
     }
@@ -256,8 +264,8 @@ impl Fleet {
     /// Makes a frozen node follow the fleet again. Returns whether it was frozen.
     ///
     /// # Errors
-    /// [`Error::File`] if the memory file cannot be written. The node is thawed all the same, but a restart would
-    /// freeze it again.
+    /// [`Error::File`] if the memory file cannot be written. The node is thawed all the same, but a
+    /// restart would freeze it again.
     pub fn thaw(&self) -> Result<bool, Error> {
         self.0.set_frozen(false)
     }
@@ -274,8 +282,8 @@ impl Fleet {
         self.0.local.observe
     }
 
-    /// Applies the floor for health to a pool whose servers a balancer names itself. Returns which of them health
-    /// excludes.
+    /// Applies the floor for health to a pool whose servers a balancer names itself. Returns which
+    /// of them health excludes.
     #[doc(hidden)]
     #[must_use]
     pub fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {

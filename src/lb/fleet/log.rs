@@ -1,4 +1,5 @@
-//! Logs at `debug` when this node sets a backend aside or does not follow the fleet on it, and when that ends.
+//! Logs at `debug` when this node sets a backend aside or does not follow the fleet on it, and when
+//! that ends.
 
 use super::{state::FleetState, view::FleetRow};
 use crate::lb::{BackendState, BackendView, Hold};

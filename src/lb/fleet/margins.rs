@@ -1,5 +1,6 @@
-//! Tests an order against the floors of all balancers. Their records suffice for listed backends. A node is asked only if
-//! its record cannot tell, or speaks against the order: it may be half a second old.
+//! Tests an order against the floors of all balancers. Their records suffice for listed backends. A
+//! node is asked only if its record cannot tell, or speaks against the order: it may be half a
+//! second old.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,7 +30,8 @@ const ROUND_TRIPS: u32 = 4;
 pub(crate) struct PoolChange {
     /// The backends that are to take no requests.
     pub(crate) taken: Vec<Taken>,
-    /// The backends that leave a pool of the shared list. A balancer's own configuration may keep them there.
+    /// The backends that leave a pool of the shared list. A balancer's own configuration may keep
+    /// them there.
     pub(crate) removed: Vec<Taken>,
     /// The backends that join a pool of the shared list.
     pub(crate) added: Vec<(String, String)>,
@@ -38,7 +40,8 @@ pub(crate) struct PoolChange {
 }
 
 impl PoolChange {
-    /// The effect of writes to the list. A backend that gets another address `is_replaced`, or else stays.
+    /// The effect of writes to the list. A backend that gets another address `is_replaced`, or else
+    /// stays.
     pub(crate) fn of(writes: &[EntryWrite], is_replaced: bool) -> Self {
         let mut change = Self::default();
         for write @ EntryWrite { name, old, new, .. } in writes {
@@ -65,7 +68,8 @@ impl PoolChange {
     }
 }
 
-/// The answers of other nodes on the margins after one change. A check of that change does not ask these nodes again.
+/// The answers of other nodes on the margins after one change. A check of that change does not ask
+/// these nodes again.
 #[derive(Default)]
 pub(crate) struct FloorAnswers {
     taken: BTreeSet<Taken>,
@@ -130,8 +134,8 @@ impl Fleet {
         )
     }
 
-    /// Returns the margins that the nodes' records give. Asks the nodes whose records do not suffice, unless they are in
-    /// `answers`, and adds them there.
+    /// Returns the margins that the nodes' records give. Asks the nodes whose records do not
+    /// suffice, unless they are in `answers`, and adds them there.
     pub(crate) async fn ask_floors(
         &self,
         cluster: &Cluster,
@@ -177,8 +181,9 @@ impl Fleet {
         by_node
     }
 
-    /// The servers that these selectors mean at any balancer, with all others of the same names. Also returns the nodes that
-    /// may have further ones, and have not answered although they are alive and can be asked.
+    /// The servers that these selectors mean at any balancer, with all others of the same names.
+    /// Also returns the nodes that may have further ones, and have not answered although they are
+    /// alive and can be asked.
     pub(crate) async fn servers_everywhere(
         &self,
         cluster: &Cluster,
@@ -278,7 +283,8 @@ impl Fleet {
         listed
     }
 
-    /// The number of backends that each pool gains and that work at once. Where somebody checks, a new one must pass first.
+    /// The number of backends that each pool gains and that work at once. Where somebody checks, a
+    /// new one must pass first.
     fn gained<'a>(&self, change: &'a PoolChange) -> SmallMap<&'a str, usize> {
         let removed: BTreeSet<_> = change
             .removed

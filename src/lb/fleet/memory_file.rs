@@ -1,4 +1,5 @@
-//! Saves the steering's memory to [`FleetRules::memory_file`](super::FleetRules::memory_file), and restores it.
+//! Saves the steering's memory to [`FleetRules::memory_file`](super::FleetRules::memory_file), and
+//! restores it.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::{io, path::Path, path::PathBuf, time::Duration};
@@ -38,7 +39,8 @@ pub(super) fn read(path: &Path) -> Result<Option<Memory>, Error> {
     }
 }
 
-/// Saves after each change, so that no step waits for the disk. `saved` is `None` while there is no file.
+/// Saves after each change, so that no step waits for the disk. `saved` is `None` while there is no
+/// file.
 async fn keep_saving(
     file: Weak<MemoryFile>,
     mut revisions: watch::Receiver<Option<u64>>,

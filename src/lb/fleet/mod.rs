@@ -1,14 +1,16 @@
 //! One handle for the backend list, health, circuit breakers and drains.
 //!
-//! `state` is the state machine, `running` performs its effects, and `view` and `published` are for readers. `custom_rule`
-//! runs a program's rule of health, and `readiness` says whether the state can be trusted. `gate` and `requests` serve the request
-//! path. `pools` feeds the program's pools, for which `host_names` resolves host names. `balancer` reports an external
-//! balancer's load, `peer_queries` queries it, and `recount` has balancers count for such a query. `local_policy` has the
-//! floor, freezing and the allowed networks, and `memory_file` saves their state. `unused` has the backends that get no
-//! requests here. `own_record` tells the other nodes of those and of the floors, `all_records` reads theirs, and `margins`
-//! tests an order against all of them. `shares` says what a weight comes to. `saving` keeps a drain unconfirmed until it is
-//! on the disk, and `replaced_process` keeps drains true through an upgrade. `reporting` has a program's metrics.
-//! `log` explains the decisions on backends.
+//! `state` is the state machine, `running` performs its effects, and `view` and `published` are for
+//! readers. `custom_rule` runs a program's rule of health, and `readiness` says whether the state
+//! can be trusted. `gate` and `requests` serve the request path. `pools` feeds the program's pools,
+//! for which `host_names` resolves host names. `balancer` reports an external balancer's load,
+//! `peer_queries` queries it, and `recount` has balancers count for such a query. `local_policy`
+//! has the floor, freezing and the allowed networks, and `memory_file` saves their state. `unused`
+//! has the backends that get no requests here. `own_record` tells the other nodes of those and of
+//! the floors, `all_records` reads theirs, and `margins` tests an order against all of them.
+//! `shares` says what a weight comes to. `saving` keeps a drain unconfirmed until it is on the
+//! disk, and `replaced_process` keeps drains true through an upgrade. `reporting` has a program's
+//! metrics. `log` explains the decisions on backends.
 
 #[cfg(all(feature = "control", unix))]
 mod all_records;
@@ -87,7 +89,8 @@ use super::{
 use crate::driver::{ANY_RECORD, Driver, Threads, Transition};
 use crate::{Cluster, Error, Subscription, map::link::FeedThread, util::sync::lock};
 
-/// Settings of a [`Fleet`]. Use the same `health`, `circuits` and `drains` on all nodes; the others are local.
+/// Settings of a [`Fleet`]. Use the same `health`, `circuits` and `drains` on all nodes; the others
+/// are local.
 ///
 /// # Examples
 /// ```
@@ -110,29 +113,33 @@ pub struct FleetRules {
     pub circuits: CircuitRule,
     /// Settings of the [`Drains`].
     pub drains: DrainRules,
-    /// How long a circuit stays open after too many requests [failed](Open::failed): 1 ms to 366 days. A longer time
-    /// avoids more failures; a shorter one brings a recovered backend back sooner. Default: 10 s.
+    /// How long a circuit stays open after too many requests [failed](Open::failed): 1 ms to 366
+    /// days. A longer time avoids more failures; a shorter one brings a recovered backend back
+    /// sooner. Default: 10 s.
     pub open_for: Duration,
-    /// The floor: the smallest part of each pool that keeps taking requests at this node. By default it holds back no
-    /// order, and other nodes' checks and circuits never empty a pool.
+    /// The floor: the smallest part of each pool that keeps taking requests at this node. By
+    /// default it holds back no order, and other nodes' checks and circuits never empty a pool.
     pub min_ready: FloorRules,
-    /// The networks in which listed addresses may lie. For an address outside them, [`Fleet::entries`] and the views keep
-    /// the previous one. Default: empty, which allows all.
+    /// The networks in which listed addresses may lie. For an address outside them,
+    /// [`Fleet::entries`] and the views keep the previous one. Default: empty, which allows all.
     pub backend_networks: Vec<IpNetwork>,
-    /// If set, a backend that is newly listed in a checked pool takes requests only after its first good check, or after
-    /// this time if nobody checks it: 1 ms to 366 days. Default: `None`, so it takes requests at once.
+    /// If set, a backend that is newly listed in a checked pool takes requests only after its first
+    /// good check, or after this time if nobody checks it: 1 ms to 366 days. Default: `None`, so it
+    /// takes requests at once.
     pub first_check: Option<Duration>,
-    /// Whether this node only observes. Every backend then takes requests, the views show what the fleet would do, and
-    /// drains name this node as not obeying. Default: `false`.
+    /// Whether this node only observes. Every backend then takes requests, the views show what the
+    /// fleet would do, and drains name this node as not obeying. Default: `false`.
     pub observe: bool,
-    /// The file in which this node remembers that it is frozen, and which orders it has obeyed and held. Without it, a
-    /// restart thaws the node and applies the floor to all orders anew. Default: `None`.
+    /// The file in which this node remembers that it is frozen, and which orders it has obeyed and
+    /// held. Without it, a restart thaws the node and applies the floor to all orders anew.
+    /// Default: `None`.
     pub memory_file: Option<PathBuf>,
-    /// The node is `phalanx agent`. It reads the views only for its balancers, has exactly the floors of its settings,
-    /// and does not steer by saved state. Not stable API.
+    /// The node is `phalanx agent`. It reads the views only for its balancers, has exactly the
+    /// floors of its settings, and does not steer by saved state. Not stable API.
     #[doc(hidden)]
     pub is_agent: bool,
-    /// The agent has no balancer. It holds no order, and shows what the balancers report. Not stable API.
+    /// The agent has no balancer. It holds no order, and shows what the balancers report. Not
+    /// stable API.
     #[doc(hidden)]
     pub has_no_balancer: bool,
 }
@@ -157,10 +164,11 @@ impl Default for FleetRules {
 
 /// A balancer's one handle for the shared backend list, health, circuit breakers and drains.
 ///
-/// Let a [`pool`](Self::pool) choose the backend of each request. A program that chooses for itself calls
-/// [`try_open`](Self::try_open), and keeps the guard until the request ends.
+/// Let a [`pool`](Self::pool) choose the backend of each request. A program that chooses for itself
+/// calls [`try_open`](Self::try_open), and keeps the guard until the request ends.
 ///
-/// Clones are cheap. A table is detached when the last clone of both the fleet and the table is dropped.
+/// Clones are cheap. A table is detached when the last clone of both the fleet and the table is
+/// dropped.
 ///
 /// # Drains
 ///
@@ -249,7 +257,8 @@ impl Fleet {
     /// Attaches the tables with the default rules.
     ///
     /// # Errors
-    /// [`Error::TableAttached`] if one of these tables is attached already; [`Error::NoThread`]; [`Error::System`].
+    /// [`Error::TableAttached`] if one of these tables is attached already; [`Error::NoThread`];
+    /// [`Error::System`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
         Self::attach_with(cluster, FleetRules::default())
     }
@@ -257,7 +266,8 @@ impl Fleet {
     /// Attaches the tables with custom rules.
     ///
     /// # Errors
-    /// [`Error::InvalidReport`] if a rule is out of range; [`Error::File`] if the memory file cannot be read; any error of [`attach`](Self::attach).
+    /// [`Error::InvalidReport`] if a rule is out of range; [`Error::File`] if the memory file
+    /// cannot be read; any error of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: FleetRules) -> Result<Self, Error> {
         let inner = Arc::new(Inner::attach(cluster, rules)?);
         inner.answer_queries(cluster)?;
@@ -306,7 +316,8 @@ impl Fleet {
 
     /// Returns everything known about a backend. An unknown backend is ready.
     ///
-    /// A program that has seen a backend ready may use it, so its drain [waits for the program](Self#drains).
+    /// A program that has seen a backend ready may use it, so its drain
+    /// [waits for the program](Self#drains).
     #[must_use]
     pub fn view(&self, name: impl AsRef<str>) -> BackendView {
         let view = self.look(name);
@@ -316,8 +327,9 @@ impl Fleet {
         view
     }
 
-    /// Returns the view of every backend that is known from the shared list, a check, a circuit, a drain or a balancer of
-    /// this node. From this call on, drains [wait for the program](Self#drains).
+    /// Returns the view of every backend that is known from the shared list, a check, a circuit, a
+    /// drain or a balancer of this node. From this call on, drains
+    /// [wait for the program](Self#drains).
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, BackendView> {
         self.0.note_steering();
@@ -333,8 +345,8 @@ impl Fleet {
             .collect()
     }
 
-    /// Calls `callback` with every change of a backend's view, in order, on a dedicated thread. From this call on, drains
-    /// [wait for the program](Self#drains).
+    /// Calls `callback` with every change of a backend's view, in order, on a dedicated thread.
+    /// From this call on, drains [wait for the program](Self#drains).
     pub fn on_change(
         &self,
         callback: impl Fn(&Change<BackendView>) + Send + Sync + 'static,
@@ -344,14 +356,15 @@ impl Fleet {
         self.0.subscribers.subscribe(Box::new(callback))
     }
 
-    /// Returns a stream of all future changes. From this call on, drains [wait for the program](Self#drains).
+    /// Returns a stream of all future changes. From this call on, drains
+    /// [wait for the program](Self#drains).
     pub fn changes(&self) -> ChangeStream<BackendView> {
         self.0.note_steering();
         self.look_at_changes()
     }
 
-    /// Registers an external balancer, such as HAProxy, under a display name. Call it before the node starts, so that
-    /// drains wait for the balancer's first [report](Balancer::report).
+    /// Registers an external balancer, such as HAProxy, under a display name. Call it before the
+    /// node starts, so that drains wait for the balancer's first [report](Balancer::report).
     pub fn balancer(&self, name: impl AsRef<str>) -> Balancer {
         Balancer::new(&self.0, name.as_ref())
     }
@@ -463,7 +476,8 @@ impl Inner {
         self.host.link.driver()
     }
 
-    /// Reads the state between two steps. `look` runs under the fleet's lock, and must not use the fleet.
+    /// Reads the state between two steps. `look` runs under the fleet's lock, and must not use the
+    /// fleet.
     fn look<R>(&self, look: impl FnOnce(&FleetState) -> R) -> R {
         self.host.catch_up();
         self.host.look(|fleet| look(&fleet.state))
@@ -531,7 +545,8 @@ impl Inner {
     /// Notes that the program may steer by this view.
     fn note_seen(&self, view: &BackendView) {
         let program = &self.requests.program;
-        // A program that has given the order asks in order to follow it, and would otherwise wait for itself for ever.
+        // A program that has given the order asks in order to follow it, and would otherwise wait
+        // for itself for ever.
         let me = self.drains.table().node();
         let is_ordered_elsewhere =
             |drain: &DrainView| drain.orders.iter().all(|order| order.given_through != *me);

@@ -1,8 +1,9 @@
-//! A node's record: the condition of its balancers, its floors, and its exceptions to the shared list. Backends that are
-//! well take no room in it.
+//! A node's record: the condition of its balancers, its floors, and its exceptions to the shared
+//! list. Backends that are well take no room in it.
 //!
-//! These are a record, and not the answer to a query. So a command tests an order without a question, every summary line
-//! has them without waiting, and they outlast an agent whose balancer goes on serving.
+//! These are a record, and not the answer to a query. So a command tests an order without a
+//! question, every summary line has them without waiting, and they outlast an agent whose balancer
+//! goes on serving.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,7 +43,8 @@ pub(crate) struct BalancerRecord {
     pub(super) pools: Option<BTreeSet<String>>,
     /// The pools in which no backend takes requests.
     pub(crate) empty: Vec<String>,
-    /// The node's epoch. A later process may be of an earlier release, and leave the fields below as they are.
+    /// The node's epoch. A later process may be of an earlier release, and leave the fields below
+    /// as they are.
     pub(super) epoch: u64,
     /// The node has balancers, or is a program that may send requests.
     pub(crate) has_balancer: bool,
@@ -71,7 +73,8 @@ pub(super) struct Exceptions {
     pub(super) idle: BTreeMap<String, BTreeSet<String>>,
     /// The servers that a balancer's configuration adds to each listed pool.
     pub(super) unlisted: BTreeMap<String, BackendCounts>,
-    /// The listed backends that are backups, or that a balancer also has in another pool. An order on one needs a question.
+    /// The listed backends that are backups, or that a balancer also has in another pool. An order
+    /// on one needs a question.
     pub(super) special: BTreeSet<String>,
 }
 
@@ -134,7 +137,8 @@ impl Fleet {
             .await;
     }
 
-    /// Writes this node's record, unless it is up to date. A failed write is repeated with the next call.
+    /// Writes this node's record, unless it is up to date. A failed write is repeated with the next
+    /// call.
     #[doc(hidden)]
     pub fn share_record(&self, cluster: &Cluster) {
         let of = BuiltIn::Balancers.state_type();
@@ -226,7 +230,8 @@ impl Fleet {
         own.empty = empty.take(POOLS_MAX).collect();
     }
 
-    /// The backends that a balancer of this node uses in none of its pools, although no order says so.
+    /// The backends that a balancer of this node uses in none of its pools, although no order says
+    /// so.
     pub(super) fn unused(&self) -> BTreeMap<String, Unused> {
         let program = &self.0.requests.program;
         let mut all = Vec::new();

@@ -1,4 +1,5 @@
-//! Queries other nodes for what is not replicated: the load and the servers of their balancers, and the margins of their pools.
+//! Queries other nodes for what is not replicated: the load and the servers of their balancers, and
+//! the margins of their pools.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{sync::Arc, time::Duration};
@@ -25,11 +26,12 @@ pub(super) const FLOOR: &str = "phalanx.floor";
 pub(super) const SERVERS: &str = "phalanx.servers";
 /// Extra time beyond the limit, for a loaded machine.
 const GRACE: Duration = Duration::from_secs(1);
-/// A balancer's servers are sent up to this number. They are for people, who see a few hundred at once.
+/// A balancer's servers are sent up to this number. They are for people, who see a few hundred at
+/// once.
 const SERVERS_MAX: usize = 2_000;
 
-/// Encodes the reports as one message, without their details if it is too long. A [`Value`](crate::Value) would hold only a few
-/// thousand backends.
+/// Encodes the reports as one message, without their details if it is too long. A
+/// [`Value`](crate::Value) would hold only a few thousand backends.
 fn encode_load(
     mut balancers: BTreeMap<String, BalancerView>,
 ) -> Result<Vec<u8>, rmp_serde::encode::Error> {
@@ -88,7 +90,8 @@ impl Inner {
             let fleet = fleet.clone();
             Box::pin(async move {
                 if let Some((driver, counted)) = counting {
-                    let _ = driver.within(COUNTS_WITHIN, counted).await; // a late balancer has its last report
+                    // A late balancer has its last report.
+                    let _ = driver.within(COUNTS_WITHIN, counted).await;
                 }
                 let encode = move || {
                     encode_load(
@@ -134,8 +137,8 @@ impl Inner {
 }
 
 impl Fleet {
-    /// Asks every node that has tables for the load of each of its balancers, and waits at most `limit`. A program's
-    /// own requests are listed under `program`.
+    /// Asks every node that has tables for the load of each of its balancers, and waits at most
+    /// `limit`. A program's own requests are listed under `program`.
     ///
     /// # Errors
     /// [`Error::NotRunning`]. A node that does not answer has an error as its entry.
@@ -175,7 +178,8 @@ impl Fleet {
         }
     }
 
-    /// The servers that these selectors mean at this node's balancers, with all others of the same names.
+    /// The servers that these selectors mean at this node's balancers, with all others of the same
+    /// names.
     pub(crate) fn own_servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
         self.0.look(|state| state.drains.locals.servers(selectors))
     }
@@ -203,7 +207,8 @@ impl Fleet {
                 let question = question.clone();
                 asking.spawn(async move {
                     let answer = match driver.why_unreachable(&node) {
-                        // Every order would otherwise wait the whole limit for an answer that cannot come.
+                        // Every order would otherwise wait the whole limit for an answer that
+                        // cannot come.
                         Some(reason) => {
                             let fault = DirectFault::Unreachable { reason };
                             Err(Error::Direct {

@@ -1,4 +1,5 @@
-//! Creates the rosters of the program's pools, and keeps the addresses of their host names up to date.
+//! Creates the rosters of the program's pools, and keeps the addresses of their host names up to
+//! date.
 
 use std::sync::{Arc, Weak};
 use std::{net::SocketAddr, time::Duration};
@@ -12,8 +13,8 @@ use crate::lb::{Backend, Change, Health, drain::Count, steering::Fact};
 use crate::util::task::boxed;
 use crate::{driver::Listening, util::sync::lock};
 
-/// The interval at which host names are looked at. A lookup is repeated far less often, but a check may have found that
-/// another address of the name works.
+/// The interval at which host names are looked at. A lookup is repeated far less often, but a check
+/// may have found that another address of the name works.
 const REVIEW: Duration = Duration::from_secs(2);
 /// The least pause between two reviews, so that the lookups of a long list end in few of them.
 const REST: Duration = Duration::from_millis(5);
@@ -70,7 +71,8 @@ impl Fleet {
             .steering(|steering| steering.passes_other_pool(pool, name))
     }
 
-    /// Turns to another address of the backend's host name. Once all have failed, the failure counts for its circuit.
+    /// Turns to another address of the backend's host name. Once all have failed, the failure
+    /// counts for its circuit.
     fn note_unreachable(&self, count: &Count, address: SocketAddr) {
         let view = self.look(&count.target);
         if let Some((next, has_failed)) = Names::new(self).after_failure(&view, address) {
@@ -111,7 +113,8 @@ impl Inner {
     fn create_roster(self: &Arc<Self>, pool: &str) -> Arc<PoolRoster> {
         let zone = self.driver().and_then(|driver| driver.local_node().zone);
         let rosters = &self.requests.rosters;
-        // Under the fleet's lock, so that no change falls between the members that are read here and the next update.
+        // Under the fleet's lock, so that no change falls between the members that are read here
+        // and the next update.
         self.host.act(|fleet, now, lines| {
             if let Some(roster) = rosters.get(pool) {
                 return roster;
@@ -192,7 +195,8 @@ async fn resolve(fleet: Weak<Inner>, names: Names) {
     }
 }
 
-/// Gives each backend with a host name its current address. Returns whether there is any such backend.
+/// Gives each backend with a host name its current address. Returns whether there is any such
+/// backend.
 fn review(fleet: &Fleet, names: &Names) -> bool {
     let mut has_hosts = false;
     for roster in fleet.0.requests.rosters.all() {

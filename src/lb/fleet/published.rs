@@ -8,7 +8,8 @@ use crate::lb::{Change, table::TableSubscribers};
 
 pub(super) struct PublishedViews {
     pub(super) subscribers: TableSubscribers<BackendView>,
-    /// The last published view of each backend. It is kept up to date only while there are subscribers.
+    /// The last published view of each backend. It is kept up to date only while there are
+    /// subscribers.
     views: BTreeMap<Arc<str>, Arc<BackendView>>,
     /// The backends that were removed while disabled, and of which reports linger.
     removed: BTreeSet<Arc<str>>,
@@ -42,7 +43,8 @@ impl PublishedViews {
         let is_known =
             row.is_known() || (old.is_some() && !had_address && state.drains.locals.has(name));
         let mut new = is_known.then(|| Arc::new(row.view(name, state.health.judge())));
-        // A backend without an entry counts as ready. A reader must not take the removal of a disabled one for its return.
+        // A backend without an entry counts as ready. A reader must not take the removal of a
+        // disabled one for its return.
         let was_removed = self.removed.remove(name);
         let was_disabled = had_address
             && old

@@ -6,13 +6,14 @@ use crate::lb::steering::Steering;
 use crate::{ClusterView, Status};
 
 impl Fleet {
-    /// Whether this node knows enough of the backends and their drains to send requests. A starting balancer should wait
-    /// for this before it takes requests.
+    /// Whether this node knows enough of the backends and their drains to send requests. A starting
+    /// balancer should wait for this before it takes requests.
     ///
-    /// The node must be running, and must have received the cluster's whole state. A frozen node must have had that state
-    /// when it was frozen. If no peer answers for 2 s, [saved](crate::Config::persist_state) or
-    /// [inherited](crate::Cluster::take_over) state is enough. Unlike [`is_current`](Self::is_current), this stays true
-    /// while the node is cut off. With `enabled = false` it is always true.
+    /// The node must be running, and must have received the cluster's whole state. A frozen node
+    /// must have had that state when it was frozen. If no peer answers for 2 s,
+    /// [saved](crate::Config::persist_state) or [inherited](crate::Cluster::take_over) state is
+    /// enough. Unlike [`is_current`](Self::is_current), this stays true while the node is cut off.
+    /// With `enabled = false` it is always true.
     #[must_use]
     pub fn is_synced(&self) -> bool {
         let Some(driver) = self.0.driver() else {
@@ -21,11 +22,12 @@ impl Fleet {
         !driver.is_enabled() || self.has_synced() || self.fallback(&driver).is_some()
     }
 
-    /// Whether the tables are up to date: the node is running, synced and not isolated, and its runtime has run its tasks
-    /// within the last seconds. If this turns `false`, keep serving with the last view.
+    /// Whether the tables are up to date: the node is running, synced and not isolated, and its
+    /// runtime has run its tasks within the last seconds. If this turns `false`, keep serving with
+    /// the last view.
     ///
-    /// With `enabled = false` it is always true. It is also true after a hand-over from a synced process whose peers had
-    /// all left.
+    /// With `enabled = false` it is always true. It is also true after a hand-over from a synced
+    /// process whose peers had all left.
     #[must_use]
     pub fn is_current(&self) -> bool {
         let Some(driver) = self.0.driver() else {

@@ -6,12 +6,14 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::util::sync::lock;
 
-/// A query waits this long for the counts, and then gets the last reports. Agents wait a second for the answer.
+/// A query waits this long for the counts, and then gets the last reports. Agents wait a second for
+/// the answer.
 pub(super) const COUNTS_WITHIN: Duration = Duration::from_millis(600);
 /// The most queries that wait for one balancer. Further ones get its last report at once.
 const WAITING_MAX: usize = 256;
 
-/// The queries for a balancer's load: see [`Balancer::load_queries`](super::Balancer::load_queries).
+/// The queries for a balancer's load: see
+/// [`Balancer::load_queries`](super::Balancer::load_queries).
 #[derive(Debug)]
 pub struct LoadQueries(mpsc::Receiver<LoadQuery>);
 
@@ -23,7 +25,8 @@ pub struct LoadQuery {
 }
 
 impl LoadQueries {
-    /// Waits for the next query. Returns `None` once the fleet is gone. Cancelling the wait loses no query.
+    /// Waits for the next query. Returns `None` once the fleet is gone. Cancelling the wait loses
+    /// no query.
     pub async fn recv(&mut self) -> Option<LoadQuery> {
         self.0.recv().await
     }
@@ -42,7 +45,8 @@ impl OnDemand {
         LoadQueries(receiver)
     }
 
-    /// Asks each balancer, and returns the wait for their reports; `None` if there is none to wait for.
+    /// Asks each balancer, and returns the wait for their reports; `None` if there is none to wait
+    /// for.
     pub(super) fn ask(&self) -> Option<impl Future<Output = ()> + use<>> {
         let mut answers = Vec::new();
         for balancer in &*lock(&self.0) {

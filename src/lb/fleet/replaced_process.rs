@@ -1,10 +1,12 @@
 //! Keeps drains true while a replaced process finishes its requests.
 //!
-//! That process is no node any more, so it hears of no order and reports no progress. It listens beside the upgrade socket
-//! instead. The process that has the node finds all such sockets at its start, so two upgrades in a row or a crash in
-//! between lose none. It tells each the drained backends, and adds the answer to the node's progress.
+//! That process is no node any more, so it hears of no order and reports no progress. It listens
+//! beside the upgrade socket instead. The process that has the node finds all such sockets at its
+//! start, so two upgrades in a row or a crash in between lose none. It tells each the drained
+//! backends, and adds the answer to the node's progress.
 //!
-//! One connection carries one question and one answer, each a MessagePack map. The sender then shuts its half down.
+//! One connection carries one question and one answer, each a MessagePack map. The sender then
+//! shuts its half down.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -26,7 +28,8 @@ use crate::wire::decoder;
 const FORMAT: u32 = 1;
 /// Follows the upgrade socket's name, and is followed by six digits.
 const SUFFIX: &str = ".old-";
-/// The pause between two questions. It delays the confirmation of a drain, while an earlier process lives.
+/// The pause between two questions. It delays the confirmation of a drain, while an earlier process
+/// lives.
 const PAUSE: Duration = Duration::from_millis(100);
 /// The time limit of each read and write. The load of a process that misses it is unknown.
 const IO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -124,10 +127,12 @@ fn old_sockets(upgrade: &Path) -> Vec<PathBuf> {
 fn keep_asking(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Receiver<()>) {
     let mut load = EarlierLoad::new();
     while let Some(fleet) = fleet.upgrade() {
-        // Before the sync, the question would lack some drains, and the old process would use those backends again.
+        // Before the sync, the question would lack some drains, and the old process would use those
+        // backends again.
         if fleet.steering(Steering::has_synced) {
             let drained = fleet.look(|_| fleet.requests.gate.all(BackendState::Draining));
-            // This question opens the backends that it does not name, so their earlier counts prove nothing any more.
+            // This question opens the backends that it does not name, so their earlier counts prove
+            // nothing any more.
             load.retain(|name, _| drained.contains(name.as_str()));
             fleet.note_earlier(Some(load));
             load = ask_all(&mut sockets, drained);
@@ -275,7 +280,8 @@ fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, alive: &mpsc::Re
     }
 }
 
-/// Limits reads and writes. This precedes the exchange, because macOS refuses the options once the other end has closed.
+/// Limits reads and writes. This precedes the exchange, because macOS refuses the options once the
+/// other end has closed.
 fn set_timeouts(stream: &UnixStream) -> io::Result<()> {
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))

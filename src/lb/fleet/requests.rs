@@ -1,4 +1,5 @@
-//! The request path of a program that chooses its backends itself: the gate, and the guard that counts a request.
+//! The request path of a program that chooses its backends itself: the gate, and the guard that
+//! counts a request.
 
 use std::fmt;
 use std::sync::{Arc, Weak, atomic::Ordering::SeqCst};
@@ -8,9 +9,10 @@ use crate::lb::drain::Count;
 use crate::lb::{Breaker, CircuitState};
 
 impl Fleet {
-    /// Counts a request until the guard is dropped, if the backend [takes requests](Self::takes_requests). A drain either
-    /// prevents the request or waits for it. Calling `takes_requests` and then `opened` is not as safe, because a drain can
-    /// complete between the two calls.
+    /// Counts a request until the guard is dropped, if the backend
+    /// [takes requests](Self::takes_requests). A drain either prevents the request or waits for it.
+    /// Calling `takes_requests` and then `opened` is not as safe, because a drain can complete
+    /// between the two calls.
     ///
     /// # Examples
     /// ```
@@ -25,7 +27,8 @@ impl Fleet {
     pub fn try_open(&self, name: impl AsRef<str>) -> Option<Open> {
         let name = name.as_ref();
         self.0.begin_counting();
-        // Without this first test, every refused request would show in the drain's count for a moment.
+        // Without this first test, every refused request would show in the drain's count for a
+        // moment.
         if !self.takes_requests(name) {
             return None;
         }
@@ -37,9 +40,10 @@ impl Fleet {
         self.takes_requests(name).then_some(open)
     }
 
-    /// Whether this node may send new requests to a backend: it is not disabled, draining or unhealthy, and its circuit
-    /// lets them pass, or the [floor](crate::lb::FloorRules) keeps it. An unknown backend takes requests. This does not
-    /// take the fleet's lock, so it can be called for each request.
+    /// Whether this node may send new requests to a backend: it is not disabled, draining or
+    /// unhealthy, and its circuit lets them pass, or the [floor](crate::lb::FloorRules) keeps it.
+    /// An unknown backend takes requests. This does not take the fleet's lock, so it can be called
+    /// for each request.
     #[must_use]
     pub fn takes_requests(&self, name: impl AsRef<str>) -> bool {
         let name = name.as_ref();
@@ -53,8 +57,8 @@ impl Fleet {
         exclusion.is_none()
     }
 
-    /// Counts an open request or connection until the guard is dropped, whether or not the backend takes requests. A
-    /// drain completes at this node once none is left.
+    /// Counts an open request or connection until the guard is dropped, whether or not the backend
+    /// takes requests. A drain completes at this node once none is left.
     pub fn opened(&self, name: impl AsRef<str>) -> Open {
         let (count, was_idle) = self.0.requests.program.open(name.as_ref());
         self.0.begin_counting();
@@ -69,7 +73,8 @@ impl Fleet {
 }
 
 impl Inner {
-    /// Tells the drains that the program counts its requests, so that they need not wait for its reports.
+    /// Tells the drains that the program counts its requests, so that they need not wait for its
+    /// reports.
     pub(super) fn begin_counting(&self) {
         if self.requests.program.begin_counting() {
             self.step(|state, _| state.drains.note_locals(None));
@@ -99,7 +104,8 @@ impl Inner {
     }
 }
 
-/// A guard that counts as one open request or connection until it is dropped: see [`Fleet::try_open`].
+/// A guard that counts as one open request or connection until it is dropped: see
+/// [`Fleet::try_open`].
 #[must_use = "the request counts as ended once this is dropped"]
 pub struct Open {
     fleet: Weak<Inner>,
@@ -112,12 +118,13 @@ impl Open {
         self.count.failures.note_success();
     }
 
-    /// Reports that the request failed. If four requests in a row fail, or half of the recent ones, the backend's circuit
-    /// opens in the whole zone for [`FleetRules::open_for`](super::FleetRules::open_for). After that the first failure
-    /// opens it again.
+    /// Reports that the request failed. If four requests in a row fail, or half of the recent ones,
+    /// the backend's circuit opens in the whole zone for
+    /// [`FleetRules::open_for`](super::FleetRules::open_for). After that the first failure opens it
+    /// again.
     ///
-    /// Report only failures that no client can provoke, such as a refused connection. A 5xx status may come from one broken
-    /// page.
+    /// Report only failures that no client can provoke, such as a refused connection. A 5xx status
+    /// may come from one broken page.
     pub fn failed(&self) {
         if let Some(fleet) = self.fleet.upgrade() {
             fleet.note_failure(&self.count);

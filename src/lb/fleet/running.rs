@@ -1,4 +1,5 @@
-//! Steps the fleet's state machine under its one lock, and performs the effects: on the gate, the pools and the subscribers.
+//! Steps the fleet's state machine under its one lock, and performs the effects: on the gate, the
+//! pools and the subscribers.
 
 use std::sync::Arc;
 
@@ -88,7 +89,8 @@ impl RunningFleet {
         self.steer_requests(&effects, lines);
         self.state
             .confirm(&self.requests.program, now, &mut effects);
-        lines.append(std::mem::take(&mut effects.drains.lines)); // the log has a cause before its effect
+        // The log has a cause before its effect.
+        lines.append(std::mem::take(&mut effects.drains.lines));
 
         for (name, old, new) in effects.changed_rows(&self.state) {
             log::note(&self.state, name, old, &new, lines);
@@ -171,7 +173,8 @@ impl HostedState for RunningFleet {
     }
 }
 
-/// Gives a public table access to its part of the fleet. The state, the effects and the subscribers have the same name for it.
+/// Gives a public table access to its part of the fleet. The state, the effects and the subscribers
+/// have the same name for it.
 macro_rules! has_table {
     ($name:ident, $logic:ty, $view:ty $(, $afterwards:ident)?) => {
         impl HasTable<$logic> for RunningFleet {

@@ -10,7 +10,8 @@ use crate::{
 };
 
 impl Fleet {
-    /// Says what the weight of the entry `key` comes to: one line for each pool and share, with its balancers.
+    /// Says what the weight of the entry `key` comes to: one line for each pool and share, with its
+    /// balancers.
     pub(crate) fn shares(
         &self,
         nodes: &BTreeMap<NodeId, BTreeMap<String, BalancerView>>,
@@ -42,7 +43,8 @@ impl Fleet {
         lines
     }
 
-    /// Each pool in which the weight of the entry `key` applies, with the percentage of its requests that results.
+    /// Each pool in which the weight of the entry `key` applies, with the percentage of its
+    /// requests that results.
     fn shares_at(&self, view: &BalancerView, key: &str) -> Vec<(String, u64)> {
         let entry = self.0.backends.get(key).unwrap_or_default();
         let listed = if view.servers.is_empty() {
@@ -83,7 +85,8 @@ impl Fleet {
         servers
     }
 
-    /// A server's weight, or 0 while it gets no requests. The list is ahead of the balancer's report.
+    /// A server's weight, or 0 while it gets no requests. The list is ahead of the balancer's
+    /// report.
     fn weight_in_use(&self, view: &BalancerView, server: &PoolServer) -> u64 {
         let mut unused = view.unused.get(&server.name).into_iter().flatten();
         let is_unused = unused.any(|it| it.pool == server.pool && it.cause != UnusedCause::Pending);

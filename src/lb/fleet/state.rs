@@ -2,9 +2,12 @@
 //!
 //! A step has three parts:
 //!
-//! 1. An input changes a table: `handle` for the feed, or a method of that table for a local report or order.
-//! 2. `decide` passes the changed views to the steering, and updates the backends' rows. The caller then closes the gates.
-//! 3. `confirm` reads the open requests, and reports on the drains. A request that has passed a gate is counted by then.
+//! 1. An input changes a table: `handle` for the feed, or a method of that table for a local report
+//!    or order.
+//! 2. `decide` passes the changed views to the steering, and updates the backends' rows. The caller
+//!    then closes the gates.
+//! 3. `confirm` reads the open requests, and reports on the drains. A request that has passed a
+//!    gate is counted by then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{sync::Arc, time::SystemTime};
@@ -34,7 +37,8 @@ pub(crate) struct FleetState {
     fails_open: bool,
     /// The pools in which a balancer does not use each backend, as the steering knows them.
     pub(super) unused: BTreeMap<Arc<str>, Vec<(String, StateInPool)>>,
-    /// After a hand-over: the backends that the new process knows as drained, in place of this one's last state.
+    /// After a hand-over: the backends that the new process knows as drained, in place of this
+    /// one's last state.
     relayed: Option<BTreeSet<Arc<str>>>,
 }
 
@@ -56,8 +60,8 @@ pub(crate) struct FleetEffects {
 }
 
 impl FleetEffects {
-    /// The changed backends with their old and new rows. Those that take requests come first, so that a pool is never emptier
-    /// during a step than before and after it.
+    /// The changed backends with their old and new rows. Those that take requests come first, so
+    /// that a pool is never emptier during a step than before and after it.
     pub(super) fn changed_rows(
         &self,
         state: &FleetState,
@@ -118,7 +122,8 @@ impl FleetState {
         match input {
             FeedInput::Timeout => self.steering.handle_timeout(now),
             FeedInput::Synced => self.steering.on_synced(now),
-            // An agent leaves its balancers as they are until it is synced: they may know better than its file.
+            // An agent leaves its balancers as they are until it is synced: they may know better
+            // than its file.
             FeedInput::Restored if self.steering.rules.is_program => self.steering.on_synced(now),
             FeedInput::Record(change, _) if input.is_for(&[Steering::WAIVERS]) => {
                 if let Some(record) = change.record() {
@@ -131,7 +136,8 @@ impl FleetState {
         }
     }
 
-    /// Obeys the drains that the node's new process relays or, with `None`, this process's own state again.
+    /// Obeys the drains that the node's new process relays or, with `None`, this process's own
+    /// state again.
     #[cfg(unix)]
     pub(super) fn relay(&mut self, drained: Option<BTreeSet<Arc<str>>>) {
         if drained != self.relayed {

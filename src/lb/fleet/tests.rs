@@ -1,4 +1,5 @@
-//! Properties of the fleet's state machine: three nodes get orders, reports, deaths and syncs in any order.
+//! Properties of the fleet's state machine: three nodes get orders, reports, deaths and syncs in
+//! any order.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::SeqCst;

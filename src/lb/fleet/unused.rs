@@ -1,4 +1,5 @@
-//! Tells the steering which backends this node's balancers do not use, so that the floor does not count them.
+//! Tells the steering which backends this node's balancers do not use, so that the floor does not
+//! count them.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -34,7 +35,8 @@ impl FleetState {
         {
             for Unused { pool, cause, .. } in reasons {
                 let state = match cause {
-                    // The balancer follows in order, so it uses this backend before it obeys a later order.
+                    // The balancer follows in order, so it uses this backend before it obeys a
+                    // later order.
                     UnusedCause::Pending => continue,
                     UnusedCause::Backup => StateInPool::Backup,
                     UnusedCause::Failing | UnusedCause::SetAside => StateInPool::Idle,

@@ -1,4 +1,5 @@
-//! A backend's row in the fleet's state, and what follows from it for the gate, a pool and a reader.
+//! A backend's row in the fleet's state, and what follows from it for the gate, a pool and a
+//! reader.
 
 use std::{fmt, sync::Arc, time::SystemTime};
 
@@ -9,7 +10,8 @@ use crate::lb::{
 };
 use crate::lb::{health::Judge, pool::roster::PoolStanding, steering::SteeringDecision};
 
-/// Whether a backend takes new requests, and if not, why. The precedence is: disabled, drained, down, broken.
+/// Whether a backend takes new requests, and if not, why. The precedence is: disabled, drained,
+/// down, broken.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -67,10 +69,12 @@ pub struct BackendView {
     /// An order, a verdict or an address that this node does not follow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<Hold>,
-    /// The backend is new and has passed no check: see [`FleetRules::first_check`](super::FleetRules::first_check).
+    /// The backend is new and has passed no check: see
+    /// [`FleetRules::first_check`](super::FleetRules::first_check).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_check: bool,
-    /// The pools that should not use this failing backend. It is ready only because the floor of another pool keeps it.
+    /// The pools that should not use this failing backend. It is ready only because the floor of
+    /// another pool keeps it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub down_in: Vec<String>,
 }
@@ -79,7 +83,8 @@ pub struct BackendView {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct FleetRow {
     pub(crate) decision: SteeringDecision,
-    /// This process obeys a drain. After a hand-over, the new process says so in place of the steering.
+    /// This process obeys a drain. After a hand-over, the new process says so in place of the
+    /// steering.
     pub(super) is_drained: bool,
     /// The checks are doubted, because too many fail.
     pub(super) fails_open: bool,
@@ -203,7 +208,8 @@ impl FleetRow {
                     drain.orders.iter().map(|order| order.given_at).min(),
                 );
             }
-            // A frozen node keeps a drain that has ended, and a replaced process has no order for a relayed one.
+            // A frozen node keeps a drain that has ended, and a replaced process has no order for a
+            // relayed one.
             (None, held) if is_drained && (held.is_some() || !decision.is_drained) => {
                 return (
                     BackendState::Draining,
@@ -217,7 +223,8 @@ impl FleetRow {
             let against = view.health.opinions.iter().map(|opinion| &opinion.health);
             let against = against.filter(|health| health.status == HealthStatus::Unhealthy);
             let found = against.map(|health| health.last_check).min();
-            let found = found.filter(|found| *found > SystemTime::UNIX_EPOCH); // some do not say when
+            // Some do not say when.
+            let found = found.filter(|found| *found > SystemTime::UNIX_EPOCH);
             let why = match view.health.verdict {
                 HealthStatus::Unhealthy => view.health.reason.clone(),
                 _ if decision.awaits_check => "it is new, and has not passed a check yet".into(),

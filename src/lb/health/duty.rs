@@ -1,5 +1,5 @@
-//! Assigns health checks to nodes. Balancers may have different targets and do not publish their lists, so a node
-//! checks each of its targets unless enough higher-ranked nodes report on it.
+//! Assigns health checks to nodes. Balancers may have different targets and do not publish their
+//! lists, so a node checks each of its targets unless enough higher-ranked nodes report on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{sync::Arc, time::Duration};
@@ -13,8 +13,9 @@ use crate::lb::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
 use crate::{NodeId, StateType};
 
-/// How long a node waits for reports on a target from nodes of higher rank, before it concludes that they do not have
-/// it. The lower its own rank, the longer it waits, up to twice as long: otherwise all would check the target at once.
+/// How long a node waits for reports on a target from nodes of higher rank, before it concludes
+/// that they do not have it. The lower its own rank, the longer it waits, up to twice as long:
+/// otherwise all would check the target at once.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// A program that skips this many intervals for a target is assumed to have dropped it.
 const MISSED: u32 = 3;
@@ -42,7 +43,8 @@ struct Duty {
     vacant: Option<Moment>,
     /// The program knows that it is to check.
     is_notified: bool,
-    /// The program has asked while its report was in question, and has not reported on the target since then.
+    /// The program has asked while its report was in question, and has not reported on the target
+    /// since then.
     is_rechecking: bool,
     /// When the duty is revised next.
     due: Moment,
@@ -61,7 +63,8 @@ pub(crate) struct HealthLogic {
     checked_here: BTreeSet<Arc<str>>,
     turned: Vec<Arc<str>>,
     sink: TurnSink,
-    /// For targets whose latest checks contradict this node's report: the new status and its consecutive count.
+    /// For targets whose latest checks contradict this node's report: the new status and its
+    /// consecutive count.
     streaks: BTreeMap<Arc<str>, (HealthStatus, u32)>,
     /// While the node is stopped: the time of the stop, and the targets checked since.
     stopped: Option<(Moment, BTreeSet<Arc<str>>)>,
@@ -84,7 +87,8 @@ impl HealthLogic {
         }
     }
 
-    /// The nodes that should check a target if they have it: the first ones of each zone, or of the whole cluster.
+    /// The nodes that should check a target if they have it: the first ones of each zone, or of the
+    /// whole cluster.
     pub(super) fn checkers(&self, target: &str) -> BTreeSet<NodeId> {
         let live = &self.observations.live;
         let rules = &self.observations.rules.rules;
@@ -209,8 +213,9 @@ impl HealthLogic {
         if matches!(rule, HealthRule::Custom(_)) && !own.value.has_same_streak(found) {
             return true;
         }
-        // Versions order the checks, so write again to supersede a differing report. Of two live nodes that disagree,
-        // only the one that finds the target healthy does: its report then still counts after it has gone.
+        // Versions order the checks, so write again to supersede a differing report. Of two live
+        // nodes that disagree, only the one that finds the target healthy does: its report then
+        // still counts after it has gone.
         for (node, report) in self
             .observations
             .registers
@@ -233,8 +238,9 @@ impl HealthLogic {
         false
     }
 
-    /// Whether another node may be about to replace a checker that has just gone. Until then this node's failing check
-    /// must not overrule that checker: the fault may be in this node's own route.
+    /// Whether another node may be about to replace a checker that has just gone. Until then this
+    /// node's failing check must not overrule that checker: the fault may be in this node's own
+    /// route.
     fn awaits_successor(&self, target: &str) -> bool {
         let live = &self.observations.live;
         let is_awaited =
@@ -242,14 +248,16 @@ impl HealthLogic {
         self.succession_until.is_some() && self.candidates(live.my_zone()).any(is_awaited)
     }
 
-    /// Withdraws this node's report on a target that the program does not have any more. Returns whether there was one.
+    /// Withdraws this node's report on a target that the program does not have any more. Returns
+    /// whether there was one.
     pub(crate) fn withdraw(&mut self, target: &str, changes: &mut Changes<HealthView>) -> bool {
         self.streaks.remove(target);
         self.take_duty(target);
         self.observations.withdraw(target, changes)
     }
 
-    /// Lets the duty for a backend that has left the list lapse, even if the program has asked for it only once.
+    /// Lets the duty for a backend that has left the list lapse, even if the program has asked for
+    /// it only once.
     pub(crate) fn note_unlisted(&mut self, target: &str, now: Moment) {
         if let Some((target, mut duty)) = self.take_duty(target) {
             duty.interval.get_or_insert(Duration::ZERO);
@@ -279,7 +287,8 @@ impl HealthLogic {
         let was_in_question = duty.is_rechecking;
         duty.is_rechecking = outdated.is_some();
         if was_in_question && let Some(own) = outdated {
-            // Many programs report only changes, so no report since the last call confirms the old one.
+            // Many programs report only changes, so no report since the last call confirms the old
+            // one.
             self.observations.report(
                 &target,
                 Health {
@@ -316,7 +325,8 @@ impl HealthLogic {
         (own.value.is_outdated || is_contradicted).then_some(&own.value)
     }
 
-    /// Marks this node's reports as outdated after an absence, and has all its targets checked again.
+    /// Marks this node's reports as outdated after an absence, and has all its targets checked
+    /// again.
     fn mark_outdated(&mut self, except: &BTreeSet<Arc<str>>, changes: &mut Changes<HealthView>) {
         for duty in self.duties.values_mut() {
             duty.is_notified = false;
@@ -342,7 +352,8 @@ impl HealthLogic {
         }
     }
 
-    /// Decides whether this node checks a target. `vacant` is the start of its wait for other nodes' reports.
+    /// Decides whether this node checks a target. `vacant` is the start of its wait for other
+    /// nodes' reports.
     fn turn(&self, target: &str, vacant: &mut Option<Moment>, now: Moment) -> Turn {
         let vacant_since = vacant.take(); // it is set again only if the wait goes on
         if self.checked_here.contains(target) {
@@ -472,7 +483,8 @@ impl HealthLogic {
         } else if let Some((since, checked)) = self.stopped.take()
             && now >= since + PATIENCE
         {
-            self.mark_outdated(&checked, changes); // a start writes all reports again, as if they were new
+            // A start writes all reports again, as if they were new.
+            self.mark_outdated(&checked, changes);
         }
         if has_settled {
             self.observations.withdraw_earlier_epochs(changes);

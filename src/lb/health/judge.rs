@@ -69,8 +69,9 @@ impl Judge {
         }
     }
 
-    /// Selects the reports that decide: the current ones, plus for each missing checker the latest past report that no
-    /// later check contradicts. Without current reports all past ones count, so the last verdict stands.
+    /// Selects the reports that decide: the current ones, plus for each missing checker the latest
+    /// past report that no later check contradicts. Without current reports all past ones count, so
+    /// the last verdict stands.
     fn deciding(
         &self,
         present: &[Opinion],
@@ -202,8 +203,9 @@ pub(super) fn is_present(report: &Register<Health>, peer: &LiveNode) -> bool {
 
 /// Whether a past report may stand in for a checker that is missing.
 fn stands(register: &Register<Health>, peer: &LiveNode) -> bool {
-    // A node that has not checked again may be the only one that has the target. A report from an earlier epoch counts
-    // only for the grace period, since the new process may not have the target.
+    // A node that has not checked again may be the only one that has the target. A report from an
+    // earlier epoch counts only for the grace period, since the new process may not have the
+    // target.
     (peer.may_live() && register.is_of(peer)) || peer.is_recent
 }
 
@@ -245,7 +247,8 @@ impl ViewRule for Judge {
                 }
             }
         }
-        // Marking a report as outdated gives it a new version, so versions cannot show that it is the older one.
+        // Marking a report as outdated gives it a new version, so versions cannot show that it is
+        // the older one.
         let joins =
             |a: &Opinion, b: &Opinion| self.rules.joins(a.zone.as_deref(), b.zone.as_deref());
         if !back.is_empty() {
@@ -264,7 +267,8 @@ impl ViewRule for Judge {
                     .all(|other| !joins(other, back) || other.health.status == back.health.status)
             });
         }
-        // Until a returning node checks again, its "unhealthy" beats the earlier reports of nodes that are still gone.
+        // Until a returning node checks again, its "unhealthy" beats the earlier reports of nodes
+        // that are still gone.
         past.retain(|gone| {
             let is_later = |back: &Opinion| joins(back, gone) && contradicts(back, gone);
             !back

@@ -42,8 +42,8 @@ impl Charge {
         Self { cost, ..self }
     }
 
-    /// Declares that the key has only one limit. If that limit has changed, the key then keeps what it has used, instead of
-    /// starting with a full bucket.
+    /// Declares that the key has only one limit. If that limit has changed, the key then keeps what
+    /// it has used, instead of starting with a full bucket.
     pub fn keeping_use(self) -> Self {
         Self {
             keeps_use: true,

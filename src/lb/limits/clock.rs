@@ -1,7 +1,9 @@
-//! The clock of limits. A check reads the CPU's counter, which takes a third of the time of the system's clock.
+//! The clock of limits. A check reads the CPU's counter, which takes a third of the time of the
+//! system's clock.
 //!
-//! The counter drifts, and may jump or restart after a suspend or a migration. It therefore measures only the time since its
-//! thread last read the system's clock, and only for [`ANCHOR_NANOS`].
+//! The counter drifts, and may jump or restart after a suspend or a migration. It therefore
+//! measures only the time since its thread last read the system's clock, and only for
+//! [`ANCHOR_NANOS`].
 
 use std::{cell::Cell, sync::OnceLock};
 
@@ -13,7 +15,8 @@ use tokio::{
 use crate::lb::live_nodes::Moment;
 use crate::util::clock::monotonic;
 
-/// The time for which a reading of the system's clock serves. A counter that is 500 ppm off errs by 5 µs within it.
+/// The time for which a reading of the system's clock serves. A counter that is 500 ppm off errs by
+/// 5 µs within it.
 const ANCHOR_NANOS: u32 = 10_000_000;
 
 thread_local! {
@@ -33,7 +36,8 @@ enum TimeSource {
     Counter(quanta::Clock, f64),
 }
 
-/// The system's clock and the counter at one moment. All clocks of a process count `seconds` from the same zero.
+/// The system's clock and the counter at one moment. All clocks of a process count `seconds` from
+/// the same zero.
 #[derive(Clone, Copy)]
 struct Anchor {
     ticks: u64,
@@ -41,7 +45,8 @@ struct Anchor {
 }
 
 impl LimitClock {
-    /// Starts a clock at zero. The first on real time calibrates the counter: for 0.6 ms, or up to 200 ms on a busy host.
+    /// Starts a clock at zero. The first on real time calibrates the counter: for 0.6 ms, or up to
+    /// 200 ms on a busy host.
     pub(super) fn new(paused: Option<Handle>) -> Self {
         match paused {
             Some(runtime) => Self {
@@ -72,7 +77,8 @@ impl LimitClock {
         monotonic().saturating_duration_since(self.begun)
     }
 
-    /// Returns [`now`](Self::now) in seconds, to within microseconds. Two readings may be that much out of order.
+    /// Returns [`now`](Self::now) in seconds, to within microseconds. Two readings may be that much
+    /// out of order.
     #[inline]
     pub(super) fn seconds(&self) -> f64 {
         if let TimeSource::Counter(counter, offset) = &self.source
@@ -93,7 +99,8 @@ impl LimitClock {
     fn read_and_anchor(&self) -> f64 {
         let seconds = self.now().as_secs_f64();
         if let TimeSource::Counter(counter, offset) = &self.source {
-            // A test may pause or advance the time of a current-thread runtime at any moment, and the counter would not follow.
+            // A test may pause or advance the time of a current-thread runtime at any moment, and
+            // the counter would not follow.
             let may_pause = Handle::try_current()
                 .is_ok_and(|of| of.runtime_flavor() == RuntimeFlavor::CurrentThread);
             ANCHOR.set((!may_pause).then(|| Anchor {

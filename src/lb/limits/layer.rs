@@ -1,4 +1,5 @@
-//! A tower layer that holds the requests of axum, hyper and tonic servers to a rate for the whole fleet.
+//! A tower layer that holds the requests of axum, hyper and tonic servers to a rate for the whole
+//! fleet.
 
 use std::task::{Context, Poll};
 use std::{cmp::Reverse, fmt, mem, pin::Pin, sync::Arc, time::Duration};
@@ -23,11 +24,13 @@ type KeyFn = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 
 /// A tower layer that limits requests by a key, over all nodes together. Needs the feature `tower`.
 ///
-/// A denied request gets 429 with `Retry-After`, or `RESOURCE_EXHAUSTED` if it is gRPC. Answers carry
-/// `X-RateLimit-Limit`, `-Remaining` and `-Reset`, unless the service has set any of them itself.
+/// A denied request gets 429 with `Retry-After`, or `RESOURCE_EXHAUSTED` if it is gRPC. Answers
+/// carry `X-RateLimit-Limit`, `-Remaining` and `-Reset`, unless the service has set any of them
+/// itself.
 ///
-/// Stacked layers report the limit with the fewest requests left. An outer layer counts a request that an inner one
-/// denies, so put the narrowest limit outside. Layers with equal keys and rates share a bucket.
+/// Stacked layers report the limit with the fewest requests left. An outer layer counts a request
+/// that an inner one denies, so put the narrowest limit outside. Layers with equal keys and rates
+/// share a bucket.
 ///
 /// # Examples
 /// ```
@@ -57,7 +60,8 @@ enum Rates {
     ByRules(LimitRules),
 }
 
-/// The extension of a response whose headers a layer has written: the requests that are left by them.
+/// The extension of a response whose headers a layer has written: the requests that are left by
+/// them.
 #[derive(Clone)]
 struct Reported(u64);
 
@@ -71,8 +75,9 @@ impl LimitLayer {
         Self::with(limits, Rates::Fixed(rate), Arc::new(key))
     }
 
-    /// Limits each key by the fleet's [rules](LimitRules::applying), as an agent does, so that `phalanx limits set` takes
-    /// effect at once. A request without a key or a rule is not limited, and a dry run denies nothing.
+    /// Limits each key by the fleet's [rules](LimitRules::applying), as an agent does, so that
+    /// `phalanx limits set` takes effect at once. A request without a key or a rule is not limited,
+    /// and a dry run denies nothing.
     ///
     /// # Examples
     /// ```
@@ -93,8 +98,8 @@ impl LimitLayer {
         Self::with(limits, Rates::ByRules(rules), Arc::new(key))
     }
 
-    /// Sets how long a request may wait for its key's keeper; by default [`Limits::usual_wait`]. A wait shorter than a
-    /// round trip makes decisions [less exact](Limits#bounds).
+    /// Sets how long a request may wait for its key's keeper; by default [`Limits::usual_wait`]. A
+    /// wait shorter than a round trip makes decisions [less exact](Limits#bounds).
     pub fn wait(self, wait: Duration) -> Self {
         Self {
             wait: Some(wait),
@@ -113,7 +118,8 @@ impl LimitLayer {
         }
     }
 
-    /// Charges a request. Returns the limit that denies it for longest, or else the one with the fewest requests left.
+    /// Charges a request. Returns the limit that denies it for longest, or else the one with the
+    /// fewest requests left.
     async fn decide(&self, key: String) -> Option<(Rate, Decision)> {
         let wait = self.wait.unwrap_or_else(|| self.limits.usual_wait());
         let rules = match &self.rates {
@@ -220,7 +226,8 @@ impl<S> Layer<S> for LimitLayer {
     }
 }
 
-/// A service behind a [`LimitLayer`]. It needs a tokio runtime with timers, and the feature `tower`.
+/// A service behind a [`LimitLayer`]. It needs a tokio runtime with timers, and the feature
+/// `tower`.
 #[derive(Clone, Debug)]
 pub struct RateLimited<S> {
     inner: S,
@@ -286,7 +293,8 @@ fn denial<B: Default>(request: &HeaderMap, rate: Rate, retry_after: Duration) ->
         .get(CONTENT_TYPE)
         .filter(|kind| kind.as_bytes().starts_with(b"application/grpc"))
     {
-        // gRPC clients read 429 as UNAVAILABLE, so this is a "Trailers-Only" answer with status 200.
+        // gRPC clients read 429 as UNAVAILABLE, so this is a "Trailers-Only" answer with
+        // status 200.
         Some(kind) => {
             headers.insert(CONTENT_TYPE, kind.clone());
             headers.insert("grpc-status", HeaderValue::from_static("8"));
@@ -300,7 +308,8 @@ fn denial<B: Default>(request: &HeaderMap, rate: Rate, retry_after: Duration) ->
     response
 }
 
-/// Writes the headers, unless the service has its own, or an inner layer has reported a limit that is at least as close.
+/// Writes the headers, unless the service has its own, or an inner layer has reported a limit that
+/// is at least as close.
 fn report<B>(response: &mut Response<B>, rate: Rate, remaining: u64, reset: u64) {
     let may_write = match response.extensions().get() {
         Some(Reported(inner)) => remaining < *inner,

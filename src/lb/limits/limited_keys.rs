@@ -1,4 +1,5 @@
-//! The keys that are being limited. Each node publishes its most denied keys in one record, and readers add them up.
+//! The keys that are being limited. Each node publishes its most denied keys in one record, and
+//! readers add them up.
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 

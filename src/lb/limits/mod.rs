@@ -14,10 +14,12 @@
 // - A small limit: `requests_that_wait_get_exactly_the_burst_wherever_they_arrive`.
 // - A large limit, of whose remainder each of n nodes allows 1/4n without waiting:
 //   `checks_that_do_not_wait_exceed_a_fair_limit_by_a_quarter_of_its_burst_at_most`.
-// - A late answer: `a_request_that_cannot_wait_passes_and_is_repaid_if_fair_and_passes_at_its_retry_if_strict`.
+// - A late answer:
+//   `a_request_that_cannot_wait_passes_and_is_repaid_if_fair_and_passes_at_its_retry_if_strict`.
 // - A dead keeper or deputy: `each_crash_halves_what_is_left_until_the_node_returns`.
 // - A partition: `the_sides_of_a_partition_each_get_a_fair_limit_and_share_a_strict_one`.
-// - The loss of both: `a_strict_key_that_has_lost_its_keeper_and_its_deputy_is_denied_until_they_are_forgotten`.
+// - The loss of both:
+//   `a_strict_key_that_has_lost_its_keeper_and_its_deputy_is_denied_until_they_are_forgotten`.
 
 mod charge;
 mod clock;
@@ -60,16 +62,18 @@ const KEEPER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Rate and concurrency limits that hold over all nodes together.
 ///
-/// Each key has a *keeper* among the nodes that attach `Limits`. The keeper has the key's bucket, and copies it to a *deputy*.
-/// A request that [may wait](Self::check_within) for a round trip asks the keeper, unless its limit is fair, large and far
-/// from used up. Any other request is decided from this node's memory, and reported to the keeper afterwards. A restart, a
-/// join, a leave or a failure neither refills nor charges a bucket.
+/// Each key has a *keeper* among the nodes that attach `Limits`. The keeper has the key's bucket,
+/// and copies it to a *deputy*. A request that [may wait](Self::check_within) for a round trip asks
+/// the keeper, unless its limit is fair, large and far from used up. Any other request is decided
+/// from this node's memory, and reported to the keeper afterwards. A restart, a join, a leave or a
+/// failure neither refills nor charges a bucket.
 ///
-/// A key and a limit together name a bucket. One key can thus have 10 a second and 100 a minute, and a changed limit
-/// starts with a full bucket unless the charge [keeps its use](Charge::keeping_use).
+/// A key and a limit together name a bucket. One key can thus have 10 a second and 100 a minute,
+/// and a changed limit starts with a full bucket unless the charge
+/// [keeps its use](Charge::keeping_use).
 ///
-/// Clones are cheap. The node gives up its keys when the last clone and the last lease are dropped. Keep one until
-/// [`Cluster::stop`] has returned, so that the node hands its buckets over.
+/// Clones are cheap. The node gives up its keys when the last clone and the last lease are dropped.
+/// Keep one until [`Cluster::stop`] has returned, so that the node hands its buckets over.
 ///
 /// # Examples
 /// ```
@@ -89,7 +93,8 @@ const KEEPER_WITHIN: Duration = Duration::from_secs(2);
 /// ```
 ///
 /// # Bounds
-/// One central bucket allows at most `burst + rate × t` in any time t. The fleet differs from it as follows.
+/// One central bucket allows at most `burst + rate × t` in any time t. The fleet differs from it as
+/// follows.
 ///
 /// | | [fair](LimitMode::Fair), the default | [strict](LimitMode::Strict) |
 /// |---|---|---|
@@ -101,34 +106,37 @@ const KEEPER_WITHIN: Duration = Duration::from_secs(2);
 /// | The keeper and the deputy are lost at once | the bucket continues from what other nodes last heard | denied until they return, are forgotten or are replaced; afterwards like fair |
 /// | Over 1.5 million keys of one limit at a node | the least used keys are forgotten | new keys are denied |
 ///
-/// Requests of the last two round trips before a keeper is lost or changes may be allowed a second time. If some strict
-/// requests of one key wait and others do not, those that do not wait may exceed the limit by their node's share. The
-/// bucket repays that later.
+/// Requests of the last two round trips before a keeper is lost or changes may be allowed a second
+/// time. If some strict requests of one key wait and others do not, those that do not wait may
+/// exceed the limit by their node's share. The bucket repays that later.
 ///
-/// A node that starts alone behind a partition counts as a fleet of its own. So does a side of a partition that grows as
-/// large as the whole fleet was. After a partition, a fair limit keeps the higher count of the sides, and a strict one
-/// their sum. If the key's keeper died before the partition, a strict limit also keeps only the higher count.
+/// A node that starts alone behind a partition counts as a fleet of its own. So does a side of a
+/// partition that grows as large as the whole fleet was. After a partition, a fair limit keeps the
+/// higher count of the sides, and a strict one their sum. If the key's keeper died before the
+/// partition, a strict limit also keeps only the higher count.
 ///
-/// The bound on keys is 3 million for all limits of a node together. Buckets are not stored, so a stop of all nodes refills
-/// them. The first node of a cluster denies strict requests until it is synced, which takes 3 s. It does so after an
-/// upgrade too.
+/// The bound on keys is 3 million for all limits of a node together. Buckets are not stored, so a
+/// stop of all nodes refills them. The first node of a cluster denies strict requests until it is
+/// synced, which takes 3 s. It does so after an upgrade too.
 ///
-/// A dead node counts as replaced once the fleet has as many nodes as before, whatever their names. If a fleet shrinks
-/// because nodes are killed, forget them, or some strict keys stay at half their limit. A dead keeper changes nothing for a
-/// fair limit once a request has waited 0.4 s for it.
+/// A dead node counts as replaced once the fleet has as many nodes as before, whatever their names.
+/// If a fleet shrinks because nodes are killed, forget them, or some strict keys stay at half their
+/// limit. A dead keeper changes nothing for a fair limit once a request has waited 0.4 s for it.
 ///
-/// Where sites meet at a hub, the hub's nodes keep all keys if they serve limits. A hub of one node has its deputies in the
-/// spokes. If the hub serves no limits, spokes that cannot reach each other allow a fair limit each, and deny the strict keys
-/// that another spoke keeps.
+/// Where sites meet at a hub, the hub's nodes keep all keys if they serve limits. A hub of one node
+/// has its deputies in the spokes. If the hub serves no limits, spokes that cannot reach each other
+/// allow a fair limit each, and deny the strict keys that another spoke keeps.
 ///
-/// While the fleet has a node of 0.1.1, a strict key that has half of its limit is charged twice for each request. While a
-/// node that serves limits is too old to know keepers, each of n nodes owns 1/n of every limit and borrows more. A restart
-/// then refills that node's share, and each node may exceed a small fair limit by one request. When the last such node has
-/// gone, a client can get one more burst at most.
+/// While the fleet has a node of 0.1.1, a strict key that has half of its limit is charged twice
+/// for each request. While a node that serves limits is too old to know keepers, each of n nodes
+/// owns 1/n of every limit and borrows more. A restart then refills that node's share, and each
+/// node may exceed a small fair limit by one request. When the last such node has gone, a client
+/// can get one more burst at most.
 ///
-/// Leases have no keeper. Each node owns 1/n of a concurrency limit and borrows more, for 16,384 keys at a time, or
-/// 131,072 / n in a fleet of over 8. If fair leases do not wait, each node may exceed the limit by one. A dead node's fair
-/// leases end when it is declared dead, and its strict ones when it returns, is forgotten or is replaced.
+/// Leases have no keeper. Each node owns 1/n of a concurrency limit and borrows more, for 16,384
+/// keys at a time, or 131,072 / n in a fleet of over 8. If fair leases do not wait, each node may
+/// exceed the limit by one. A dead node's fair leases end when it is declared dead, and its strict
+/// ones when it returns, is forgotten or is replaced.
 #[derive(Clone)]
 pub struct Limits(Arc<LimitService>);
 
@@ -141,7 +149,8 @@ impl fmt::Debug for Limits {
 impl Limits {
     /// Makes this node a keeper of its part of the keys.
     ///
-    /// The first call in a process calibrates a clock. That takes under a millisecond, or up to 200 ms on a busy host.
+    /// The first call in a process calibrates a clock. That takes under a millisecond, or up to
+    /// 200 ms on a busy host.
     ///
     /// # Errors
     /// [`Error::TableAttached`] if `Limits` are attached already; [`Error::NoThread`].
@@ -164,18 +173,20 @@ impl Limits {
         &self.0.node_id
     }
 
-    /// Decides one request from memory. [`check_within`](Self::check_within) has tighter [bounds](Self#bounds).
+    /// Decides one request from memory. [`check_within`](Self::check_within) has tighter
+    /// [bounds](Self#bounds).
     pub fn check(&self, key: impl AsRef<str>, rate: Rate) -> Decision {
         self.check_cost(key, rate, 1)
     }
 
-    /// Decides a request that takes `cost` tokens. A cost of 0 is always allowed, and shows how many remain.
+    /// Decides a request that takes `cost` tokens. A cost of 0 is always allowed, and shows how
+    /// many remain.
     pub fn check_cost(&self, key: impl AsRef<str>, rate: Rate, cost: u64) -> Decision {
         self.check_now(key.as_ref(), rate.0, false, cost)
     }
 
-    /// Decides a request, and waits up to `wait` for the key's keeper, but never more than 2 s. It does not wait for the
-    /// bucket to refill. [`usual_wait`](Self::usual_wait) is long enough.
+    /// Decides a request, and waits up to `wait` for the key's keeper, but never more than 2 s. It
+    /// does not wait for the bucket to refill. [`usual_wait`](Self::usual_wait) is long enough.
     ///
     /// # Panics
     /// Outside a tokio runtime with timers.
@@ -193,10 +204,11 @@ impl Limits {
         self.finish(pending, key, &name, cost, end).await
     }
 
-    /// Decides a request that must pass several limits, and waits up to `wait` for their keepers, all at the same time.
+    /// Decides a request that must pass several limits, and waits up to `wait` for their keepers,
+    /// all at the same time.
     ///
-    /// Returns a decision for each charge. If any is a denial, the request is charged to none. Its tokens may have been
-    /// missing from the other buckets for one round trip.
+    /// Returns a decision for each charge. If any is a denial, the request is charged to none. Its
+    /// tokens may have been missing from the other buckets for one round trip.
     ///
     /// # Panics
     /// Outside a tokio runtime with timers.
@@ -243,8 +255,8 @@ impl Limits {
         decisions
     }
 
-    /// Returns a wait that is long enough for the farthest keeper to answer: two round trips, plus 50 ms for a busy host.
-    /// It is never more than a second.
+    /// Returns a wait that is long enough for the farthest keeper to answer: two round trips, plus
+    /// 50 ms for a busy host. It is never more than a second.
     #[must_use]
     pub fn usual_wait(&self) -> Duration {
         (2 * self.round_trip() + Duration::from_millis(50)).min(Duration::from_secs(1))
@@ -256,8 +268,8 @@ impl Limits {
         Duration::from_micros(self.state().round_trip.load(Relaxed))
     }
 
-    /// Charges a cost that is known only after the response, even above what is left. The key is then denied until its
-    /// bucket has repaid that debt.
+    /// Charges a cost that is known only after the response, even above what is left. The key is
+    /// then denied until its bucket has repaid that debt.
     #[expect(
         clippy::cast_precision_loss,
         reason = "counts above 2^53 need not be exact"
@@ -288,7 +300,8 @@ impl Limits {
         }
     }
 
-    /// Asks the keeper of a charge's bucket for its state. Any member can ask, with or without `Limits`.
+    /// Asks the keeper of a charge's bucket for its state. Any member can ask, with or without
+    /// `Limits`.
     ///
     /// # Errors
     /// [`Error::NoKeeper`]; [`Error::Direct`] if the keeper does not answer within 5 s.
@@ -296,11 +309,12 @@ impl Limits {
         charge::inspect(cluster, charge, false).await
     }
 
-    /// Refills a charge's bucket at all nodes, and returns its previous state. This does not refill the nodes' shares, from
-    /// which strict requests that do not wait are served.
+    /// Refills a charge's bucket at all nodes, and returns its previous state. This does not refill
+    /// the nodes' shares, from which strict requests that do not wait are served.
     ///
     /// # Errors
-    /// The errors of [`usage`](Self::usage); [`Error::Forbidden`] if this node may not write limit rules.
+    /// The errors of [`usage`](Self::usage); [`Error::Forbidden`] if this node may not write limit
+    /// rules.
     pub async fn reset(cluster: &Cluster, charge: &Charge) -> Result<LimitUsage, Error> {
         cluster.check_grant(&rules::TYPE)?;
         charge::inspect(cluster, charge, true).await
@@ -314,7 +328,8 @@ impl Limits {
         decision.is_allowed().then(|| self.lease(key, limit))
     }
 
-    /// Opens a lease, and waits up to `wait` to borrow a share from the peers. It does not wait for leases to end.
+    /// Opens a lease, and waits up to `wait` to borrow a share from the peers. It does not wait for
+    /// leases to end.
     ///
     /// # Panics
     /// Outside a tokio runtime with timers.
@@ -330,8 +345,9 @@ impl Limits {
         decision.is_allowed().then(|| self.lease(key, limit))
     }
 
-    /// Whether this node keeps its part of the keys, and has its share of strict limits. Until then, and once it stops, strict leases and
-    /// strict requests that do not wait get only what it can borrow.
+    /// Whether this node keeps its part of the keys, and has its share of strict limits. Until
+    /// then, and once it stops, strict leases and strict requests that do not wait get only what it
+    /// can borrow.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         *self.state().is_ready.borrow()
@@ -364,8 +380,9 @@ impl Limits {
         counts
     }
 
-    /// The keys that the fleet has denied in the last five seconds, the most denied first: up to 100, out of each node's
-    /// top 32. The list is about a second late. Any member can ask, with or without `Limits`.
+    /// The keys that the fleet has denied in the last five seconds, the most denied first: up to
+    /// 100, out of each node's top 32. The list is about a second late. Any member can ask, with or
+    /// without `Limits`.
     #[must_use]
     pub fn limited(cluster: &Cluster) -> Vec<Limited> {
         limited_keys::gather(cluster)
@@ -464,7 +481,8 @@ impl Limits {
         Some(store.count(key, name, cost, decision, now))
     }
 
-    /// Reports a request that the escrow has allowed to its keeper, which knows better how many tokens remain.
+    /// Reports a request that the escrow has allowed to its keeper, which knows better how many
+    /// tokens remain.
     #[expect(
         clippy::cast_precision_loss,
         reason = "counts above 2^53 need not be exact"
@@ -538,10 +556,12 @@ impl Limits {
 }
 
 impl Cluster {
-    /// The alive node that owns a key, by rendezvous hashing over 1,024 slots; `None` while this node does not run. A join or
-    /// a leave moves only that node's keys. If all nodes have [`Limits`], the owner is the key's keeper.
+    /// The alive node that owns a key, by rendezvous hashing over 1,024 slots; `None` while this
+    /// node does not run. A join or a leave moves only that node's keys. If all nodes have
+    /// [`Limits`], the owner is the key's keeper.
     ///
-    /// This is advice and no lock: while views of the membership differ, as in a partition, nodes name different owners.
+    /// This is advice and no lock: while views of the membership differ, as in a partition, nodes
+    /// name different owners.
     ///
     /// # Examples
     /// ```

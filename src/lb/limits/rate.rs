@@ -15,18 +15,20 @@ const DAY: u64 = 24 * HOUR;
 /// The longest period, and the longest wait that a denial names.
 pub(super) const PERIOD_MAX: Duration = Duration::from_millis(366 * DAY);
 
-/// Whether a limit allows or denies a request when it is in doubt. [`Limits`](super::Limits#bounds) states the bounds.
+/// Whether a limit allows or denies a request when it is in doubt. [`Limits`](super::Limits#bounds)
+/// states the bounds.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum LimitMode {
-    /// A request that cannot ask its keeper in time is allowed and repaid later, and each side of a partition allows the
-    /// whole limit.
+    /// A request that cannot ask its keeper in time is allowed and repaid later, and each side of a
+    /// partition allows the whole limit.
     #[default]
     Fair,
-    /// A request that cannot be shown to fit is denied, and all sides of a partition together stay within the limit.
+    /// A request that cannot be shown to fit is denied, and all sides of a partition together stay
+    /// within the limit.
     Strict,
 }
 
@@ -49,7 +51,8 @@ impl fmt::Display for LimitMode {
 pub enum Decision {
     /// The request is within the limit, and was counted.
     Allowed {
-        /// The tokens that the fleet has left: exact if the key's keeper was asked, and otherwise as far as this node knows.
+        /// The tokens that the fleet has left: exact if the key's keeper was asked, and otherwise
+        /// as far as this node knows.
         remaining: u64,
     },
     /// The request is over the limit, or is strict and cannot be shown to fit. It was not counted.
@@ -82,7 +85,8 @@ impl Decision {
 pub struct Rate(pub(super) Allowance);
 
 impl Rate {
-    /// A fair limit of `count` in each `period`, with a burst of `count`. A count of 0 denies everything.
+    /// A fair limit of `count` in each `period`, with a burst of `count`. A count of 0 denies
+    /// everything.
     ///
     /// The period is rounded up to whole milliseconds, and kept between 1 ms and 366 days.
     pub const fn new(count: u64, period: Duration) -> Self {
@@ -159,7 +163,8 @@ impl Rate {
         self.0.mode
     }
 
-    /// The time in which a bucket with `remaining` tokens fills, as `X-RateLimit-Reset` states it; 366 days at most.
+    /// The time in which a bucket with `remaining` tokens fills, as `X-RateLimit-Reset` states it;
+    /// 366 days at most.
     #[must_use]
     pub fn time_to_fill(&self, remaining: u64) -> Duration {
         let lacking = u128::from(self.0.burst.saturating_sub(remaining));
@@ -282,7 +287,8 @@ impl Concurrency {
     }
 }
 
-/// A limit of either kind. A concurrency limit is a bucket without a period, whose tokens come back with the leases.
+/// A limit of either kind. A concurrency limit is a bucket without a period, whose tokens come back
+/// with the leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Allowance {
     pub(super) count: u64,

@@ -18,7 +18,8 @@ use crate::{
 };
 
 const KEY: &str = "seat";
-/// The time after which an unchanged seat is written again. It expires only after its node would have been forgotten.
+/// The time after which an unchanged seat is written again. It expires only after its node would
+/// have been forgotten.
 const REFRESH: Duration = Duration::from_secs(3_600);
 
 pub(super) const fn seat_type() -> StateType {
@@ -27,7 +28,8 @@ pub(super) const fn seat_type() -> StateType {
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
-    /// The node's epoch, so that the seat ends with its process even if the next one has no `Limits`.
+    /// The node's epoch, so that the seat ends with its process even if the next one has no
+    /// `Limits`.
     epoch: u64,
     seat: Seat,
     #[serde(default)]
@@ -57,7 +59,8 @@ pub(super) struct SeatRegistry {
     /// This node's epoch, and its record as the store has it; `None` while the node does not run.
     own: Option<(u64, Option<Record>)>,
     candidates: Candidates,
-    /// The silent nodes whose place another has taken. They stay replaced if the fleet shrinks later.
+    /// The silent nodes whose place another has taken. They stay replaced if the fleet shrinks
+    /// later.
     replaced: BTreeSet<RunId>,
     has_old_seats: bool,
     is_remote: bool,
@@ -97,7 +100,8 @@ impl SeatRegistry {
         self.due
     }
 
-    /// Reads the roster. A stopped node keeps its last one, and a node with clustering disabled is a fleet of one.
+    /// Reads the roster. A stopped node keeps its last one, and a node with clustering disabled is
+    /// a fleet of one.
     pub(super) fn read(&mut self, driver: &Driver) -> &Roster {
         if let Some(seats) = driver.member_values(&seat_type(), KEY, has_tables) {
             self.read_from(seats, &driver.node_id());
@@ -196,7 +200,8 @@ impl SeatRegistry {
         self.note_silent(silent);
     }
 
-    /// Reserves the place of each silent node, until the fleet is again as large as that node last saw it.
+    /// Reserves the place of each silent node, until the fleet is again as large as that node last
+    /// saw it.
     fn note_silent(&mut self, silent: Vec<(Record, Option<Candidate>)>) {
         let before = std::mem::take(&mut self.replaced);
         let nodes = self.roster.live.len() + 1;

@@ -1,6 +1,8 @@
-//! Connects keepers and escrow to a cluster: seats travel as records, and the rest as direct messages on two channels.
+//! Connects keepers and escrow to a cluster: seats travel as records, and the rest as direct
+//! messages on two channels.
 //!
-//! The service has a thread, so that a busy runtime does not delay its timers. On paused time it is a task.
+//! The service has a thread, so that a busy runtime does not delay its timers. On paused time it is
+//! a task.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, Weak};
@@ -33,11 +35,13 @@ use crate::{
     wire::decoder,
 };
 
-/// The channel of loan requests. Their fields go by position, so another format takes another number.
+/// The channel of loan requests. Their fields go by position, so another format takes another
+/// number.
 pub(super) const CHANNEL: &str = "phalanx.limits.1";
 /// With so many shards, rebuilding one cold table holds up few requests, and briefly.
 const SHARDS: usize = 1_024;
-/// The pause between readings of the seats, for each node: a change makes every node write its seat.
+/// The pause between readings of the seats, for each node: a change makes every node write its
+/// seat.
 const READING_PAUSE: Duration = Duration::from_millis(1);
 /// The pause between readings while the node waits for its peers and their seeds.
 const SEEDING_PAUSE: Duration = Duration::from_millis(100);
@@ -48,7 +52,8 @@ const FLUSH_MAX: Duration = Duration::from_secs(10);
 pub(super) struct LimitState {
     pub(super) store: Arc<BucketStore>,
     pub(super) escrow: Arc<Buckets>,
-    /// Whether a node without keepers shares the limits, so that the escrow must decide every request.
+    /// Whether a node without keepers shares the limits, so that the escrow must decide every
+    /// request.
     pub(super) has_old_peers: AtomicBool,
     /// The round trip to the farthest keeper, in microseconds.
     pub(super) round_trip: AtomicU64,
@@ -60,8 +65,8 @@ pub(super) struct LimitState {
     pub(super) clock: LimitClock,
     driver: Weak<Driver>,
     wake: Arc<Notify>,
-    /// The channels of loan requests and of keepers; `None` once detached. Locked while the seat is written, so that no write follows
-    /// its withdrawal.
+    /// The channels of loan requests and of keepers; `None` once detached. Locked while the seat is
+    /// written, so that no write follows its withdrawal.
     inbox: Mutex<Option<[DirectMessages; 2]>>,
 }
 
@@ -165,7 +170,8 @@ impl Drop for LimitService {
 
 struct Worker {
     state: Arc<LimitState>,
-    /// Changes of seats and members. They only prompt a reading, so it does not matter if some are dropped.
+    /// Changes of seats and members. They only prompt a reading, so it does not matter if some are
+    /// dropped.
     news: StateStream,
     has_news: bool,
     next_reading: Moment,
@@ -361,7 +367,8 @@ impl Worker {
         self.state.progress.notify_waiters();
     }
 
-    /// Gives the keeper protocol the candidates, with this node as it is and not as its record shows it.
+    /// Gives the keeper protocol the candidates, with this node as it is and not as its record
+    /// shows it.
     fn update_candidates(&mut self, driver: &Driver, now: Moment) {
         let mut candidates = self.registry.candidates().clone();
         let node = driver.node_id();
@@ -472,7 +479,8 @@ impl Worker {
         self.state.progress.notify_waiters();
     }
 
-    /// Returns the encoded grants; `None` if the message is malformed, or names another sender than its own.
+    /// Returns the encoded grants; `None` if the message is malformed, or names another sender than
+    /// its own.
     fn grant_loans(&mut self, message: &DirectMessage) -> Option<Vec<u8>> {
         let requests: LoanRequests = decoder::from_slice(message.bytes()).ok()?;
         if self.registry.node_of(requests.from) != Some(message.from()) {

@@ -72,8 +72,8 @@ impl BucketTerms {
         self.limit.mode == LimitMode::Fair && !covers(home * self.size, cost)
     }
 
-    /// Whether the nodes keep their buckets equally full instead of lending. Each bucket then shows the fleet's level,
-    /// so any node can allow the next request of a limit as small as 5 a minute.
+    /// Whether the nodes keep their buckets equally full instead of lending. Each bucket then shows
+    /// the fleet's level, so any node can allow the next request of a limit as small as 5 a minute.
     pub(super) fn is_pooled(&self, home: f64, cost: f64) -> bool {
         let is_slow = self.is_rate() && self.rate <= POOLED_RATE_MAX * cost;
         is_slow && self.may_overdraw(home, POOLED_SHARE_MAX * cost)

@@ -9,10 +9,12 @@ use crate::driver::core_clock;
 use crate::lb::checks::{BackendCheck, CheckPlan, Probing, run_checks};
 use crate::lb::{Backend, Fleet, Health, HealthStatus, fleet::Names, steering::pools_of};
 
-/// The consecutive checks that mark a backend up, and down. The agent has the same defaults, and so has HAProxy.
+/// The consecutive checks that mark a backend up, and down. The agent has the same defaults, and so
+/// has HAProxy.
 const RISE: u32 = 2;
 const FALL: u32 = 3;
-/// The most checks of one pool at a time. More could use up a process's 1,024 file descriptors, and fail for that.
+/// The most checks of one pool at a time. More could use up a process's 1,024 file descriptors, and
+/// fail for that.
 const CONCURRENT_MAX: usize = 256;
 /// The resolution of tokio's timers.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
@@ -103,7 +105,8 @@ impl PoolChecks {
 /// The report on a check that has ended.
 pub(super) struct ProbeResult {
     health: Health,
-    /// The check has failed with an error that does not show whether it had connected, such as a text or `anyhow`'s.
+    /// The check has failed with an error that does not show whether it had connected, such as a
+    /// text or `anyhow`'s.
     hides_cause: bool,
 }
 

@@ -24,7 +24,8 @@ pub(super) fn io_kinds<'a>(
         .map(io::Error::kind)
 }
 
-/// Whether an attempt to connect that ends so has failed for the backend's sake, and not for this host's.
+/// Whether an attempt to connect that ends so has failed for the backend's sake, and not for this
+/// host's.
 pub(super) const fn is_unreachable(kind: io::ErrorKind) -> bool {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
 

@@ -1,4 +1,5 @@
-//! The clients of one backend. Its slots own them, so they go with the last request after a drain or a removal.
+//! The clients of one backend. Its slots own them, so they go with the last request after a drain
+//! or a removal.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::{any::Any, sync::Arc};
@@ -8,7 +9,8 @@ use arc_swap::ArcSwap;
 use super::silence::AnswerCount;
 use crate::util::small_map::SmallMap;
 
-/// The requests that avoid kept connections after a reset. A time in place of this count could use up the host's ports.
+/// The requests that avoid kept connections after a reset. A time in place of this count could use
+/// up the host's ports.
 const WARY_REQUESTS: u32 = 200;
 
 #[derive(Default)]
@@ -49,7 +51,8 @@ impl KeptClients {
         }
     }
 
-    /// Notes that the backend has ended a connection under a request. It may do so with every kept one.
+    /// Notes that the backend has ended a connection under a request. It may do so with every kept
+    /// one.
     pub(super) fn note_reset(&self) {
         self.wary_requests.store(WARY_REQUESTS, Relaxed);
     }

@@ -1,11 +1,13 @@
-//! Chooses a backend by a key: consistent hashing by weight, with the logarithmic method (Schindelhauer and Schomaker, 2005).
+//! Chooses a backend by a key: consistent hashing by weight, with the logarithmic method
+//! (Schindelhauer and Schomaker, 2005).
 //!
-//! A key's hash names one of many rings, and a point on it. Each backend has one point on each ring. The backend with the
-//! least `-ln(1 - distance) / weight` wins. So a choice depends only on names and weights, and a backend that goes takes
-//! only its own keys along. Balancers of all releases must choose alike, so none of this may change.
+//! A key's hash names one of many rings, and a point on it. Each backend has one point on each
+//! ring. The backend with the least `-ln(1 - distance) / weight` wins. So a choice depends only on
+//! names and weights, and a backend that goes takes only its own keys along. Balancers of all
+//! releases must choose alike, so none of this may change.
 //!
-//! Unlike ketama, this needs no more points for a greater weight. A ring is sorted when a key first needs it, which spreads
-//! the cost of a change over many requests.
+//! Unlike ketama, this needs no more points for a greater weight. A ring is sorted when a key first
+//! needs it, which spreads the cost of a change over many requests.
 
 use std::sync::{Arc, OnceLock};
 
@@ -18,7 +20,8 @@ const RINGS: u32 = 512;
 /// Each jump towards a point leaves about the square root of the way.
 const JUMPS: usize = 2;
 
-/// The backends in classes whose weights differ by less than two times, so that a search in each ends after few points.
+/// The backends in classes whose weights differ by less than two times, so that a search in each
+/// ends after few points.
 pub(super) struct KeyRings(Vec<WeightClass>);
 
 struct WeightClass {
@@ -128,7 +131,8 @@ impl WeightClass {
     }
 }
 
-/// The first of `len` places whose point is not below `point`, or `len`. Points are uniform, so it interpolates.
+/// The first of `len` places whose point is not below `point`, or `len`. Points are uniform, so it
+/// interpolates.
 fn search(len: usize, point: u32, point_at: impl Fn(usize) -> u32) -> usize {
     let expected = |point: u32| ((u64::from(point) * len as u64) >> 32) as usize;
     let mut place = expected(point);
@@ -157,8 +161,8 @@ fn point_of(backend: u64, ring: u32) -> u32 {
     (mix(backend.wrapping_add(GOLDEN_RATIO.wrapping_mul(ring.into()))) >> 32) as u32
 }
 
-/// Turns a distance, which is uniform up to half of the ring, into an exponential one. The least of those falls to each
-/// backend in proportion to its weight.
+/// Turns a distance, which is uniform up to half of the ring, into an exponential one. The least of
+/// those falls to each backend in proportion to its weight.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,

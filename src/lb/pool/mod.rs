@@ -1,6 +1,7 @@
 //! The choice of a backend for each request.
 //!
-//! [`Fleet::pool`] returns a [`Pool`], which obeys the fleet's list of backends, drains, health checks and circuits.
+//! [`Fleet::pool`] returns a [`Pool`], which obeys the fleet's list of backends, drains, health
+//! checks and circuits.
 //!
 //! | to | use |
 //! |---|---|
@@ -9,8 +10,8 @@
 //! | keep a session or a cache key on one backend | [`Pool::pick_by`] |
 //! | check the backends' health | [`Pool::check_every`] |
 
-// `roster` keeps a pool's backends, `weighted` and `keyed` choose among them, and `slot` counts a request. `checks` runs health
-// checks. `service` does all of it for tower.
+// `roster` keeps a pool's backends, `weighted` and `keyed` choose among them, and `slot` counts a
+// request. `checks` runs health checks. `service` does all of it for tower.
 
 mod checks;
 mod error_chain;
@@ -49,11 +50,12 @@ use crate::{Error, types::members::owner_hash, util::shown};
 const POLL: Duration = Duration::from_millis(10);
 
 impl Fleet {
-    /// Returns the pool of this name in the shared list. The pool `""` has the backends that name no pool.
+    /// Returns the pool of this name in the shared list. The pool `""` has the backends that name
+    /// no pool.
     ///
-    /// The first call for a name builds the pool, and later calls only look it up. The pool's [floor](super::FloorRules)
-    /// for health is half of its backends, unless the rules set another. From the first call on, drains wait for this
-    /// program only while it has requests open.
+    /// The first call for a name builds the pool, and later calls only look it up. The pool's
+    /// [floor](super::FloorRules) for health is half of its backends, unless the rules set another.
+    /// From the first call on, drains wait for this program only while it has requests open.
     #[must_use]
     pub fn pool(&self, name: impl AsRef<str>) -> Pool {
         Pool {
@@ -66,22 +68,28 @@ impl Fleet {
 
 /// Chooses a backend for each request, and obeys the fleet's list, drains, checks and circuits.
 ///
-/// A pick draws two different ready backends by weight, which defaults to 1. It keeps the first, unless the second works and
-/// would have fewer open requests for its weight. So a slow backend gets less, and none gets over three times its share.
-/// There are no latency averages and no slow start.
+/// A pick draws two different ready backends by weight, which defaults to 1. It keeps the first,
+/// unless the second works and would have fewer open requests for its weight. So a slow backend
+/// gets less, and none gets over three times its share. There are no latency averages and no slow
+/// start.
 ///
-/// - Errors in a row set a backend aside at this node. `docs/balancer.md` has the rule, under "The pool".
+/// - Errors in a row set a backend aside at this node. `docs/balancer.md` has the rule, under "The
+///   pool".
 /// - A peer's open circuit sets a backend aside too, unless this node's own check passes.
 /// - A pick either avoids a draining backend, or the drain waits for its request.
 /// - A removed backend gets no further pick.
-/// - Only [`Picked::unreachable`] opens a circuit. An error response does not, because a client could provoke it.
-/// - By default, failing checks never empty a pool. If other nodes' results would leave less than half of the backends,
-///   this node follows its own results. If those leave no backend, it uses all that are neither drained nor disabled.
+/// - Only [`Picked::unreachable`] opens a circuit. An error response does not, because a client
+///   could provoke it.
+/// - By default, failing checks never empty a pool. If other nodes' results would leave less than
+///   half of the backends, this node follows its own results. If those leave no backend, it uses
+///   all that are neither drained nor disabled.
 /// - Host names are resolved in the background, every 30 s, and within
-///   [`backend_networks`](super::FleetRules::backend_networks). A backend has one address at a time.
+///   [`backend_networks`](super::FleetRules::backend_networks). A backend has one address at a
+///   time.
 ///
-/// Clones are cheap, and keep their [`Fleet`] attached. A pool works with [`enabled = false`](crate::Config::enabled) too.
-/// There are no drains then; set an entry's [`disabled`](super::Backend::disabled) instead.
+/// Clones are cheap, and keep their [`Fleet`] attached. A pool works with
+/// [`enabled = false`](crate::Config::enabled) too. There are no drains then; set an entry's
+/// [`disabled`](super::Backend::disabled) instead.
 ///
 /// # Examples
 /// ```
@@ -115,9 +123,9 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Makes this handle stay in the node's [zone](crate::Config::zone) while half of that zone's weight is ready and
-    /// not set aside. Otherwise it uses all zones. It also does so if the filter of [`pick_where`](Self::pick_where)
-    /// accepts no backend of the zone.
+    /// Makes this handle stay in the node's [zone](crate::Config::zone) while half of that zone's
+    /// weight is ready and not set aside. Otherwise it uses all zones. It also does so if the
+    /// filter of [`pick_where`](Self::pick_where) accepts no backend of the zone.
     #[must_use]
     pub fn prefer_zone(self) -> Self {
         Self {
@@ -126,11 +134,13 @@ impl Pool {
         }
     }
 
-    /// Waits until the pool knows its backends and their drains: the fleet [is synced](Fleet::is_synced), and each host
-    /// name was looked up. If no peer answers, saved or inherited state is enough. A pool without backends is ready too.
+    /// Waits until the pool knows its backends and their drains: the fleet
+    /// [is synced](Fleet::is_synced), and each host name was looked up. If no peer answers, saved
+    /// or inherited state is enough. A pool without backends is ready too.
     ///
     /// # Errors
-    /// [`Error::Timeout`] after `limit`. The pool goes on following the fleet, so the caller may serve all the same.
+    /// [`Error::Timeout`] after `limit`. The pool goes on following the fleet, so the caller may
+    /// serve all the same.
     ///
     /// # Panics
     /// Outside a tokio runtime with timers.
@@ -152,8 +162,8 @@ impl Pool {
         })
     }
 
-    /// Chooses a backend, and counts a request until the result is dropped. While nothing changes, this neither locks nor
-    /// allocates.
+    /// Chooses a backend, and counts a request until the result is dropped. While nothing changes,
+    /// this neither locks nor allocates.
     ///
     /// # Errors
     /// [`NoBackend`], at once, if no backend is ready.
@@ -161,14 +171,16 @@ impl Pool {
         self.roster.pick(self.scope, None, &|_| true)
     }
 
-    /// Like [`pick`](Self::pick), but chooses by a key and not by load. This suits caches and sessions.
+    /// Like [`pick`](Self::pick), but chooses by a key and not by load. This suits caches and
+    /// sessions.
     ///
-    /// Balancers that have the same ready backends choose the same one, whatever their releases. Backends get keys in proportion
-    /// to their weights. When a backend is drained or set aside, only its own keys move, and they return when it does. With
+    /// Balancers that have the same ready backends choose the same one, whatever their releases.
+    /// Backends get keys in proportion to their weights. When a backend is drained or set aside,
+    /// only its own keys move, and they return when it does. With
     /// [`prefer_zone`](Self::prefer_zone), each zone chooses among its own.
     ///
-    /// This uses 512 look-up tables, which together take 2 kB for each backend. After a change of the pool, the first pick
-    /// that needs a table sorts it again.
+    /// This uses 512 look-up tables, which together take 2 kB for each backend. After a change of
+    /// the pool, the first pick that needs a table sorts it again.
     ///
     /// # Errors
     /// [`NoBackend`], at once, if no backend is ready.
@@ -177,17 +189,17 @@ impl Pool {
             .pick(self.scope, Some(owner_hash(key.as_ref())), &|_| true)
     }
 
-    /// Whether the pool has a ready backend, not counting failing ones that only the floor keeps in use. If it has none, a
-    /// program can turn to a backup pool. Orders, checks and this node's circuits count here; errors that a client can
-    /// provoke do not.
+    /// Whether the pool has a ready backend, not counting failing ones that only the floor keeps in
+    /// use. If it has none, a program can turn to a backup pool. Orders, checks and this node's
+    /// circuits count here; errors that a client can provoke do not.
     #[must_use]
     pub fn has_working(&self) -> bool {
         self.roster.has_working()
     }
 
-    /// Like [`pick`](Self::pick), but chooses only among the backends for whose name and entry `accept` returns `true`. Use
-    /// it for retries, sticky sessions and labels. If `accept` refuses most backends, a pick may call it for every ready
-    /// one.
+    /// Like [`pick`](Self::pick), but chooses only among the backends for whose name and entry
+    /// `accept` returns `true`. Use it for retries, sticky sessions and labels. If `accept` refuses
+    /// most backends, a pick may call it for every ready one.
     ///
     /// # Errors
     /// [`NoBackend`] if no ready backend is accepted.
@@ -206,19 +218,21 @@ impl Pool {
         })
     }
 
-    /// Returns a future that runs `check` for each backend at every `interval`, until it is dropped. The caller spawns it,
-    /// so no thread starts before a program daemonizes.
+    /// Returns a future that runs `check` for each backend at every `interval`, until it is
+    /// dropped. The caller spawns it, so no thread starts before a program daemonizes.
     ///
-    /// The nodes [share the checks](super::HealthTable::should_check), so use the same one on all of them. A check that
-    /// has not ended after `interval` has failed. Three failures mark a backend down, and two successes up. The first
-    /// result for a backend counts at once. At most 256 checks run at a time.
+    /// The nodes [share the checks](super::HealthTable::should_check), so use the same one on all
+    /// of them. A check that has not ended after `interval` has failed. Three failures mark a
+    /// backend down, and two successes up. The first result for a backend counts at once. At most
+    /// 256 checks run at a time.
     ///
-    /// If so many checks fail that the pool would fall below its floor, it uses failing backends too. It still avoids those
-    /// whose check timed out or could not connect, as long as others remain. If a check's error does not show whether it
-    /// had connected, the node tries a TCP connection to find out.
+    /// If so many checks fail that the pool would fall below its floor, it uses failing backends
+    /// too. It still avoids those whose check timed out or could not connect, as long as others
+    /// remain. If a check's error does not show whether it had connected, the node tries a TCP
+    /// connection to find out.
     ///
-    /// Each pool follows its own check. If a backend is in several pools, every node therefore checks it once for each
-    /// pool.
+    /// Each pool follows its own check. If a backend is in several pools, every node therefore
+    /// checks it once for each pool.
     ///
     /// # Panics
     /// If the future is polled outside a tokio runtime with timers.

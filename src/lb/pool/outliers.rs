@@ -1,4 +1,5 @@
-//! Decides which failing backends a pool sets aside. Errors that a request can provoke set aside at most half of it.
+//! Decides which failing backends a pool sets aside. Errors that a request can provoke set aside at
+//! most half of it.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -6,7 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use super::{slot::Slot, weighted::Weighted};
 use crate::lb::error_streak::{Streak, revision};
 
-/// A count of a pool's failing backends. A pick that needs it renews it after a change, and other picks use the old one meanwhile.
+/// A count of a pool's failing backends. A pick that needs it renews it after a change, and other
+/// picks use the old one meanwhile.
 #[derive(Default)]
 pub(super) struct Outliers {
     revision: AtomicU64,
@@ -56,7 +58,8 @@ impl Outliers {
     }
 }
 
-/// The backends that failed first stay aside, so that a visitor cannot bring a broken one back. If all fail, none is an outlier.
+/// The backends that failed first stay aside, so that a visitor cannot bring a broken one back. If
+/// all fail, none is an outlier.
 fn first_kept(all: &Weighted) -> Option<u64> {
     let streaks = || all.slots().map(|slot| &slot.count.streak);
     let ranks = || {

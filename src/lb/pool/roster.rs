@@ -1,6 +1,8 @@
-//! Keeps the backends of each pool that the program picks from, and publishes them as a snapshot that needs no lock.
+//! Keeps the backends of each pool that the program picks from, and publishes them as a snapshot
+//! that needs no lock.
 //!
-//! The fleet updates a roster under its lock, so a change is in force before a drain reads its count.
+//! The fleet updates a roster under its lock, so a change is in force before a drain reads its
+//! count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -17,7 +19,8 @@ use crate::lb::{Backend, drain::ProgramLoad, error_streak::Streak, steering::poo
 use crate::util::small_map::SmallMap;
 use crate::util::sync::{DeferredLogs, lock, read, write};
 
-/// Rosters without backends and handles are dropped beyond this number. A program may name its pools after its clients' input.
+/// Rosters without backends and handles are dropped beyond this number. A program may name its
+/// pools after its clients' input.
 const ROSTERS_KEPT: usize = 64;
 
 /// The fleet's decision on a backend in one pool.
@@ -83,8 +86,8 @@ impl Rosters {
         self.new_host.notify_one();
     }
 
-    /// Drops the rosters that have neither a backend nor a handle, and returns their names. It looks only when their
-    /// number is a multiple of `ROSTERS_KEPT`.
+    /// Drops the rosters that have neither a backend nor a handle, and returns their names. It
+    /// looks only when their number is a multiple of `ROSTERS_KEPT`.
     pub(in crate::lb) fn drop_unused(&self) -> Vec<Arc<str>> {
         let mut by_pool = write(&self.by_pool);
         if !by_pool.len().is_multiple_of(ROSTERS_KEPT) {
@@ -208,7 +211,8 @@ impl PoolRoster {
             let Some(slot) = snapshot.choose(scope, key, accept) else {
                 return Err(NoBackend::new(self.name(), snapshot.headcount));
             };
-            // A slot closes only after a snapshot without it was stored, so the next round cannot meet it again.
+            // A slot closes only after a snapshot without it was stored, so the next round cannot
+            // meet it again.
             if let Some(picked) = slot.enter(key) {
                 return Ok(picked);
             }
@@ -450,7 +454,8 @@ impl Snapshot {
         accept: &impl Fn(&Slot) -> bool,
     ) -> Option<&Arc<Slot>> {
         let [ready, near, down] = &self.sets;
-        // The backends that the floor has kept may all lack an address, which it does not know. Failing ones then stand in.
+        // The backends that the floor has kept may all lack an address, which it does not know.
+        // Failing ones then stand in.
         let set = if ready.total() == 0 { down } else { ready };
         let outliers = || {
             self.outliers.renew(set, near);

@@ -1,4 +1,5 @@
-//! Tells a backend that answers nobody from a visitor who leaves. Both end a request without an answer.
+//! Tells a backend that answers nobody from a visitor who leaves. Both end a request without an
+//! answer.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -8,7 +9,8 @@ use tokio::time::Instant;
 
 use crate::util::{clock, sync::lock};
 
-/// How long a backend must have been silent. At a quiet one, a visitor may drop many requests between two answers.
+/// How long a backend must have been silent. At a quiet one, a visitor may drop many requests
+/// between two answers.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Default)]

@@ -23,7 +23,8 @@ pub(in crate::lb) enum RequestEnd {
 
 pub(in crate::lb) type EndReporter = dyn Fn(&Count, RequestEnd) + Send + Sync;
 
-/// A backend with one entry and address. Any change closes the slot for good, and the roster makes a new one.
+/// A backend with one entry and address. Any change closes the slot for good, and the roster makes
+/// a new one.
 #[repr(C)] // keeps the first two fields, which every pick reads, beside the `Arc`'s count
 pub(super) struct Slot {
     pub(super) count: Arc<Count>,
@@ -71,7 +72,8 @@ impl Slot {
         &self.count.target
     }
 
-    /// Takes over the clients of the previous slot, unless something has changed from which a client may be made.
+    /// Takes over the clients of the previous slot, unless something has changed from which a
+    /// client may be made.
     #[cfg(feature = "tower")]
     pub(super) fn inherit_clients(&mut self, old: &Self) {
         let [before, now] = [&old.upstream, &self.upstream]
@@ -87,7 +89,8 @@ impl Slot {
 
     /// Counts a request; `None` if the slot was closed meanwhile.
     ///
-    /// A drain closes the slot and then reads the count. This counts and then reads the slot. So one sees the other.
+    /// A drain closes the slot and then reads the count. This counts and then reads the slot. So
+    /// one sees the other.
     pub(super) fn enter(self: &Arc<Self>, key: Option<u64>) -> Option<Picked> {
         self.count.open.fetch_add(1, SeqCst);
         let picked = Picked {
@@ -102,8 +105,8 @@ pub(super) fn weight_of(entry: &Backend) -> u64 {
     entry.weight.unwrap_or(1).into()
 }
 
-/// The backend that a [`Pool`](super::Pool) has chosen. It counts as one open request until it is dropped, so keep it until
-/// the response has ended.
+/// The backend that a [`Pool`](super::Pool) has chosen. It counts as one open request until it is
+/// dropped, so keep it until the response has ended.
 #[must_use = "the request counts as ended once this is dropped"]
 pub struct Picked {
     slot: Arc<Slot>,
@@ -130,8 +133,9 @@ impl Picked {
         &self.slot.upstream
     }
 
-    /// Waits until an order takes the backend out of this pool: a drain, a removal, `disable` or a weight of 0. A program can
-    /// then end a long request, such as a WebSocket, for which the drain would wait. Failing checks do not end the wait.
+    /// Waits until an order takes the backend out of this pool: a drain, a removal, `disable` or a
+    /// weight of 0. A program can then end a long request, such as a WebSocket, for which the drain
+    /// would wait. Failing checks do not end the wait.
     ///
     /// # Examples
     /// ```
@@ -145,7 +149,8 @@ impl Picked {
     pub fn draining(&self) -> impl Future<Output = ()> + Send + use<> {
         let is_ordered_out = self.slot.is_ordered_out.clone();
         async move {
-            let _ = is_ordered_out.subscribe().wait_for(|is_out| *is_out).await; // this future has a sender
+            // This future has a sender.
+            let _ = is_ordered_out.subscribe().wait_for(|is_out| *is_out).await;
         }
     }
 
@@ -158,17 +163,17 @@ impl Picked {
         self.slot.count.failures.note_success();
     }
 
-    /// Reports that the request ended in an error, such as a 5xx status, a reset or a time-out. This opens no
-    /// circuit, because a client can provoke it. Errors in a row [set the backend aside](super::Pool). If the client has
-    /// merely gone away, report nothing.
+    /// Reports that the request ended in an error, such as a 5xx status, a reset or a time-out.
+    /// This opens no circuit, because a client can provoke it. Errors in a row
+    /// [set the backend aside](super::Pool). If the client has merely gone away, report nothing.
     pub fn erred(&self) {
         self.erred_with(&"the program has reported an error");
     }
 
-    /// Reports that no connection could be made: it was refused, had no route or timed out. If that happens four times in a
-    /// row, or to half of the recent requests, the backend's circuit opens for
-    /// [`FleetRules::open_for`](crate::lb::FleetRules::open_for). If its host name has another address, the pool tries that
-    /// address first.
+    /// Reports that no connection could be made: it was refused, had no route or timed out. If that
+    /// happens four times in a row, or to half of the recent requests, the backend's circuit opens
+    /// for [`FleetRules::open_for`](crate::lb::FleetRules::open_for). If its host name has another
+    /// address, the pool tries that address first.
     pub fn unreachable(&self) {
         self.unreachable_with(&"no connection could be made");
     }
@@ -201,7 +206,8 @@ impl Picked {
         }
     }
 
-    /// Reports a good head. It ends a trial, but keeps the errors of a backend that may always fail in the body.
+    /// Reports a good head. It ends a trial, but keeps the errors of a backend that may always fail
+    /// in the body.
     #[cfg(feature = "tower")]
     pub(super) fn note_good_head(&self) {
         let is_back = self.slot.count.streak.pardon();

@@ -4,8 +4,8 @@ use std::{fmt, net::SocketAddr, sync::Arc};
 
 use crate::lb::Backend;
 
-/// A backend as a [`Pool`](super::Pool) has chosen it. Unlike a [`Picked`](super::Picked), it does not count as an open
-/// request. Clones are cheap.
+/// A backend as a [`Pool`](super::Pool) has chosen it. Unlike a [`Picked`](super::Picked), it does
+/// not count as an open request. Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct Upstream(Arc<Described>);
 

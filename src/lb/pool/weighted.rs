@@ -1,7 +1,9 @@
-//! Chooses among backends by weight and load: the power of two choices (Mitzenmacher, 2001), with both drawn by weight.
+//! Chooses among backends by weight and load: the power of two choices (Mitzenmacher, 2001), with
+//! both drawn by weight.
 //!
-//! Each backend has a range of the total weight, and a draw is a search in the running sums. The backends stand in chunks
-//! that copies of the set share, so a change copies one chunk and the list of chunks, and not the whole pool.
+//! Each backend has a range of the total weight, and a draw is a search in the running sums. The
+//! backends stand in chunks that copies of the set share, so a change copies one chunk and the list
+//! of chunks, and not the whole pool.
 
 use std::sync::{Arc, OnceLock, atomic::Ordering::Relaxed};
 
@@ -25,7 +27,8 @@ pub(super) struct Weighted {
 #[derive(Default)]
 struct Chunk {
     slots: Vec<Arc<Slot>>,
-    /// The slots' counters. In a large pool each pointer is a cache miss, and this way a counter need not wait for its slot.
+    /// The slots' counters. In a large pool each pointer is a cache miss, and this way a counter
+    /// need not wait for its slot.
     counts: Vec<Arc<Count>>,
     sums: Vec<u64>,
 }
@@ -44,14 +47,17 @@ impl<'a> Drawn<'a> {
         self.count.open.load(Relaxed)
     }
 
-    /// Keeps this backend, unless the second works and would have fewer open requests for its weight.
+    /// Keeps this backend, unless the second works and would have fewer open requests for its
+    /// weight.
     ///
-    /// A backend that fails at once has few open requests, and would otherwise draw more than its share.
+    /// A backend that fails at once has few open requests, and would otherwise draw more than its
+    /// share.
     fn or_better(self, second: Option<Self>) -> &'a Arc<Slot> {
         let Some(second) = second else {
             return self.slot;
         };
-        // Read first, so that in a large pool the cache misses of both slots overlap with those of the counters.
+        // Read first, so that in a large pool the cache misses of both slots overlap with those of
+        // the counters.
         let is_as_healthy = second.slot.is_spared <= self.slot.is_spared;
         let has_less_load = (second.open() + 1).saturating_mul(self.weight)
             < (self.open() + 1).saturating_mul(second.weight);
@@ -105,7 +111,8 @@ impl Weighted {
         }
     }
 
-    /// Draws two different backends that are accepted, and returns the first unless the second is better.
+    /// Draws two different backends that are accepted, and returns the first unless the second is
+    /// better.
     fn draw(&self, accept: &impl Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
         let total = self.total();
         let mut draws = (0..DRAWS).map(|_| self.at(fastrand::u64(..total)));
@@ -115,7 +122,8 @@ impl Weighted {
         if first.open() == 0 {
             return Some(first.slot);
         }
-        // Beside one heavy backend, a canary would be every second draw. This keeps it within three times its share.
+        // Beside one heavy backend, a canary would be every second draw. This keeps it within three
+        // times its share.
         let others = total - first.weight;
         if others < first.weight && fastrand::u64(..total) >= 2 * others {
             return Some(first.slot);
@@ -150,7 +158,8 @@ impl Weighted {
         }
     }
 
-    /// Draws in one pass: the two least of these keys are two draws by weight (Efraimidis and Spirakis, 2006).
+    /// Draws in one pass: the two least of these keys are two draws by weight (Efraimidis and
+    /// Spirakis, 2006).
     fn choose_among_all(&self, accept: &impl Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
         let mut first: Option<(f64, Drawn<'_>)> = None;
         let mut second = None;

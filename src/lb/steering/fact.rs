@@ -15,7 +15,8 @@ pub(crate) enum Fact {
     Waived(bool),
     Drain(Option<DrainOrder>),
     Health(Results),
-    /// The result of the program's check for one of its pools, which counts there in place of `Health`.
+    /// The result of the program's check for one of its pools, which counts there in place of
+    /// `Health`.
     PoolCheck(String, Option<Results>),
     Circuit(Results),
     /// An address outside the networks, if its host name resolves to no other.

@@ -1,4 +1,5 @@
-//! The floor of a pool, its test of an order, and the rule that decides whose health results a node follows.
+//! The floor of a pool, its test of an order, and the rule that decides whose health results a node
+//! follows.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
@@ -8,7 +9,8 @@ use super::PoolMargin;
 use crate::lb::validate;
 use crate::{Error, util::shown};
 
-/// A floor: the smallest part of a pool that must keep taking requests. As text it is a number or a share: `2`, `50%`.
+/// A floor: the smallest part of a pool that must keep taking requests. As text it is a number or a
+/// share: `2`, `50%`.
 ///
 /// # Examples
 /// ```
@@ -111,7 +113,8 @@ impl<'de> Deserialize<'de> for MinReady {
     }
 }
 
-/// The floors of a [`Fleet`](crate::lb::Fleet)'s pools. They are local: no other node can change them.
+/// The floors of a [`Fleet`](crate::lb::Fleet)'s pools. They are local: no other node can change
+/// them.
 ///
 /// # Examples
 /// ```
@@ -124,19 +127,20 @@ impl<'de> Deserialize<'de> for MinReady {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FloorRules {
-    /// The floor that applies to failing checks and open circuits. If the fleet's results would leave fewer backends, this
-    /// node checks the pool itself and follows only its own results. If those leave too few as well, it uses every backend
-    /// to which it can connect.
+    /// The floor that applies to failing checks and open circuits. If the fleet's results would
+    /// leave fewer backends, this node checks the pool itself and follows only its own results. If
+    /// those leave too few as well, it uses every backend to which it can connect.
     ///
-    /// Default: [`MinReady::NONE`]. A [`Pool`](crate::lb::Pool) then has a floor of half. In any other pool with a name,
-    /// this node follows its own results once the other nodes' results would leave no backend.
+    /// Default: [`MinReady::NONE`]. A [`Pool`](crate::lb::Pool) then has a floor of half. In any
+    /// other pool with a name, this node follows its own results once the other nodes' results
+    /// would leave no backend.
     pub health: MinReady,
-    /// The floor that applies to drains, disabled backends and weights of 0. An order that would leave fewer working
-    /// backends is held back until enough others work, unless it has `below_floor` set. A removal is held only if it would
-    /// leave none. Default: off.
+    /// The floor that applies to drains, disabled backends and weights of 0. An order that would
+    /// leave fewer working backends is held back until enough others work, unless it has
+    /// `below_floor` set. A removal is held only if it would leave none. Default: off.
     pub orders: MinReady,
-    /// The floors of single pools, by name. Each replaces both `health` and `orders` for its pool. [`MinReady::NONE`] here
-    /// switches every floor of that pool off.
+    /// The floors of single pools, by name. Each replaces both `health` and `orders` for its pool.
+    /// [`MinReady::NONE`] here switches every floor of that pool off.
     pub pools: BTreeMap<String, MinReady>,
 }
 
@@ -191,7 +195,8 @@ impl BackendCounts {
         count(&mut self.backups, state == StateInPool::Backup, step);
     }
 
-    /// The backends that would work without those that are `taken`. HAProxy uses only one backup, unless told otherwise.
+    /// The backends that would work without those that are `taken`. HAProxy uses only one backup,
+    /// unless told otherwise.
     fn remaining(self, taken: Self) -> usize {
         match self.working.saturating_sub(taken.working) {
             0 => usize::from(self.backups > taken.backups),
@@ -227,7 +232,8 @@ pub(super) fn count(total: &mut usize, applies: bool, step: isize) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HealthFloor {
     Of(MinReady),
-    /// They never take the last backend. This node's own results may, as they would without a fleet.
+    /// They never take the last backend. This node's own results may, as they would without a
+    /// fleet.
     NoWorseThanAlone,
 }
 
@@ -243,7 +249,8 @@ pub struct Evidence {
     pub fails_for_fleet: bool,
     /// This node's own check or breaker excludes it.
     pub fails_here: bool,
-    /// It is of no use even below the floor: this node cannot connect to it, or it has never passed a check.
+    /// It is of no use even below the floor: this node cannot connect to it, or it has never passed
+    /// a check.
     pub is_unreachable: bool,
 }
 
@@ -305,7 +312,8 @@ impl Tally {
     /// `new` backends have never passed a check. They do not raise the floor.
     pub(super) fn trusted(self, floor: HealthFloor, new: usize, is_frozen: bool) -> Trusted {
         let needed = match floor {
-            // Orders may already have left less than the floor; a verdict then may take nothing more.
+            // Orders may already have left less than the floor; a verdict then may take nothing
+            // more.
             HealthFloor::Of(floor) if floor.is_on() => floor
                 .of(self.size.saturating_sub(new))
                 .max(1)

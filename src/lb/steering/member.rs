@@ -14,7 +14,8 @@ use crate::lb::network::{self, IpNetwork};
 use crate::lb::{Backend, HealthStatus, live_nodes::Moment};
 use crate::util::small_map::SmallMap;
 
-/// A backend in a balancer's own configuration: see [`Balancer::report_pools`](crate::lb::Balancer::report_pools).
+/// A backend in a balancer's own configuration: see
+/// [`Balancer::report_pools`](crate::lb::Balancer::report_pools).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PoolMember {
@@ -23,9 +24,11 @@ pub enum PoolMember {
     Unchecked,
     /// The balancer checks the backend, and has not found it failing.
     Passing,
-    /// The balancer does not use the backend, because its own checks fail or for a reason of its own.
+    /// The balancer does not use the backend, because its own checks fail or for a reason of its
+    /// own.
     Failing,
-    /// The balancer has obeyed an order that names the backend in this pool alone, or by its address.
+    /// The balancer has obeyed an order that names the backend in this pool alone, or by its
+    /// address.
     Ordered,
 }
 
@@ -90,7 +93,8 @@ pub(super) struct PoolBackend {
     pub(super) drain: Option<DrainOrder>,
     /// The entry's removal was ordered below the floor.
     pub(super) is_waived: bool,
-    /// The listed host name has resolved only to addresses outside the networks; this is one of them.
+    /// The listed host name has resolved only to addresses outside the networks; this is one of
+    /// them.
     pub(super) resolved_outside: Option<SocketAddr>,
     /// The pools in which this node's balancers have the backend configured, by pool and balancer.
     pub(super) configured: SmallMap<(String, String), PoolMember>,
@@ -98,7 +102,8 @@ pub(super) struct PoolBackend {
     pub(super) health: Results,
     pub(super) pool_checks: SmallMap<String, Results>,
     pub(super) circuit: Results,
-    /// The backend is new and has passed no check. From this time on it is used if nobody has checked it.
+    /// The backend is new and has passed no check. From this time on it is used if nobody has
+    /// checked it.
     pub(super) awaits_check: Option<Moment>,
     pub(super) obeyed: Orders,
     /// The pool whose floor holds an order.
@@ -158,7 +163,8 @@ impl PoolBackend {
         }
     }
 
-    /// Whether a balancer has the backend already, from its own configuration or from the shared list.
+    /// Whether a balancer has the backend already, from its own configuration or from the shared
+    /// list.
     pub(super) fn is_known_to_balancers(&self) -> bool {
         !self.configured.is_empty() || self.obeyed.has_address()
     }
@@ -183,7 +189,8 @@ impl PoolBackend {
             .unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
-    /// The pools in which a balancer can send the backend requests under these orders, if they do not exclude it.
+    /// The pools in which a balancer can send the backend requests under these orders, if they do
+    /// not exclude it.
     fn served<'a>(&'a self, orders: &'a Orders) -> BTreeSet<&'a str> {
         let mut pools: BTreeSet<_> = self
             .configured
@@ -197,8 +204,8 @@ impl PoolBackend {
         pools
     }
 
-    /// The pools whose floors apply to the backend's health: the listed ones, else a configured one, else the one
-    /// without a name.
+    /// The pools whose floors apply to the backend's health: the listed ones, else a configured
+    /// one, else the one without a name.
     pub(super) fn health_pools(&self) -> Vec<&str> {
         let listed: Vec<_> = self
             .obeyed
@@ -249,8 +256,8 @@ impl PoolBackend {
         }
     }
 
-    /// Whether the backend has a failed verdict in a pool that this node's check does not contradict, or this node's breaker
-    /// is open.
+    /// Whether the backend has a failed verdict in a pool that this node's check does not
+    /// contradict, or this node's breaker is open.
     pub(super) fn is_failing_in(&self, pool: &str) -> bool {
         let Results { fleet, own, .. } = self.health_in(pool);
         (fleet == HealthStatus::Unhealthy && own != HealthStatus::Healthy)
@@ -278,7 +285,8 @@ impl PoolBackend {
         if let Some((_, state)) = self.unused.iter().find(|(of, _)| of == pool) {
             return *state;
         }
-        // This node's own check is the last word. A verdict from another section's checks is about another service.
+        // This node's own check is the last word. A verdict from another section's checks is about
+        // another service.
         let Evidence {
             fails_for_fleet,
             fails_here,

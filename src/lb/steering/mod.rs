@@ -1,8 +1,9 @@
-//! Decides which of the fleet's orders and verdicts this node follows: the floor of each pool, the allowed networks,
-//! and freezing. It is a state machine without clock or I/O, and changes nothing that is replicated.
+//! Decides which of the fleet's orders and verdicts this node follows: the floor of each pool, the
+//! allowed networks, and freezing. It is a state machine without clock or I/O, and changes nothing
+//! that is replicated.
 //!
-//! `fact` is the input and `outcome` the result. `member` is one backend, `pool` has the counts, `floor` has
-//! the rules, and `memory` is the state that outlasts a restart.
+//! `fact` is the input and `outcome` the result. `member` is one backend, `pool` has the counts,
+//! `floor` has the rules, and `memory` is the state that outlasts a restart.
 
 mod fact;
 mod floor;
@@ -55,7 +56,8 @@ pub(crate) struct SteeringRules {
     pub(crate) has_no_balancer: bool,
 }
 
-/// The floor for health of a pool that the program picks from, unless its rules set one. Envoy's panic threshold is the same.
+/// The floor for health of a pool that the program picks from, unless its rules set one. Envoy's
+/// panic threshold is the same.
 const PICKED_FLOOR: MinReady = MinReady::percent(50);
 
 #[derive(Default)]
@@ -63,7 +65,8 @@ pub(crate) struct Steering {
     pub(crate) rules: SteeringRules,
     members: BTreeMap<Arc<str>, Box<PoolBackend>>,
     pub(in crate::lb) pools: BTreeMap<String, PoolCounts>,
-    /// The listed backends that do not work here, or that are also in a pool in which they are not listed.
+    /// The listed backends that do not work here, or that are also in a pool in which they are not
+    /// listed.
     exceptions: BTreeSet<Arc<str>>,
     /// The last report of each balancer.
     configured: BTreeMap<String, Pools>,
@@ -153,7 +156,8 @@ impl Steering {
         self.settle(now);
     }
 
-    /// The end of the wait for a first check, if the fact lists a new backend in a pool that somebody checks.
+    /// The end of the wait for a first check, if the fact lists a new backend in a pool that
+    /// somebody checks.
     fn first_check_of(&self, name: &str, fact: &Fact, now: Moment) -> Option<Moment> {
         let Fact::Listed(Some(entry), _) = fact else {
             return None;
@@ -266,7 +270,8 @@ impl Steering {
             return;
         }
         self.has_synced = true;
-        // A node without a past takes all entries into their pools first, so that the floor applies to their orders.
+        // A node without a past takes all entries into their pools first, so that the floor applies
+        // to their orders.
         if self.follows_orders() && self.may_deviate() && !self.is_restored {
             for member in self.members.values_mut() {
                 member.obeyed = member.wanted(&self.rules.networks).without_exclusions(None);
@@ -471,7 +476,8 @@ impl Steering {
         }
     }
 
-    /// Applies the floor for health to the servers of a balancer's own pool. Returns which of them health excludes.
+    /// Applies the floor for health to the servers of a balancer's own pool. Returns which of them
+    /// health excludes.
     pub(crate) fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {
         let mut tally = Tally::default();
         for server in servers {

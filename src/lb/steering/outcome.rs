@@ -1,5 +1,5 @@
-//! The result of steering: whether this node uses a backend, why it deviates from the fleet, and what an order would
-//! leave of a pool.
+//! The result of steering: whether this node uses a backend, why it deviates from the fleet, and
+//! what an order would leave of a pool.
 
 use std::collections::BTreeMap;
 use std::{fmt, sync::Arc};
@@ -55,7 +55,8 @@ pub struct Hold {
     pub why: String,
 }
 
-/// The backends that a pool would have left if one were taken out: see [`Fleet::margins`](crate::lb::Fleet::margins).
+/// The backends that a pool would have left if one were taken out: see
+/// [`Fleet::margins`](crate::lb::Fleet::margins).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PoolMargin {
@@ -65,13 +66,15 @@ pub struct PoolMargin {
     pub size: usize,
     /// The pool's floor for orders; 0 if it has none.
     pub floor: usize,
-    /// The number of other backends that work: they take requests, and their last check has not failed.
+    /// The number of other backends that work: they take requests, and their last check has not
+    /// failed.
     pub remaining: usize,
     /// Taking the backend out would cross the floor.
     pub crosses_floor: bool,
     /// The backend is the last one of the pool that takes requests.
     pub is_last: bool,
-    /// As many backends work without it, because it is a backup or is down. Earlier releases do not say so.
+    /// As many backends work without it, because it is a backup or is down. Earlier releases do not
+    /// say so.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) loses_nothing: bool,
 }
@@ -266,8 +269,8 @@ impl Steering {
         Some(Hold { cause, why })
     }
 
-    /// The margins of the pools that these backends would be taken out of, or removed from, all at once. A backend that an
-    /// obeyed order excludes already is taken out of none.
+    /// The margins of the pools that these backends would be taken out of, or removed from, all at
+    /// once. A backend that an obeyed order excludes already is taken out of none.
     pub(crate) fn margins_of(&self, taken: &[Taken], removed: &[Taken]) -> Vec<PoolMargin> {
         let mut pool_entries = BTreeMap::new();
         for (names, is_removal) in [(taken, false), (removed, true)] {

@@ -1,4 +1,5 @@
-//! The counts of one pool, kept up to date with each change so that a decision costs the same in a pool of any size.
+//! The counts of one pool, kept up to date with each change so that a decision costs the same in a
+//! pool of any size.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,8 +8,9 @@ use std::time::{Duration, SystemTime};
 use super::floor::{BackendCounts, Evidence, HealthFloor, StateInPool, Tally, Trusted, count};
 use crate::lb::live_nodes::Moment;
 
-/// A node keeps checking a pool for this long after the fleet's verdicts leave enough again. Its own reports may be what
-/// turned those verdicts, and withdrawing them at once would turn them back.
+/// A node keeps checking a pool for this long after the fleet's verdicts leave enough again. Its
+/// own reports may be what turned those verdicts, and withdrawing them at once would turn them
+/// back.
 const KEEPS_CHECKING: Duration = Duration::from_secs(60);
 
 /// The part that one backend has in the counts of one pool.
@@ -16,7 +18,8 @@ const KEEPS_CHECKING: Duration = Duration::from_secs(60);
 #[expect(clippy::struct_excessive_bools, reason = "each decides on one count")]
 pub(in crate::lb) struct PoolEntry {
     pub(in crate::lb) pool: String,
-    /// The shared list or a balancer has the backend in this pool. False for a removed entry that is held.
+    /// The shared list or a balancer has the backend in this pool. False for a removed entry that
+    /// is held.
     pub(super) is_wanted: bool,
     /// The shared list has the backend in this pool.
     pub(in crate::lb) is_listed: bool,
@@ -77,7 +80,8 @@ impl PoolCounts {
         }
     }
 
-    /// Decides whose results count. Returns whether that, or this node's duty to check the pool, has changed.
+    /// Decides whose results count. Returns whether that, or this node's duty to check the pool,
+    /// has changed.
     pub(super) fn settle_trust(
         &mut self,
         floor: HealthFloor,

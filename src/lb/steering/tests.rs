@@ -52,7 +52,8 @@ impl Node {
         node
     }
 
-    /// Restarts from the memory. The tables then deliver `names`, and `drained` in the order of their age.
+    /// Restarts from the memory. The tables then deliver `names`, and `drained` in the order of
+    /// their age.
     fn restarted(&self, names: &str, drained: &str) -> Self {
         let mut node = Self {
             steering: Steering::new(self.steering.rules.clone()),

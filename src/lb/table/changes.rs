@@ -15,8 +15,9 @@ use crate::{
     util::sync::DeferredLogs,
 };
 
-/// Capacity of the change queues into and out of a table. A joining node gets records faster than a table applies them, and
-/// a death may change all views at once. A queued change costs about 300 bytes.
+/// Capacity of the change queues into and out of a table. A joining node gets records faster than a
+/// table applies them, and a death may change all views at once. A queued change costs about 300
+/// bytes.
 pub(super) const ROOM: usize = 65_536;
 
 pub(in crate::lb) type TableSubscribers<V> = Arc<Subscribers<Change<V>>>;

@@ -1,6 +1,7 @@
 //! Keeps a host up to date with the store and the membership, across restarts of the node.
 //!
-//! Each table has a *lane* in the feed. The lanes take turns, so that a drain does not wait behind a backlog of checks.
+//! Each table has a *lane* in the feed. The lanes take turns, so that a drain does not wait behind
+//! a backlog of checks.
 
 use std::sync::{Arc, Mutex, Weak, atomic::Ordering::SeqCst};
 use std::task::{Context, Poll, Waker};
@@ -37,7 +38,8 @@ pub(in crate::lb) struct Attachment {
 }
 
 impl Attachment {
-    /// Holds the table's lane, so that no change of the store comes between a direct write and the logic noting it.
+    /// Holds the table's lane, so that no change of the store comes between a direct write and the
+    /// logic noting it.
     pub(in crate::lb) fn without_feed<R>(&self, write: impl FnOnce() -> R) -> R {
         let feeding = lock(&self.feeding);
         let result = write();
@@ -88,7 +90,8 @@ impl Feed {
             .expect("the caller has the host until the feed starts")
     }
 
-    /// Adds a lane for the types of one table, which waits `absence` for a vanished node and for the sync.
+    /// Adds a lane for the types of one table, which waits `absence` for a vanished node and for
+    /// the sync.
     pub(in crate::lb) fn attach(
         &mut self,
         driver: &Arc<Driver>,
@@ -121,7 +124,8 @@ impl Feed {
         })
     }
 
-    /// Feeds the store's current records on the caller's thread, and then goes on in the background.
+    /// Feeds the store's current records on the caller's thread, and then goes on in the
+    /// background.
     pub(in crate::lb) fn start(mut self, thread: FeedThread) -> Result<(), Error> {
         let host = self.host();
         while self.turn(&host, &mut Context::from_waker(Waker::noop())) == Turn::Busy {}
@@ -234,7 +238,8 @@ struct Lane {
 struct LaneProgress {
     /// The number of the node's run; 0 while it is stopped.
     run: u64,
-    /// Until the table has all that the store will hold once the node is synced: when it stops waiting for that.
+    /// Until the table has all that the store will hold once the node is synced: when it stops
+    /// waiting for that.
     reading_until: Option<Moment>,
     /// Streams that have not yet reported the node as synced.
     unsynced: usize,
@@ -299,7 +304,8 @@ impl Lane {
         self.progress.reading_until.is_some() && driver.fallback().is_some()
     }
 
-    /// Reads the next changes; `None` once the cluster is gone. Registers the waker unless the slice is full.
+    /// Reads the next changes; `None` once the cluster is gone. Registers the waker unless the
+    /// slice is full.
     fn read_slice(&mut self, cx: &mut Context<'_>) -> Option<Vec<TableInput>> {
         let mut slice = Vec::new();
         for stream in &mut self.streams {
@@ -329,7 +335,8 @@ impl Lane {
                     self.progress.is_restored = false;
                 }
                 TableInput::Reset => {
-                    pass_records(driver, host, std::mem::take(&mut changes)); // from the previous run
+                    // From the previous run.
+                    pass_records(driver, host, std::mem::take(&mut changes));
                     self.start_reading(driver, host, true);
                 }
                 TableInput::Mark(mark) => self.marks.push(mark),
@@ -345,7 +352,8 @@ impl Lane {
         pass_records(driver, host, changes);
     }
 
-    /// Starts a full read, unless there is no store to read. A store that `is_new` lacks the table's writes.
+    /// Starts a full read, unless there is no store to read. A store that `is_new` lacks the
+    /// table's writes.
     fn start_reading(&mut self, driver: &Driver, host: &AnyHost, is_new: bool) {
         let of = &self.types[0];
         self.progress = LaneProgress {

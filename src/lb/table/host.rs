@@ -10,7 +10,8 @@ use crate::lb::{live_nodes::Moment, registers::TableWrite};
 use crate::util::sync::{DeferredLogs, read, write};
 use crate::{StateType, driver::Driver, map::link::FeedLink};
 
-/// A state machine with its subscribers. It publishes its changes under the host's lock, which keeps them in order.
+/// A state machine with its subscribers. It publishes its changes under the host's lock, which
+/// keeps them in order.
 pub(in crate::lb) trait HostedState: Send + Sync + 'static {
     fn handle(&mut self, input: &FeedInput<'_>, now: Moment, lines: &mut DeferredLogs<'static>);
     fn next_timeout(&self) -> Option<Moment>;
@@ -41,7 +42,8 @@ pub(in crate::lb) trait HasTable<H: TableLogic>: HostedState {
 
 pub(in crate::lb) struct TableHost<S: ?Sized> {
     pub(in crate::lb) link: FeedLink,
-    /// The types that may be written. Locked while writing, so that writes reach the store in the order of the reports.
+    /// The types that may be written. Locked while writing, so that writes reach the store in the
+    /// order of the reports.
     pub(super) attached: Mutex<Vec<StateType>>,
     /// The number of the node's last run whose initial sync the state has fully applied.
     pub(super) synced_run: AtomicU64,

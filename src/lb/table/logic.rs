@@ -77,7 +77,8 @@ pub(crate) trait TableLogic: Send + Sync + 'static {
     fn next_timeout(&self) -> Option<Moment>;
 
     fn has_writes(&self) -> bool;
-    /// Takes the next pending writes, in order: as many as may be written under one lock of the core.
+    /// Takes the next pending writes, in order: as many as may be written under one lock of the
+    /// core.
     fn take_writes(&mut self, now: Moment) -> Vec<TableWrite>;
     /// Queues a write again that the core refused.
     fn retry(&mut self, write: &TableWrite);

@@ -205,7 +205,8 @@ async fn a_decision_of_the_fleet_is_logged_after_all_locks() {
     let attached = crate::lb::Fleet::attach(&cluster).unwrap();
     let lines = Arc::default();
     let layer = AsksDrains(attached.drains().clone(), Arc::clone(&lines));
-    // With only one subscriber, `tracing` would cache the lack of interest of another test's thread.
+    // With only one subscriber, `tracing` would cache the lack of interest of another test's
+    // thread.
     let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let _kept = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
     attached

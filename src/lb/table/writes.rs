@@ -30,7 +30,8 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         let driver = self.link.driver();
         let attached = lock(&self.attached);
         let mut writes = write(&self.state).take_writes(self.link.now());
-        writes.retain(|write| attached.contains(&write.state_type)); // another table may have the type by now
+        // Another table may have the type by now.
+        writes.retain(|write| attached.contains(&write.state_type));
         let refused = driver
             .as_ref()
             .map(|driver| perform(driver, &writes))

@@ -175,8 +175,8 @@ fn of_two_checkers_that_disagree_one_writes_again_at_most() {
     assert!(written <= 3, "{written} writes for 40 checks");
 }
 
-/// The fewest and most checks of a backend in the second minute, with two zones and ten backends checked every 5 s.
-/// With `per_zone`, each zone is counted apart.
+/// The fewest and most checks of a backend in the second minute, with two zones and ten backends
+/// checked every 5 s. With `per_zone`, each zone is counted apart.
 fn checks_of_fleet(in_zone: usize, per_zone: bool) -> (usize, usize) {
     let (nodes, rules) = (
         2 * in_zone,

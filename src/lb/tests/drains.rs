@@ -59,12 +59,14 @@ fn drained_is_only_what_all_live_nodes_have_said_of_an_order_in_force() {
     table.on_change(&given(1, 1), 0, Moment::ZERO, &mut quiet());
     assert_eq!(state(&table), DrainState::Draining);
     table.on_change(&done(1, 1, 2), 0, Moment::ZERO, &mut quiet());
-    table.on_change(&done(9, 2, 3), 0, Moment::ZERO, &mut quiet()); // of an order that is not in force
+    // Of an order that is not in force.
+    table.on_change(&done(9, 2, 3), 0, Moment::ZERO, &mut quiet());
     assert!(table.advance("b", 0, true, &mut quiet()));
     assert_eq!(table.view("b").unwrap().waiting_for, [id(2)].into());
     table.on_change(&done(1, 2, 4), 0, Moment::ZERO, &mut quiet());
     assert_eq!(state(&table), DrainState::Drained);
-    // A newcomer has to say so too, and so has one that has vanished, for a minute. Who has left need not.
+    // A newcomer has to say so too, and so has one that has vanished, for a minute. Who has left
+    // need not.
     let all = live(0, 4);
     table.set_live(Arc::clone(&all), Moment::ZERO, &mut quiet());
     assert_eq!(state(&table), DrainState::Draining);

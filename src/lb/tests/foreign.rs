@@ -1,4 +1,5 @@
-//! Tests that unreadable values are skipped, counted and logged once per node, and that unknown fields are tolerated.
+//! Tests that unreadable values are skipped, counted and logged once per node, and that unknown
+//! fields are tolerated.
 
 use std::{
     collections::BTreeMap,

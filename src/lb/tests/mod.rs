@@ -1,6 +1,7 @@
 //! Tests of the tables' logic without a cluster.
 //!
-//! `converge` runs on the `model`; `rules`, `drains`, `checks`, `many` (paging) and `foreign` (bad values) test single rules.
+//! `converge` runs on the `model`; `rules`, `drains`, `checks`, `many` (paging) and `foreign` (bad
+//! values) test single rules.
 
 mod checks;
 mod converge;

@@ -1,5 +1,5 @@
-//! A model cluster whose replicas lose, reorder and repeat records, die and return, with a minimal form of the store's
-//! merge.
+//! A model cluster whose replicas lose, reorder and repeat records, die and return, with a minimal
+//! form of the store's merge.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -77,7 +77,8 @@ pub(super) struct ModelCluster<H: TableLogic> {
     pub(super) now: Moment,
     /// The nodes that are down or cut off.
     away: BTreeSet<usize>,
-    /// Whether a node that is cut off suspects isolation, as the core does, or declares all others dead.
+    /// Whether a node that is cut off suspects isolation, as the core does, or declares all others
+    /// dead.
     pub(super) isolates: bool,
 }
 
@@ -278,7 +279,8 @@ impl<H: TableLogic> ModelCluster<H> {
         self.nodes.iter_mut().for_each(|node| node.settle(now));
     }
 
-    /// Exchanges all records among present nodes until nothing has changed for longer than any takeover delay.
+    /// Exchanges all records among present nodes until nothing has changed for longer than any
+    /// takeover delay.
     pub(super) fn repair(&mut self) {
         let mut calm = 0;
         while calm < 24 {

@@ -144,7 +144,8 @@ fn the_last_verdict_stands_until_others_have_checked_and_for_a_minute_at_most() 
             "one of two restarts"
         );
         assert_eq!(found(two(), &said, gone(&[1, 2])), Unhealthy, "both do");
-        // As soon as enough others have checked it counts no more, nor if one has found otherwise since.
+        // As soon as enough others have checked it counts no more, nor if one has found otherwise
+        // since.
         let replaced = [(1, Unhealthy), (2, Healthy), (3, Healthy)];
         assert_eq!(
             found(rules(HealthRule::Any, 2), &replaced, gone(&[1])),

@@ -1,7 +1,7 @@
 //! Applies a map's queue, one input after the other.
 //!
-//! The task that has received a small batch applies it, which saves waking a thread. That task also answers pings, so it does
-//! this only with a decoder that has proved quick on the maps' thread.
+//! The task that has received a small batch applies it, which saves waking a thread. That task also
+//! answers pings, so it does this only with a decoder that has proved quick on the maps' thread.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::map::rows::{MapRow, RowSource};
 use crate::util::sync::{guarded, lock, try_lock};
 use crate::util::{clock, log_backoff::Repeats};
 
-/// How long a restarted node shows the entries of its last run while it waits for the sync. Tables wait as long.
+/// How long a restarted node shows the entries of its last run while it waits for the sync. Tables
+/// wait as long.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The most records of a small batch.
 const SMALL_LEN: usize = 16;
@@ -31,7 +32,8 @@ pub(super) struct QueueProgress {
     reading_since: Option<u64>,
     /// Changes were dropped since then, so another read must follow.
     has_lagged: bool,
-    /// Until the sync, the number below which rows are of an earlier run, and the time at which they go without a sync.
+    /// Until the sync, the number below which rows are of an earlier run, and the time at which
+    /// they go without a sync.
     earlier_run: Option<(u64, Option<Moment>)>,
     /// The barriers that wait for the running read.
     marks: Vec<mpsc::Sender<()>>,
@@ -158,7 +160,8 @@ impl Replica {
         self.is_filled.store(true, SeqCst);
     }
 
-    /// Drops the entries of the last run that this one lacks. During a read of the store, the end of that read does it.
+    /// Drops the entries of the last run that this one lacks. During a read of the store, the end
+    /// of that read does it.
     fn end_earlier_run(&self, progress: &mut QueueProgress) {
         let Some((below, _)) = progress.earlier_run.take() else {
             return;

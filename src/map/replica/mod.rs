@@ -1,7 +1,9 @@
-//! Keeps a map's decoded entries equal to the store. `inputs` applies the map's queue, and `writes` the program's writes.
+//! Keeps a map's decoded entries equal to the store. `inputs` applies the map's queue, and `writes`
+//! the program's writes.
 //!
-//! Lock order: `progress`, `own`, then the core's lock or those of the entries. The program's `Serialize`, `Deserialize` and
-//! `Drop` run under none of them but `progress`, for which only the opening of the map waits.
+//! Lock order: `progress`, `own`, then the core's lock or those of the entries. The program's
+//! `Serialize`, `Deserialize` and `Drop` run under none of them but `progress`, for which only the
+//! opening of the map waits.
 
 mod inputs;
 mod writes;
@@ -29,9 +31,11 @@ pub(super) struct Replica {
     next_expiry: AtomicU64,
     /// The map has read the store once.
     is_filled: AtomicBool,
-    /// Locked by the thread that applies the queue. Both are boxed, to keep them off the cache line of `next_expiry`.
+    /// Locked by the thread that applies the queue. Both are boxed, to keep them off the cache line
+    /// of `next_expiry`.
     progress: Box<Mutex<QueueProgress>>,
-    /// Locked while a write passes from the store to the entries, so that no later change overtakes it.
+    /// Locked while a write passes from the store to the entries, so that no later change overtakes
+    /// it.
     own: Box<Mutex<OwnWrites>>,
 }
 
@@ -65,7 +69,8 @@ impl Replica {
         &self.entries
     }
 
-    /// Whether the program has a handle, or the entries depend on the map: it renews them, or has their only copy.
+    /// Whether the program has a handle, or the entries depend on the map: it renews them, or has
+    /// their only copy.
     pub(super) fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.entries) > 1
             || self.of.is_per_node()

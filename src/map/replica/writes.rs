@@ -1,7 +1,7 @@
 //! The program's writes to a map, and their deadlines.
 //!
-//! A per-node entry is a lease, which its writer renews. So every node drops what a departed node has left, also one of an
-//! earlier release or without the map.
+//! A per-node entry is a lease, which its writer renews. So every node drops what a departed node
+//! has left, also one of an earlier release or without the map.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
@@ -127,7 +127,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Prolongs an entry. The write reaches the map through the queue, since the store may have a later value than the map.
+    /// Prolongs an entry. The write reaches the map through the queue, since the store may have a
+    /// later value than the map.
     pub(in crate::map) fn touch(&self, key: &str, ttl: Duration) -> Result<(), Error> {
         limits::check_key(key)?;
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
@@ -207,7 +208,8 @@ impl Replica {
         })
     }
 
-    /// Drops the rows of removals that the queue has passed, given the number of the batch that was just applied.
+    /// Drops the rows of removals that the queue has passed, given the number of the batch that was
+    /// just applied.
     pub(super) fn drop_empty_rows(&self, own: &mut OwnWrites, applied: u64) {
         let passed = if self.queue.has_unapplied() {
             applied
@@ -249,7 +251,8 @@ impl Replica {
         };
         driver.command(|core, now| {
             for (key, mut own) in due {
-                // An expiry keeps the version. Any other write or removal ends the lease, and so does a restart.
+                // An expiry keeps the version. Any other write or removal ends the lease, and so
+                // does a restart.
                 let store = core.as_store();
                 let is_of_this_run =
                     store.register_epoch(&self.of, &key, &self.me) == Some(store.epoch());
@@ -274,7 +277,8 @@ impl Replica {
 
 /// Entries without a cluster.
 impl Replica {
-    /// Drops the local entries whose time is over. Reads call this too, since a node that is never started has no feed.
+    /// Drops the local entries whose time is over. Reads call this too, since a node that is never
+    /// started has no feed.
     #[inline]
     pub(in crate::map) fn expire_local(&self) {
         let next = self.next_expiry.load(Relaxed);
@@ -289,7 +293,8 @@ impl Replica {
         let mut expired = Vec::new();
         let mut own = lock(&self.own);
         while let Some((key, number)) = own.expiries.pop_due(now) {
-            // The node may have joined a cluster since. A record from there has a higher number, and stays.
+            // The node may have joined a cluster since. A record from there has a higher number,
+            // and stays.
             expired.extend(self.clear_row(&key, number, RowSource::Queue));
         }
         self.publish_next_expiry(&own);

@@ -128,7 +128,8 @@ async fn a_record_that_is_being_decoded_does_not_replace_a_later_write_of_the_pr
     );
 }
 
-/// A node moves to a later epoch without a restart if its clock was set back, or a peer has forged its records.
+/// A node moves to a later epoch without a restart if its clock was set back, or a peer has forged
+/// its records.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_changes_its_epoch_keeps_its_entries() {
     let nodes = TestCluster::start(2).await.unwrap();

@@ -193,7 +193,8 @@ impl Program {
     }
 }
 
-/// Writes keys that other threads and nodes write too, and one key of its own, which it must read back.
+/// Writes keys that other threads and nodes write too, and one key of its own, which it must read
+/// back.
 fn write_at_random(node: &Cluster, seed: u64) {
     let mut program = Program::open(node);
     let mut rng = fastrand::Rng::with_seed(seed);
@@ -215,7 +216,8 @@ fn write_at_random(node: &Cluster, seed: u64) {
             7 => program.insert(node, &own, (0, number), None),
             8 => program.read(10),
             _ => {
-                node.broadcast("prices", own.clone(), &number).unwrap(); // the removal overtakes this in the queue
+                // The removal overtakes this in the queue.
+                node.broadcast("prices", own.clone(), &number).unwrap();
                 program.remove(node, &own);
             }
         }

@@ -1,4 +1,5 @@
-//! Asks issuers for a certificate: one at a time with a token, which must be spent only once, and all at once otherwise.
+//! Asks issuers for a certificate: one at a time with a token, which must be spent only once, and
+//! all at once otherwise.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -46,8 +47,8 @@ const CLOSING: Duration = Duration::from_millis(5);
 pub(crate) enum Miss {
     /// The issuer's final refusal, other than for a revocation.
     Refused(IssuerRefusal),
-    /// The issuer says that the token or certificate was revoked. It has sent these revocation lists as proof, unless it
-    /// is of 0.1.2 or earlier.
+    /// The issuer says that the token or certificate was revoked. It has sent these revocation
+    /// lists as proof, unless it is of 0.1.2 or earlier.
     Revoked(Vec<Bytes>),
     /// The server is not an issuer of this cluster. It has seen nothing of the client.
     Stranger(String),
@@ -64,13 +65,15 @@ pub(crate) enum Miss {
 pub(crate) struct Round {
     pub(crate) granted: Vec<(String, EnrolAnswer)>,
     pub(crate) misses: Vec<(String, Miss)>,
-    /// The revocation lists by which a root has revoked the client's certificate, if an issuer has sent them.
+    /// The revocation lists by which a root has revoked the client's certificate, if an issuer has
+    /// sent them.
     pub(crate) proof: Option<Vec<Bytes>>,
 }
 
 impl Round {
-    /// Whether an issuer says that the client is revoked, and no other contradicts it. A proof outweighs all other answers,
-    /// since their issuers may lack the list. A bare claim does not, since its issuer may be stolen.
+    /// Whether an issuer says that the client is revoked, and no other contradicts it. A proof
+    /// outweighs all other answers, since their issuers may lack the list. A bare claim does not,
+    /// since its issuer may be stolen.
     pub(crate) fn says_revoked(&self) -> bool {
         let is_claimed = self
             .misses
@@ -80,7 +83,8 @@ impl Round {
     }
 }
 
-/// Asks all issuers at once. After the first certificate or proof of revocation, the others have `patience` to answer.
+/// Asks all issuers at once. After the first certificate or proof of revocation, the others have
+/// `patience` to answer.
 pub(crate) async fn ask_all(
     applicant: &Arc<Applicant>,
     issuers: &[String],
@@ -118,8 +122,8 @@ pub(crate) async fn ask_all(
     round
 }
 
-/// Asks each issuer once, until `take` accepts a certificate. `Err` has each address with its reason. The dials are a
-/// moment apart, so that a dead issuer costs little.
+/// Asks each issuer once, until `take` accepts a certificate. `Err` has each address with its
+/// reason. The dials are a moment apart, so that a dead issuer costs little.
 pub(crate) async fn ask<T>(
     applicant: &Arc<Applicant>,
     issuers: &[String],
@@ -230,7 +234,8 @@ async fn exchange(connection: &Connection, request: &EnrolRequest) -> Result<Enr
         recv.read_to_end(ANSWER_LEN_MAX).await.ok()
     };
     let bytes = bytes.await.ok_or_else(|| match connection.close_reason() {
-        // A client's handshake ends before the server has checked its certificate. TLS alerts have these codes.
+        // A client's handshake ends before the server has checked its certificate. TLS alerts have
+        // these codes.
         Some(quinn::ConnectionError::ConnectionClosed(close))
             if u64::from(close.error_code) >> 8 == 1 =>
         {

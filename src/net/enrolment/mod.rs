@@ -1,5 +1,5 @@
-//! An issuer's `port`, and its `client`. The port is not the cluster's, whose verifier would have to admit tokens: quinn
-//! cannot choose a verifier by ALPN.
+//! An issuer's `port`, and its `client`. The port is not the cluster's, whose verifier would have
+//! to admit tokens: quinn cannot choose a verifier by ALPN.
 
 pub(crate) mod client;
 pub(crate) mod port;
@@ -12,7 +12,8 @@ use super::endpoint::FIRST_RTT;
 use super::socket::ClosableSocket;
 use crate::wire::enrolment::REQUEST;
 
-/// A connection without datagrams, on which the peer may open `streams` and send `window` bytes ahead.
+/// A connection without datagrams, on which the peer may open `streams` and send `window` bytes
+/// ahead.
 fn transport(streams: u32, window: u32) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     config
@@ -26,7 +27,8 @@ fn transport(streams: u32, window: u32) -> Arc<TransportConfig> {
     Arc::new(config)
 }
 
-/// Opens an endpoint on the kind of socket that the cluster uses, so that both work on the same paths.
+/// Opens an endpoint on the kind of socket that the cluster uses, so that both work on the same
+/// paths.
 fn endpoint(socket: UdpSocket, server: Option<ServerConfig>) -> io::Result<Endpoint> {
     let socket = Arc::new(ClosableSocket::adopt(socket)?);
     Endpoint::new_with_abstract_socket(

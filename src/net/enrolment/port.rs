@@ -1,4 +1,5 @@
-//! Serves an issuer's UDP port: one request for each connection, and only to a client that a root has certified.
+//! Serves an issuer's UDP port: one request for each connection, and only to a client that a root
+//! has certified.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +35,8 @@ use crate::{
     },
 };
 
-/// The requests of one token or node. The burst admits a group that starts at once, and each costs a write to disk.
+/// The requests of one token or node. The burst admits a group that starts at once, and each costs
+/// a write to disk.
 const REQUESTS: RateBudget = RateBudget {
     per_second: 10,
     burst: 100,
@@ -98,7 +100,8 @@ impl IssuerPort {
     }
 }
 
-/// Serves one connection. `None` if the client breaks a limit or goes away; dropping the connection closes it.
+/// Serves one connection. `None` if the client breaks a limit or goes away; dropping the connection
+/// closes it.
 async fn serve_one(
     incoming: Incoming,
     clients: Arc<Mutex<ClientBudgets>>,

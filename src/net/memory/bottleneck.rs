@@ -1,4 +1,5 @@
-//! Limits the rate between zones, as a router does: packets wait in one queue, which drops new ones when it is full.
+//! Limits the rate between zones, as a router does: packets wait in one queue, which drops new ones
+//! when it is full.
 
 use std::{
     collections::{BTreeMap, VecDeque},

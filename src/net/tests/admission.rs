@@ -39,7 +39,8 @@ async fn a_certificate_of_another_ca_is_refused() {
         .issue(&id("bad"))
         .unwrap();
     let bad = world.node_as(introduction("bad", 1), config("bad", "edge"), &stranger);
-    // The side that verifies first refuses: here the dialler, which does not know the server's CA either.
+    // The side that verifies first refuses: here the dialler, which does not know the server's CA
+    // either.
     let error = bad.transport.dial_seed(server.address()).await.unwrap_err();
     // Two CAs of one name show as a bad signature.
     assert!(
@@ -148,7 +149,8 @@ async fn a_second_cluster_of_the_same_ca_is_refused() {
         )
         .unwrap();
     let bad = world.node_as(introduction("bad", 1), config("bad", "core"), &other);
-    // Both certificates pass the handshake, and each side refuses the other's cluster with the same code.
+    // Both certificates pass the handshake, and each side refuses the other's cluster with the same
+    // code.
     world
         .refused(
             &server,

@@ -339,7 +339,8 @@ async fn a_peer_over_its_record_budget_is_only_paused() {
     b.host.records.store(100_000, Relaxed);
     a.transport.dial_seed(b.address()).await.unwrap();
     for _ in 0..400 {
-        assert!(a.transport.send(&id("b"), Bytes::from(vec![0; 2_000]))); // too large for a datagram
+        // Too large for a datagram.
+        assert!(a.transport.send(&id("b"), Bytes::from(vec![0; 2_000])));
         sleep(Duration::from_millis(50)).await;
     }
     let read = lock(&b.host.messages).len();

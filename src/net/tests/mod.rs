@@ -1,4 +1,5 @@
-//! Tests of whole transports against each other and against bad peers, mostly in memory and on paused time.
+//! Tests of whole transports against each other and against bad peers, mostly in memory and on
+//! paused time.
 
 mod admission;
 mod connections;

@@ -1,4 +1,5 @@
-//! The origin's side: collects membership updates and this node's writes into batches, and paces them.
+//! The origin's side: collects membership updates and this node's writes into batches, and paces
+//! them.
 
 use std::sync::{Arc, Weak};
 use std::{collections::VecDeque, time::Duration};
@@ -10,18 +11,22 @@ use crate::proto::records::signing::{SIGNED_MAX, sign_ahead};
 use crate::proto::{Protocol, Store, Time, Timer, store::SendLane};
 use crate::wire::{Packet, kind, packed};
 
-/// Consecutive updates are batched for this long: the most that batching adds to the latency of a write.
+/// Consecutive updates are batched for this long: the most that batching adds to the latency of a
+/// write.
 pub(super) const BATCH_TIME: Duration = Duration::from_millis(1);
-/// The most bulk bytes in flight. Further writes wait in the outbox, where newer values replace them.
+/// The most bulk bytes in flight. Further writes wait in the outbox, where newer values replace
+/// them.
 const BULK_AHEAD: usize = 6 * BULK_LEN;
-/// The most batches per flush, which bounds how long it blocks the core; the rest follows after `BATCH_TIME`.
+/// The most batches per flush, which bounds how long it blocks the core; the rest follows after
+/// `BATCH_TIME`.
 const FLUSH_MAX: usize = 32;
 /// A flush also ends after this many records, of which a bulk batch has hundreds.
 const RECORDS_MAX: u64 = 1_024;
-/// The most flushes for which a bulk batch waits to be signed. That is enough for the smallest records. Without a limit,
-/// keys that change faster than they are signed would never be sent.
+/// The most flushes for which a bulk batch waits to be signed. That is enough for the smallest
+/// records. Without a limit, keys that change faster than they are signed would never be sent.
 const SIGNING_STEPS_MAX: usize = 9;
-/// Above this many unacknowledged hand-offs, new writes wait in the outbox, which keeps only a key's latest value.
+/// Above this many unacknowledged hand-offs, new writes wait in the outbox, which keeps only a
+/// key's latest value.
 const PENDING_MAX: usize = 4_096;
 
 #[derive(Clone, Debug, Default)]
@@ -43,13 +48,15 @@ impl Batcher {
         !self.waiting.is_empty()
     }
 
-    /// Takes a batch out of the bulk window, so that a far or silent relay does not hold up the others.
+    /// Takes a batch out of the bulk window, so that a far or silent relay does not hold up the
+    /// others.
     pub(super) fn release(&mut self, batch: &Arc<Batch>) {
         self.bulk
             .retain(|other| !std::ptr::eq(other.as_ptr(), Arc::as_ptr(batch)));
     }
 
-    /// Whether there is something to send, and room for it beside `pending` unacknowledged hand-offs.
+    /// Whether there is something to send, and room for it beside `pending` unacknowledged
+    /// hand-offs.
     fn may_flush(&self, store: &Store, pending: usize) -> bool {
         // Membership and urgent updates do not wait for acks of ordinary ones.
         if self.has_updates() || store.next_lane() == Some(SendLane::Urgent) {
@@ -60,8 +67,8 @@ impl Batcher {
             && !(store.is_next_bulk() && self.is_bulk_window_full())
     }
 
-    /// Whether urgent records may go ahead of the flush, which they do at most once per `BATCH_TIME`.
-    /// An opened circuit would otherwise wait behind a flood of tracked flows.
+    /// Whether urgent records may go ahead of the flush, which they do at most once per
+    /// `BATCH_TIME`. An opened circuit would otherwise wait behind a flood of tracked flows.
     fn may_flush_urgent(&self, store: &Store, pending: usize, now: Time) -> bool {
         store.next_lane() == Some(SendLane::Urgent)
             && self
@@ -146,7 +153,8 @@ impl Protocol {
             {
                 return; // the next ack flushes again
             }
-            // Shorter batches would be simpler, but only long ones may run ahead of a far relay's acks.
+            // Shorter batches would be simpler, but only long ones may run ahead of a far relay's
+            // acks.
             if self.spreader.batcher.may_await_signatures(&self.store)
                 && sign_ahead(self, BULK_LEN, SIGNED_MAX - signed)
             {

@@ -1,8 +1,10 @@
-//! Confirmed writes: polls every member until all have the record or the time is up. A node that does not know the
-//! members yet confirms nothing, since it may be killed before it meets them. Nor does one that suspects that it is
-//! isolated: the members that it has lost may be alive, and count as silent.
+//! Confirmed writes: polls every member until all have the record or the time is up. A node that
+//! does not know the members yet confirms nothing, since it may be killed before it meets them. Nor
+//! does one that suspects that it is isolated: the members that it has lost may be alive, and count
+//! as silent.
 //!
-//! A member that this node cannot reach is polled through a helper, and its answer is marked as second-hand.
+//! A member that this node cannot reach is polled through a helper, and its answer is marked as
+//! second-hand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +15,8 @@ use crate::util::backoff;
 use crate::wire::{AskHeld, AskHeldOf, Held, HeldBy, kind};
 use crate::{Holders, NodeId, NodeStatus, StateType, util::small_map::SmallMap};
 
-/// The first poll goes with the write. Half of the wait for the second, which repairs losses and serves older members.
+/// The first poll goes with the write. Half of the wait for the second, which repairs losses and
+/// serves older members.
 const FIRST_WAIT: Duration = Duration::from_millis(2);
 /// The longest interval between polls, which bounds how late a delivery is noticed.
 const ASK_MAX: Duration = Duration::from_millis(500);
@@ -86,7 +89,8 @@ impl Confirms {
 }
 
 impl Protocol {
-    /// Finds out which live nodes have the current record or tombstone under a key. Ends in `Output::Confirmed`.
+    /// Finds out which live nodes have the current record or tombstone under a key. Ends in
+    /// `Output::Confirmed`.
     pub(crate) fn confirm(
         &mut self,
         state_type: &StateType,
@@ -174,7 +178,8 @@ impl Protocol {
         self.end_confirm_if_all(ticket);
     }
 
-    /// The helper for a member that is out of reach. Helpers take turns, so a lost one costs one poll.
+    /// The helper for a member that is out of reach. Helpers take turns, so a lost one costs one
+    /// poll.
     fn helper_to_ask(&mut self, id: &NodeId, poll: u32) -> Option<NodeId> {
         let member = self
             .cx

@@ -1,7 +1,9 @@
-//! Follows up bulk for another zone with a push-pull, since a slow relay keeps its share from the whole zone.
+//! Follows up bulk for another zone with a push-pull, since a slow relay keeps its share from the
+//! whole zone.
 //!
-//! The push-pull would carry again whatever is still on its way. So it waits while the zone *keeps pace*: its relays
-//! acknowledge at the rate of an ordinary link. The zone's timer is the only state.
+//! The push-pull would carry again whatever is still on its way. So it waits while the zone *keeps
+//! pace*: its relays acknowledge at the rate of an ordinary link. The zone's timer is the only
+//! state.
 
 use std::time::Duration;
 
@@ -17,7 +19,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The round trips in which QUIC's slow start sends the largest value.
 const SLOW_START: u32 = 5;
 
-/// Gives a zone the time to acknowledge its first long batch. The least round trip counts: a slow relay's includes its queue.
+/// Gives a zone the time to acknowledge its first long batch. The least round trip counts: a slow
+/// relay's includes its queue.
 pub(super) fn plan(cx: &mut Context, span: &Span) {
     let relays = cx
         .members
@@ -49,7 +52,8 @@ pub(super) fn keeps_pace(io: &Io, span: &Span) -> bool {
 }
 
 impl Spreader {
-    /// Returns the peer for a follow-up that is due: a relay that has all that was sent to it. Without one, it waits again.
+    /// Returns the peer for a follow-up that is due: a relay that has all that was sent to it.
+    /// Without one, it waits again.
     pub(in crate::proto) fn follow_up(
         &self,
         cx: &mut Context,

@@ -1,4 +1,5 @@
-//! Forwards the polls of a peer's confirmed write to members that the peer cannot reach, and their answers back.
+//! Forwards the polls of a peer's confirmed write to members that the peer cannot reach, and their
+//! answers back.
 //!
 //! The member gets an ordinary `AskHeld` under a ticket of this node, so it may be of any version.
 
@@ -78,8 +79,8 @@ impl ForwardedPolls {
     }
 }
 
-/// A connected member of the remote zone of an unconnected member, which may be behind NAT. That neighbour forwards
-/// only to the member itself, so a poll cannot loop.
+/// A connected member of the remote zone of an unconnected member, which may be behind NAT. That
+/// neighbour forwards only to the member itself, so a poll cannot loop.
 pub(super) fn neighbour_to_ask(cx: &mut Context, id: &NodeId) -> Option<NodeId> {
     let member = cx
         .members

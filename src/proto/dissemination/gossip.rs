@@ -1,5 +1,5 @@
-//! Gossip, the fallback for the relays: each tick sends changed version vector entries to a few peers, which pull the
-//! records that they lack.
+//! Gossip, the fallback for the relays: each tick sends changed version vector entries to a few
+//! peers, which pull the records that they lack.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{ops::Range, time::Duration};
@@ -13,7 +13,8 @@ use crate::wire::{DotList, Dots, Packet, kind, limits};
 
 /// Gives the relays time to deliver before a change is gossiped.
 pub(super) const NEWS_AGE: Duration = Duration::from_millis(30);
-/// The wait before a pull from another site. Its digest may have overtaken the records, and a copy is dear on that link.
+/// The wait before a pull from another site. Its digest may have overtaken the records, and a copy
+/// is dear on that link.
 const FAR_PULL_WAIT: Duration = Duration::from_secs(1);
 /// The most digests that wait for such a pull.
 const FAR_PULLS_MAX: usize = 64;
@@ -21,13 +22,14 @@ const FAR_PULLS_MAX: usize = 64;
 const FAR_RANGES_MAX: usize = 1_024;
 /// The most ranges per entry. A digest is a hint and need not be complete.
 const RANGES_MAX: usize = 8;
-/// The longest reply to a pull, in bytes. It bounds what one small request can cause; push-pull brings the rest.
+/// The longest reply to a pull, in bytes. It bounds what one small request can cause; push-pull
+/// brings the rest.
 const REPLY_LEN: usize = 64 * 1024;
-/// The share of ticks whose partners are drawn from all zones. Under steady writes, they halve the time to repair an
-/// update that a short cut between zones has lost.
+/// The share of ticks whose partners are drawn from all zones. Under steady writes, they halve the
+/// time to repair an update that a short cut between zones has lost.
 const CROSS_ZONE_PERCENT: u8 = 2;
-/// The random peers that the opposite member replaces. Every node is opposite to one other, whereas two random digests
-/// from each node miss one node in seven.
+/// The random peers that the opposite member replaces. Every node is opposite to one other, whereas
+/// two random digests from each node miss one node in seven.
 const OPPOSITE_COUNTS_AS: usize = 2;
 
 #[derive(Clone, Debug, Default)]
@@ -47,7 +49,8 @@ struct ChangedEntry {
 }
 
 impl Gossip {
-    /// Drops the entries of a member that was removed from the table. A lone node has nobody to send them to.
+    /// Drops the entries of a member that was removed from the table. A lone node has nobody to
+    /// send them to.
     pub(crate) fn forget(&mut self, member: &NodeId) {
         self.news.retain(|(_, source, _), _| source != member);
     }
@@ -163,7 +166,8 @@ impl Gossip {
     }
 }
 
-/// The member half a ring away in this node's zone, if the cluster is a full mesh. It lies in another relay's range.
+/// The member half a ring away in this node's zone, if the cluster is a full mesh. It lies in
+/// another relay's range.
 fn opposite_member(cx: &mut Context, zone: Range<usize>) -> Option<NodeId> {
     if zone.is_empty() || !cx.is_meshed() {
         return None;

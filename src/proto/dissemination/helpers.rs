@@ -1,7 +1,9 @@
-//! Hands ranges that this node cannot reach to the helpers that can, and serves such ranges for peers.
+//! Hands ranges that this node cannot reach to the helpers that can, and serves such ranges for
+//! peers.
 //!
-//! Between zones, that is one more hand-off. Sites that share a zone are mixed on the ring, so a relay among them hands
-//! parts of its range back. It says so with `kind::NEEDS_HELP`, and its helpers then stop using it as a relay.
+//! Between zones, that is one more hand-off. Sites that share a zone are mixed on the ring, so a
+//! relay among them hands parts of its range back. It says so with `kind::NEEDS_HELP`, and its
+//! helpers then stop using it as a relay.
 
 use std::time::Duration;
 
@@ -11,10 +13,12 @@ use crate::proto::{Context, Members, Now, Time};
 use crate::util::cold::ColdSort as _;
 use crate::wire::Span;
 
-/// How long a peer counts as needing help. It says so again whenever it probes a path, at least every 40 s.
+/// How long a peer counts as needing help. It says so again whenever it probes a path, at least
+/// every 40 s.
 const NEEDS_HELP_FOR: Duration = Duration::from_secs(60);
 
-/// The peers' reports that they cannot reach some members of their own zone. Each is noted with its member.
+/// The peers' reports that they cannot reach some members of their own zone. Each is noted with its
+/// member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::proto) struct HelpRequests {
     /// The latest `needs_help_until` of any member, which spares a look-up while nobody needs help.
@@ -41,14 +45,15 @@ impl HelpRequests {
                 .is_some_and(|member| cx.now.time < member.notes().needs_help_until)
     }
 
-    /// Whether a range comes from a relay that cannot reach it, so that an earlier hand-off of it was in vain.
+    /// Whether a range comes from a relay that cannot reach it, so that an earlier hand-off of it
+    /// was in vain.
     pub(super) fn is_handed_back(self, cx: &Context, from: &NodeId, span: &Span) -> bool {
         self.needs_help(cx, from) && !cx.members.me().is_within(span)
     }
 }
 
-/// Replaces each relay that is out of reach with a helper, or with two if the batch is urgent. Returns the number of
-/// routes through helpers.
+/// Replaces each relay that is out of reach with a helper, or with two if the batch is urgent.
+/// Returns the number of routes through helpers.
 pub(super) fn route_through_helpers(
     members: &Members,
     batch: &Batch,
@@ -66,7 +71,8 @@ pub(super) fn route_through_helpers(
             routes.push(route);
             continue;
         }
-        helpers.cold_sort_by_key(|helper| *helper == batch.origin); // an older origin takes nothing back
+        // An older origin takes nothing back.
+        helpers.cold_sort_by_key(|helper| *helper == batch.origin);
         for helper in helpers.into_iter().take(1 + usize::from(batch.urgent)) {
             let detour = Route {
                 to: helper,
@@ -83,7 +89,8 @@ pub(super) fn route_through_helpers(
 }
 
 impl Handoff {
-    /// The helper for a retry that has no untried direct relay: an untried one, or the one tried longest ago.
+    /// The helper for a retry that has no untried direct relay: an untried one, or the one tried
+    /// longest ago.
     pub(super) fn next_helper(
         &self,
         members: &Members,

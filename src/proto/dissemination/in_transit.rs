@@ -1,8 +1,9 @@
 //! Keeps gossip and push-pull from fetching records that are still on their way.
 //!
-//! While a link carries a backlog, the replicas at its two ends differ, and every pair of nodes would send the difference
-//! over it again. On a thin link the backlog would then never end. So the sender announces the range that the backlog is
-//! for. Until that notice expires, nodes start no routine repair between the range and the sender's zone.
+//! While a link carries a backlog, the replicas at its two ends differ, and every pair of nodes
+//! would send the difference over it again. On a thin link the backlog would then never end. So the
+//! sender announces the range that the backlog is for. Until that notice expires, nodes start no
+//! routine repair between the range and the sender's zone.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ const EVERY: Duration = Duration::from_secs(1);
 const HOLDS: Duration = EVERY.saturating_mul(3);
 /// The most ranges with a notice. It also bounds the notices a second in the whole cluster.
 const SPANS_MAX: usize = 16;
-/// Notices are obeyed for this long, and then ignored for `REST`. So neither a liar nor a lasting overload ends repairs.
+/// Notices are obeyed for this long, and then ignored for `REST`. So neither a liar nor a lasting
+/// overload ends repairs.
 const OBEYED: Duration = Duration::from_secs(120);
 const REST: Duration = Duration::from_secs(30);
 
@@ -56,13 +58,14 @@ impl InTransit {
         true
     }
 
-    /// Whether a peer and this node may differ in a type only by a backlog. Urgent records never wait in one.
+    /// Whether a peer and this node may differ in a type only by a backlog. Urgent records never
+    /// wait in one.
     pub(super) fn may_bring(&self, cx: &Context, of: &StateType, peer: &NodeId) -> bool {
         self.separates(cx, peer) && SendLane::of(of, false) != SendLane::Urgent
     }
 
-    /// Whether the notices began so recently that a far peer may have opened its exchange without knowing of them.
-    /// Only the sender's side counts, since the other must accept a `follow_up`.
+    /// Whether the notices began so recently that a far peer may have opened its exchange without
+    /// knowing of them. Only the sender's side counts, since the other must accept a `follow_up`.
     pub(in crate::proto) fn has_just_separated(&self, cx: &Context, peer: &NodeId) -> bool {
         let is_new = self
             .series
@@ -97,7 +100,8 @@ impl InTransit {
 }
 
 impl Spreader {
-    /// Spreads a notice for a range, unless a neighbour has just done so, or the backlog may be one slow relay's.
+    /// Spreads a notice for a range, unless a neighbour has just done so, or the backlog may be one
+    /// slow relay's.
     pub(super) fn announce_transit(&mut self, cx: &mut Context, span: &Span) {
         let link = (span.clone(), cx.members.my_zone().clone());
         if self

@@ -1,4 +1,5 @@
-//! The member's side of a confirmed write. A poll can overtake its record, so it is kept until that arrives.
+//! The member's side of a confirmed write. A poll can overtake its record, so it is kept until that
+//! arrives.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -6,7 +7,8 @@ use crate::NodeId;
 use crate::proto::{Context, Store, Time};
 use crate::wire::{AskHeld, Held, kind};
 
-/// The most kept polls, which bounds the work after each batch. The oldest is dropped, and its sender polls again.
+/// The most kept polls, which bounds the work after each batch. The oldest is dropped, and its
+/// sender polls again.
 const KEPT_MAX: usize = 256;
 /// Twice the asker's longest interval between polls.
 const AGE_MAX: Duration = Duration::from_secs(1);

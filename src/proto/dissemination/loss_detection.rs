@@ -1,7 +1,7 @@
 //! Decides whether an unacknowledged hand-off is lost, or still on its way.
 //!
-//! A datagram is lost once its ack is overdue. QUIC delivers a stream by itself, so a batch in one waits for as long as
-//! the stream moves and the relay's core answers.
+//! A datagram is lost once its ack is overdue. QUIC delivers a stream by itself, so a batch in one
+//! waits for as long as the stream moves and the relay's core answers.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ pub(super) const LARGE: usize = 2 * BULK_LEN;
 const THIN_RATE: usize = 32;
 /// The bytes per millisecond below which a stream does not count as moving.
 const LEAST_RATE: usize = 1;
-/// The longest standstill of a stream, and the longest silence of its relay, beyond the path's round trip.
+/// The longest standstill of a stream, and the longest silence of its relay, beyond the path's
+/// round trip.
 const STANDSTILL_MAX: Duration = Duration::from_secs(2);
 
 impl Protocol {
@@ -87,7 +88,8 @@ impl Protocol {
         self.spreader.retries.note_timeout(number, handoff);
         let quiet = age.min(self.cx.config.ping_timeout);
         if self.spreader.streams.take_ping(handoff, quiet, now) {
-            // The ping passes the backlog. Its ack shows that the relay's core runs, and shows QUIC what was lost.
+            // The ping passes the backlog. Its ack shows that the relay's core runs, and shows QUIC
+            // what was lost.
             self.ask_sign_of_life(&handoff.to);
             self.probe_silent(&handoff.to);
             if path.is_none_or(|path| path.since_ack >= quiet) {
@@ -105,7 +107,8 @@ fn time_of(bytes: usize, bytes_per_ms: usize) -> Duration {
     Duration::from_millis((bytes / bytes_per_ms) as u64)
 }
 
-/// The time until which a hand-off may wait in its stream without further progress; `None` if it is in no stream.
+/// The time until which a hand-off may wait in its stream without further progress; `None` if it is
+/// in no stream.
 fn stream_deadline(
     spreader: &mut Spreader,
     cx: &mut Context,
@@ -137,7 +140,8 @@ fn stream_deadline(
     Some(stalls.min(hangs).min(trickles))
 }
 
-/// Whether other members wait for the relay, and a needless copy would cost them less than patience.
+/// Whether other members wait for the relay, and a needless copy would cost them less than
+/// patience.
 fn is_cheap_to_replace(cx: &mut Context, handoff: &Handoff) -> bool {
     if handoff.batch.payload.len() > LARGE || cx.members.is_far(&handoff.to) {
         return false;

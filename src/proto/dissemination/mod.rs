@@ -1,16 +1,19 @@
-//! Spreads updates through a tree of relays. Each *hand-off* gives a relay a batch and a range of the ring to serve; an
-//! unacknowledged range goes to another relay.
+//! Spreads updates through a tree of relays. Each *hand-off* gives a relay a batch and a range of
+//! the ring to serve; an unacknowledged range goes to another relay.
 //!
 //! - This file: sending a hand-off.
 //! - `batching`: the origin's side. `relaying`: the receiver's side.
-//! - `loss_detection`: whether a hand-off is lost or still on its way. `streams`: the backlog of each relay.
-//! - `second_copies`: small updates for other zones. `follow_up`: bulk that a slow relay keeps from its zone.
+//! - `loss_detection`: whether a hand-off is lost or still on its way. `streams`: the backlog of
+//!   each relay.
+//! - `second_copies`: small updates for other zones. `follow_up`: bulk that a slow relay keeps from
+//!   its zone.
 //! - `in_transit`: notices that keep repairs from repeating a backlog.
 //! - `retries`: what a hand-off's sender does with the ack, or without it.
 //! - `relays`: splitting the ring and choosing a relay for each range.
 //! - `helpers`: ranges that only another member can reach.
 //! - `gossip`: digests that repair what the relays lose.
-//! - `confirm`: confirmed writes. `forwarded_polls`: their polls of members that the writer cannot reach.
+//! - `confirm`: confirmed writes. `forwarded_polls`: their polls of members that the writer cannot
+//!   reach.
 
 mod batching;
 pub(super) mod confirm;
@@ -46,16 +49,19 @@ use crate::wire::{Packet, Span, SpreadHead, Took, codec, kind, limits, version_1
 
 /// Payload bytes that fit in a datagram with the headers.
 const BATCH_LEN: usize = 900;
-/// The size of a bulk batch, which travels on a stream. A larger one saves acks, and delays what is queued behind it.
+/// The size of a bulk batch, which travels on a stream. A larger one saves acks, and delays what is
+/// queued behind it.
 const BULK_LEN: usize = 32 * 1024;
 /// A longer payload fits no datagram, even at the usual MTU of 1,500 bytes.
 const STREAMED_FROM: usize = 1_350;
 /// The bytes that a writer sends ahead of a far relay's acks: the window of a QUIC stream.
 const FAR_AHEAD: usize = 1 << 20;
-/// The most hand-offs that `datagram_bytes` looks at. So many of the shortest are a long backlog in each of three zones.
+/// The most hand-offs that `datagram_bytes` looks at. So many of the shortest are a long backlog in
+/// each of three zones.
 const CROWD_MAX: usize = 512;
-/// From this many ranges of one batch on, upstream relays are timing out on acks that are merely late. Each of their
-/// retries starts another tree, so retrying those in turn would grow exponentially with the depth.
+/// From this many ranges of one batch on, upstream relays are timing out on acks that are merely
+/// late. Each of their retries starts another tree, so retrying those in turn would grow
+/// exponentially with the depth.
 const SPANS_RETRIED: usize = 3;
 
 #[derive(Clone, Debug)]
@@ -68,12 +74,14 @@ struct Batch {
     has_local_writes: bool,
     /// It has only ordinary writes of this node, which orders and pings may overtake.
     may_wait: bool,
-    /// The number of its ranges that this node has served. Counted only in the overlay, whose trees are deep.
+    /// The number of its ranges that this node has served. Counted only in the overlay, whose trees
+    /// are deep.
     repetitions: usize,
 }
 
 impl Batch {
-    /// Whether it is one datagram of ordinary records. An urgent batch needs ranges that have two relays.
+    /// Whether it is one datagram of ordinary records. An urgent batch needs ranges that have two
+    /// relays.
     fn is_light(&self) -> bool {
         !self.urgent
             && self.payload.len() <= BATCH_LEN
@@ -179,7 +187,8 @@ impl Spreader {
         !self.batcher.has_updates() && self.handoffs.is_empty()
     }
 
-    /// The hand-offs that hold up new batches. A thin link's backlog must not delay the writes for other nodes.
+    /// The hand-offs that hold up new batches. A thin link's backlog must not delay the writes for
+    /// other nodes.
     fn pending(&self) -> usize {
         self.handoffs.len() - self.backlogged
     }
@@ -215,7 +224,8 @@ impl Spreader {
         theirs.map(|handoff| handoff.batch.payload.len()).sum()
     }
 
-    /// Whether so many datagrams are on their way to a range that further ones would delay pings and orders.
+    /// Whether so many datagrams are on their way to a range that further ones would delay pings
+    /// and orders.
     fn is_crowded(&self, span: &Span) -> bool {
         self.datagram_bytes(|handoff| handoff.span == *span) >= LONG
     }

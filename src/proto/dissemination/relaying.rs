@@ -20,7 +20,8 @@ const SEEN_MAX: usize = 65_536;
 /// The most ranges served per batch, which bounds the hand-offs that one batch can cause here.
 const SPANS_MAX: usize = 64;
 
-/// A delivered batch: origin, epoch, number, and a payload hash, since a relay could forge the other three.
+/// A delivered batch: origin, epoch, number, and a payload hash, since a relay could forge the
+/// other three.
 type Seen = (NodeId, u64, u64, u64);
 
 /// The batches delivered, with the ranges served.
@@ -46,8 +47,8 @@ impl SeenBatches {
 }
 
 impl Spreader {
-    /// Remembers a batch of this node's own while parts of it may come back. Any other batch in its name is forged, and
-    /// relaying that would get it blamed.
+    /// Remembers a batch of this node's own while parts of it may come back. Any other batch in its
+    /// name is forged, and relaying that would get it blamed.
     pub(super) fn remember_own(&mut self, cx: &Context, batch: &Batch) {
         if self.help_requests.is_any_recent(cx.now) {
             let key = (
@@ -81,8 +82,8 @@ impl Spreader {
 
 /// Whether a range needs no hand-offs, given the ranges of its batch that this node has served.
 fn is_served(span: &Span, before: &[Span]) -> bool {
-    // A part of an earlier range may return on a detour, so the first few are served again.
-    // Later ones come from retries upstream, and would multiply the copies in an overloaded overlay.
+    // A part of an earlier range may return on a detour, so the first few are served again. Later
+    // ones come from retries upstream, and would multiply the copies in an overloaded overlay.
     let covers =
         |other: &Span| other.zone == span.zone && other.lo <= span.lo && span.hi <= other.hi;
     is_repeated(span, before) || before.len() >= SPANS_RETRIED && before.iter().any(covers)
@@ -141,12 +142,14 @@ impl Protocol {
             is_served(&head.span, spans) || head.origin == self.me
         };
         for notice in parts.extract_if(.., |part| matches!(part, Part::InTransit(_))) {
-            self.deliver(&head.origin, notice); // it concerns the origin's link, and not the relay's
+            // It concerns the origin's link, and not the relay's.
+            self.deliver(&head.origin, notice);
         }
         if is_needless {
             self.cx.io.counters.duplicates += 1;
         } else if !known && !self.verify_for_relay(from, &mut parts) {
-            // Keep the valid records. Relaying would get this node blamed, and without an ack an honest sender retries.
+            // Keep the valid records. Relaying would get this node blamed, and without an ack an
+            // honest sender retries.
             self.cx.io.counters.batches_withheld += 1;
             self.deliver_all(from, parts);
             return Ok(());
@@ -175,8 +178,8 @@ impl Protocol {
         Ok(())
     }
 
-    /// Verifies the records in `parts`, and returns whether all may be relayed. Other parts are delivered at once,
-    /// since a claim may carry the certificate that signed the records.
+    /// Verifies the records in `parts`, and returns whether all may be relayed. Other parts are
+    /// delivered at once, since a claim may carry the certificate that signed the records.
     fn verify_for_relay(&mut self, from: &NodeId, parts: &mut Vec<Part>) -> bool {
         let wanted = |part: &Part| matches!(part, Part::Records(batch) if self.cx.config.signs(&batch.state_type.name));
         if self.cx.config.signs_nothing() || !parts.iter().any(wanted) {

@@ -9,10 +9,12 @@ use crate::proto::{Context, Member, Members, Protocol, RingPlace, Timer};
 use crate::wire::Span;
 use crate::{NodeId, NodeStatus};
 
-/// The fanout. For the same bytes, 8 needs fewer levels than 4 and so has fewer chances of loss. Among 1,000
-/// simulated nodes an update takes about one copy for each, where gossip in rounds takes 16.
+/// The fanout. For the same bytes, 8 needs fewer levels than 4 and so has fewer chances of loss.
+/// Among 1,000 simulated nodes an update takes about one copy for each, where gossip in rounds
+/// takes 16.
 const FAN: usize = 8;
-/// The fanout for a short batch of records at a node that awaits no ack. Sending a copy takes less time than another hop.
+/// The fanout for a short batch of records at a node that awaits no ack. Sending a copy takes less
+/// time than another hop.
 const FAN_WIDE: usize = 32;
 /// Random draws before falling back to a full scan.
 const DRAWS: usize = 4;
@@ -119,8 +121,9 @@ impl Protocol {
         for Route { to, span, .. } in routes.iter_mut().filter(|route| !route.leaf) {
             avoid_dial(&mut self.cx, &ring, span, &except, to, may_detour);
         }
-        // Members that still await their first dial catch up by push-pull. But in a small cluster, a few handshakes
-        // cost less than a write that stays at its writer for a second. A node that leaves has no later chance.
+        // Members that still await their first dial catch up by push-pull. But in a small cluster,
+        // a few handshakes cost less than a write that stays at its writer for a second. A node
+        // that leaves has no later chance.
         let dials_now =
             batch.has_local_writes && ring.len() <= FAN || self.cx.members.me().body.left;
         self.cx.members.put_ring(ring);
@@ -152,7 +155,8 @@ impl Routing<'_> {
         if nodes.is_empty() {
             return;
         }
-        // Ranges must exclude nodes that have the batch, or a relay with a different view would send it back.
+        // Ranges must exclude nodes that have the batch, or a relay with a different view would
+        // send it back.
         let mut holes: Vec<_> = [Some(cx.members.my_id()), Some(&batch.origin), from]
             .into_iter()
             .flatten()
@@ -189,8 +193,8 @@ impl Routing<'_> {
         }
     }
 
-    /// The length of the first range in a stretch of the ring, ideally `size`. In the overlay it ends halfway between
-    /// two connected members, so that every range has one.
+    /// The length of the first range in a stretch of the ring, ideally `size`. In the overlay it
+    /// ends halfway between two connected members, so that every range has one.
     fn first_range_len(&self, members: &Members, stretch: &[&RingPlace], size: usize) -> usize {
         if self.is_meshed {
             return size.min(stretch.len());
@@ -238,7 +242,8 @@ impl Routing<'_> {
         }
     }
 
-    /// Uses the quicker of two relays, so that a slow node relays little. The other gets any second copy.
+    /// Uses the quicker of two relays, so that a slow node relays little. The other gets any second
+    /// copy.
     fn assign_among(
         &mut self,
         members: &Members,
@@ -326,8 +331,9 @@ pub(super) fn choose_relay(
     None
 }
 
-/// Routes greedily through the overlay: to the connected member nearest to the range, if it is nearer than this
-/// node, so there are no loops. Failing that, to the range's nearest member, whose connection is worth keeping.
+/// Routes greedily through the overlay: to the connected member nearest to the range, if it is
+/// nearer than this node, so there are no loops. Failing that, to the range's nearest member, whose
+/// connection is worth keeping.
 fn approach(cx: &mut Context, ring: &[RingPlace], span: &Span, except: &[NodeId], to: &mut NodeId) {
     let me = cx.members.me();
     if span.zone != me.body.zone {
@@ -383,7 +389,8 @@ fn relays_outside<'a>(
         .collect()
 }
 
-/// Replaces an unconnected relay with a connected member outside the range, since a lost handshake costs a second.
+/// Replaces an unconnected relay with a connected member outside the range, since a lost handshake
+/// costs a second.
 pub(super) fn avoid_dial(
     cx: &mut Context,
     ring: &[RingPlace],

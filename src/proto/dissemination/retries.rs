@@ -1,4 +1,5 @@
-//! Takes the acks of hand-offs, and passes a range that is not acknowledged in time to another relay.
+//! Takes the acks of hand-offs, and passes a range that is not acknowledged in time to another
+//! relay.
 
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ const TRIES_MAX: usize = 5;
 const LATE_MAX: usize = 1_024;
 /// The most acks in a message; more than any message has parts.
 const TOOK_MAX: usize = 1_024;
-/// The retry budget earned per hand-off, capped at `REPEATS_SAVED` retries. Higher loss means overload, which retries
-/// would worsen; gossip and push-pull deliver the rest.
+/// The retry budget earned per hand-off, capped at `REPEATS_SAVED` retries. Higher loss means
+/// overload, which retries would worsen; gossip and push-pull deliver the rest.
 const REPEATS_PER_MILLE: u32 = 500;
 const REPEATS_SAVED: u32 = 200;
 /// An ack that takes longer says nothing about the path.
@@ -74,8 +75,9 @@ impl Retries {
         }
     }
 
-    /// Forgets a timed-out hand-off whose ack has come after all, and returns its round trip if that is a valid sample.
-    /// Without such samples, a sudden delay would make every further hand-off time out too.
+    /// Forgets a timed-out hand-off whose ack has come after all, and returns its round trip if
+    /// that is a valid sample. Without such samples, a sudden delay would make every further
+    /// hand-off time out too.
     fn on_late_ack(
         &mut self,
         from: &NodeId,
@@ -84,7 +86,8 @@ impl Retries {
         now: Time,
     ) -> Option<Duration> {
         let (sent, is_streamed) = self.late.remove(&(number, from.clone()))?;
-        // A stream delivers even after an outage, whose length says nothing about the path (Karn's rule).
+        // A stream delivers even after an outage, whose length says nothing about the path (Karn's
+        // rule).
         let took = now.since(sent);
         (!is_streamed || took < ping_timeout).then_some(took)
     }
@@ -107,7 +110,8 @@ impl Spreader {
         streamed.map(|(_, (sent, _))| *sent).min()
     }
 
-    /// Times out the hand-offs to a disconnected peer at once, or a restarted relay would delay its range.
+    /// Times out the hand-offs to a disconnected peer at once, or a restarted relay would delay its
+    /// range.
     pub(in crate::proto) fn hurry_handoffs_to(&mut self, cx: &mut Context, peer: &NodeId) {
         self.streams.clear(peer);
         for (number, _) in self
@@ -155,7 +159,8 @@ impl Handoff {
         self.tried.iter().rposition(|other| other == relay)
     }
 
-    /// Cycles through relays already tried: the last may be dead, while the first only lost a packet.
+    /// Cycles through relays already tried: the last may be dead, while the first only lost a
+    /// packet.
     fn tried_longest_ago(&self, members: &Members) -> Option<NodeId> {
         let is_alive = |id: &&NodeId| {
             members
@@ -269,7 +274,8 @@ impl Protocol {
         self.spreader.await_ack(&mut self.cx.io, number, handoff);
     }
 
-    /// Probes a silent relay ahead of its turn, which finds a path that a NAT has dropped or that works only one way.
+    /// Probes a silent relay ahead of its turn, which finds a path that a NAT has dropped or that
+    /// works only one way.
     pub(super) fn probe_silent(&mut self, id: &NodeId) {
         let cx = &self.cx;
         let heard = cx
@@ -282,8 +288,9 @@ impl Protocol {
     }
 }
 
-/// Whether a copy may arrive before the batch that is still in a stream. One for the same relay would queue behind it.
-/// If a far relay's neighbours are silent too, their link is cut, and would carry every copy when it returns.
+/// Whether a copy may arrive before the batch that is still in a stream. One for the same relay
+/// would queue behind it. If a far relay's neighbours are silent too, their link is cut, and would
+/// carry every copy when it returns.
 fn is_copy_useful(spreader: &mut Spreader, cx: &Context, handoff: &Handoff, next: &NodeId) -> bool {
     let Some(stream) = spreader.streams.holding(handoff) else {
         return true;
@@ -293,7 +300,8 @@ fn is_copy_useful(spreader: &mut Spreader, cx: &Context, handoff: &Handoff, next
     };
     let is_long = stream.backlog() >= LONG;
     if handoff.tried.contains(next) {
-        return !member.linked || !is_long && member.heard > Some(handoff.sent); // it may have refused the batch
+        // It may have refused the batch.
+        return !member.linked || !is_long && member.heard > Some(handoff.sent);
     }
     let answers = member.is_heard_within(cx.config.ping_interval, cx.now.time);
     !is_long || answers || !cx.members.is_far(next)

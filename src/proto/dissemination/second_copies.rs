@@ -1,4 +1,5 @@
-//! Sends a small update to each other zone twice, so that neither a lost packet nor a dead relay delays it.
+//! Sends a small update to each other zone twice, so that neither a lost packet nor a dead relay
+//! delays it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,18 +7,21 @@ use super::{Batch, Route, Spreader};
 use crate::NodeId;
 use crate::proto::Time;
 
-/// A writer is lightly loaded while its small batches are this far apart on average. The copies stay below 1.2 Mbit/s.
+/// A writer is lightly loaded while its small batches are this far apart on average. The copies
+/// stay below 1.2 Mbit/s.
 const APART: Duration = Duration::from_millis(10);
 /// The batches that may come at once.
 const BURST: u32 = 20;
-/// The unacknowledged bytes from which a relay gets no copy. Losses can shrink a congestion window to little more.
+/// The unacknowledged bytes from which a relay gets no copy. Losses can shrink a congestion window
+/// to little more.
 const IN_FLIGHT_MAX: usize = 4 * 1024;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct SecondCopies {
     /// Each batch moves this on by `APART`, so it runs ahead of the clock under a heavy load.
     busy_until: Time,
-    /// Copies for a zone's only relay. They wait for the next flush, or they would share a packet with the first.
+    /// Copies for a zone's only relay. They wait for the next flush, or they would share a packet
+    /// with the first.
     pub(super) waiting: Vec<(Arc<Batch>, Route)>,
 }
 

@@ -1,4 +1,5 @@
-//! Tracks the hand-offs in each relay's message stream. A stream keeps its order, so an ack shows how far it has come.
+//! Tracks the hand-offs in each relay's message stream. A stream keeps its order, so an ack shows
+//! how far it has come.
 
 use std::time::Duration;
 
@@ -55,7 +56,8 @@ impl RelayStreams {
             .filter(|stream| stream.passed < end && end <= stream.sent)
     }
 
-    /// Notes a ping to a hand-off's relay, unless there was one or an ack within `quiet`. Returns whether it did.
+    /// Notes a ping to a hand-off's relay, unless there was one or an ack within `quiet`. Returns
+    /// whether it did.
     pub(super) fn take_ping(&mut self, handoff: &Handoff, quiet: Duration, now: Time) -> bool {
         let Some(stream) = self.holding(handoff) else {
             return false;
@@ -67,7 +69,8 @@ impl RelayStreams {
         is_due
     }
 
-    /// Notes the relay's ack of a hand-off, which shows that all earlier ones have left the stream too.
+    /// Notes the relay's ack of a hand-off, which shows that all earlier ones have left the stream
+    /// too.
     pub(super) fn note_ack(&mut self, handoff: &Handoff, now: Time) {
         if let Some((stream, end)) = self.holding(handoff).zip(handoff.stream_end) {
             stream.passed = end;
@@ -80,7 +83,8 @@ impl RelayStreams {
         if handoff.stream_end.is_some()
             && let Some(stream) = self.0.get_mut(&handoff.to)
         {
-            stream.awaited = stream.awaited.saturating_sub(1); // the relay may have been forgotten meanwhile
+            // The relay may have been forgotten meanwhile.
+            stream.awaited = stream.awaited.saturating_sub(1);
             if stream.awaited == 0 {
                 stream.passed = stream.sent;
             }
@@ -118,7 +122,8 @@ impl RelayStreams {
         quickest
     }
 
-    /// Estimates how long a relay would take to acknowledge a batch, by its round trip and its backlog.
+    /// Estimates how long a relay would take to acknowledge a batch, by its round trip and its
+    /// backlog.
     pub(super) fn delay(&self, members: &Members, relay: &NodeId) -> Duration {
         let rtt = members
             .get(relay)

@@ -1,4 +1,5 @@
-//! The context in which every part acts: the host's side, the member table, the settings and the time.
+//! The context in which every part acts: the host's side, the member table, the settings and the
+//! time.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ pub(in crate::proto) struct Context {
     pub(in crate::proto) io: Io,
     pub(in crate::proto) members: Members,
     pub(in crate::proto) config: ProtocolConfig,
-    /// The clocks at the input that is being handled. Each entry point sets it through `Protocol::enter`.
+    /// The clocks at the input that is being handled. Each entry point sets it through
+    /// `Protocol::enter`.
     pub(in crate::proto) now: Now,
 }
 
@@ -57,7 +59,8 @@ impl Context {
         packet
     }
 
-    /// The newest wire version shared with a peer; the oldest if not connected, as it may return as an older build.
+    /// The newest wire version shared with a peer; the oldest if not connected, as it may return as
+    /// an older build.
     pub(in crate::proto) fn version_with(&self, peer: &NodeId) -> u8 {
         let (oldest, newest) = self.io.versions;
         let linked = self.members.get(peer).filter(|member| member.linked);
@@ -65,8 +68,8 @@ impl Context {
             .unwrap_or(u8::MAX)
     }
 
-    /// Asks for the next gossip tick. Ticks without work are skipped, so that an idle node sleeps. The others keep their
-    /// phase, or all nodes would tick together after an update.
+    /// Asks for the next gossip tick. Ticks without work are skipped, so that an idle node sleeps.
+    /// The others keep their phase, or all nodes would tick together after an update.
     pub(in crate::proto) fn plan_gossip(&mut self) {
         let interval = self.config.gossip_interval;
         let passed =

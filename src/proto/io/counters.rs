@@ -50,8 +50,8 @@ pub struct MemberExplanation {
     pub accusers: Vec<NodeId>,
     /// Time until this node's last check of the member, or `None` if the member is not suspect.
     pub suspicion_ends_in: Option<Duration>,
-    /// The address that the member sees this node dial from, if its IP differs from the advertised one. See
-    /// [`MembershipStats::seen_at`](crate::MembershipStats::seen_at).
+    /// The address that the member sees this node dial from, if its IP differs from the advertised
+    /// one. See [`MembershipStats::seen_at`](crate::MembershipStats::seen_at).
     pub sees_this_node_at: Option<SocketAddr>,
 }
 
@@ -68,7 +68,8 @@ counters! {
         pub bytes_sent: u64,
         /// Messages ignored because the sender is not a member.
         pub messages_from_strangers: u64,
-        /// Undecodable messages and frames. A datagram is dropped; on a stream, the connection is closed.
+        /// Undecodable messages and frames. A datagram is dropped; on a stream, the connection is
+        /// closed.
         pub malformed: u64,
         /// Message parts skipped because they belong to a newer wire version.
         pub parts_skipped: u64,
@@ -76,7 +77,8 @@ counters! {
         pub violations: u64,
         /// Probes started.
         pub probes: u64,
-        /// Extra probes of a member whose scheduled ping did not come. Many indicate clock skew or an older version.
+        /// Extra probes of a member whose scheduled ping did not come. Many indicate clock skew or
+        /// an older version.
         pub pings_missed: u64,
         /// Indirect pings requested from peers.
         pub indirect_probes: u64,
@@ -108,12 +110,13 @@ counters! {
         pub claims_refused: u64,
         /// Membership claims dropped by the sender's rate limit. Push-pull delivers them later.
         pub claims_over_budget: u64,
-        /// Suspect or dead reports dropped for an impossible epoch or incarnation, or by the sender's rate limit.
+        /// Suspect or dead reports dropped for an impossible epoch or incarnation, or by the
+        /// sender's rate limit.
         pub accusations_ignored: u64,
         /// Membership claims with an invalid signature.
         pub claims_forged: u64,
-        /// Membership claims refused because their root is not trusted, as after a rotation. Each certificate counts
-        /// once.
+        /// Membership claims refused because their root is not trusted, as after a rotation. Each
+        /// certificate counts once.
         pub claims_unknown: u64,
         /// Members refused because the member table was full.
         pub members_refused: u64,
@@ -153,8 +156,9 @@ counters! {
         pub exchanges_begun: u64,
         /// Push-pull exchanges completed, inbound and outbound.
         pub exchanges_completed: u64,
-        /// Push-pull exchanges refused or aborted. That happens if too many run at once, if several compete for a slow
-        /// link, if too many records were refused, or if an outage has made the exchange outdated.
+        /// Push-pull exchanges refused or aborted. That happens if too many run at once, if several
+        /// compete for a slow link, if too many records were refused, or if an outage has made the
+        /// exchange outdated.
         pub exchanges_refused: u64,
         /// Push-pull exchanges aborted after ten seconds without progress.
         pub exchanges_stalled: u64,
@@ -178,9 +182,11 @@ counters! {
         pub records_renewed: u64,
         /// Records refused for lack of a required signature.
         pub records_unsigned: u64,
-        /// Records with an invalid signature or without their grant, and writer certificates that no trusted authority issued.
+        /// Records with an invalid signature or without their grant, and writer certificates that
+        /// no trusted authority issued.
         pub records_forged: u64,
-        /// Orders refused because they lack the signature of a certificate in force with the grant. Once per arrival.
+        /// Orders refused because they lack the signature of a certificate in force with the grant.
+        /// Once per arrival.
         pub orders_refused: u64,
         /// Orders accepted with `roles = "report"` that `"enforce"` would refuse.
         pub orders_tolerated: u64,
@@ -190,15 +196,15 @@ counters! {
         pub orders_overruled: u64,
         /// Records refused because their root is not trusted. Each record counts once.
         pub records_unknown: u64,
-        /// Records that could not be verified, and were left to push-pull. The writer's certificate was missing, the
-        /// sender was over its rate limit, or an expiry came too early.
+        /// Records that could not be verified, and were left to push-pull. The writer's certificate
+        /// was missing, the sender was over its rate limit, or an expiry came too early.
         pub records_unproved: u64,
         /// Batches not relayed because a record in them could not be verified.
         pub batches_withheld: u64,
         /// Records dropped because a peer knew of a deletion whose tombstone is gone.
         pub records_bygone: u64,
-        /// Reports of old deletions that were ignored. They did not come from the live owner, were over a limit, or
-        /// came with records that were refused.
+        /// Reports of old deletions that were ignored. They did not come from the live owner, were
+        /// over a limit, or came with records that were refused.
         pub bygone_refused: u64,
         /// Times a peer's version vector equalled ours but its records differed.
         pub digests_unexplained: u64,
@@ -206,19 +212,22 @@ counters! {
         pub dots_doubled: u64,
         /// Records repaired after a peer with an equal version vector had different records.
         pub records_healed: u64,
-        /// Exchanges and writes of nodes whose wall clock differs from this node's by over ten minutes.
+        /// Exchanges and writes of nodes whose wall clock differs from this node's by over ten
+        /// minutes.
         pub clock_differences: u64,
         /// Newer revocation lists received from peers and applied.
         pub lists_taken: u64,
         /// Revocation lists received that were already known.
         pub lists_known: u64,
-        /// Revocation lists refused as untrusted or older than advertised. The sender is not asked for a minute.
+        /// Revocation lists refused as untrusted or older than advertised. The sender is not asked
+        /// for a minute.
         pub lists_bad: u64,
         /// Unsolicited revocation lists ignored.
         pub lists_unasked: u64,
         /// Revocation lists sent to peers that asked for them.
         pub lists_served: u64,
-        /// Revocation list requests refused because they were repeated too soon, or the list is too large.
+        /// Revocation list requests refused because they were repeated too soon, or the list is too
+        /// large.
         pub lists_withheld: u64,
         /// The local health score of Lifeguard, from 0 for a healthy node to 8.
         pub health_score: u32,

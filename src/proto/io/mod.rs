@@ -1,4 +1,5 @@
-//! The core's side of the host: outputs, timers, random numbers and counters. Parts reach it through their `context`.
+//! The core's side of the host: outputs, timers, random numbers and counters. Parts reach it
+//! through their `context`.
 
 pub(super) mod context;
 pub(super) mod counters;
@@ -10,7 +11,8 @@ use std::{collections::VecDeque, time::Duration};
 use crate::proto::{Output, ProtoCounters, Time, output::CoreDecision, timers::Timers};
 use crate::{NodeId, wire::path::PathReport};
 
-/// The transport's report on the connection to each peer. It is an input of the timers, which read the few that they need.
+/// The transport's report on the connection to each peer. It is an input of the timers, which read
+/// the few that they need.
 pub(crate) type PathReports<'a> = &'a dyn Fn(&NodeId) -> Option<PathReport>;
 
 #[derive(Clone, Debug)]
@@ -19,7 +21,8 @@ pub(super) struct Io {
     pub(super) timers: Timers,
     pub(super) rng: fastrand::Rng,
     pub(super) counters: ProtoCounters,
-    /// The latest time of any input that went through `Protocol::enter`. Unlike `Context::now`, it never goes back.
+    /// The latest time of any input that went through `Protocol::enter`. Unlike `Context::now`, it
+    /// never goes back.
     pub(super) entered: Time,
     /// The time of the latest gossip tick.
     pub(super) gossiped: Time,

@@ -1,6 +1,6 @@
-//! SWIM membership and failure detection, with the Lifeguard extensions: the member `table`, the `detection` of failures,
-//! this node's `own` membership, and the `links` to peers. `timeouts` decides how long to wait, and `wrong_clocks`
-//! names members with another time.
+//! SWIM membership and failure detection, with the Lifeguard extensions: the member `table`, the
+//! `detection` of failures, this node's `own` membership, and the `links` to peers. `timeouts`
+//! decides how long to wait, and `wrong_clocks` names members with another time.
 
 pub(super) mod detection;
 pub(crate) mod links;

@@ -1,7 +1,8 @@
 //! Decides how long to wait for an ack, before an accusation, and before a retry.
 //!
 //! A path's `round_trip` gives the base. Local health (`awareness`), `overload` and `false_alarms`
-//! lengthen it. Other files report their evidence to these parts, and ask here for the resulting wait.
+//! lengthen it. Other files report their evidence to these parts, and ask here for the resulting
+//! wait.
 
 use std::time::Duration;
 
@@ -13,13 +14,16 @@ use crate::proto::{Context, Member, Members, ProtocolConfig};
 
 /// The shortest wait for a ping's ack, so that scheduling delay does not look like a failure.
 const ACK_MIN: Duration = Duration::from_millis(25);
-/// The shortest wait before a retry. A needless retry costs only a copy, so it may come sooner than an indirect ping.
+/// The shortest wait before a retry. A needless retry costs only a copy, so it may come sooner than
+/// an indirect ping.
 const RETRY_MIN: Duration = Duration::from_millis(2);
-/// The longest wait before a retry, whatever a paused or malicious relay has made of its round trip.
+/// The longest wait before a retry, whatever a paused or malicious relay has made of its round
+/// trip.
 const RETRY_MAX: Duration = Duration::from_secs(4);
 /// The wait before a retry on a path that was not measured yet, which may need a handshake.
 const RETRY_UNMEASURED: Duration = Duration::from_millis(50);
-/// A retry waits a millisecond longer for this much payload, which allows for a link of about 130 Mbit/s.
+/// A retry waits a millisecond longer for this much payload, which allows for a link of about
+/// 130 Mbit/s.
 const RETRY_BYTES_PER_MS: usize = 16 * 1024;
 
 /// The evidence that lengthens waits.
@@ -42,18 +46,21 @@ impl Timeouts {
 
 /// Waits for an ack.
 impl Timeouts {
-    /// The wait for a direct ack: the path's bound, stretched by local health, and at most the ping timeout.
+    /// The wait for a direct ack: the path's bound, stretched by local health, and at most the ping
+    /// timeout.
     pub(super) fn for_ack(&self, cx: &Context, from: &NodeId) -> Duration {
         (path_bound(cx, from) * self.awareness.factor()).min(cx.config.ping_timeout)
     }
 
-    /// The wait for an ack on any path, even after a handshake: the ping timeout, stretched by local health.
+    /// The wait for an ack on any path, even after a handshake: the ping timeout, stretched by
+    /// local health.
     pub(super) fn for_any_ack(&self, config: &ProtocolConfig) -> Duration {
         config.ping_timeout * self.awareness.factor()
     }
 
-    /// The wait for a forwarded ack: twice the time via the farthest helper, which is 150 ms on a LAN. It assumes that
-    /// a helper's path to the target is no longer than the one through this node.
+    /// The wait for a forwarded ack: twice the time via the farthest helper, which is 150 ms on a
+    /// LAN. It assumes that a helper's path to the target is no longer than the one through this
+    /// node.
     pub(super) fn for_indirect_ack(
         &self,
         cx: &Context,
@@ -83,7 +90,8 @@ impl Timeouts {
 
 /// Waits before an accusation, counted from the first ping.
 impl Timeouts {
-    /// The least silence after a probe. If its acks may be queued, the measured paths say nothing, and a period passes.
+    /// The least silence after a probe. If its acks may be queued, the measured paths say nothing,
+    /// and a period passes.
     pub(super) fn before_accusation(&self, cx: &Context, may_be_queued: bool) -> Duration {
         let least = self.after_false_alarms(cx);
         if may_be_queued {
@@ -93,14 +101,15 @@ impl Timeouts {
         }
     }
 
-    /// The least silence after a ping that a peer asked for. It may need a handshake, and so several round trips.
+    /// The least silence after a ping that a peer asked for. It may need a handshake, and so
+    /// several round trips.
     pub(super) fn before_confirmation(&self, cx: &Context) -> Duration {
         self.after_false_alarms(cx)
             .max(cx.config.ping_timeout + self.overload.delay(cx.io.entered) * 2)
     }
 
-    /// A ping timeout for each false alarm but the first, which may be one member's fault. The cap bounds what a liar
-    /// gains by causing them.
+    /// A ping timeout for each false alarm but the first, which may be one member's fault. The cap
+    /// bounds what a liar gains by causing them.
     fn after_false_alarms(&self, cx: &Context) -> Duration {
         let alarms = self.false_alarms.recent(cx.io.entered).saturating_sub(1);
         (cx.config.ping_timeout * alarms).min(suspicion::shortest(&cx.config, cx.members.live()))
@@ -109,8 +118,8 @@ impl Timeouts {
 
 /// Waits before a retry.
 impl Timeouts {
-    /// The wait before a hand-off is repeated. It grows under overload, except in a full mesh, whose trees are too shallow
-    /// for retries to multiply.
+    /// The wait before a hand-off is repeated. It grows under overload, except in a full mesh,
+    /// whose trees are too shallow for retries to multiply.
     pub(in crate::proto) fn before_retry(&self, cx: &Context) -> RetryWait {
         let busy = if cx.is_meshed() {
             Duration::ZERO
@@ -152,8 +161,8 @@ impl RetryWait {
         path.clamp(RETRY_MIN, RETRY_MAX) + bulk + self.busy
     }
 
-    /// The time until a hand-off is first reviewed. On a far path that is long before its ack is due, since the batch must
-    /// not keep its place in the bulk window from nearer relays.
+    /// The time until a hand-off is first reviewed. On a far path that is long before its ack is
+    /// due, since the batch must not keep its place in the bulk window from nearer relays.
     pub(in crate::proto) fn until_review(
         self,
         members: &Members,
@@ -165,7 +174,8 @@ impl RetryWait {
     }
 }
 
-/// The expected upper bound of a round trip, `srtt + 4·rttvar`; the ping timeout if there is no sample.
+/// The expected upper bound of a round trip, `srtt + 4·rttvar`; the ping timeout if there is no
+/// sample.
 pub(super) fn path_bound(cx: &Context, id: &NodeId) -> Duration {
     cx.members
         .get(id)

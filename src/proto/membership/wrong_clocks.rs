@@ -1,4 +1,5 @@
-//! Names the nodes whose wall clocks differ from this node's, by their exchanges and the timestamps of their records.
+//! Names the nodes whose wall clocks differ from this node's, by their exchanges and the timestamps
+//! of their records.
 
 use std::time::Duration;
 
@@ -6,9 +7,11 @@ use crate::NodeId;
 use crate::proto::{Context, Output, Time};
 use crate::util::small_map::SmallMap;
 
-/// A smaller difference may be the time that a frame has spent on a slow link, or in a paused process.
+/// A smaller difference may be the time that a frame has spent on a slow link, or in a paused
+/// process.
 const DIFFERENCE_MIN_MS: u64 = 10 * 60 * 1_000;
-/// The interval between warnings about one node. A wrong clock lasts, and would otherwise fill the log.
+/// The interval between warnings about one node. A wrong clock lasts, and would otherwise fill the
+/// log.
 const NAMED_EVERY: Duration = Duration::from_secs(3_600);
 /// The most nodes named in that interval. If this node's clock is the wrong one, all others differ.
 const NAMED_MAX: usize = 16;

@@ -1,4 +1,5 @@
-//! Decides when the initial sync is complete: after full exchanges with synced peers, or on evidence that none exist.
+//! Decides when the initial sync is complete: after full exchanges with synced peers, or on
+//! evidence that none exist.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,9 +23,11 @@ const FOUNDING_WAIT: Duration = rejoin::EVERY.saturating_mul(3);
 const NEWCOMER: Duration = Duration::from_secs(2);
 /// Caps the wait for newcomers: a fleet may take minutes to start.
 const NEWCOMERS_MAX: Duration = Duration::from_secs(10);
-/// How long a group waits for absent nodes. A lone node may be cut off itself, so it waits indefinitely.
+/// How long a group waits for absent nodes. A lone node may be cut off itself, so it waits
+/// indefinitely.
 const ABSENT: Duration = Duration::from_secs(5);
-/// Exchanges with this many unsynced peers suffice; in a larger cluster state has spread through them.
+/// Exchanges with this many unsynced peers suffice; in a larger cluster state has spread through
+/// them.
 const FOUNDERS: usize = 8;
 /// With up to this many peers, a node exchanges with each before it is synced.
 const ASKS_ALL: usize = 8;
@@ -44,8 +47,8 @@ pub(crate) struct Bootstrap {
     exchanged: SmallMap<NodeId, bool>,
     /// When enough synced peers had completed an exchange.
     covered_at: Option<Time>,
-    /// Synced peers whose latest exchange had orders that this node must refuse, and its time. A node that called itself
-    /// synced without them would take backends out of its balancer.
+    /// Synced peers whose latest exchange had orders that this node must refuse, and its time. A
+    /// node that called itself synced without them would take backends out of its balancer.
     refused: SmallMap<NodeId, Time>,
 }
 
@@ -56,7 +59,8 @@ impl Bootstrap {
         self.exchanged.insert(peer, was_synced) != Some(was_synced)
     }
 
-    /// Notes an exchange in which orders were refused, and returns whether it was more than a repetition.
+    /// Notes an exchange in which orders were refused, and returns whether it was more than a
+    /// repetition.
     pub(super) fn note_refused_orders(&mut self, cx: &mut Context, peer: NodeId) -> bool {
         self.exchanged.remove(&peer);
         if self.refused.is_empty() {
@@ -85,8 +89,9 @@ impl Bootstrap {
         self.exchanged.contains_key(peer)
     }
 
-    /// The members of a small cluster that have yet to complete an exchange. Two synced peers may both lack the records
-    /// that a third member wrote before it rejoined, since no relay carried those.
+    /// The members of a small cluster that have yet to complete an exchange. Two synced peers may
+    /// both lack the records that a third member wrote before it rejoined, since no relay carried
+    /// those.
     fn remaining_peers(&self, members: &Members) -> Vec<NodeId> {
         if members.live() > ASKS_ALL + 1 || !self.exchanged.values().any(|was_synced| *was_synced) {
             return Vec::new();
@@ -97,7 +102,8 @@ impl Bootstrap {
         remaining
     }
 
-    /// The number of synced peers that completed an exchange, if enough: two, or one if no other is within reach.
+    /// The number of synced peers that completed an exchange, if enough: two, or one if no other is
+    /// within reach.
     fn peers_that_cover(
         &self,
         members: &Members,
@@ -115,13 +121,15 @@ impl Bootstrap {
         let others = others
             .filter(|(id, member)| may_cover(member) && will_meet(id))
             .count();
-        // After a mass start there is one founder, and asking everybody for a second would take long.
+        // After a mass start there is one founder, and asking everybody for a second would take
+        // long.
         let needed = if self.exchanged.len() > FOUNDERS + 1 {
             1
         } else {
             PEERS.min(others).max(1)
         };
-        // One malicious peer must neither keep this node from being synced, nor outvote those that hold orders.
+        // One malicious peer must neither keep this node from being synced, nor outvote those that
+        // hold orders.
         (peers >= needed.max(self.refused_among(members))).then_some(peers.min(PEERS))
     }
 
@@ -129,7 +137,8 @@ impl Bootstrap {
         self.refused.keys().filter(|id| members.is_live(id)).count()
     }
 
-    /// Whether this node founds the cluster, alone or with others: no synced peer has appeared or is expected.
+    /// Whether this node founds the cluster, alone or with others: no synced peer has appeared or
+    /// is expected.
     fn is_founder(&self, cx: &Context, will_meet: impl Fn(&NodeId) -> bool, seeds: &Seeds) -> bool {
         let Some(begun) = self.begun else {
             return false;
@@ -182,7 +191,8 @@ fn may_have_founded(member: &Member, members: &Members) -> bool {
 }
 
 impl Protocol {
-    /// Notes that the host started looking for peers. From now on this node may conclude that it is the first.
+    /// Notes that the host started looking for peers. From now on this node may conclude that it is
+    /// the first.
     pub(crate) fn look_for_others(&mut self, now: Now) {
         self.enter(now);
         self.bootstrap.begun.get_or_insert(now.time);

@@ -1,8 +1,8 @@
-//! Applies deletions whose tombstones have been collected. The peer sends *bygone* dots, which it knows but has no
-//! record for, and records still stored under them here are purged.
+//! Applies deletions whose tombstones have been collected. The peer sends *bygone* dots, which it
+//! knows but has no record for, and records still stored under them here are purged.
 //!
-//! The peer judges by this node's vector of when it asked. A record that another node delivers after that is checked
-//! here: if the peer covers its dot and has not sent it, it is bygone too.
+//! The peer judges by this node's vector of when it asked. A record that another node delivers
+//! after that is checked here: if the peer covers its dot and has not sent it, it is bygone too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,8 +28,8 @@ pub(super) struct Deletions {
     last: BTreeMap<EntryKey, u64>,
     ranges: usize,
     types: BTreeSet<StateType>,
-    /// Coverage of the affected types, applied together with the deletions. An abort in between would leave this node
-    /// above the floor but with the deleted records.
+    /// Coverage of the affected types, applied together with the deletions. An abort in between
+    /// would leave this node above the floor but with the deleted records.
     withheld: Vec<(Covers, SpentDates)>,
     /// The entries and ranges in `withheld`. If either exceeds its limit, everything is discarded.
     entries: usize,
@@ -111,7 +111,8 @@ impl Deletions {
         Ok(())
     }
 
-    /// Adds the records that came from other nodes, and that the peer covers without having sent them.
+    /// Adds the records that came from other nodes, and that the peer covers without having sent
+    /// them.
     pub(super) fn infer(&mut self, store: &Store, covers: &Covers) {
         for dots in &covers.vectors {
             let place = dots.entry_key();
@@ -146,7 +147,8 @@ impl Unapplied {
 }
 
 impl PushPull {
-    /// Notes the new records of a batch in the exchanges that await another peer's delta. Call before merging it.
+    /// Notes the new records of a batch in the exchanges that await another peer's delta. Call
+    /// before merging it.
     pub(in crate::proto) fn note_bypassing<K, B>(
         &mut self,
         store: &Store,
@@ -184,8 +186,8 @@ impl PushPull {
 }
 
 impl Exchange {
-    /// Removes dots from a vector for a synced peer, so that it sends their records again. It will not report them as
-    /// bygone then, and neither those that the vector lacks anyway.
+    /// Removes dots from a vector for a synced peer, so that it sends their records again. It will
+    /// not report them as bygone then, and neither those that the vector lacks anyway.
     pub(super) fn ask_again_for(&mut self, dots: Vector, of: &StateType, vector: &mut Vector) {
         for (entry, mut wanted) in dots {
             match vector.get_mut(&entry) {
@@ -209,7 +211,8 @@ impl Exchange {
         sync_state: &mut SyncState,
         dots: BTreeMap<EntryKey, Ranges>,
     ) -> Unapplied {
-        // A refused record may be the one that superseded a dot, so its type waits for a later exchange.
+        // A refused record may be the one that superseded a dot, so its type waits for a later
+        // exchange.
         let mut types: BTreeSet<StateType> =
             self.refused.keys().map(|(of, _, _)| of.clone()).collect();
         let mut owners: BTreeSet<(StateType, NodeId)> = BTreeSet::new();
@@ -234,8 +237,8 @@ impl Exchange {
                 }
             } else {
                 cx.io.counters.bygone_refused += 1;
-                // Keep the coverage of this node's own dots: only it can report invented dots of its earlier epochs as
-                // bygone, so it must learn of them.
+                // Keep the coverage of this node's own dots: only it can report invented dots of
+                // its earlier epochs as bygone, so it must learn of them.
                 if source != cx.members.me().body.node_id {
                     owners.insert((of, source));
                 }
@@ -246,8 +249,9 @@ impl Exchange {
 }
 
 impl SyncState {
-    /// Drops a peer's observations of the types that it has just listed as disabled. It removed them when it switched
-    /// the type off, and exchanges skip that type, so tombstones that were lost would never come again.
+    /// Drops a peer's observations of the types that it has just listed as disabled. It removed
+    /// them when it switched the type off, and exchanges skip that type, so tombstones that were
+    /// lost would never come again.
     pub(in crate::proto) fn purge_withdrawn(
         &mut self,
         cx: &mut Context,
@@ -312,7 +316,8 @@ impl Protocol {
         for (_, owner) in unapplied.owners {
             self.begin_early_exchange(&owner);
         }
-        // Other exchanges may be sending the purged records, or bygone dots that are now incomplete.
+        // Other exchanges may be sending the purged records, or bygone dots that are now
+        // incomplete.
         let sends = |other: &Exchange| {
             other
                 .plan
@@ -335,7 +340,8 @@ impl Protocol {
         while looked_at < MOST
             && let Some(((of, source, epoch), ranges)) = self.sync_state.purges.pop_front()
         {
-            // If the owner reported the dots, a tombstone under them is forged and hides the real record.
+            // If the owner reported the dots, a tombstone under them is forged and hides the real
+            // record.
             let by_owner = has_live_owner(&self.cx.members, &of, &source, epoch);
             let mut rest = None;
             for (lo, hi) in ranges.iter() {
@@ -376,8 +382,9 @@ impl Protocol {
     }
 }
 
-/// Whether a peer may report a deletion. Any member can delete a shared record, but only its owner a register,
-/// unless the owner is gone, or is this node and has forgotten what its earlier epochs removed.
+/// Whether a peer may report a deletion. Any member can delete a shared record, but only its owner
+/// a register, unless the owner is gone, or is this node and has forgotten what its earlier epochs
+/// removed.
 fn may_report_bygone(
     members: &Members,
     peer: &NodeId,
@@ -394,8 +401,8 @@ fn may_report_bygone(
     !of.is_per_node() || peer == source || forgotten
 }
 
-/// Whether these are registers of a live peer's current epoch. Only that owner may repair them, or other nodes
-/// would restore and purge them for each other endlessly.
+/// Whether these are registers of a live peer's current epoch. Only that owner may repair them, or
+/// other nodes would restore and purge them for each other endlessly.
 pub(super) fn has_live_owner(
     members: &Members,
     of: &StateType,

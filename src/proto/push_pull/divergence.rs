@@ -1,5 +1,6 @@
-//! Repairs replicas whose version vectors are equal but whose records differ. The node that notices lists its stored
-//! dots in the next exchange, and the peer resends the difference, or drops the records that the node has deleted.
+//! Repairs replicas whose version vectors are equal but whose records differ. The node that notices
+//! lists its stored dots in the next exchange, and the peer resends the difference, or drops the
+//! records that the node has deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,23 +13,26 @@ use crate::proto::{Context, Members, Now, Protocol, Store, Time, Timer, Vector, 
 use crate::wire::{Bygone, Dots, LeaseHashes, Packet, RecordBatch, StreamId, Wants, kind, limits};
 use crate::{NodeId, StateType, util::small_map::SmallMap};
 
-/// The minimum interval between full comparisons, which are linear in the store and not needed among honest nodes.
+/// The minimum interval between full comparisons, which are linear in the store and not needed
+/// among honest nodes.
 const PAUSE: Duration = Duration::from_secs(30);
 
-/// For a type that never settles, a mismatch that lasts this long is not caused by records in flight.
+/// For a type that never settles, a mismatch that lasts this long is not caused by records in
+/// flight.
 const STILL: Duration = Duration::from_secs(5);
 /// A mismatch that lasts is seen again within this time, since differing digests start exchanges.
 const SIGHTING_KEPT: Duration = Duration::from_secs(60);
 /// Above this many sightings, all are forgotten.
 const SIGHTINGS_MAX: usize = 4_096;
-/// The bytes of an exchange up to which resent records wait for the peer's wants. The next comparison finds the rest.
+/// The bytes of an exchange up to which resent records wait for the peer's wants. The next
+/// comparison finds the rest.
 const WAITING_MAX: usize = 4 << 20;
 
 /// A source epoch with equal dots on both sides, and its two differing record hashes.
 type Sighting = (StateType, NodeId, u64, [u64; 2]);
 
-/// A divergent type and the peer to compare with: a register's live owner, else the peer that differed. If any peer
-/// would do, a liar that syncs often could take that place.
+/// A divergent type and the peer to compare with: a register's live owner, else the peer that
+/// differed. If any peer would do, a liar that syncs often could take that place.
 type Noticed = (StateType, NodeId);
 
 #[derive(Clone, Debug, Default)]
@@ -71,7 +75,8 @@ impl Divergence {
             .retain(|_, first| now.time.since(*first) < SIGHTING_KEPT);
     }
 
-    /// Notes a mismatch, and returns whether it has persisted. Under constant writes, whole vectors may never be equal.
+    /// Notes a mismatch, and returns whether it has persisted. Under constant writes, whole vectors
+    /// may never be equal.
     fn note_sighting(&mut self, sighting: Sighting, now: Time) -> bool {
         let first = *self.sightings.entry(sighting).or_insert(now);
         if self.sightings.len() > SIGHTINGS_MAX {
@@ -80,7 +85,8 @@ impl Divergence {
         now.since(first) >= STILL
     }
 
-    /// Returns whether to follow up an exchange that has revealed a divergence, and notes the follow-up.
+    /// Returns whether to follow up an exchange that has revealed a divergence, and notes the
+    /// follow-up.
     pub(super) fn take_follow_up(&mut self, peer: &NodeId, now: Now) -> bool {
         let Self {
             noticed,
@@ -94,7 +100,8 @@ impl Divergence {
                 .get(key)
                 .is_none_or(|last| now.time.since(*last) >= PAUSE)
         });
-        // Rate-limited, since an exchange can end without a comparison while another peer is being asked.
+        // Rate-limited, since an exchange can end without a comparison while another peer is being
+        // asked.
         asked.retain(|_, last| now.time.since(*last) < STILL);
         let follows = due && !asked.contains_key(peer);
         if follows {
@@ -226,7 +233,8 @@ impl Protocol {
             .iter()
             .filter_map(|name| self.store.kept_type(name));
         let same: BTreeSet<_> = types.filter(same).collect();
-        // A side that has yet to apply deletions differs for a known reason, and a repair would undo them.
+        // A side that has yet to apply deletions differs for a known reason, and a repair would
+        // undo them.
         let behind = theirs
             .iter()
             .filter(|(of, theirs)| self.store.is_below_floor(of, theirs))
@@ -254,7 +262,8 @@ impl Protocol {
                 continue;
             }
             let known = theirs.get(&of);
-            // Registers depend only on their source's dots; any source may supersede a shared record.
+            // Registers depend only on their source's dots; any source may supersede a shared
+            // record.
             let settled = same.contains(&of)
                 || of.is_per_node()
                     && known.is_some_and(|known| self.store.knows_alike(&of, source, epoch, known));
@@ -279,8 +288,9 @@ impl Protocol {
         }
     }
 
-    /// Adds the next records whose dots the peer knows but does not store, and returns whether there were any. The
-    /// peer's own registers among them were superseded, and old records deleted, so those are purged here instead.
+    /// Adds the next records whose dots the peer knows but does not store, and returns whether
+    /// there were any. The peer's own registers among them were superseded, and old records
+    /// deleted, so those are purged here instead.
     pub(super) fn add_divergent(
         &mut self,
         peer: &NodeId,
@@ -354,7 +364,8 @@ impl Protocol {
         if !compares.contains(&of) {
             return;
         }
-        // The comparison was decided in an earlier exchange, and the peer may have restored an old file since.
+        // The comparison was decided in an earlier exchange, and the peer may have restored an old
+        // file since.
         match behind {
             _ if of.is_per_node() => {}
             None if exchange.brought <= WAITING_MAX => {
@@ -404,8 +415,8 @@ impl Protocol {
     }
 }
 
-/// Adds the hashes of the shared records that expire. One that outlasts the tombstone of its deletion can return like
-/// any other record, and would otherwise differ unnoticed until its end.
+/// Adds the hashes of the shared records that expire. One that outlasts the tombstone of its
+/// deletion can return like any other record, and would otherwise differ unnoticed until its end.
 pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
     let shared = store
         .types()
@@ -420,10 +431,12 @@ pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
     }
 }
 
-/// The wall time before which a record that a peer knows and does not store counts as deleted there.
+/// The wall time before which a record that a peer knows and does not store counts as deleted
+/// there.
 ///
-/// Among honest nodes it always is, once its tombstone can have been collected. A malicious member can fake that, but
-/// can also forge the tombstone of an unsigned record. A signed one must not vanish without a signature.
+/// Among honest nodes it always is, once its tombstone can have been collected. A malicious member
+/// can fake that, but can also forge the tombstone of an unsigned record. A signed one must not
+/// vanish without a signature.
 fn deleted_if_before(cx: &Context, store: &Store, of: &StateType) -> Option<u64> {
     let is_forgeable = !of.is_per_node() && !cx.config.requires_signatures(of.as_str());
     let kept_ms = millis(store.kept_after_its_end());

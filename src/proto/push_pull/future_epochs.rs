@@ -1,8 +1,8 @@
-//! Gets rid of epochs that this node began or accepted while its clock was over a day ahead. Peers refuse them, so their
-//! records would never spread.
+//! Gets rid of epochs that this node began or accepted while its clock was over a day ahead. Peers
+//! refuse them, so their records would never spread.
 //!
-//! A clock that has been set right looks the same as one that has just gone wrong. So an epoch counts as wrong only if
-//! the clock of the peer in an exchange refuses it too.
+//! A clock that has been set right looks the same as one that has just gone wrong. So an epoch
+//! counts as wrong only if the clock of the peer in an exchange refuses it too.
 
 use super::Exchange;
 use crate::proto::{EntryKey, Now, Protocol, Store, Vector, membership::table::claims::is_future};
@@ -19,7 +19,8 @@ pub(super) struct FutureEpochs {
 }
 
 impl FutureEpochs {
-    /// Notes the wrong epochs that the peer's vector lacks. Those that it has stay, since all clocks may have gone back.
+    /// Notes the wrong epochs that the peer's vector lacks. Those that it has stay, since all
+    /// clocks may have gone back.
     pub(super) fn note_lacking(
         &mut self,
         store: &Store,
@@ -55,7 +56,8 @@ impl Protocol {
         }
     }
 
-    /// Drops the noted entries of a complete exchange, which has brought the peer's deletions of their keys.
+    /// Drops the noted entries of a complete exchange, which has brought the peer's deletions of
+    /// their keys.
     pub(super) fn drop_future_entries(&mut self, exchange: &Exchange) {
         let now = self.cx.now;
         for (of, source, epoch) in &exchange.future.entries {

@@ -1,4 +1,5 @@
-//! Compares member tables in a push-pull. If their hashes differ, each side sends one row per member.
+//! Compares member tables in a push-pull. If their hashes differ, each side sends one row per
+//! member.
 
 use std::collections::{BTreeMap, VecDeque};
 

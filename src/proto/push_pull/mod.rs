@@ -1,5 +1,6 @@
-//! Push-pull anti-entropy over a bidirectional stream. Both sides send, in order: digests (`ExchangeOpen`), version vectors
-//! (`Wants`), the delta, and the dots that the delta covers (`Covers`).
+//! Push-pull anti-entropy over a bidirectional stream. Both sides send, in order: digests
+//! (`ExchangeOpen`), version vectors (`Wants`), the delta, and the dots that the delta covers
+//! (`Covers`).
 //!
 //! - This file: the running exchanges, and when they start.
 //! - `scheduling`: which peer is asked for its delta, and which exchange yields.
@@ -45,7 +46,8 @@ const FRAME_LEN: usize = 64 * 1024;
 const STALLED: Duration = Duration::from_secs(10);
 /// The first back-off between early exchanges; it doubles up to the push-pull interval.
 const EARLY_MIN: Duration = Duration::from_secs(1);
-/// How soon a node that is not synced tries another peer. It trades the time to join against load on the seeds.
+/// How soon a node that is not synced tries another peer. It trades the time to join against load
+/// on the seeds.
 const JOIN_RETRY: Duration = Duration::from_millis(250);
 /// The most vector entries accepted per exchange; no honest peer needs more.
 const ENTRIES_MAX: usize = 1 << 18;
@@ -91,7 +93,8 @@ struct Exchange {
     refusals: usize,
     refused_orders: RefusedOrders,
     bygone: Deletions,
-    /// The peer's memory of retired entries; `None` if it is of an earlier release, or new and not synced.
+    /// The peer's memory of retired entries; `None` if it is of an earlier release, or new and not
+    /// synced.
     memory: Option<PeerMemory>,
     future: FutureEpochs,
     /// This side's opening announced a past.
@@ -104,7 +107,8 @@ struct Exchange {
 }
 
 impl PushPull {
-    /// Opens a stream for an exchange with a peer, unless there is one already or this node is busy.
+    /// Opens a stream for an exchange with a peer, unless there is one already or this node is
+    /// busy.
     fn open(&mut self, cx: &mut Context, peer: &NodeId) -> Option<StreamId> {
         let outbound = || self.exchanges.values().filter(|exchange| !exchange.inbound);
         let is_running = outbound().any(|exchange| exchange.peer == *peer);
@@ -141,7 +145,8 @@ impl PushPull {
         io.timers.clear(&Timer::Stalled(stream));
         let exchange = self.exchanges.remove(&stream);
         if self.exchanges.is_empty() {
-            self.exchanges = SmallMap::new(); // an emptied map keeps room for a few entries, which are large
+            // An emptied map keeps room for a few entries, which are large.
+            self.exchanges = SmallMap::new();
         }
         exchange
     }
@@ -274,7 +279,8 @@ impl Protocol {
         }
         self.retire_if_due();
         let mine = self.digests(peer);
-        // A member digest of 0 means unsettled. Membership churns in a partition, and state repair must not wait.
+        // A member digest of 0 means unsettled. Membership churns in a partition, and state repair
+        // must not wait.
         let members_differ =
             mine.members != theirs.members && mine.members != 0 && theirs.members != 0;
         if mine.settled && (mine.state != theirs.state || members_differ) {
@@ -282,8 +288,9 @@ impl Protocol {
         }
     }
 
-    /// Starts an exchange on a new connection if this node is unsynced or wants one. On first contact the smaller id does.
-    /// Two synced clusters that meet would otherwise wait for digests, which constant writes keep unsettled.
+    /// Starts an exchange on a new connection if this node is unsynced or wants one. On first
+    /// contact the smaller id does. Two synced clusters that meet would otherwise wait for digests,
+    /// which constant writes keep unsettled.
     pub(super) fn sync_on_connection(&mut self, peer: &NodeId, is_new: bool) {
         let is_wanted = !self.cx.is_meshed()
             && self
@@ -316,7 +323,8 @@ impl Protocol {
             wait
         };
         let wait = wait.clamp(EARLY_MIN, self.cx.config.push_pull_interval.max(EARLY_MIN));
-        let next_wait = backoff::doubled(wait, Duration::MAX); // limited when it is used, by the interval of that time
+        // Limited when it is used, by the interval of that time.
+        let next_wait = backoff::doubled(wait, Duration::MAX);
         self.cx.members.note(peer, |member| {
             member.notes_mut().early_sync = (now.time + wait, next_wait)
         });

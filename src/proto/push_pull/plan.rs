@@ -1,4 +1,5 @@
-//! Plans the delta that answers a peer's wants, and builds it in slices: claims, then records, and their coverage last.
+//! Plans the delta that answers a peer's wants, and builds it in slices: claims, then records, and
+//! their coverage last.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,7 +16,8 @@ use crate::{NodeId, StateType, util::cold::CollectMap as _};
 
 /// About a hundred signed records, none of which the receiver merges before it has verified all.
 const SIGNED_FRAME_LEN: usize = FRAME_LEN / 4;
-/// The length of a slice whose records this node may have to sign first: about `SIGNED_MAX` small ones.
+/// The length of a slice whose records this node may have to sign first: about `SIGNED_MAX` small
+/// ones.
 const SIGNING_FRAME_LEN: usize = 64 * SIGNED_MAX;
 
 /// The unsent part of the delta.
@@ -98,7 +100,8 @@ impl TypeDelta {
         }
     }
 
-    /// Adds dots to the peer's vector, with the superseded dots below them. Unknown dots may yet arrive here.
+    /// Adds dots to the peer's vector, with the superseded dots below them. Unknown dots may yet
+    /// arrive here.
     fn note_passed(&mut self, store: &Store, entry: (NodeId, u64), first: u64, last: u64) {
         let sent = self.sent.entry(entry.clone()).or_default();
         let known = store
@@ -113,7 +116,8 @@ impl TypeDelta {
         matches!(self.bygone, Slices::None)
     }
 
-    /// Adds the next bygone dots if the peer may have missed a collected tombstone. Returns whether it did.
+    /// Adds the next bygone dots if the peer may have missed a collected tombstone. Returns whether
+    /// it did.
     fn add_bygone(&mut self, store: &Store, packet: &mut Packet) -> bool {
         loop {
             let first = match &self.bygone {
@@ -131,7 +135,8 @@ impl TypeDelta {
         }
     }
 
-    /// Appends the coverage to the last slice. The dates of spent entries precede each frame's entries.
+    /// Appends the coverage to the last slice. The dates of spent entries precede each frame's
+    /// entries.
     fn add_covers(&self, store: &Store, last_slice: Packet) -> Vec<Packet> {
         let mut vector = store.vector(&self.of);
         vector.retain(|key, ranges| {
@@ -178,7 +183,8 @@ impl Protocol {
                     .is_some_and(|member| !member.is_live())
             };
             if exchange.asked.is_none() && plan.claims.iter().any(is_gone) {
-                // Rows must precede claims, or the peer would take dead members for alive and old leaves for new.
+                // Rows must precede claims, or the peer would take dead members for alive and old
+                // leaves for new.
                 exchange.send_rows(&mut self.cx);
             }
             self.consider_rows(&peer, &rows);
@@ -262,7 +268,8 @@ impl Protocol {
             if !self.add_delta(peer, &mut part, &mut plan.chains, &mut packet) {
                 break part;
             }
-            // The next slice starts from the peer's updated vector, so it includes writes made meanwhile.
+            // The next slice starts from the peer's updated vector, so it includes writes made
+            // meanwhile.
             plan.types.push_back(part);
             if !packet.is_empty() {
                 return vec![packet];
@@ -329,7 +336,8 @@ impl Protocol {
             if !self.sign_batch(batch) {
                 part.is_whole = false;
             }
-            // The writer's current chain went with its claim. That of a revoked operator is refused.
+            // The writer's current chain went with its claim. That of a revoked operator is
+            // refused.
             let claimed = match self.cx.members.get(&batch.source) {
                 Some(writer) if !self.cx.config.roles.guards(part.of.as_str()) => {
                     Some(writer.signed.chain_hash)

@@ -17,8 +17,8 @@ use crate::wire::{
 };
 use crate::{NodeId, StateType};
 
-/// The wait for a peer's backlog of hand-offs. After an outage QUIC overrates the round trip, and paces the stream
-/// accordingly: on loopback 400 kB then take 0.75 s.
+/// The wait for a peer's backlog of hand-offs. After an outage QUIC overrates the round trip, and
+/// paces the stream accordingly: on loopback 400 kB then take 0.75 s.
 const BACKLOG_WAIT: Duration = Duration::from_millis(1_500);
 /// The wait of a node that is not synced, for which a repeated batch matters less than time.
 const BACKLOG_WAIT_UNSYNCED: Duration = Duration::from_millis(100);
@@ -274,8 +274,8 @@ impl Protocol {
         };
         let last = wants.last;
         exchange.add_wants(&mut self.unknown, wants)?;
-        // If this side's opening was caught in an outage, the delta would repeat the hand-offs queued since. The next
-        // opening announces them.
+        // If this side's opening was caught in an outage, the delta would repeat the hand-offs
+        // queued since. The next opening announces them.
         let backlog_age = self
             .spreader
             .backlog_since(&exchange.peer)
@@ -314,8 +314,8 @@ impl Protocol {
             None => ClaimOrigin::Relayed,
         };
         let outcome = self.on_claim(peer, signed, origin);
-        // When a partition heals, this half must learn the claim too; a joiner learns only what all know. Dead members
-        // are skipped, since a claim alone would revive them.
+        // When a partition heals, this half must learn the claim too; a joiner learns only what all
+        // know. Dead members are skipped, since a claim alone would revive them.
         if outcome == ClaimOutcome::News && !is_gone && self.sync_state.is_synced() {
             self.swim
                 .announcements

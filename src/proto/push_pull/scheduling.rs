@@ -1,8 +1,9 @@
 //! Decides which peer is asked for its delta, and which exchange yields its place.
 //!
-//! A node asks one peer at a time, so that missing records arrive only once. If they arrive slowly, either the peer or
-//! this node's own link is slow, and only a *trial* tells which: a second peer is asked too. If that is much faster, it
-//! takes over. Otherwise it only divides the link, so it is stopped, and the next trial waits longer.
+//! A node asks one peer at a time, so that missing records arrive only once. If they arrive slowly,
+//! either the peer or this node's own link is slow, and only a *trial* tells which: a second peer
+//! is asked too. If that is much faster, it takes over. Otherwise it only divides the link, so it
+//! is stopped, and the next trial waits longer.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use super::{Exchange, PushPull};
 use crate::proto::{Context, Io, Protocol, Time, Timer};
 use crate::wire::StreamId;
 
-/// Bytes per second that a peer must deliver, from `WAIT_FOR_FIRST` to `WAIT_MAX`, or another peer is asked too.
+/// Bytes per second that a peer must deliver, from `WAIT_FOR_FIRST` to `WAIT_MAX`, or another peer
+/// is asked too.
 const WAIT_FOR_RATE: u64 = 256 * 1024;
 /// The time that a peer gets for its first bytes.
 const WAIT_FOR_FIRST: Duration = Duration::from_secs(1);
@@ -20,7 +22,8 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 const ASK_AGAIN: Duration = Duration::from_millis(250);
 /// The length of a trial: ten round trips of 300 ms, so that slow start has ended.
 const TRIAL: Duration = Duration::from_secs(3);
-/// The pause after a lost trial, as a multiple of the transfer's age. Trials thus take a falling share of the link.
+/// The pause after a lost trial, as a multiple of the transfer's age. Trials thus take a falling
+/// share of the link.
 const PAUSE_FACTOR: u32 = 4;
 /// A transfer without a byte for this long counts as stopped.
 const QUIET: Duration = Duration::from_secs(5);
@@ -28,7 +31,8 @@ const QUIET: Duration = Duration::from_secs(5);
 const TRANSFER_MIN: usize = 4 * 1024;
 /// An inbound exchange this old yields to a new one, so that two peers cannot monopolise a node.
 const YIELDS: Duration = Duration::from_secs(30);
-/// A slow transfer this old has no more precedence, or a peer could hold a node by sending useless bytes.
+/// A slow transfer this old has no more precedence, or a peer could hold a node by sending useless
+/// bytes.
 const TURN: Duration = Duration::from_secs(120);
 
 /// The movement of an exchange's bytes.
@@ -80,11 +84,13 @@ impl Protocol {
 }
 
 impl PushPull {
-    /// Returns the exchange that may send its wants now. If all must wait, it sets the timer for the next check.
+    /// Returns the exchange that may send its wants now. If all must wait, it sets the timer for
+    /// the next check.
     fn take_turn(&self, io: &mut Io) -> Option<StreamId> {
         let now = io.entered;
         let source = self.slow_source(now);
-        // A second stream from the same peer would be no faster, and a slow seed would win every trial against itself.
+        // A second stream from the same peer would be no faster, and a slow seed would win every
+        // trial against itself.
         let is_repeated =
             |exchange: &Exchange| source.is_some_and(|source| source.peer == exchange.peer);
         let waiting = self.exchanges.values().filter(|exchange| exchange.waits());
@@ -163,8 +169,8 @@ impl PushPull {
         self.refuse(io, second);
     }
 
-    /// Notes that a peer's delta is complete. Aborts the slow exchanges that would hold up the initial sync with the
-    /// records that it has brought.
+    /// Notes that a peer's delta is complete. Aborts the slow exchanges that would hold up the
+    /// initial sync with the records that it has brought.
     pub(super) fn on_delta_complete(
         &mut self,
         cx: &mut Context,
@@ -185,8 +191,8 @@ impl PushPull {
         }
     }
 
-    /// Aborts the oldest inbound exchange that must yield. One transfer is spared, since a frame may take minutes on a
-    /// slow link; the other place still changes hands.
+    /// Aborts the oldest inbound exchange that must yield. One transfer is spared, since a frame
+    /// may take minutes on a slow link; the other place still changes hands.
     pub(super) fn end_longest(&mut self, cx: &mut Context) -> bool {
         let inbound = self
             .exchanges
@@ -227,7 +233,8 @@ impl Exchange {
         self.progress.next_trial.is_some_and(|next| now < next) && self.delivers(now)
     }
 
-    /// Whether a long delta is arriving. No rate is required, since a divided link is to be recognised too.
+    /// Whether a long delta is arriving. No rate is required, since a divided link is to be
+    /// recognised too.
     fn delivers(&self, now: Time) -> bool {
         (self.progress.partial > 0 || self.progress.whole >= TRANSFER_MIN)
             && self.awaits_delta()

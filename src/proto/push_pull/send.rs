@@ -1,4 +1,5 @@
-//! The sending half of a push-pull: the opening, the window of frames in flight, and the end of an exchange.
+//! The sending half of a push-pull: the opening, the window of frames in flight, and the end of an
+//! exchange.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -10,7 +11,8 @@ use crate::util::cold::ColdSort as _;
 use crate::wire::{ExchangeOpen, MoreTypes, Packet, StreamId, SyncStatus, WallClock, kind, limits};
 use crate::{NodeId, StateType};
 
-/// The most frames in flight per exchange. It bounds what the transport buffers; the rest of a delta is not built yet.
+/// The most frames in flight per exchange. It bounds what the transport buffers; the rest of a
+/// delta is not built yet.
 const FRAMES_AHEAD: usize = 4;
 
 /// This side's frames of an exchange.
@@ -68,7 +70,8 @@ impl Exchange {
         }
     }
 
-    /// Finishes the stream once both delta and wants are sent. The wants come last if they waited for another peer.
+    /// Finishes the stream once both delta and wants are sent. The wants come last if they waited
+    /// for another peer.
     pub(super) fn finish_if_sent(&mut self, io: &mut Io) {
         if self.window.half == Half::Sent && self.asked.is_some() && self.window.queue.is_empty() {
             self.window.half = Half::Ended;
@@ -156,7 +159,8 @@ impl Protocol {
         restart_stall_timer(&mut self.cx, stream);
     }
 
-    /// Sends slices of the delta until the window is full, or a slice had to be signed. Each sent frame resumes this.
+    /// Sends slices of the delta until the window is full, or a slice had to be signed. Each sent
+    /// frame resumes this.
     pub(super) fn send_delta(&mut self, stream: StreamId) {
         let signed = self.cx.io.counters.records_signed;
         while let Some(exchange) = self.sync.exchanges.get_mut(&stream)
@@ -216,7 +220,8 @@ impl Protocol {
         };
         self.check_synced();
         if exchange.is_covered {
-            self.retire_epochs(); // or slower peers and this node would return entries to each other for ever
+            // Or slower peers and this node would return entries to each other for ever.
+            self.retire_epochs();
         }
         if !exchange.unsynced {
             self.restored.file.note_up_to_date(
@@ -246,7 +251,8 @@ impl Protocol {
 fn opening(store: &Store, members: u64) -> Packet {
     let mut stored = store.types();
     if stored.len() > limits::TYPES_MAX {
-        stored.cold_sort_by_key(|of| !of.is_built_in()); // a release up to 0.1.3 reads only the first list
+        // A release up to 0.1.3 reads only the first list.
+        stored.cold_sort_by_key(|of| !of.is_built_in());
     }
     let mut types: Vec<_> = stored
         .iter()

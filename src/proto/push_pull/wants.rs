@@ -1,5 +1,5 @@
-//! Asks a peer for its delta: the version vectors of the types whose digests differ, and for a full comparison the
-//! stored dots. Also collects the peer's wants, within limits.
+//! Asks a peer for its delta: the version vectors of the types whose digests differ, and for a full
+//! comparison the stored dots. Also collects the peer's wants, within limits.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,8 @@ const RANGES_PER_FRAME: usize = 16_384;
 pub(super) const RANGES_PER_ENTRY: usize = 16_384;
 /// The most ranges and hashes accepted per exchange, in all its entries.
 const RANGES_MAX: usize = 3 << 19;
-/// A quarter of the limit, less a margin for split entries: vectors use two, stored dots and their hashes one each.
+/// A quarter of the limit, less a margin for split entries: vectors use two, stored dots and their
+/// hashes one each.
 const ENTRIES_SENT: usize = ENTRIES_MAX / 4 - 64;
 /// A third of the limit each for vectors, stored dots and their hashes.
 const RANGES_SENT: usize = RANGES_MAX / 3;
@@ -52,8 +53,8 @@ impl Protocol {
             .get(&exchange.peer)
             .map(|member| &member.notes().disabled);
         let orphans = &self.guard.orphans;
-        // The peer may have a valid signature for an orphan. A joiner's first peer can choose which orders to withhold, and
-        // so can make its digest match.
+        // The peer may have a valid signature for an orphan. A joiner's first peer can choose which
+        // orders to withhold, and so can make its digest match.
         let is_doubted = |of: &StateType| {
             orphans.of_type(of).is_some()
                 || self.cx.config.roles.enforces(of.as_str()) && !self.sync_state.is_synced()
@@ -173,8 +174,8 @@ impl Exchange {
         }
     }
 
-    /// Presents unverifiable records from this peer as known, under the peer's own hash, so that it does not resend
-    /// them in every exchange. Locally they stay unknown.
+    /// Presents unverifiable records from this peer as known, under the peer's own hash, so that it
+    /// does not resend them in every exchange. Locally they stay unknown.
     fn spare_refused(
         &mut self,
         unknown: &UnknownRoots,
@@ -200,7 +201,8 @@ impl Exchange {
         sent
     }
 
-    /// Sends the stored dots and block hashes of the types to compare. Drops the types of registers that do not fit.
+    /// Sends the stored dots and block hashes of the types to compare. Drops the types of registers
+    /// that do not fit.
     fn send_holdings(&mut self, cx: &mut Context, store: &Store, compared: &mut Vec<StateType>) {
         let mut held = Vec::new();
         let mut sums = Vec::new();
@@ -304,7 +306,8 @@ pub(super) fn lists_all_held(wants: &Wants) -> bool {
     wants.held.len() < ENTRIES_SENT && ranges < RANGES_SENT
 }
 
-/// Cuts vectors into as few frames as possible. Dots beyond the limits are omitted; the peer resends their records.
+/// Cuts vectors into as few frames as possible. Dots beyond the limits are omitted; the peer
+/// resends their records.
 fn frames_of_dots(
     vectors: Vec<(StateType, Vector)>,
     most: usize,
@@ -333,8 +336,8 @@ fn frames_of_sums(sums: Vec<(StateType, BlockSums)>) -> impl Iterator<Item = Vec
     frames.into_iter().filter(|sums| !sums.is_empty())
 }
 
-/// Cuts per-source lists into entries and groups those into frames that stay below 1 MiB. Takes at most `room` list
-/// items in all. The last frame is never full and may be empty.
+/// Cuts per-source lists into entries and groups those into frames that stay below 1 MiB. Takes at
+/// most `room` list items in all. The last frame is never full and may be empty.
 pub(super) fn cut_into_frames<E>(
     lists: impl Iterator<Item = (EntryKey, Vec<(u64, u64)>)>,
     mut room: usize,

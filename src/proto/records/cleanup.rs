@@ -1,11 +1,13 @@
-//! Spreads a mass expiry and the collection of many tombstones over several inputs, a page at a time.
+//! Spreads a mass expiry and the collection of many tombstones over several inputs, a page at a
+//! time.
 
 use std::time::Duration;
 
 use super::deferred_writes::OldWrites;
 use crate::proto::{Context, Store, Timer, store::PAGE};
 
-/// The pause between two pages. Any pause ends the input, and a longer one would let writes outrun the cleanup.
+/// The pause between two pages. Any pause ends the input, and a longer one would let writes outrun
+/// the cleanup.
 pub(in crate::proto) const PAUSE: Duration = Duration::from_micros(1);
 
 /// Leaves the records that are still due after a page to the next input.

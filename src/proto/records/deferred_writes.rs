@@ -1,8 +1,9 @@
-//! Decides on local writes that only the cluster's state can judge, and defers them until the initial sync.
+//! Decides on local writes that only the cluster's state can judge, and defers them until the
+//! initial sync.
 //!
-//! A record that the program stored for longer than tombstones last may have been deleted meanwhile. If the cluster
-//! lacks its key and has forgotten deletions of its type, it counts as deleted. A cluster that restarted as a whole has
-//! forgotten none, and takes everything back.
+//! A record that the program stored for longer than tombstones last may have been deleted
+//! meanwhile. If the cluster lacks its key and has forgotten deletions of its type, it counts as
+//! deleted. A cluster that restarted as a whole has forgotten none, and takes everything back.
 //!
 //! A removal before the initial sync may mean a record that has not arrived yet.
 
@@ -21,7 +22,8 @@ const BUCKETS: u16 = 4_096;
 const PAGE_LEN: usize = 4_096;
 /// The pause between two pages, in which other work runs.
 const PAUSE: Duration = Duration::from_millis(1);
-/// The most deferred writes at which a removal is still added. A node without peers may never be synced.
+/// The most deferred writes at which a removal is still added. A node without peers may never be
+/// synced.
 const REMOVALS_MAX: usize = 65_536;
 /// 2025-01-01. A version below that time is the program's own count, not one of the version clock.
 const CLOCK_VERSIONS_FROM_MS: u64 = 1_735_689_600_000;
@@ -36,7 +38,8 @@ pub(crate) struct OldWrites {
 
 /// Local writes.
 impl OldWrites {
-    /// Takes the records out of a batch that are deleted, or may be. Returns how many were deferred.
+    /// Takes the records out of a batch that are deleted, or may be. Returns how many were
+    /// deferred.
     pub(super) fn screen(
         &mut self,
         cx: &mut Context,
@@ -97,7 +100,8 @@ impl OldWrites {
     }
 }
 
-/// The types with forgotten deletions. This knowledge outlasts the version vector entries and the types themselves.
+/// The types with forgotten deletions. This knowledge outlasts the version vector entries and the
+/// types themselves.
 impl OldWrites {
     /// An epoch after `limit_ms` can only have lost the short-lived tombstones of expired records.
     fn has_forgotten(&self, members: &Members, of: &StateType, limit_ms: u64) -> bool {
@@ -146,8 +150,8 @@ fn bucket(members: &Members, of: &StateType) -> u16 {
     u16::from_le_bytes([low, high]) % BUCKETS
 }
 
-/// Whether a record was written before `limit_ms`. The version decides if it tells a time, because programs often store
-/// only that, and stamp the record again when they load it.
+/// Whether a record was written before `limit_ms`. The version decides if it tells a time, because
+/// programs often store only that, and stamp the record again when they load it.
 fn is_before(record: &SyncableState, limit_ms: u64, now: Now) -> bool {
     let timed =
         lamport::least(CLOCK_VERSIONS_FROM_MS)..lamport::least(now.wall_ms.saturating_add(1));
@@ -203,7 +207,8 @@ impl Protocol {
         });
         for of_type in page.chunk_by(|a, b| a.state_type == b.state_type) {
             if self.check_many(of_type, self.cx.now).is_err() {
-                self.cx.io.counters.records_refused += of_type.len() as u64; // the sync has used up the types
+                // The sync has used up the types.
+                self.cx.io.counters.records_refused += of_type.len() as u64;
                 continue;
             }
             self.take_many(of_type.to_vec(), self.cx.now);

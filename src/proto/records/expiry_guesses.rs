@@ -1,9 +1,9 @@
 //! Corrects the times to live that a restart has guessed.
 //!
-//! Only the wall clock tells how long a node was down, and it is often wrong just after a boot. So the restored records
-//! that expire are requested again from the first synced peer, whose remaining time counts. Until then they follow the
-//! wall clock when it is set. A record that seems to have expired is left out and its dot stays unknown, since a
-//! tombstone would spread as a fact.
+//! Only the wall clock tells how long a node was down, and it is often wrong just after a boot. So
+//! the restored records that expire are requested again from the first synced peer, whose remaining
+//! time counts. Until then they follow the wall clock when it is set. A record that seems to have
+//! expired is left out and its dot stays unknown, since a tombstone would spread as a fact.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,10 +11,11 @@ use crate::proto::{Effect, EntryKey, Now, Protocol, Store, SyncState, Time, Vect
 use crate::wire::{Proof, RecordBatch, WireRecord, codec};
 use crate::{NodeId, StateType, util::cold::CollectMap as _};
 
-/// The most guesses per type; further records expire by the wall clock. Each may leave a gap in a vector entry, which
-/// has room for 32,768.
+/// The most guesses per type; further records expire by the wall clock. Each may leave a gap in a
+/// vector entry, which has room for 32,768.
 const PER_TYPE_MAX: usize = 32_000;
-/// After this long a synced node keeps the guesses that no peer has answered. NTP has set the clock by then.
+/// After this long a synced node keeps the guesses that no peer has answered. NTP has set the clock
+/// by then.
 const FINAL_AFTER: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug, Default)]
@@ -26,8 +27,8 @@ pub(in crate::proto) struct ExpiryGuesses {
 }
 
 impl ExpiryGuesses {
-    /// Deducts the downtime from the records of a state file. Removes those that seem to have expired, and returns their
-    /// sequence numbers.
+    /// Deducts the downtime from the records of a state file. Removes those that seem to have
+    /// expired, and returns their sequence numbers.
     pub(in crate::proto) fn deduct_downtime(
         &mut self,
         of: &StateType,
@@ -87,7 +88,8 @@ impl ExpiryGuesses {
             .collect_map()
     }
 
-    /// Removes the records whose times to live are guessed. A peer that no longer stores one may have seen it expire.
+    /// Removes the records whose times to live are guessed. A peer that no longer stores one may
+    /// have seen it expire.
     pub(in crate::proto) fn remove_from(&self, of: &StateType, batch: &mut RecordBatch) {
         if let Some(saved) = self
             .saved
@@ -99,7 +101,8 @@ impl ExpiryGuesses {
         }
     }
 
-    /// Forgets the guesses that a synced peer covers. It has sent their records, or they are bygone.
+    /// Forgets the guesses that a synced peer covers. It has sent their records, or they are
+    /// bygone.
     pub(in crate::proto) fn settle(&mut self, of: &StateType, covered: &Vector) {
         self.saved.retain(|(guessed, source, epoch), records| {
             if guessed == of
@@ -111,7 +114,8 @@ impl ExpiryGuesses {
         });
     }
 
-    /// The records that were left out. A state file keeps them: the node may restart again before its clock is set.
+    /// The records that were left out. A state file keeps them: the node may restart again before
+    /// its clock is set.
     pub(in crate::proto) fn lapsed(&self, store: &Store) -> impl Iterator<Item = RecordBatch> {
         let batches = self.saved.iter().map(|(place, saved)| {
             let lapsed = saved
@@ -122,7 +126,8 @@ impl ExpiryGuesses {
         batches.filter(|batch| !batch.records.is_empty())
     }
 
-    /// Gives stored records their corrected times to live, and forgets an entry that has no guess left.
+    /// Gives stored records their corrected times to live, and forgets an entry that has no guess
+    /// left.
     fn retime(
         &mut self,
         store: &mut Store,

@@ -1,7 +1,9 @@
-//! Drops the per-node records of a node that an operator has forgotten. No other node can remove them.
+//! Drops the per-node records of a node that an operator has forgotten. No other node can remove
+//! them.
 //!
-//! The order is a record, so nodes that are away get it too. While it lasts, and its node is no member, the vector entries
-//! are removed and refused. That deletes nothing at the writer: if it returns with its records, push-pull spreads them again.
+//! The order is a record, so nodes that are away get it too. While it lasts, and its node is no
+//! member, the vector entries are removed and refused. That deletes nothing at the writer: if it
+//! returns with its records, push-pull spreads them again.
 
 use crate::proto::{Members, Protocol, Store};
 use crate::wire::TypeName;
@@ -62,7 +64,8 @@ pub(in crate::proto) fn drop_ordered(core: &mut Protocol) {
     }
 }
 
-/// Whether an order covers a vector entry, which a peer that has not obeyed it yet must not bring back.
+/// Whether an order covers a vector entry, which a peer that has not obeyed it yet must not bring
+/// back.
 pub(in crate::proto) fn is_dropped(
     core: &Protocol,
     of: &TypeName,

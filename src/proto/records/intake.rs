@@ -7,8 +7,8 @@ use crate::types::built_in::BuiltIn;
 use crate::wire::{RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
-/// The margin above the version bound before a version is a violation. A node whose clock is ahead accepts versions
-/// that others still refuse, and then writes above them in good faith.
+/// The margin above the version bound before a version is a violation. A node whose clock is ahead
+/// accepts versions that others still refuse, and then writes above them in good faith.
 const CLOCKS_DIFFER_MS: u64 = 3_600 * 1_000;
 
 fn is_far_ahead(version: u64, now: Now) -> bool {
@@ -124,7 +124,8 @@ impl Protocol {
 }
 
 impl Members {
-    /// Whether `epoch` is later than a live peer's signed claim. A record forged under it would hide the peer's writes.
+    /// Whether `epoch` is later than a live peer's signed claim. A record forged under it would
+    /// hide the peer's writes.
     pub(in crate::proto) fn is_beyond_claim(&self, source: &NodeId, epoch: u64) -> bool {
         let is_beyond = self
             .get(source)
@@ -133,7 +134,8 @@ impl Members {
     }
 }
 
-/// Reserves a vector entry for a member's current epoch, however many entries an attacker has invented.
+/// Reserves a vector entry for a member's current epoch, however many entries an attacker has
+/// invented.
 pub(in crate::proto) fn reserve_entry(
     store: &mut Store,
     members: &Members,

@@ -1,7 +1,9 @@
-//! Lets the host verify the signatures in a packet before it passes the packet to the core, and so outside its lock.
+//! Lets the host verify the signatures in a packet before it passes the packet to the core, and so
+//! outside its lock.
 //!
-//! The host learns only that a key has signed a message, which no change of trust or state can make untrue. The core
-//! still judges each chain, grant and rate limit when it merges, and verifies any signature that the host has not.
+//! The host learns only that a key has signed a message, which no change of trust or state can make
+//! untrue. The core still judges each chain, grant and rate limit when it merges, and verifies any
+//! signature that the host has not.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +34,8 @@ pub(crate) struct Precheck<'a> {
 }
 
 impl SignedRecords {
-    /// Decodes a packet; `None` if it has no signed record, or is malformed, which the core will report.
+    /// Decodes a packet; `None` if it has no signed record, or is malformed, which the core will
+    /// report.
     pub(crate) fn find(packet: &Bytes) -> Option<Self> {
         let mut found = Self::default();
         for (kind, body) in codec::parts(packet).ok()? {
@@ -103,7 +106,8 @@ impl SignedRecords {
             unknown,
             ..
         } = core;
-        // A known record is left to the core, which charges its verification to the sender's rate limit.
+        // A known record is left to the core, which charges its verification to the sender's rate
+        // limit.
         let (proof, _) =
             proof_to_verify(store, &cx.members, of, batch, record, RecordPath::Direct).ok()??;
         let signer = (batch.source.clone(), proof.chain_hash);
@@ -129,8 +133,9 @@ impl SignedRecords {
 }
 
 impl VerifiedSignatures {
-    /// Verifies a signature, and keeps it if it is valid. After `false` the host must leave the rest of the packet to the
-    /// core, whose rate limit bounds the verifications that a forger can waste.
+    /// Verifies a signature, and keeps it if it is valid. After `false` the host must leave the
+    /// rest of the packet to the core, whose rate limit bounds the verifications that a forger can
+    /// waste.
     pub(crate) fn verify(
         &mut self,
         crypto: &dyn CoreCrypto,

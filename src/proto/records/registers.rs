@@ -1,4 +1,5 @@
-//! Reads of shared state, reports of its changes, and the visibility of a dead member's registers (per-node records).
+//! Reads of shared state, reports of its changes, and the visibility of a dead member's registers
+//! (per-node records).
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,8 @@ impl Protocol {
         self.store.set_listeners(listeners);
     }
 
-    /// Turns the store's effects into outputs. A change goes to the tables, and to readers if it is visible.
+    /// Turns the store's effects into outputs. A change goes to the tables, and to readers if it is
+    /// visible.
     pub(in crate::proto) fn perform_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
@@ -100,7 +102,8 @@ impl Protocol {
         self.store.set_kept(state_type, false);
     }
 
-    /// Drops a page of a disabled type and reports its records as removed. Returns the start of the next page.
+    /// Drops a page of a disabled type and reports its records as removed. Returns the start of the
+    /// next page.
     pub(crate) fn drop_page(
         &mut self,
         state_type: &StateType,
@@ -115,7 +118,8 @@ impl Protocol {
         self.store.drop_page(state_type, first)
     }
 
-    /// Reports records that went without a tombstone, each with its epoch, to their provider and as dropped.
+    /// Reports records that went without a tombstone, each with its epoch, to their provider and as
+    /// dropped.
     pub(in crate::proto) fn emit_deleted(
         &mut self,
         dropped: impl IntoIterator<Item = (SyncableState, u64)>,
@@ -161,7 +165,8 @@ impl Protocol {
         &self.store
     }
 
-    /// The type with this name and the other kind, if it has records and nobody has written this one.
+    /// The type with this name and the other kind, if it has records and nobody has written this
+    /// one.
     pub(crate) fn other_kind(&self, of: &StateType) -> Option<StateType> {
         if self.store.has_type(of) {
             return None;
@@ -260,8 +265,8 @@ impl Protocol {
             .collect()
     }
 
-    /// Whether readers see a record of a kept type. They see an observation only while its owner may be alive, and in
-    /// the epoch that wrote it.
+    /// Whether readers see a record of a kept type. They see an observation only while its owner
+    /// may be alive, and in the epoch that wrote it.
     fn is_visible(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> bool {
         let may_be_alive = |owner: &Member| match owner.status {
             NodeStatus::Alive | NodeStatus::Suspect => true,

@@ -1,8 +1,10 @@
-//! Replaces the signatures of records after their writer's certificate has changed, so that they outlive its root.
+//! Replaces the signatures of records after their writer's certificate has changed, so that they
+//! outlive its root.
 //!
-//! The writer signs the records of its current epoch again and spreads them. No digest covers signatures, so a replica
-//! that still has old ones pulls those records: from the writer if they are connected, else from any connected peer.
-//! That also renews the records of the writer's earlier epochs.
+//! The writer signs the records of its current epoch again and spreads them. No digest covers
+//! signatures, so a replica that still has old ones pulls those records: from the writer if they
+//! are connected, else from any connected peer. That also renews the records of the writer's
+//! earlier epochs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -15,11 +17,14 @@ use crate::{NodeId, StateType, util::small_map::SmallMap};
 
 /// The pause between two pages of the store, in which other work runs.
 const PAGE_PAUSE: Duration = Duration::from_millis(10);
-/// Re-signing proceeds while fewer bytes than this wait to be sent, so that it delays new writes little.
+/// Re-signing proceeds while fewer bytes than this wait to be sent, so that it delays new writes
+/// little.
 const RESEND_ROOM: usize = 64 * 1024;
-/// The time without a new signature of a writer after which a replica pulls. It doubles with each pull that brings none.
+/// The time without a new signature of a writer after which a replica pulls. It doubles with each
+/// pull that brings none.
 const QUIET: Duration = Duration::from_secs(2);
-/// The limit of that doubling for a live writer, which bounds how late a replica notices new signatures.
+/// The limit of that doubling for a live writer, which bounds how late a replica notices new
+/// signatures.
 const QUIET_MAX: Duration = Duration::from_secs(30);
 /// The limit for a writer that is dead or has left, whose new signatures may not exist.
 const QUIET_MAX_GONE: Duration = Duration::from_secs(600);
@@ -50,7 +55,8 @@ struct Pull {
 }
 
 impl Protocol {
-    /// After a certificate change: resends local records, and has cached chains verified against the new roots.
+    /// After a certificate change: resends local records, and has cached chains verified against
+    /// the new roots.
     pub(in crate::proto) fn re_sign_records(&mut self) {
         if self.cx.config.signs_nothing() {
             return;
@@ -150,7 +156,8 @@ impl Renewal {
         }
     }
 
-    /// Counts a replaced signature. After an answer the next pull follows at once; while the writer spreads, it waits.
+    /// Counts a replaced signature. After an answer the next pull follows at once; while the writer
+    /// spreads, it waits.
     pub(super) fn note_renewed(
         &mut self,
         cx: &mut Context,
@@ -190,7 +197,8 @@ impl Renewal {
 }
 
 impl Awaited {
-    /// Adds a pull if the next page has old signatures of the writer. Returns whether any may remain.
+    /// Adds a pull if the next page has old signatures of the writer. Returns whether any may
+    /// remain.
     fn scan_page(
         &mut self,
         cx: &Context,

@@ -1,7 +1,8 @@
 //! Tracks which epochs an absent node may know, and has the store retire and adopt the others.
 //!
-//! Absent nodes are not listed, since pods never return and the list would grow. One wall time stands for all of them:
-//! when the last one went away. It travels with every exchange, and the later one wins.
+//! Absent nodes are not listed, since pods never return and the list would grow. One wall time
+//! stands for all of them: when the last one went away. It travels with every exchange, and the
+//! later one wins.
 
 use std::time::Duration;
 
@@ -11,13 +12,14 @@ use crate::proto::{
 use crate::wire::{Absence, Packet, kind};
 use crate::{NodeId, NodeStatus};
 
-/// After a start of the whole cluster, nodes that are not members yet keep their observations for this long.
-/// A longer wait serves slower starts, and delays the first retirement of observations.
+/// After a start of the whole cluster, nodes that are not members yet keep their observations for
+/// this long. A longer wait serves slower starts, and delays the first retirement of observations.
 const STRAGGLERS: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct Retirement {
-    /// When the last node went away that stayed away for long; `None` until a peer has sent it or this node is synced.
+    /// When the last node went away that stayed away for long; `None` until a peer has sent it or
+    /// this node is synced.
     absence_ms: Option<u64>,
     /// When this node found that no peer knows the cluster's past.
     founded: Option<Time>,
@@ -37,7 +39,8 @@ impl Retirement {
         }
     }
 
-    /// Returns `false` for one wait after the wall clock has jumped ahead by over a day, which would make all entries due.
+    /// Returns `false` for one wait after the wall clock has jumped ahead by over a day, which
+    /// would make all entries due.
     pub(super) fn believe_clock(&mut self, store: &Store, now: Now) -> bool {
         let before = self.believed;
         let elapsed = now.time.since(before.time);
@@ -69,7 +72,8 @@ impl Retirement {
         }
         // Without a peer's date, anybody may have been a member until now.
         let known = self.absence_ms.unwrap_or_else(|| store.calendar_ms(cx.now));
-        let known = known.min(absence_of(store, cx.now.time, cx.now)); // a later date came from a wrong clock
+        // A later date came from a wrong clock.
+        let known = known.min(absence_of(store, cx.now.time, cx.now));
         *self.absence_ms.insert(known.max(seen.unwrap_or(0)))
     }
 
@@ -116,7 +120,8 @@ impl Protocol {
         let absence_ms = self.retirement.update_absence(&self.cx, &self.store);
         let wait = self.store.retirement_wait();
         self.retirement.round = self.store.retirement_round(now);
-        // A member that speaks only wire version 1 would send back whatever is retired, in every exchange.
+        // A member that speaks only wire version 1 would send back whatever is retired, in every
+        // exchange.
         if self
             .cx
             .members
@@ -147,14 +152,16 @@ impl Protocol {
         self.emit_deleted(dropped);
     }
 
-    /// Retires ahead of the next sweep if a round has begun, so that digests agree with those of quicker peers.
+    /// Retires ahead of the next sweep if a round has begun, so that digests agree with those of
+    /// quicker peers.
     pub(in crate::proto) fn retire_if_due(&mut self) {
         if self.retirement.round != self.store.retirement_round(self.cx.now) {
             self.retire_epochs();
         }
     }
 
-    /// Adopts records of this node's earlier epochs. Call only after an exchange, when no deletion can be outstanding.
+    /// Adopts records of this node's earlier epochs. Call only after an exchange, when no deletion
+    /// can be outstanding.
     pub(in crate::proto) fn adopt_records(&mut self) {
         if !self.sync_state.is_synced()
             || self.swim.leave.has_begun()
@@ -178,7 +185,8 @@ impl Protocol {
             .update_absence(&self.cx, &self.store)
             .max(unreachable.unwrap_or(0));
         for of in self.store.types() {
-            // The tombstones of a guarded type keep its entries anyway, and this run may lack the grant.
+            // The tombstones of a guarded type keep its entries anyway, and this run may lack the
+            // grant.
             let is_guarded = self.cx.config.roles.guards(of.as_str());
             if !is_guarded && !self.sync_state.is_purging(&of) && self.store.adopt(&of, absence_ms)
             {

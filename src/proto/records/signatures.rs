@@ -1,7 +1,7 @@
 //! Verifies the signatures of records before they are stored or relayed.
 //!
-//! Validity depends only on the record and the trusted roots, not on later expiry or revocation of the certificate.
-//! `roles` has further rules for orders.
+//! Validity depends only on the record and the trusted roots, not on later expiry or revocation of
+//! the certificate. `roles` has further rules for orders.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,7 +18,8 @@ use crate::proto::{
 use crate::wire::{Chain, Proof, RecordBatch, WireRecord, codec, limits};
 use crate::{EventData, EventKind, NodeId, StateType, util::small_map::SmallMap};
 
-/// The minimum interval between `RecordForged` events for one sender, who could otherwise flood the subscribers.
+/// The minimum interval between `RecordForged` events for one sender, who could otherwise flood the
+/// subscribers.
 const REPORT_EVERY: Duration = Duration::from_secs(60);
 
 /// Why a record is refused.
@@ -49,7 +50,8 @@ impl RecordFault {
         matches!(self, Self::Ungranted | Self::Postdated | Self::Revoked)
     }
 
-    /// Whether `roles = "report"` stores the record all the same. Removes a proof that is not verified.
+    /// Whether `roles = "report"` stores the record all the same. Removes a proof that is not
+    /// verified.
     fn tolerate(self, config: &ProtocolConfig, of: &StateType, record: &mut WireRecord) -> bool {
         if self.is_of_rights() {
             return !config.roles.is_enforcing();
@@ -75,7 +77,8 @@ impl RecordFault {
         }
     }
 
-    /// Counts the fault. Returns its description if a sender that verifies records would have found it too.
+    /// Counts the fault. Returns its description if a sender that verifies records would have found
+    /// it too.
     fn count(self, counters: &mut ProtoCounters) -> Option<&'static str> {
         let (counter, blame) = match self {
             // `report_refusal` counts the first two, which an honest sender may hold.
@@ -145,7 +148,8 @@ impl Signatures {
         self.chains.requests()
     }
 
-    /// Forgets what depended on the previous identity: the verdicts on chains, and the key's failure.
+    /// Forgets what depended on the previous identity: the verdicts on chains, and the key's
+    /// failure.
     pub(super) fn change_identity(&mut self) {
         self.chains.forget_verdicts();
         self.backoff = KeyBackoff::default();
@@ -170,8 +174,8 @@ impl Signatures {
 }
 
 impl Protocol {
-    /// Removes records that lack a valid required signature and returns their sequence numbers. Clamps the time to live
-    /// of the rest to the signed expiry.
+    /// Removes records that lack a valid required signature and returns their sequence numbers.
+    /// Clamps the time to live of the rest to the signed expiry.
     pub(in crate::proto) fn verify_batch(
         &mut self,
         from: &NodeId,
@@ -208,7 +212,8 @@ impl Protocol {
             }
         }
         if !refused.is_empty() || self.cx.config.roles.enforces(of.as_str()) {
-            batch.carried.clear(); // a refused record may have superseded these dots, and no signature covers them
+            // A refused record may have superseded these dots, and no signature covers them.
+            batch.carried.clear();
         }
         refused
     }
@@ -299,8 +304,8 @@ impl Protocol {
         Ok(())
     }
 
-    /// Verifies a record's signature. One that will not be stored is charged to the sender's rate limit, because replays
-    /// of it would verify every time.
+    /// Verifies a record's signature. One that will not be stored is charged to the sender's rate
+    /// limit, because replays of it would verify every time.
     pub(super) fn verify_proof(
         &mut self,
         from: &NodeId,
@@ -428,7 +433,8 @@ pub(super) fn read_proof(record: &WireRecord) -> Result<Proof, RecordFault> {
     codec::decode(&record.proof).map_err(|_| RecordFault::Unreadable)
 }
 
-/// The digest of the value that a signature covers. A lease carries it, since an expired record has lost its value.
+/// The digest of the value that a signature covers. A lease carries it, since an expired record has
+/// lost its value.
 pub(super) fn signed_digest(
     crypto: &dyn CoreCrypto,
     record: &WireRecord,
@@ -452,8 +458,8 @@ fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<()
     if !record.deleted
         && let Some(sent) = &mut record.ttl_ms
     {
-        // If the writer's clock is behind, the record still lives for its full span. If it is ahead, the record lives
-        // longer, because peers would refuse an earlier tombstone.
+        // If the writer's clock is behind, the record still lives for its full span. If it is
+        // ahead, the record lives longer, because peers would refuse an earlier tombstone.
         *sent = (*sent)
             .min(lease.ends_ms.saturating_sub(record.timestamp_ms))
             .max(left);

@@ -1,4 +1,5 @@
-//! Signs local records when they are sent, so that values that are overwritten before then cost no signature.
+//! Signs local records when they are sent, so that values that are overwritten before then cost no
+//! signature.
 
 use std::time::Duration;
 
@@ -10,15 +11,18 @@ use crate::proto::store::signer_of;
 use crate::proto::{Context, CoreCrypto, Io, Now, Protocol, ProtocolConfig, Store, Time, Timer};
 use crate::wire::{Lease, Proof, RecordBatch, WireRecord, codec};
 
-/// The wait after the key failed to sign. A shorter one recovers sooner, and loads a failing key more.
+/// The wait after the key failed to sign. A shorter one recovers sooner, and loads a failing key
+/// more.
 const RETRY: Duration = Duration::from_secs(1);
 /// Roughly the most records that one input signs, which bounds how long it blocks the core.
 pub(in crate::proto) const SIGNED_MAX: usize = 32;
 
 impl Protocol {
-    /// Signs the local records that the current certificate has not signed, in a batch for a single peer.
+    /// Signs the local records that the current certificate has not signed, in a batch for a single
+    /// peer.
     ///
-    /// Returns `false` if records were removed because the key is slow or fails. They are spread once they are signed.
+    /// Returns `false` if records were removed because the key is slow or fails. They are spread
+    /// once they are signed.
     pub(in crate::proto) fn sign_batch(&mut self, batch: &mut RecordBatch) -> bool {
         if !is_to_sign(&self.cx, batch) {
             return true;
@@ -67,7 +71,8 @@ impl Protocol {
     }
 }
 
-/// Signs `most` records in the first `bytes` of the outbox if more than that need it, and returns whether it did.
+/// Signs `most` records in the first `bytes` of the outbox if more than that need it, and returns
+/// whether it did.
 pub(in crate::proto) fn sign_ahead(core: &mut Protocol, bytes: usize, most: usize) -> bool {
     let Protocol {
         cx,
@@ -97,14 +102,15 @@ pub(in crate::proto) fn sign_ahead(core: &mut Protocol, bytes: usize, most: usiz
 
 fn is_to_sign(cx: &Context, batch: &RecordBatch) -> bool {
     let name = &batch.state_type.name;
-    // An order of an earlier run may be another member's invention. If it is adopted, that is listed for review.
+    // An order of an earlier run may be another member's invention. If it is adopted, that is
+    // listed for review.
     cx.config.signs(name)
         && batch.source == cx.config.node_id
         && (batch.epoch == cx.members.me().body.epoch || !cx.config.roles.guards(name))
 }
 
-/// Whether a record needs no signature of that chain. An order keeps its first one: replicas with different
-/// signatures would judge it differently once one certificate is revoked.
+/// Whether a record needs no signature of that chain. An order keeps its first one: replicas with
+/// different signatures would judge it differently once one certificate is revoked.
 pub(super) fn keeps_proof(
     config: &ProtocolConfig,
     batch: &RecordBatch,
@@ -120,7 +126,8 @@ pub(super) struct RecordKey<'a> {
     crypto: &'a dyn CoreCrypto,
     /// The hash of the chain in this node's claim.
     claimed: u64,
-    /// The hash of the chain in force, which is ahead of the claim's while that waits for its signature.
+    /// The hash of the chain in force, which is ahead of the claim's while that waits for its
+    /// signature.
     current: u64,
 }
 
@@ -143,8 +150,8 @@ impl<'a> RecordKey<'a> {
         self.current
     }
 
-    /// Signs the records that the claimed certificate has not signed. If the key fails or must wait, returns when to
-    /// try again.
+    /// Signs the records that the claimed certificate has not signed. If the key fails or must
+    /// wait, returns when to try again.
     fn sign_all(
         &self,
         cx: &mut Context,
@@ -168,8 +175,8 @@ impl<'a> RecordKey<'a> {
         Ok(())
     }
 
-    /// Queues the records in a batch for one peer that are about to be signed again. `resend_page` would skip them
-    /// afterwards, and no other peer would get them.
+    /// Queues the records in a batch for one peer that are about to be signed again. `resend_page`
+    /// would skip them afterwards, and no other peer would get them.
     fn resend_outdated(&self, cx: &mut Context, store: &mut Store, batch: &RecordBatch) {
         let of = StateType::from(&batch.state_type);
         for record in &batch.records {
@@ -222,7 +229,8 @@ impl KeyBackoff {
         *self.0.insert(cx.now.time + RETRY)
     }
 
-    /// The time before which no record is signed: the key has failed, or the claim that announces it is unsigned.
+    /// The time before which no record is signed: the key has failed, or the claim that announces
+    /// it is unsigned.
     pub(super) fn until(&self, key: &RecordKey<'_>, now: Now) -> Option<Time> {
         if key.current != key.claimed {
             return Some(now.time + RETRY);
@@ -251,7 +259,8 @@ pub(super) fn attach_proof(
     io.counters.records_signed += 1;
 }
 
-/// The bytes that a record's signature covers. Includes the expiry time, but not the remaining time to live.
+/// The bytes that a record's signature covers. Includes the expiry time, but not the remaining time
+/// to live.
 pub(super) fn signed_message(
     cluster: &str,
     batch: &RecordBatch,

@@ -1,7 +1,9 @@
-//! Queues local records for a key that the core must not wait for, and spreads each once it is signed.
+//! Queues local records for a key that the core must not wait for, and spreads each once it is
+//! signed.
 //!
-//! The queue has one entry per key. A write that is overwritten while it waits is never signed. One that is overwritten
-//! while it is being signed is still sent, or a key that changes faster than it is signed would never spread.
+//! The queue has one entry per key. A write that is overwritten while it waits is never signed. One
+//! that is overwritten while it is being signed is still sent, or a key that changes faster than it
+//! is signed would never spread.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,7 +16,8 @@ use crate::proto::{Context, Now, Protocol, ProtocolConfig, Ranges, Store, Time, 
 use crate::wire::{Packet, Proof, RecordBatch, WireRecord, kind};
 use crate::{Error, NodeId, StateType};
 
-/// Queued bytes above which writes of signed types fail with `Error::Overloaded`. It bounds the queue's memory.
+/// Queued bytes above which writes of signed types fail with `Error::Overloaded`. It bounds the
+/// queue's memory.
 const QUEUED_MAX: usize = 16 * 1024 * 1024;
 /// An entry's approximate size without key and value.
 const ENTRY_OVERHEAD: usize = 128;
@@ -109,7 +112,8 @@ impl SigningQueue {
         self.bytes
     }
 
-    /// Refuses a write of a signed type while too much waits for the key. Urgent ones are never refused.
+    /// Refuses a write of a signed type while too much waits for the key. Urgent ones are never
+    /// refused.
     pub(super) fn check_backlog(
         &self,
         config: &ProtocolConfig,
@@ -129,8 +133,8 @@ impl SigningQueue {
         Ok(())
     }
 
-    /// Queues the records of a local batch that the current certificate has not signed, and removes those without any
-    /// signature. Returns whether the batch is still whole.
+    /// Queues the records of a local batch that the current certificate has not signed, and removes
+    /// those without any signature. Returns whether the batch is still whole.
     pub(super) fn add(
         &mut self,
         cx: &Context,
@@ -160,7 +164,8 @@ impl SigningQueue {
         batch.records.len() == len
     }
 
-    /// Takes the next entry that is still this node's record under its key, and returns the message to sign.
+    /// Takes the next entry that is still this node's record under its key, and returns the message
+    /// to sign.
     fn begin_signing(
         &mut self,
         cx: &Context,
@@ -271,7 +276,8 @@ impl Protocol {
         self.signatures.queue.oldest()
     }
 
-    /// Takes the next record for the host to sign, one at a time. The host answers with `record_signed`.
+    /// Takes the next record for the host to sign, one at a time. The host answers with
+    /// `record_signed`.
     pub(crate) fn record_to_sign(&mut self, now: Now) -> Option<Vec<u8>> {
         self.enter(now);
         let queue = &mut self.signatures.queue;

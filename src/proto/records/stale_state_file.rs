@@ -1,10 +1,12 @@
 //! Keeps a state file that is older than the cluster's memory from bringing deleted records back.
 //!
-//! The cluster keeps vector entries for nodes that it misses. It cannot know of a backup, or of a file that a full disk
-//! has kept from being written. So the node that restores an old file checks it against each peer before it sends any
-//! record: if the peer has retired entries that were in use at the file's time, then the entries that it lacks are those.
+//! The cluster keeps vector entries for nodes that it misses. It cannot know of a backup, or of a
+//! file that a full disk has kept from being written. So the node that restores an old file checks
+//! it against each peer before it sends any record: if the peer has retired entries that were in
+//! use at the file's time, then the entries that it lacks are those.
 //!
-//! A peer that is new itself cannot tell. It gets no record until this node is synced, or it would pass them on.
+//! A peer that is new itself cannot tell. It gets no record until this node is synced, or it would
+//! pass them on.
 
 use std::time::Duration;
 
@@ -15,8 +17,8 @@ use crate::{NodeId, StateType, util::small_map::SmallMap};
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct OldFile {
-    /// The time of the state: from the last exchange with a synced peer to the last record. For a restored state, it
-    /// widens with the dates of other old files whose records arrive.
+    /// The time of the state: from the last exchange with a synced peer to the last record. For a
+    /// restored state, it widens with the dates of other old files whose records arrive.
     as_of_ms: Option<(u64, u64)>,
     /// The date of the state file that this run has restored, by the wall clock of its writer.
     written_ms: Option<u64>,
@@ -73,7 +75,8 @@ impl OldFile {
     ) -> Retired {
         let now_ms = store.calendar_ms(now);
         let (first, last) = self.as_of_ms.unwrap_or((now_ms, now_ms));
-        // Relays have brought records since the last exchange, and an exchange brings them before the node is synced.
+        // Relays have brought records since the last exchange, and an exchange brings them before
+        // the node is synced.
         let has_later = sync.is_synced() || io.counters.records_accepted > 0;
         Retired {
             types: store
@@ -86,7 +89,8 @@ impl OldFile {
         }
     }
 
-    /// Adds the date of a peer's old file to that of this node's, since its records need the same check.
+    /// Adds the date of a peer's old file to that of this node's, since its records need the same
+    /// check.
     pub(in crate::proto) fn share_date(
         &mut self,
         store: &Store,
@@ -103,8 +107,9 @@ impl OldFile {
 
     /// The age of the restored state, if it can bring deleted keys back once this node is synced.
     ///
-    /// Such a node could go on checking its records against each later peer. But it cannot tell a zone that was restored
-    /// by mistake from a cluster that was restored on purpose, in which one straggler would then drop live records.
+    /// Such a node could go on checking its records against each later peer. But it cannot tell a
+    /// zone that was restored by mistake from a cluster that was restored on purpose, in which one
+    /// straggler would then drop live records.
     pub(in crate::proto) fn unchecked_age(
         &self,
         store: &Store,
@@ -134,7 +139,8 @@ impl OldFile {
         self.unchecked_since(store, sync, now).is_some()
     }
 
-    /// The date of the restored state, until the node is synced, and if entries can have been retired since.
+    /// The date of the restored state, until the node is synced, and if entries can have been
+    /// retired since.
     fn unchecked_since(&self, store: &Store, sync: &SyncState, now: Now) -> Option<(u64, u64)> {
         if sync.is_synced() {
             return None;
@@ -144,7 +150,8 @@ impl OldFile {
         // A date in the future came from a wrong clock, so the file may have any age.
         let is_future = as_of_ms.0 > now.wall_ms.saturating_add(AHEAD_MAX_MS);
         let as_of_ms = (if is_future { 0 } else { as_of_ms.0 }, as_of_ms.1);
-        // The calendar may have been ahead of the wall clock, and only a peer can tell by how much it is now.
+        // The calendar may have been ahead of the wall clock, and only a peer can tell by how much
+        // it is now.
         let age_ms = store
             .calendar_ms(now)
             .saturating_sub(as_of_ms.0)
@@ -152,7 +159,8 @@ impl OldFile {
         (Duration::from_millis(age_ms) > store.retirement_wait() / 2).then_some(as_of_ms)
     }
 
-    /// Notes a complete exchange with a synced peer. Until this node is synced, further peers check the same file.
+    /// Notes a complete exchange with a synced peer. Until this node is synced, further peers check
+    /// the same file.
     pub(in crate::proto) fn note_up_to_date(
         &mut self,
         retirement: &mut Retirement,
@@ -209,7 +217,8 @@ impl Protocol {
         self.emit_deleted(dropped);
     }
 
-    /// Adopts a peer's memory after a complete exchange, for the types of which this node has all that the peer has.
+    /// Adopts a peer's memory after a complete exchange, for the types of which this node has all
+    /// that the peer has.
     pub(in crate::proto) fn adopt_memory(
         &mut self,
         memory: &PeerMemory,

@@ -1,6 +1,8 @@
-//! The certificate chains of records' writers: cached, requested when missing, and sent ahead of the records.
+//! The certificate chains of records' writers: cached, requested when missing, and sent ahead of
+//! the records.
 //!
-//! They are separate from the member table's chains, because records outlive the claims and members that use those.
+//! They are separate from the member table's chains, because records outlive the claims and members
+//! that use those.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -152,7 +154,8 @@ impl WriterChains {
         }
     }
 
-    /// Adds the chains that signed a batch, except those already sent and one that the receiver knows.
+    /// Adds the chains that signed a batch, except those already sent and one that the receiver
+    /// knows.
     pub(in crate::proto) fn add_except(
         &self,
         known: Option<u64>,

@@ -18,7 +18,8 @@ impl Protocol {
         self.replace(state_type, &[], (key, value), options, now)
     }
 
-    /// Writes a record and removes the keys in `old`, in one batch, so that peers see both changes together.
+    /// Writes a record and removes the keys in `old`, in one batch, so that peers see both changes
+    /// together.
     pub(crate) fn replace(
         &mut self,
         state_type: &StateType,
@@ -53,7 +54,8 @@ impl Protocol {
         Ok(record)
     }
 
-    /// Writes a record with a chosen version. Returns `None` if the stored record or tombstone has that or a later one.
+    /// Writes a record with a chosen version. Returns `None` if the stored record or tombstone has
+    /// that or a later one.
     pub(crate) fn write_at(
         &mut self,
         (state_type, key): (&StateType, &str),
@@ -89,7 +91,8 @@ impl Protocol {
         Ok(Some(written))
     }
 
-    /// A new version above one that `record` holds in its value, which may have come from a wrong clock.
+    /// A new version above one that `record` holds in its value, which may have come from a wrong
+    /// clock.
     pub(crate) fn version_above(
         &self,
         version: u64,

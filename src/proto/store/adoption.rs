@@ -1,8 +1,9 @@
-//! Republishes the lasting records of this node's earlier epochs under its current one, so that their entries are spent.
+//! Republishes the lasting records of this node's earlier epochs under its current one, so that
+//! their entries are spent.
 //!
-//! A record keeps its version, so readers see no change and a deletion still beats it. Only a node that deleted it out
-//! of reach, and collected the tombstone, would take it for new. So epochs that an absent node may know are left alone,
-//! until the vector gets long.
+//! A record keeps its version, so readers see no change and a deletion still beats it. Only a node
+//! that deleted it out of reach, and collected the tombstone, would take it for new. So epochs that
+//! an absent node may know are left alone, until the vector gets long.
 
 use bytes::Bytes;
 
@@ -35,7 +36,8 @@ impl Store {
         if earlier.len() <= EPOCHS_KEPT {
             return false;
         }
-        // Merging all but the largest, not only the smallest, lets the next few restarts adopt nothing.
+        // Merging all but the largest, not only the smallest, lets the next few restarts adopt
+        // nothing.
         earlier.sort_unstable();
         let small = earlier.iter().take(earlier.len() - 1).enumerate();
         let small = small.filter(|(rank, (stored, _))| {

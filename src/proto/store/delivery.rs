@@ -1,5 +1,6 @@
-//! Packs records for a provider or a map. The core then allocates once for a batch, and the reader's thread both allocates
-//! and frees each record: memory that another thread frees costs glibc several times as much.
+//! Packs records for a provider or a map. The core then allocates once for a batch, and the
+//! reader's thread both allocates and frees each record: memory that another thread frees costs
+//! glibc several times as much.
 
 use std::{ops::Range, time::SystemTime};
 
@@ -110,7 +111,8 @@ impl Delivery {
         })
     }
 
-    /// Unpacks the records. Each owns its bytes, so that a provider that keeps one does not pin the others.
+    /// Unpacks the records. Each owns its bytes, so that a provider that keeps one does not pin the
+    /// others.
     pub(crate) fn records(&self) -> impl Iterator<Item = SyncableState> {
         self.heads.iter().map(|head| SyncableState {
             state_type: self.state_type.clone(),

@@ -17,7 +17,8 @@ const WALK_MAX: usize = 4_096;
 /// The most ranges per slice of bygone dots, to stay well within a frame.
 const SLICE_RANGES_MAX: usize = 2_048;
 
-/// A push-pull postpones larger records. Each leaves a gap in the receiver's vector meanwhile, so they must be few.
+/// A push-pull postpones larger records. Each leaves a gap in the receiver's vector meanwhile, so
+/// they must be few.
 const SMALL: usize = 4 * 1024;
 
 /// The large records that a push-pull has passed over, to send them after all small ones.
@@ -155,8 +156,8 @@ impl Store {
         })
     }
 
-    /// The next slice of the records that `theirs` lacks, in dot order, and whether more remain. The cost depends on
-    /// the missing records, not on the size of the store.
+    /// The next slice of the records that `theirs` lacks, in dot order, and whether more remain.
+    /// The cost depends on the missing records, not on the size of the store.
     pub(crate) fn delta(
         &self,
         state_type: &StateType,
@@ -302,7 +303,8 @@ impl Store {
         (batches, false)
     }
 
-    /// The records with these dots, and whether any known dot was omitted as superseded or over `bytes_max`.
+    /// The records with these dots, and whether any known dot was omitted as superseded or over
+    /// `bytes_max`.
     pub(crate) fn records_at(
         &self,
         state_type: &StateType,
@@ -337,9 +339,11 @@ impl Store {
     }
 }
 
-/// Deletions without a tombstone. In a dotted version vector, a known dot without a record was superseded.
+/// Deletions without a tombstone. In a dotted version vector, a known dot without a record was
+/// superseded.
 impl Store {
-    /// Whether `theirs` lacks a dot whose tombstone may have been collected, and so may store a deleted record.
+    /// Whether `theirs` lacks a dot whose tombstone may have been collected, and so may store a
+    /// deleted record.
     pub(crate) fn is_below_floor(&self, state_type: &StateType, theirs: &Vector) -> bool {
         let mut floors = self
             .tables
@@ -375,8 +379,8 @@ impl Store {
             .map_or(0, |table| table.stays(source, epoch))
     }
 
-    /// The next slice of dots that both sides know but that have no record here, and the cursor after it. All slices
-    /// together scan every shared dot.
+    /// The next slice of dots that both sides know but that have no record here, and the cursor
+    /// after it. All slices together scan every shared dot.
     pub(crate) fn bygone(
         &self,
         state_type: &StateType,
@@ -473,8 +477,8 @@ impl Store {
             .then(|| table.leases())
     }
 
-    /// Compares a page with the vector and holdings of the peer whose id and epoch are `they`. A live record that was
-    /// written before `deleted_if_before_ms` is not resent.
+    /// Compares a page with the vector and holdings of the peer whose id and epoch are `they`. A
+    /// live record that was written before `deleted_if_before_ms` is not resent.
     pub(crate) fn unheld(
         &self,
         state_type: &StateType,

@@ -30,7 +30,8 @@ impl Block {
     }
 }
 
-/// An offset in a block, and a slot. The slot is in big-endian bytes, which sort like the number and need no padding.
+/// An offset in a block, and a slot. The slot is in big-endian bytes, which sort like the number
+/// and need no padding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Dot(u8, [u8; 4]);
 
@@ -40,12 +41,14 @@ impl Dot {
     }
 }
 
-/// The slots of all stored records and tombstones by dot. If a source reuses a dot, both stay, so replicas converge.
+/// The slots of all stored records and tombstones by dot. If a source reuses a dot, both stay, so
+/// replicas converge.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DotIndex {
     /// Invariant: no block is empty, and all precede `newest`.
     older: BTreeMap<u64, Block>,
-    /// Outside the tree, since most dots arrive in order, and most sources fill no second block. `None` if empty.
+    /// Outside the tree, since most dots arrive in order, and most sources fill no second block.
+    /// `None` if empty.
     newest: Option<(u64, Block)>,
     len: usize,
 }
@@ -117,7 +120,8 @@ impl DotIndex {
                 self.newest = self.older.pop_last();
             }
             if self.older.is_empty() {
-                self.older = BTreeMap::new(); // an emptied map keeps its root, and a spent entry may stay for weeks
+                // An emptied map keeps its root, and a spent entry may stay for weeks.
+                self.older = BTreeMap::new();
             }
         } else if block.held.capacity() > ROOM && block.held.len() < block.held.capacity() / 4 {
             block.held.shrink_to(block.held.len() * 2);

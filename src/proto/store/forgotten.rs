@@ -6,12 +6,14 @@ use super::{Fate, Store};
 use crate::proto::Now;
 use crate::{NodeId, StateType, SyncableState};
 
-/// A built-in record that expires within this time is left to do so. A release up to 0.1.3 sends dropped records again in
-/// every exchange, which must not follow from forgetting an ordinary agent.
+/// A built-in record that expires within this time is left to do so. A release up to 0.1.3 sends
+/// dropped records again in every exchange, which must not follow from forgetting an ordinary
+/// agent.
 const LEFT_TO_EXPIRE: Duration = Duration::from_secs(7 * 86_400);
 
 impl Store {
-    /// The names of the per-node types in which a node has records to drop, each with the last epoch of those.
+    /// The names of the per-node types in which a node has records to drop, each with the last
+    /// epoch of those.
     pub(crate) fn lasting_registers(&self, node: &NodeId, now: Now) -> Vec<(String, u64)> {
         let mut types = Vec::new();
         for (of, table) in self.tables.iter().filter(|(of, _)| of.is_per_node()) {
@@ -31,7 +33,8 @@ impl Store {
         types
     }
 
-    /// Removes a node's vector entries up to an epoch. Returns their live records, each with its epoch.
+    /// Removes a node's vector entries up to an epoch. Returns their live records, each with its
+    /// epoch.
     pub(crate) fn remove_registers(
         &mut self,
         of: &StateType,

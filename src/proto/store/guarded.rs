@@ -1,5 +1,5 @@
-//! Stores the types that roles guard. A signed tombstone is the only proof of a deletion that a member cannot fake, so
-//! their tombstones outlast `tombstone-ttl-ms`.
+//! Stores the types that roles guard. A signed tombstone is the only proof of a deletion that a
+//! member cannot fake, so their tombstones outlast `tombstone-ttl-ms`.
 
 use bytes::{Bytes, BytesMut};
 
@@ -12,8 +12,8 @@ use crate::proto::{Now, role_rules::RoleRules};
 use crate::wire::{RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
-/// The tombstones of a guarded type that stay at any age. A joiner verifies that many signatures in under two seconds
-/// (docs/internals/benchmarks.md has the rate).
+/// The tombstones of a guarded type that stay at any age. A joiner verifies that many signatures in
+/// under two seconds (docs/internals/benchmarks.md has the rate).
 const TOMBSTONES_KEPT: usize = 16_384;
 
 /// How a received order compares with the record under its key, whatever the version vector says.
@@ -50,7 +50,8 @@ impl Store {
             return Precedence::Needless;
         }
         let Some(held) = self.stored(of, &record.key, &batch.source) else {
-            // Nodes collect at different moments, and would return old tombstones to each other for ever.
+            // Nodes collect at different moments, and would return old tombstones to each other for
+            // ever.
             let is_collected = record.deleted && Some(&record.version) <= self.collected.get(of);
             return if is_collected {
                 Precedence::Needless
@@ -106,7 +107,8 @@ impl Store {
             .unwrap_or_default()
     }
 
-    /// The dots of the records and tombstones that `matches` selects by source, epoch, signing chain and timestamp.
+    /// The dots of the records and tombstones that `matches` selects by source, epoch, signing
+    /// chain and timestamp.
     pub(crate) fn dots_where(
         &self,
         of: &StateType,
@@ -131,7 +133,8 @@ impl Store {
         dots
     }
 
-    /// The record or tombstone that a record of `source` under `key` would have to beat, as a batch.
+    /// The record or tombstone that a record of `source` under `key` would have to beat, as a
+    /// batch.
     pub(crate) fn batch_under(
         &self,
         of: &StateType,
@@ -144,7 +147,8 @@ impl Store {
         Some(self.for_any_version(RecordBatch::new(of, held.source(), held.epoch(), records)))
     }
 
-    /// Repeats a record as a local write. The next version beats the original, and still loses to a later order.
+    /// Repeats a record as a local write. The next version beats the original, and still loses to a
+    /// later order.
     pub(crate) fn write_again(
         &mut self,
         of: &StateType,
@@ -159,7 +163,8 @@ impl Store {
         } else {
             record.value.clone()
         };
-        // The floor obeys the oldest order first, so the date stays. A future one may lie beyond this node's certificate.
+        // The floor obeys the oldest order first, so the date stays. A future one may lie beyond
+        // this node's certificate.
         let own = self.own(
             version,
             record.timestamp_ms.min(now.wall_ms),
@@ -169,8 +174,8 @@ impl Store {
         self.write(of, &record.key, own, false, effects);
     }
 
-    /// Removes the tombstones of guarded types that are both due and not among the latest. Versions decide, so that all
-    /// nodes remove the same.
+    /// Removes the tombstones of guarded types that are both due and not among the latest. Versions
+    /// decide, so that all nodes remove the same.
     pub(crate) fn collect_guarded(&mut self, now: Now) {
         let due = lamport::least(self.tombstones_reach_ms(now));
         for (of, table) in self

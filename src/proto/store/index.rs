@@ -1,7 +1,8 @@
 //! Maps 32-bit key hashes to slot numbers. The caller compares the keys.
 //!
-//! Linear probing keeps a lookup and the insertion after it in one cache line, which a batch can fetch ahead. A Swiss
-//! table needs a second line that cannot be fetched, and a joiner would wait for memory at each record.
+//! Linear probing keeps a lookup and the insertion after it in one cache line, which a batch can
+//! fetch ahead. A Swiss table needs a second line that cannot be fetched, and a joiner would wait
+//! for memory at each record.
 
 /// The number of shards, so that no write has to rehash a million entries.
 const PARTS: usize = 1 << PART_BITS;
@@ -17,7 +18,8 @@ const VACANT: Bucket = (0, u32::MAX);
 #[derive(Clone, Debug)]
 pub(super) struct Index(Box<[Shard; PARTS]>);
 
-/// Invariant: at most five eighths of the buckets are in use, and no vacant one lies between an entry and its home.
+/// Invariant: at most five eighths of the buckets are in use, and no vacant one lies between an
+/// entry and its home.
 #[derive(Clone, Debug, Default)]
 struct Shard {
     /// None, or a power of two.
@@ -43,8 +45,8 @@ impl Index {
         shard.probe(hash, is_it).ok().map(|at| shard.buckets[at].1)
     }
 
-    /// Loads the buckets that probes for these hashes are likely to read. No branch depends on them, so the cache
-    /// misses overlap.
+    /// Loads the buckets that probes for these hashes are likely to read. No branch depends on
+    /// them, so the cache misses overlap.
     pub(super) fn prefetch(&self, hashes: &[u32]) {
         let load = |hash: &u32| {
             let shard = &self.0[part(*hash)];

@@ -1,8 +1,10 @@
-//! The version clock: a hybrid logical clock (Kulkarni et al. 2014) that peers can advance by a day at most. It never
-//! falls behind the wall clock, so a node that restarts without state still supersedes its earlier writes.
+//! The version clock: a hybrid logical clock (Kulkarni et al. 2014) that peers can advance by a day
+//! at most. It never falls behind the wall clock, so a node that restarts without state still
+//! supersedes its earlier writes.
 //!
-//! A record whose version lies further ahead is accepted, because programs may choose their versions, and clusters have
-//! stored such records. It does not move the clock, and so affects only the writes to its own key: see [`above`].
+//! A record whose version lies further ahead is accepted, because programs may choose their
+//! versions, and clusters have stored such records. It does not move the clock, and so affects only
+//! the writes to its own key: see [`above`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -13,14 +15,18 @@ const BEGIN_MS: u64 = 1_577_836_800_000;
 pub(super) const AHEAD_MS: u64 = 24 * 3_600 * 1_000;
 /// The bound's growth per millisecond: far above any write rate, so honest nodes never reach it.
 const PER_MS: u64 = 1 << 20;
-/// Versions per wall-clock millisecond. Stays below 2^53 until 2089, so JSON readers with doubles are exact.
+/// Versions per wall-clock millisecond. Stays below 2^53 until 2089, so JSON readers with doubles
+/// are exact.
 pub(crate) const COUNTED_PER_MS: u64 = 1 << 12;
-/// The step above a record with a wrong timestamp is below this: 50 days, which the clock passes in 17 minutes.
+/// The step above a record with a wrong timestamp is below this: 50 days, which the clock passes in
+/// 17 minutes.
 const ELAPSED_MAX_MS: u64 = 1 << 32;
-/// The limit of the bound. It leaves room above all accepted versions, however wrong the wall clock is.
+/// The limit of the bound. It leaves room above all accepted versions, however wrong the wall clock
+/// is.
 const BOUND_MAX: u64 = u64::MAX - (1 << 48);
 
-/// The greatest version accepted now. The bound only grows, so a refused version may be accepted later.
+/// The greatest version accepted now. The bound only grows, so a refused version may be accepted
+/// later.
 pub(crate) fn bound(wall_ms: u64) -> u64 {
     wall_ms
         .saturating_sub(BEGIN_MS)
@@ -47,10 +53,12 @@ pub(super) fn tolerated(wall_ms: u64) -> u64 {
     least(wall_ms).saturating_add(AHEAD_MS * COUNTED_PER_MS)
 }
 
-/// The version of a write that replaces a record with this version and timestamp, given the clock's next version.
+/// The version of a write that replaces a record with this version and timestamp, given the clock's
+/// next version.
 ///
-/// If the record is ahead of the clock, its version advances by the milliseconds since it was written. Of two concurrent
-/// writes the later one thus still wins. A faster rate would overtake programs that count in microseconds.
+/// If the record is ahead of the clock, its version advances by the milliseconds since it was
+/// written. Of two concurrent writes the later one thus still wins. A faster rate would overtake
+/// programs that count in microseconds.
 pub(crate) fn above(tick: u64, (version, timestamp_ms): (u64, u64), wall_ms: u64) -> u64 {
     if version < tick {
         return tick;
@@ -92,7 +100,8 @@ impl Lamport {
         self.0.last.load(SeqCst)
     }
 
-    /// The next version. The clock goes back only with a wall clock that was set back by more than twice the tolerance.
+    /// The next version. The clock goes back only with a wall clock that was set back by more than
+    /// twice the tolerance.
     pub(crate) fn tick(&self, wall_ms: u64) -> u64 {
         let least = least(wall_ms);
         let is_ahead = |last: u64| last.saturating_sub(least) > 2 * AHEAD_MS * COUNTED_PER_MS;

@@ -1,4 +1,5 @@
-//! Lets the store ask which types have listeners, so that it builds no effects that would be discarded.
+//! Lets the store ask which types have listeners, so that it builds no effects that would be
+//! discarded.
 
 use std::{fmt, sync::Arc};
 

@@ -16,7 +16,8 @@ use crate::{NodeId, Options, StateType, SyncableState};
 
 /// The buffer size for encoding many records.
 pub(super) const ROOM: usize = 16 * 1024;
-/// A program writes a record within this time of taking its version. An older one is repeated or restored.
+/// A program writes a record within this time of taking its version. An older one is repeated or
+/// restored.
 const JUST_ISSUED_MS: u64 = 60_000;
 
 impl Store {
@@ -46,8 +47,8 @@ impl Store {
         })
     }
 
-    /// The version of a program's record. One that the clock has just issued must win, also if the clock ignores the
-    /// version of the stored record.
+    /// The version of a program's record. One that the clock has just issued must win, also if the
+    /// clock ignores the version of the stored record.
     fn version_of(&self, state: &SyncableState, now: Now) -> u64 {
         let recent = lamport::least(now.wall_ms.saturating_sub(JUST_ISSUED_MS))..=self.clock.last();
         if self.highest <= *recent.end() || !recent.contains(&state.version) {
@@ -158,7 +159,8 @@ impl Store {
         let fate = if self.is_live(of, key, &self.config.me) {
             self.tombstone(of, key, &self.config.me, now)
         } else {
-            Fate::Ended(now.time + self.config.tombstone_ttl) // the unknown write that it must beat may not expire
+            // The unknown write that it must beat may not expire.
+            Fate::Ended(now.time + self.config.tombstone_ttl)
         };
         let version = self
             .version_for(of, key, now)
@@ -167,8 +169,9 @@ impl Store {
         self.write(of, key, record, false, effects);
     }
 
-    /// Rewrites a key written in this run if a record from an earlier run would beat it; returns whether it did. The
-    /// last write must win, and earlier versions may be ahead of the clock because peers' clocks were.
+    /// Rewrites a key written in this run if a record from an earlier run would beat it; returns
+    /// whether it did. The last write must win, and earlier versions may be ahead of the clock
+    /// because peers' clocks were.
     pub(super) fn supersede_earlier_run<K: AsRef<str>, B>(
         &mut self,
         state_type: &StateType,
@@ -289,10 +292,11 @@ impl Store {
             .unwrap_or(0)
     }
 
-    /// Repeats the records and tombstones of a shared type's entry as local writes. Returns whether there were any.
+    /// Repeats the records and tombstones of a shared type's entry as local writes. Returns whether
+    /// there were any.
     ///
-    /// Each gets the next version, so that it beats all that the original has beaten here. The dots of those records
-    /// are known, and a peer that kept one would take it for deleted.
+    /// Each gets the next version, so that it beats all that the original has beaten here. The dots
+    /// of those records are known, and a peer that kept one would take it for deleted.
     pub(crate) fn take_over(
         &mut self,
         state_type: &StateType,
@@ -384,7 +388,8 @@ impl Store {
         self.take_unspread_up_to(self.config.max_batch_size, bytes_max, now)
     }
 
-    /// Like `take_unspread`, with any number of records: each further batch would repeat the head and the first key.
+    /// Like `take_unspread`, with any number of records: each further batch would repeat the head
+    /// and the first key.
     pub(crate) fn take_backlog(
         &mut self,
         bytes_max: usize,
@@ -421,7 +426,8 @@ impl Store {
             bytes += held.size().max(dirty.size);
             let record = to_wire(held, &mut room, now);
             records.push(match fleeting {
-                // A stored signature may be that of the tombstone, with which the value would count as forged.
+                // A stored signature may be that of the tombstone, with which the value would count
+                // as forged.
                 Some(value) => WireRecord {
                     deleted: false,
                     ttl_ms: Some(0),
@@ -461,15 +467,16 @@ fn loses(state_type: &StateType, record: &Incoming<'_>, held: RecordRef<'_>) -> 
     if state_type.is_per_node() {
         return held.version() >= record.head.version;
     }
-    // Once expired, a record is a tombstone that wins at an equal version. It must win before expiry too, or the result
-    // would depend on the time of arrival.
+    // Once expired, a record is a tombstone that wins at an equal version. It must win before
+    // expiry too, or the result would depend on the time of arrival.
     let ends = matches!(held.fate(), Fate::Ends(_))
         && (held.source(), held.version()) == (record.source, record.head.version);
     // An equal version and value is no change, whatever the dot.
     ends || !RecordTable::wins(false, record, held)
 }
 
-/// Removes the remaining time from tombstones. Wire version 1 ignores it, but in a signed type takes it for forgery.
+/// Removes the remaining time from tombstones. Wire version 1 ignores it, but in a signed type
+/// takes it for forgery.
 pub(crate) fn undate_tombstones(batch: &mut RecordBatch) {
     for record in &mut batch.records {
         if record.deleted {

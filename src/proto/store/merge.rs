@@ -18,7 +18,8 @@ pub(super) struct BatchMerge<'a> {
     epoch: u64,
     is_signed: bool,
     interest: Heard,
-    /// The most records of a delivery. Each fits in one call of the provider, so none needs to be split.
+    /// The most records of a delivery. Each fits in one call of the provider, so none needs to be
+    /// split.
     delivery_len: usize,
     delivery: Option<Delivery>,
 }
@@ -46,7 +47,8 @@ impl BatchMerge<'_> {
 }
 
 impl Store {
-    /// Merges a batch. Each record is accepted, superseded, known or refused; a refused dot stays unknown.
+    /// Merges a batch. Each record is accepted, superseded, known or refused; a refused dot stays
+    /// unknown.
     pub(crate) fn merge<K: AsRef<str>, B: AsRef<[u8]>>(
         &mut self,
         batch: &RecordBatch<WireRecord<K, B>>,
@@ -62,7 +64,8 @@ impl Store {
             outcome.refused = batch.records.iter().map(|record| record.seq).collect();
             return outcome;
         }
-        // Only this node assigns its dots, and a record of a later epoch would hide all its current writes.
+        // Only this node assigns its dots, and a record of a later epoch would hide all its current
+        // writes.
         let own = self.is_own_now(&batch.source, batch.epoch);
         if own {
             self.recall(&state_type);
@@ -85,9 +88,11 @@ impl Store {
         self.learn(&state_type, batch, &mut fresh, &mut outcome);
         outcome.new_dots = !fresh.is_empty();
         if batch.epoch > now.wall_ms {
-            self.calendar.witness(batch.epoch, now); // the writer has started with a clock that was ahead
+            // The writer has started with a clock that was ahead.
+            self.calendar.witness(batch.epoch, now);
         }
-        // Once per batch: the clock is atomic, so each update waits for all earlier writes to memory.
+        // Once per batch: the clock is atomic, so each update waits for all earlier writes to
+        // memory.
         let latest = fresh.iter().map(|record| record.version).max().unwrap_or(0);
         self.clock.witness(latest, now.wall_ms);
         if latest > lamport::least(now.wall_ms) {
@@ -327,8 +332,8 @@ impl Store {
         })
     }
 
-    /// Adds the dots that a peer's complete delta covers. If some name this node's current or a later epoch but were
-    /// not written here, returns the greatest such epoch.
+    /// Adds the dots that a peer's complete delta covers. If some name this node's current or a
+    /// later epoch but were not written here, returns the greatest such epoch.
     pub(crate) fn cover(
         &mut self,
         state_type: &StateType,
@@ -355,7 +360,8 @@ impl Store {
     }
 }
 
-/// Validates a record. Depends only on the record and a growing bound, so all nodes eventually agree.
+/// Validates a record. Depends only on the record and a growing bound, so all nodes eventually
+/// agree.
 #[inline]
 pub(super) fn is_valid<K: AsRef<str>, B: AsRef<[u8]>>(record: &WireRecord<K, B>, now: Now) -> bool {
     (1..=SEQ_MAX).contains(&record.seq)

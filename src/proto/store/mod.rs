@@ -1,14 +1,21 @@
-//! The replicated record store. Its merge is commutative, associative and idempotent; it knows no peers.
+//! The replicated record store. Its merge is commutative, associative and idempotent; it knows no
+//! peers.
 //!
-//! Each write has a *dot*: source, epoch and sequence number. A type's version vector is the set of known dots.
+//! Each write has a *dot*: source, epoch and sequence number. A type's version vector is the set of
+//! known dots.
 //!
 //! - This file: reading. `merge`: the records of peers.
-//! - `local_writes`: local writes, versioned by `lamport` and queued in `outbox`. `write_limits`: which are refused.
+//! - `local_writes`: local writes, versioned by `lamport` and queued in `outbox`. `write_limits`:
+//!   which are refused.
 //! - `delta`: the records that a peer lacks. `tombstones`: expiry and garbage collection.
-//! - `retirement`: forgetting ended epochs, helped by `adoption`. `retired`: what is remembered of them.
-//! - `table`: one type's records and which wins, built on `slots`, `index` (by key), `dots` (by dot) and `ranges`.
-//! - `proofs`: stored signatures. `guarded`: the types that need a grant. `listeners`: which effects are wanted.
-//! - `delivery`: records on their way to a provider or a map. `journal`: the changes for maps. `prolonging`: sliding expiries.
+//! - `retirement`: forgetting ended epochs, helped by `adoption`. `retired`: what is remembered of
+//!   them.
+//! - `table`: one type's records and which wins, built on `slots`, `index` (by key), `dots` (by
+//!   dot) and `ranges`.
+//! - `proofs`: stored signatures. `guarded`: the types that need a grant. `listeners`: which
+//!   effects are wanted.
+//! - `delivery`: records on their way to a provider or a map. `journal`: the changes for maps.
+//!   `prolonging`: sliding expiries.
 
 mod adoption;
 mod delivery;
@@ -64,21 +71,24 @@ use crate::{
     util::{cold::CollectMap as _, small_map::SmallMap},
 };
 
-/// The most vector entries per type. Beyond that, only epochs backed by a member's signed claim are added.
+/// The most vector entries per type. Beyond that, only epochs backed by a member's signed claim are
+/// added.
 const ENTRIES_MAX: usize = 65_536;
 /// Epochs kept for one source once a type has `ENTRIES_MAX` entries.
 const EPOCHS_MAX: usize = 1_024;
-/// The most ranges per entry, plus one per stored record, since overwrites leave honest gaps. A dot that would exceed
-/// it stays unknown until gaps close.
+/// The most ranges per entry, plus one per stored record, since overwrites leave honest gaps. A dot
+/// that would exceed it stays unknown until gaps close.
 const RANGES_MAX: usize = 32_768;
 const SEQ_MAX: u64 = 1 << 62;
 /// How far an epoch may lie ahead of the wall clock.
 const EPOCH_AHEAD_MS: u64 = 24 * 3_600 * 1_000;
-/// If a peer's copy of an expired record has more than this left to live, it is a new write, not clock skew.
+/// If a peer's copy of an expired record has more than this left to live, it is a new write, not
+/// clock skew.
 const CLOCKS_APART_MAX: Duration = Duration::from_secs(60);
 /// Slots per page; bounds how long a scan blocks the core.
 pub(crate) const PAGE: u32 = 512;
-/// Keys whose index entries are prefetched together; few enough to stay in the first-level cache and the TLB.
+/// Keys whose index entries are prefetched together; few enough to stay in the first-level cache
+/// and the TLB.
 const PREFETCHED: usize = 32;
 /// A record's approximate wire size without key and value.
 const RECORD_OVERHEAD: usize = 32;
@@ -136,7 +146,8 @@ pub(crate) struct BatchOutcome {
 pub(crate) struct Store {
     config: StoreConfig,
     clock: Lamport,
-    /// The greatest version ever stored. A write must look at the record that it replaces only if this is ahead.
+    /// The greatest version ever stored. A write must look at the record that it replaces only if
+    /// this is ahead.
     highest: u64,
     /// The greatest version ever stored of this node's own records.
     highest_own: u64,
@@ -213,7 +224,8 @@ impl Store {
             if self.roles.enforces(state_type.as_str()) {
                 table.set_first_hand();
             }
-            // The type was dropped while it was empty. Peers may still know its dots, so numbering continues.
+            // The type was dropped while it was empty. Peers may still know its dots, so numbering
+            // continues.
             if let Some(last) = self.seqs.get(state_type) {
                 table.learn(me, *epoch, |known| known.add(1, *last, usize::MAX));
                 table.raise_floor(me, *epoch, *last);
@@ -254,7 +266,8 @@ impl Store {
         if *record.source == self.config.me {
             self.highest_own = self.highest_own.max(record.head.version);
         }
-        // The same value under a new dot is a change only for observations, whose visibility depends on the epoch.
+        // The same value under a new dot is a change only for observations, whose visibility
+        // depends on the epoch.
         if interest.changes && (taken.is_news || state_type.stops_counting_at_death()) {
             effects.extend(change_by(state_type, record, old).map(Effect::Change));
         }
@@ -370,7 +383,8 @@ impl Store {
         counted.filter(|(_, live)| *live > 0).collect_map()
     }
 
-    /// A page of live records with their epochs, and the start of the next. Overwriting a key keeps its slot.
+    /// A page of live records with their epochs, and the start of the next. Overwriting a key keeps
+    /// its slot.
     pub(crate) fn page(
         &self,
         state_type: &StateType,
@@ -480,7 +494,8 @@ impl Store {
             .zip(Ranges::from_wire(&dots.ranges))
     }
 
-    /// Enables or disables a type. This epoch's own records and dots stay, so that numbering can continue.
+    /// Enables or disables a type. This epoch's own records and dots stay, so that numbering can
+    /// continue.
     pub(crate) fn set_kept(&mut self, state_type: &StateType, kept: bool) {
         if kept {
             self.config.disabled.remove(state_type);
@@ -490,8 +505,8 @@ impl Store {
         }
     }
 
-    /// Drops a page of records, except this epoch's own, and returns the start of the next. The last page also drops
-    /// their vector entries.
+    /// Drops a page of records, except this epoch's own, and returns the start of the next. The
+    /// last page also drops their vector entries.
     pub(crate) fn drop_page(&mut self, state_type: &StateType, first: u32) -> Option<u32> {
         let me = self.config.me.clone();
         let epoch = self.config.epoch;

@@ -1,5 +1,6 @@
-//! The queue of unsent local writes. It refers to slots, so a key that changes faster than it spreads takes one entry
-//! and sends its latest value. Types take turns, so that none waits for the backlog of another.
+//! The queue of unsent local writes. It refers to slots, so a key that changes faster than it
+//! spreads takes one entry and sends its latest value. Types take turns, so that none waits for the
+//! backlog of another.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use crate::proto::store::ranges::Ranges;
 use crate::types::built_in::{BuiltIn, Priority};
 use crate::util::{cold::ColdSort as _, small_map::SmallMap};
 
-/// More than two datagrams of one type go as bulk: a stream costs less than datagrams that are each acknowledged.
+/// More than two datagrams of one type go as bulk: a stream costs less than datagrams that are each
+/// acknowledged.
 const BULK_FROM: usize = 1_800;
 
 /// A send priority. Membership updates have their own queue, ahead of all lanes.
@@ -58,7 +60,8 @@ pub(super) struct Outbox {
     last_turn: u64,
     len: usize,
     bytes: usize,
-    /// The values of writes with no time to live, by their keys in `order`. They expire before they are sent.
+    /// The values of writes with no time to live, by their keys in `order`. They expire before they
+    /// are sent.
     fleeting: BTreeMap<(SendLane, u64), Bytes>,
 }
 
@@ -110,7 +113,8 @@ impl Outbox {
         self.bytes
     }
 
-    /// Queues a write. With `is_new`, any queued entry for the slot belongs to another key and is dropped.
+    /// Queues a write. With `is_new`, any queued entry for the slot belongs to another key and is
+    /// dropped.
     pub(super) fn push(
         &mut self,
         state_type: &StateType,
@@ -214,7 +218,8 @@ impl Outbox {
         queues.into_iter().flat_map(|queue| queue.order.values())
     }
 
-    /// Pops the next entry with its kept value; with `wanted`, the next one of that type if it is in that lane.
+    /// Pops the next entry with its kept value; with `wanted`, the next one of that type if it is
+    /// in that lane.
     pub(super) fn pop(
         &mut self,
         wanted: Option<(&StateType, SendLane)>,
@@ -306,7 +311,8 @@ mod tests {
         assert_eq!(outbox.oldest(), 1);
     }
 
-    /// The earlier dot must stay a gap: a peer that took it as superseded would keep the record that it deleted.
+    /// The earlier dot must stay a gap: a peer that took it as superseded would keep the record
+    /// that it deleted.
     #[test]
     fn a_reused_slot_carries_no_earlier_dots() {
         let (mut outbox, of) = (Outbox::default(), StateType::shared("routes"));

@@ -1,7 +1,8 @@
 //! Prolongs a record without undoing a removal or a newer value that has not arrived yet.
 //!
-//! The stored value is written again, and its version rises by one for each second since the last write. So the later of two
-//! prolongations wins. The version clock runs four million times as fast, so any other write wins over both.
+//! The stored value is written again, and its version rises by one for each second since the last
+//! write. So the later of two prolongations wins. The version clock runs four million times as
+//! fast, so any other write wins over both.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use super::{Fate, Store};
 use crate::proto::Now;
 use crate::{StateType, Value};
 
-/// The seconds of prolonging that a removal outlasts even if its clock is behind. The clock counts as many in a millisecond.
+/// The seconds of prolonging that a removal outlasts even if its clock is behind. The clock counts
+/// as many in a millisecond.
 const REMOVAL_LEAD: u64 = 4_096;
 
 /// Whether to write an entry again that has this much left of the time that it is to get.
@@ -18,7 +20,8 @@ pub(crate) fn is_worth_prolonging(left: Duration, ttl: Duration) -> bool {
 }
 
 impl Store {
-    /// The version and the value of the write that prolongs a record; `None` if it is absent, permanent or still fresh.
+    /// The version and the value of the write that prolongs a record; `None` if it is absent,
+    /// permanent or still fresh.
     pub(crate) fn prolongation(
         &self,
         of: &StateType,
@@ -41,7 +44,8 @@ impl Store {
         ))
     }
 
-    /// The least version of a removal that is to win over peers who prolong the record; 0 if none can.
+    /// The least version of a removal that is to win over peers who prolong the record; 0 if none
+    /// can.
     pub(super) fn version_beyond_prolonging(&self, of: &StateType, key: &str) -> u64 {
         match self.stored(of, key, &self.config.me) {
             // A key that is written and removed in a loop must not run away from the clock.

@@ -128,7 +128,8 @@ impl Store {
             .filter(|(of, _)| !self.roles.guards(of.as_str()))
     }
 
-    /// Finds up to `most` records of a source that another chain signed, in one page from `first` on.
+    /// Finds up to `most` records of a source that another chain signed, in one page from `first`
+    /// on.
     pub(crate) fn outdated(
         &self,
         (source, chain_hash): (&NodeId, u64),
@@ -174,7 +175,8 @@ impl Store {
             .map_or(0, |table| table.not_signed_by(&self.config.me, chain_hash))
     }
 
-    /// Copies up to `most` records that the chain must sign from the first `bytes_max` of the outbox, each as a batch.
+    /// Copies up to `most` records that the chain must sign from the first `bytes_max` of the
+    /// outbox, each as a batch.
     pub(crate) fn next_to_sign(
         &self,
         chain_hash: u64,
@@ -212,7 +214,8 @@ impl Store {
         batches
     }
 
-    /// Queues a page of this epoch's own records that the chain has not signed. Returns the start of the next page.
+    /// Queues a page of this epoch's own records that the chain has not signed. Returns the start
+    /// of the next page.
     pub(crate) fn resend_page(
         &mut self,
         of: &StateType,

@@ -1,7 +1,9 @@
-//! Remembers when retired entries were in use, which tells whether a state file is older than the cluster's memory.
+//! Remembers when retired entries were in use, which tells whether a state file is older than the
+//! cluster's memory.
 //!
-//! An entry is in use from its epoch until it is spent. A file from such a time may hold records of the entry, and no
-//! vector proves any more that they were deleted. The times of all entries merge into a few ranges per type.
+//! An entry is in use from its epoch until it is spent. A file from such a time may hold records of
+//! the entry, and no vector proves any more that they were deleted. The times of all entries merge
+//! into a few ranges per type.
 
 use super::{Store, ranges::Ranges};
 use crate::proto::Now;
@@ -37,7 +39,8 @@ impl Store {
         &self.retired
     }
 
-    /// Adopts the memory of a peer or a state file. The caller ensures that this node knows all entries that it knew.
+    /// Adopts the memory of a peer or a state file. The caller ensures that this node knows all
+    /// entries that it knew.
     pub(crate) fn adopt_retired(&mut self, of: &StateType, times: &Ranges, now: Now) {
         if !self.config.disabled.contains(of) {
             let past = times.within(1, self.calendar_ms(now).max(1));

@@ -1,11 +1,12 @@
 //! Removes the vector entries of ended epochs, so that restarts leave nothing behind.
 //!
-//! An entry is *spent* once its epoch has ended and it has no record or tombstone. All that it still does is prove to a
-//! node that was away that the records it has kept under these dots were deleted. So it is *retired* after a wait,
-//! unless such a node may exist.
+//! An entry is *spent* once its epoch has ended and it has no record or tombstone. All that it
+//! still does is prove to a node that was away that the records it has kept under these dots were
+//! deleted. So it is *retired* after a wait, unless such a node may exist.
 //!
-//! Retiring only forgets. It never makes a peer drop a record, so a mistake cannot lose a write, and a node that retired
-//! an entry too early learns it again from its peers. All decide by the same dates, or their digests would differ.
+//! Retiring only forgets. It never makes a peer drop a record, so a mistake cannot lose a write,
+//! and a node that retired an entry too early learns it again from its peers. All decide by the
+//! same dates, or their digests would differ.
 
 use std::collections::BTreeMap;
 use std::{cmp::Reverse, time::Duration};
@@ -25,7 +26,8 @@ const ROUNDS_PER_WAIT: u64 = 4;
 const WAITS_FOR_ABSENT: u64 = 30;
 /// The latest of those entries stay at any age, so a cluster with few writers outlasts any absence.
 const KEPT_FOR_EVER: usize = 64;
-/// The most spent entries per type, and as many again for absent nodes: a crash loop must not fill the vector.
+/// The most spent entries per type, and as many again for absent nodes: a crash loop must not fill
+/// the vector.
 pub(super) const SPENT_MAX: usize = ENTRIES_MAX / 4;
 /// Above this many types, those without records and tombstones are dropped.
 const TYPES_KEPT: usize = limits::TYPES_MAX / 4 * 3;
@@ -101,7 +103,8 @@ impl Store {
         }
     }
 
-    /// Retires the entries that are due. Returns the observations that went with them, each with its epoch.
+    /// Retires the entries that are due. Returns the observations that went with them, each with
+    /// its epoch.
     pub(crate) fn retire(
         &mut self,
         attendance: &Attendance<'_>,
@@ -166,7 +169,8 @@ impl Store {
         self.tables.get(of)?.spent_ms(source, epoch)
     }
 
-    /// Adopts the date that a peer or the state file has for a spent entry, unless the local one is later.
+    /// Adopts the date that a peer or the state file has for a spent entry, unless the local one is
+    /// later.
     pub(crate) fn raise_spent(
         &mut self,
         of: &StateType,
@@ -213,8 +217,9 @@ impl Store {
 
 /// Keeps the spent entry with the latest epoch, with a floor, for as long as other entries need it.
 ///
-/// A node that was away learns of collected deletions because it lacks a dot below a floor. Whoever missed a retired
-/// epoch lacks this later one too. Registers need one per source, since only their owner may report them deleted.
+/// A node that was away learns of collected deletions because it lacks a dot below a floor. Whoever
+/// missed a retired epoch lacks this later one too. Registers need one per source, since only their
+/// owner may report them deleted.
 fn keep_sentinels(table: &mut RecordTable, per_node: bool, absence_ms: u64, round: Round) {
     let mut groups = BTreeMap::<_, (bool, Option<(u64, &NodeId)>)>::new();
     for entry in table.summaries() {
@@ -222,7 +227,8 @@ fn keep_sentinels(table: &mut RecordTable, per_node: bool, absence_ms: u64, roun
         *is_needed |= entry.spent_ms.is_none() || entry.epoch <= absence_ms;
         *latest = (*latest).max(entry.spent_ms.map(|_| (entry.epoch, entry.source)));
     }
-    // A source whose entries are all kept for absent nodes has none to stand in for, and must be free to go.
+    // A source whose entries are all kept for absent nodes has none to stand in for, and must be
+    // free to go.
     let stands_in = |(epoch, _): &(u64, &NodeId)| !per_node || *epoch > absence_ms;
     let needed = groups
         .into_values()
@@ -237,7 +243,8 @@ fn keep_sentinels(table: &mut RecordTable, per_node: bool, absence_ms: u64, roun
         if has_collected {
             table.raise_floor(&source, epoch, u64::MAX);
         }
-        // Its wait begins once it is replaced: when a partition heals, the other side knows the replacement.
+        // Its wait begins once it is replaced: when a partition heals, the other side knows the
+        // replacement.
         table.raise_spent(&source, epoch, round.begun_ms);
     }
 }
@@ -267,8 +274,8 @@ fn due_spent(table: &RecordTable, absence_ms: u64, round: Round) -> Vec<(NodeId,
         .collect()
 }
 
-/// The entries of nodes that are forgotten or restarted a wait ago. Nobody sees their observations, so these go too,
-/// except while one has time left to live, as an open circuit has.
+/// The entries of nodes that are forgotten or restarted a wait ago. Nobody sees their observations,
+/// so these go too, except while one has time left to live, as an open circuit has.
 fn due_observations(
     table: &RecordTable,
     attendance: &Attendance<'_>,

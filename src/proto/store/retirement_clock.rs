@@ -1,13 +1,13 @@
 //! The wall time by which entries are retired: that of the member whose clock is furthest ahead.
 //!
-//! By their own clocks, nodes would retire at different times, and their digests would differ for as long as the clocks
-//! do. The latest clock is the safe choice, because no epoch lies after it.
+//! By their own clocks, nodes would retire at different times, and their digests would differ for
+//! as long as the clocks do. The latest clock is the safe choice, because no epoch lies after it.
 
 use super::lamport::AHEAD_MS;
 use crate::proto::{Now, time::millis};
 
-/// A peer's time loses one part in this many as it is carried forward, so that a lead fades once its clock is corrected,
-/// and drift does not add up.
+/// A peer's time loses one part in this many as it is carried forward, so that a lead fades once
+/// its clock is corrected, and drift does not add up.
 const FADE: u64 = 1_024;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,7 +29,8 @@ impl Calendar {
             .max(now.wall_ms)
     }
 
-    /// Follows a peer that is ahead. One that is over a day ahead is wrong, and its lead would take years to fade.
+    /// Follows a peer that is ahead. One that is over a day ahead is wrong, and its lead would take
+    /// years to fade.
     pub(super) fn witness(&mut self, wall_ms: u64, now: Now) {
         if wall_ms > self.wall_ms(now) && wall_ms <= now.wall_ms.saturating_add(AHEAD_MS) {
             self.lead = Some(Now { wall_ms, ..now });

@@ -1,4 +1,5 @@
-//! Compact record storage: a fixed-size slot per record, with keys, proofs and values packed into shared blocks.
+//! Compact record storage: a fixed-size slot per record, with keys, proofs and values packed into
+//! shared blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{ops::Range, sync::Arc};
@@ -41,8 +42,8 @@ pub(super) struct RecordHead {
     pub(super) fate: Fate,
 }
 
-/// The fields that every record has. Its payload is the key, a deadline if any, the extras and the value, so that records
-/// pay only for what they use.
+/// The fields that every record has. Its payload is the key, a deadline if any, the extras and the
+/// value, so that records pay only for what they use.
 #[derive(Clone, Copy, Debug)]
 struct RecordSlot {
     seq: u64,
@@ -55,8 +56,8 @@ struct RecordSlot {
     extras: Extras,
 }
 
-/// The optional fields of a payload, in this order: a timestamp that the version does not imply, and a proof with its
-/// length. Two booleans would add eight bytes to each slot.
+/// The optional fields of a payload, in this order: a timestamp that the version does not imply,
+/// and a proof with its length. Two booleans would add eight bytes to each slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Extras {
     None,
@@ -510,9 +511,11 @@ impl Slots {
         self.blocks[self.filling as usize].bytes.reserve_exact(room);
     }
 
-    /// Compacts a block that is at least half garbage, so each byte written moves at most one other.
+    /// Compacts a block that is at least half garbage, so each byte written moves at most one
+    /// other.
     fn tidy(&mut self, mut block: u32) {
-        // Otherwise a type of a few records would grow for hours, until it had filled two blocks with garbage.
+        // Otherwise a type of a few records would grow for hours, until it had filled two blocks
+        // with garbage.
         if let [only] = &self.blocks[..]
             && only.gone >= GARBAGE_MIN.max(only.bytes.len() / 2)
         {
@@ -748,7 +751,8 @@ mod tests {
                 let held = slots.get(*number).unwrap();
                 prop_assert_eq!((held.key(), held.value()), (&*key.to_string(), &value[..]));
             }
-            // 40 records of 512 bytes at most fill one block; another is being filled, and some are kept.
+            // 40 records of 512 bytes at most fill one block; another is being filled, and some are
+            // kept.
             prop_assert!(room(&slots) <= (3 + EMPTY_KEPT) * BLOCK, "{}", room(&slots));
         });
     }

@@ -1,7 +1,8 @@
-//! One type's records with their indexes, version vector, deadlines and digest. The store validates all input.
+//! One type's records with their indexes, version vector, deadlines and digest. The store validates
+//! all input.
 //!
-//! This file stores and indexes records. `record` has their forms, `vector` and `entries` the version vector, and
-//! `signers` the proofs. `first_hand` is for enforced orders.
+//! This file stores and indexes records. `record` has their forms, `vector` and `entries` the
+//! version vector, and `signers` the proofs. `first_hand` is for enforced orders.
 
 #[cfg(any(test, feature = "fuzzing"))]
 mod check;
@@ -52,8 +53,8 @@ pub(super) struct SourceEpoch {
     source: NodeId,
     epoch: u64,
     known: Ranges,
-    /// The greatest dot whose tombstone was collected, here or by a peer; 0 if none. A node that lacks a dot up to the
-    /// floor may still store a deleted record.
+    /// The greatest dot whose tombstone was collected, here or by a peer; 0 if none. A node that
+    /// lacks a dot up to the floor may still store a deleted record.
     floor: u64,
     /// The wall time since which the epoch has ended and nothing of it is stored.
     spent_ms: Option<u64>,
@@ -85,10 +86,12 @@ pub(super) struct RecordTable {
     /// Slots by deadline, like `tombstones`.
     expiries: BTreeSet<(Time, u32)>,
     tombstones: BTreeSet<(Time, u32)>,
-    /// Invariant: the sum of the hashes of the vector's ranges and of the records with `Fate::Stays`. Other records end
-    /// at different moments on each node, so only their dots count.
+    /// Invariant: the sum of the hashes of the vector's ranges and of the records with
+    /// `Fate::Stays`. Other records end at different moments on each node, so only their dots
+    /// count.
     digest: u64,
-    /// Replaces `digest` in a first-hand table. Invariant: the XOR of a term for each record and tombstone.
+    /// Replaces `digest` in a first-hand table. Invariant: the XOR of a term for each record and
+    /// tombstone.
     held_digest: Option<u64>,
     /// Invariant: the sum of the block hashes of the records with `Fate::Ends`.
     leases: u64,
@@ -130,7 +133,8 @@ impl RecordTable {
         self.leases
     }
 
-    /// The digest hashed with the name of this table's type. Cached, since every ping and ack needs it.
+    /// The digest hashed with the name of this table's type. Cached, since every ping and ack needs
+    /// it.
     pub(super) fn named_digest(&self, name: &str) -> u64 {
         let hash = || {
             let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
@@ -158,8 +162,8 @@ impl RecordTable {
 
 /// Records.
 impl RecordTable {
-    /// Whether `incoming` replaces `held`. Both orders are total, so every node keeps the same record
-    /// whatever the order of arrival.
+    /// Whether `incoming` replaces `held`. Both orders are total, so every node keeps the same
+    /// record whatever the order of arrival.
     pub(super) fn wins(per_node: bool, incoming: &Incoming<'_>, held: RecordRef<'_>) -> bool {
         let Incoming {
             source,
@@ -170,7 +174,8 @@ impl RecordTable {
             value,
             ..
         } = *incoming;
-        // Timestamps are ignored: versions follow the wall clock but never fall behind what their writer has seen.
+        // Timestamps are ignored: versions follow the wall clock but never fall behind what their
+        // writer has seen.
         let new = (epoch, seq);
         let old = (held.epoch(), held.seq());
         let said = (version, source, incoming.is_deleted(), value);
@@ -180,7 +185,8 @@ impl RecordTable {
             held.is_deleted(),
             held.value(),
         );
-        // The later fields break ties: a reused dot, one value under two dots, one write with and without an expiry.
+        // The later fields break ties: a reused dot, one value under two dots, one write with and
+        // without an expiry.
         let ends = [fate, held.fate()].map(|fate| matches!(fate, Fate::Ends(_)));
         if per_node {
             (new, said, ends[0]) > (old, before, ends[1])
@@ -189,7 +195,8 @@ impl RecordTable {
         }
     }
 
-    /// Stores a record if it wins, given the hash of its key. With `wants_old`, also returns the replaced record.
+    /// Stores a record if it wins, given the hash of its key. With `wants_old`, also returns the
+    /// replaced record.
     #[inline]
     pub(super) fn place(
         &mut self,
@@ -269,8 +276,8 @@ impl RecordTable {
         Some(record)
     }
 
-    /// Removes a page of records that `keeps` rejects and returns the start of the next. The last page also clears
-    /// their vector entries.
+    /// Removes a page of records that `keeps` rejects and returns the start of the next. The last
+    /// page also clears their vector entries.
     pub(super) fn drop_page(
         &mut self,
         first: u32,
@@ -308,7 +315,8 @@ impl RecordTable {
         self.expiries.first().map(|(at, _)| *at)
     }
 
-    /// Turns the next expired record into a tombstone that lasts for `kept`, and returns the key and record.
+    /// Turns the next expired record into a tombstone that lasts for `kept`, and returns the key
+    /// and record.
     pub(super) fn expire_next(
         &mut self,
         now: Time,
@@ -386,7 +394,8 @@ impl RecordTable {
         true
     }
 
-    /// Drops up to `most` records by dot, and tombstones if asked. Returns the live ones and the dot to resume at.
+    /// Drops up to `most` records by dot, and tombstones if asked. Returns the live ones and the
+    /// dot to resume at.
     pub(super) fn drop_page_of(
         &mut self,
         (source, epoch): (&NodeId, u64),
@@ -426,7 +435,8 @@ impl RecordTable {
         (hasher.hash(key.as_bytes()) >> 32) as u32
     }
 
-    /// Prefetches the index entries of these keys, so that their cache misses overlap. Returns the keys' hashes.
+    /// Prefetches the index entries of these keys, so that their cache misses overlap. Returns the
+    /// keys' hashes.
     pub(super) fn prefetch<'a>(
         &self,
         keys: impl Iterator<Item = &'a str>,
@@ -435,7 +445,8 @@ impl RecordTable {
         let hashes: Vec<_> = keys.map(|key| self.key_hash(key, source)).collect();
         self.index.prefetch(&hashes);
         let slot_of = |hash: &u32| self.index.find(*hash, |_| true);
-        // A joiner's keys are all new, and looking for their records would only probe the index twice.
+        // A joiner's keys are all new, and looking for their records would only probe the index
+        // twice.
         if hashes
             .iter()
             .take(SAMPLED)
@@ -546,7 +557,8 @@ impl RecordTable {
         dots.filter_map(|(_, number)| self.at_number(number))
     }
 
-    /// Adds a record that has just been stored to the indexes by dot, expiry and signer, and to the hashes.
+    /// Adds a record that has just been stored to the indexes by dot, expiry and signer, and to the
+    /// hashes.
     #[inline]
     fn index(&mut self, number: u32, entry: u32, record: &Incoming<'_>) {
         if self.held_digest.is_some() {
@@ -630,7 +642,8 @@ impl SourceEpoch {
     }
 }
 
-/// A record's terms in the digest and in its block hash. The latter differs for one write with and without expiry.
+/// A record's terms in the digest and in its block hash. The latter differs for one write with and
+/// without expiry.
 fn terms(hash: u64, fate: Fate) -> (u64, u64) {
     match fate {
         Fate::Stays => (hash, hash),

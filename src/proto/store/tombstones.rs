@@ -20,8 +20,8 @@ impl Store {
             .min()
     }
 
-    /// Turns expired records into tombstones under the same dots, so that all nodes do so without messages. Takes a
-    /// page of each type, so that a mass expiry delays no other type.
+    /// Turns expired records into tombstones under the same dots, so that all nodes do so without
+    /// messages. Takes a page of each type, so that a mass expiry delays no other type.
     pub(crate) fn expire(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let kept = self.kept_after_its_end();
         for (state_type, table) in &mut self.tables {
@@ -49,7 +49,8 @@ impl Store {
         }
     }
 
-    /// Gives records another time to live, also if they have expired. One that was superseded is ignored.
+    /// Gives records another time to live, also if they have expired. One that was superseded is
+    /// ignored.
     pub(crate) fn retime(&mut self, batch: &RecordBatch, now: Now, effects: &mut Vec<Effect>) {
         let of = StateType::from(&batch.state_type);
         let mut merge = self.begin_merge(&of, batch);
@@ -84,8 +85,9 @@ impl Store {
         KEPT_AFTER_ITS_END.min(self.config.tombstone_ttl)
     }
 
-    /// Decides how long to keep the tombstone for a key. A record with a time to live expires everywhere anyway, so its
-    /// tombstone is short-lived: tracked connections cost minutes of churn rather than a day.
+    /// Decides how long to keep the tombstone for a key. A record with a time to live expires
+    /// everywhere anyway, so its tombstone is short-lived: tracked connections cost minutes of
+    /// churn rather than a day.
     pub(super) fn tombstone(
         &self,
         state_type: &StateType,
@@ -102,8 +104,8 @@ impl Store {
         Fate::Ended(kept.min(longest))
     }
 
-    /// Removes a page of each type's due tombstones, and returns their number. Their dots stay in the vector, at or
-    /// below the floor.
+    /// Removes a page of each type's due tombstones, and returns their number. Their dots stay in
+    /// the vector, at or below the floor.
     pub(crate) fn collect(&mut self, now: Now) -> usize {
         let mut collected = 0;
         for (of, table) in &mut self.tables {
@@ -182,7 +184,8 @@ impl Store {
         false
     }
 
-    /// Drops a page of records in `range`, and tombstones if asked. Returns the live ones and the dot to resume at.
+    /// Drops a page of records in `range`, and tombstones if asked. Returns the live ones and the
+    /// dot to resume at.
     pub(crate) fn drop_bygone(
         &mut self,
         state_type: &StateType,

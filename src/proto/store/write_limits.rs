@@ -7,7 +7,8 @@ use crate::proto::Now;
 use crate::wire::limits;
 use crate::{Error, StateType, SyncableState};
 
-/// Unsent bytes above which writes fail with `Error::Overloaded`. It bounds the backlog of a fast writer.
+/// Unsent bytes above which writes fail with `Error::Overloaded`. It bounds the backlog of a fast
+/// writer.
 const UNSPREAD_MAX: usize = 16 * 1024 * 1024;
 
 impl Store {
@@ -74,7 +75,8 @@ impl Store {
         limits::TYPES_MAX.saturating_sub(taken)
     }
 
-    /// Refuses a write while too much is unsent. Urgent records are never refused, and bulk leaves some room to the rest.
+    /// Refuses a write while too much is unsent. Urgent records are never refused, and bulk leaves
+    /// some room to the rest.
     pub(crate) fn check_backlog(&self, lane: SendLane) -> Result<(), Error> {
         let limit = match lane {
             SendLane::Urgent => return Ok(()),

@@ -19,8 +19,9 @@ pub(crate) fn config(name: &str) -> ProtocolConfig {
     ProtocolConfig::of_defaults(name, WALL_MS)
 }
 
-/// Fake cryptography: a signature is a keyed hash, and a chain is the node's name with an optional `#` and number. The
-/// suffix `#revoked` marks a revoked chain, `.gone` one under an untrusted root.
+/// Fake cryptography: a signature is a keyed hash, and a chain is the node's name with an optional
+/// `#` and number. The suffix `#revoked` marks a revoked chain, `.gone` one under an untrusted
+/// root.
 pub(crate) struct Seal(pub(crate) NodeId);
 
 pub(crate) fn seal(node: &str, message: &[u8]) -> u64 {

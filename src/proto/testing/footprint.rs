@@ -36,7 +36,8 @@ impl Protocol {
         }
     }
 
-    /// The bytes of the claims that a joiner receives. It receives the records as the state file has them.
+    /// The bytes of the claims that a joiner receives. It receives the records as the state file
+    /// has them.
     pub(crate) fn membership_bytes(&self) -> usize {
         let claims = self
             .cx

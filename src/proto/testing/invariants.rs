@@ -1,4 +1,5 @@
-//! Invariants that hold between any two inputs: every wait has a timer, and cached counts are right.
+//! Invariants that hold between any two inputs: every wait has a timer, and cached counts are
+//! right.
 
 use crate::NodeStatus;
 use crate::proto::{Protocol, Timer};

@@ -1,6 +1,7 @@
 //! A cluster of real cores in which only push-pulls and sweeps run, each when the caller says so.
 //!
-//! Without probes and relays, days and restarts cost next to nothing. The caller is the failure detector.
+//! Without probes and relays, days and restarts cost next to nothing. The caller is the failure
+//! detector.
 
 use std::{sync::Arc, time::Duration};
 
@@ -85,7 +86,8 @@ impl Lockstep {
         }
     }
 
-    /// Connects two nodes for one push-pull, after which the first counts as synced. Returns the bytes of all frames.
+    /// Connects two nodes for one push-pull, after which the first counts as synced. Returns the
+    /// bytes of all frames.
     pub(crate) fn exchange(&mut self, one: usize, other: usize) -> usize {
         let now = self.now();
         let mut ends = self

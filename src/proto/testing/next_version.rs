@@ -1,5 +1,5 @@
-//! A fake next wire version for upgrade tests. Each packet ends with a part that the current version refuses, which
-//! exposes packets sent in the wrong version.
+//! A fake next wire version for upgrade tests. Each packet ends with a part that the current
+//! version refuses, which exposes packets sent in the wrong version.
 
 use bytes::Bytes;
 

@@ -11,7 +11,8 @@ use crate::{
 
 const KEYS: usize = 250;
 
-/// Writes more than the bulk window holds, and returns the messages of the next `ms`, none of which is answered.
+/// Writes more than the bulk window holds, and returns the messages of the next `ms`, none of which
+/// is answered.
 fn write_unheard(core: &mut Protocol, ms: u64) -> Vec<Bytes> {
     let value = Value::encode(&"x".repeat(1_024)).unwrap();
     for key in 0..KEYS {

@@ -144,8 +144,8 @@ fn a_peer_that_accuses_everyone_keeps_few_members_suspect() {
         connect(&mut a, peer, at(0));
     }
     drain(&mut a);
-    // If all were accused, their zone would count as lost. The accusations arrive through many relays, each within its
-    // rate limit.
+    // If all were accused, their zone would count as lost. The accusations arrive through many
+    // relays, each within its rate limit.
     for ((node_id, peer), sender) in peers.iter().skip(10).zip((10..20).cycle()) {
         let life = peer.local_node();
         let (epoch, incarnation, accuser) = (life.epoch, life.incarnation, id("p10"));
@@ -218,7 +218,8 @@ fn a_zone_that_would_forge_lines_of_a_log_is_refused() {
     assert_eq!(status(&a), Some(NodeStatus::Alive));
 }
 
-/// Runs `a` among three silent peers until it requests an indirect ping; returns the helper and request.
+/// Runs `a` among three silent peers until it requests an indirect ping; returns the helper and
+/// request.
 fn asking() -> (Protocol, NodeId, PingReq, u64) {
     asking_over(Duration::from_micros(500))
 }

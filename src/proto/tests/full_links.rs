@@ -9,7 +9,8 @@ use crate::{
     wire::{Span, kind, path::PathReport},
 };
 
-/// Runs the timers beside a peer whose core says nothing. Returns the first millisecond at which a condition holds.
+/// Runs the timers beside a peer whose core says nothing. Returns the first millisecond at which a
+/// condition holds.
 fn until(
     a: &mut Protocol,
     path: impl Fn(u64) -> Option<PathReport>,
@@ -24,7 +25,8 @@ fn until(
     panic!("the condition never holds");
 }
 
-/// A transport on which packets arrive all the time. Its round trip is no whole number of the core's microseconds.
+/// A transport on which packets arrive all the time. Its round trip is no whole number of the
+/// core's microseconds.
 fn busy() -> PathReport {
     PathReport {
         answer_within: Duration::from_nanos(10_000_500),

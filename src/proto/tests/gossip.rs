@@ -1,4 +1,5 @@
-//! The cost of an update in hand-offs, digests and ticks, and the time in which gossip repairs its loss.
+//! The cost of an update in hand-offs, digests and ticks, and the time in which gossip repairs its
+//! loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 

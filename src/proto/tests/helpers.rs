@@ -11,7 +11,8 @@ use crate::{
     },
 };
 
-/// Node `a`, connected to `b`, `c` and `d`, which has written a record since `b` said that it needs help.
+/// Node `a`, connected to `b`, `c` and `d`, which has written a record since `b` said that it needs
+/// help.
 fn helper() -> Protocol {
     let mut a = core("a");
     for name in ["b", "c", "d"] {

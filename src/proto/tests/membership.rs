@@ -622,7 +622,8 @@ fn two_processes_with_one_key_are_reported() {
         epoch > config("b").epoch,
         "both would number their records alike"
     );
-    // Peers prefer the later epoch, so this node raises its own, but does not race the other process.
+    // Peers prefer the later epoch, so this node raises its own, but does not race the other
+    // process.
     let tell_later = |b: &mut Protocol, by, ms| {
         let later = claim(|body| body.epoch += by, "b");
         b.handle_message(&id("a"), &message(kind::CLAIM, &later), at(ms));

@@ -1,4 +1,5 @@
-//! Checks claims against a naive model: the greatest wins, whatever the sender, order or repetition.
+//! Checks claims against a naive model: the greatest wins, whatever the sender, order or
+//! repetition.
 
 use std::collections::BTreeMap;
 

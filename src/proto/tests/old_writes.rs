@@ -59,7 +59,8 @@ fn keys(core: &Protocol) -> Vec<String> {
     keys
 }
 
-/// Node `a` writes `keys` and stops, and `b` deletes the first. Returns `b` at the time `LATER`, and the records.
+/// Node `a` writes `keys` and stops, and `b` deletes the first. Returns `b` at the time `LATER`,
+/// and the records.
 fn after_a_deletion(keys: &[&str]) -> (Protocol, Vec<SyncableState>) {
     let (mut a, mut b) = (started("a", 0), started("b", 0));
     let stored = keys.iter().map(|key| write(&mut a, key, 0)).collect();

@@ -1,4 +1,5 @@
-//! Tests that a solicited ping, whose failure solicits further ones, cannot start an avalanche of accusations.
+//! Tests that a solicited ping, whose failure solicits further ones, cannot start an avalanche of
+//! accusations.
 
 use std::time::Duration;
 

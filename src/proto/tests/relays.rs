@@ -10,7 +10,8 @@ use crate::{
     wire::CloseCode,
 };
 
-/// A fleet whose members all know and are connected to one another, but for some pairs that never met.
+/// A fleet whose members all know and are connected to one another, but for some pairs that never
+/// met.
 pub(super) fn fleet(
     zones: &[u8],
     strangers: &BTreeSet<(usize, usize)>,
@@ -220,7 +221,8 @@ mod slow {
             let strangers = pairs.into_iter().filter(|(low, high)| low < high && *high < nodes).collect();
             let mut fleet = fleet(zones, &strangers);
             let (got, copies) = broadcast(&mut fleet);
-            // A node that the only relay of its range does not know must wait for gossip; that is rare.
+            // A node that the only relay of its range does not know must wait for gossip; that is
+            // rare.
             prop_assert!(got.len() + strangers.len() >= nodes, "{} of {nodes}, {strangers:?}", got.len());
             prop_assert!(copies <= nodes as u64 + 2 * strangers.len() as u64, "{copies} copies for {nodes} nodes");
         });

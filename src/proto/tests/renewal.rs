@@ -1,4 +1,5 @@
-//! New signatures after a writer's certificate has changed. Whole clusters are in `sim::tests::renewal`.
+//! New signatures after a writer's certificate has changed. Whole clusters are in
+//! `sim::tests::renewal`.
 
 use super::signatures::{batches, put, renewable, routes, signing, written};
 use crate::{
@@ -87,7 +88,8 @@ fn an_unsent_record_is_sent_once_under_the_new_certificate() {
     );
 }
 
-/// A writer that has just been renewed, a replica with its records, and the hash of the chain that signed those.
+/// A writer that has just been renewed, a replica with its records, and the hash of the chain that
+/// signed those.
 fn renewed_at_400(records: u64) -> (Protocol, Protocol, u64) {
     let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
     connect(&mut a, &mut b, at(0));

@@ -23,7 +23,8 @@ pub(super) fn routes() -> StateType {
     StateType::shared("routes")
 }
 
-/// Two connected cores that have had their first exchange; no regular push-pull follows within an hour.
+/// Two connected cores that have had their first exchange; no regular push-pull follows within an
+/// hour.
 pub(super) fn pair() -> (Protocol, Protocol) {
     let rare = |config: &mut crate::proto::ProtocolConfig| {
         config.push_pull_interval = Duration::from_secs(3_600);
@@ -205,7 +206,8 @@ fn a_record_whose_dot_was_falsely_covered_is_resent() {
     assert_eq!(a.counters().records_healed + b.counters().records_healed, 1);
 }
 
-/// Sends a peer's vector and hash, aborts the exchange, and returns whether a full comparison follows.
+/// Sends a peer's vector and hash, aborts the exchange, and returns whether a full comparison
+/// follows.
 fn compares(
     core: &mut Protocol,
     (peer, stream): (&str, u64),

@@ -1,7 +1,9 @@
-//! An exhaustive model of the revocation of an operator, for one key. It compares three rules for a record of the revoked
-//! signer that a peer holds and the remaining operator lacks. `records/roles/disputes.rs` implements the third.
+//! An exhaustive model of the revocation of an operator, for one key. It compares three rules for a
+//! record of the revoked signer that a peer holds and the remaining operator lacks.
+//! `records/roles/disputes.rs` implements the third.
 //!
-//! All nodes know of the revocation. Partitions have left each with any record, and a liar has the revoked key.
+//! All nodes know of the revocation. Partitions have left each with any record, and a liar has the
+//! revoked key.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +13,8 @@ enum OnReport {
     WriteAbove,
     /// The operator adopts the reported record.
     Believe,
-    /// The operator adopts a record that most members hold, and has the holders of any other drop it.
+    /// The operator adopts a record that most members hold, and has the holders of any other drop
+    /// it.
     Vote,
 }
 

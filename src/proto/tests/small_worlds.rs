@@ -1,5 +1,5 @@
-//! Exhaustive exploration of three-node scenarios: every order of actions and messages, with each message lost,
-//! delivered or duplicated. Timers run only at the end.
+//! Exhaustive exploration of three-node scenarios: every order of actions and messages, with each
+//! message lost, delivered or duplicated. Timers run only at the end.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -77,7 +77,8 @@ struct World {
     ms: u64,
     /// Messages wait until chosen; in the final phase they arrive at once.
     exploring: bool,
-    /// All messages ever sent. None is removed, since each may arrive at any time, repeatedly or never.
+    /// All messages ever sent. None is removed, since each may arrive at any time, repeatedly or
+    /// never.
     letters: BTreeSet<Letter>,
     done: BTreeSet<usize>,
     /// The trace so far.
@@ -383,7 +384,8 @@ impl World {
         })
     }
 
-    /// Drops the messages in flight, then runs without loss until the nodes converge and stay converged.
+    /// Drops the messages in flight, then runs without loss until the nodes converge and stay
+    /// converged.
     fn end(mut self) {
         self.exploring = false;
         self.connect_all();
@@ -436,7 +438,8 @@ impl World {
     }
 }
 
-/// Explores a scenario, which must reach the given number of states. Plain `cargo test` explores only a part.
+/// Explores a scenario, which must reach the given number of states. Plain `cargo test` explores
+/// only a part.
 fn tell(states_min: usize, deeds: &[Deed]) {
     let (mut seen, mut ended) = (BTreeSet::new(), BTreeSet::new());
     let mut worlds = vec![World::new()];

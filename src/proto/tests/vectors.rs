@@ -1,5 +1,5 @@
-//! Test vectors for the hashes that nodes compare, as the protocol specification gives them. Changing one splits a
-//! cluster.
+//! Test vectors for the hashes that nodes compare, as the protocol specification gives them.
+//! Changing one splits a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 

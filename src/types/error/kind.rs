@@ -2,7 +2,8 @@
 
 use super::{DirectFault, Error};
 
-/// The class of an [`Error`]. A program that matches on it also handles the variants that later versions add.
+/// The class of an [`Error`]. A program that matches on it also handles the variants that later
+/// versions add.
 ///
 /// # Examples
 /// ```

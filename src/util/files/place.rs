@@ -1,8 +1,9 @@
-//! Resolves the path of a file that phalanx writes, and follows only the symbolic links of root and of its own user.
+//! Resolves the path of a file that phalanx writes, and follows only the symbolic links of root and
+//! of its own user.
 //!
-//! An agent that runs as root may write into a folder of the balancer's user, who could link to any other file. That user
-//! could also swap a folder for a link after a check. So each folder is opened relative to its parent, and every operation
-//! uses the open folder and follows no link.
+//! An agent that runs as root may write into a folder of the balancer's user, who could link to any
+//! other file. That user could also swap a folder for a link after a check. So each folder is
+//! opened relative to its parent, and every operation uses the open folder and follows no link.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -156,7 +157,8 @@ impl Place {
         if is_link(&self.stat()?) {
             return Err(Errno::LOOP.into());
         }
-        // Linux's `fchmodat` always follows a link, and `fchmod` takes no socket's file. `/proc` names the open file itself.
+        // Linux's `fchmodat` always follows a link, and `fchmod` takes no socket's file. `/proc`
+        // names the open file itself.
         #[cfg(target_os = "linux")]
         {
             use std::os::fd::AsRawFd as _;
@@ -180,8 +182,8 @@ impl Place {
         )?)
     }
 
-    /// Creates `draft` with this file's mode, owner, group and extended attributes, as far as this user may set them.
-    /// If there is no such file, the draft gets `mode`.
+    /// Creates `draft` with this file's mode, owner, group and extended attributes, as far as this
+    /// user may set them. If there is no such file, the draft gets `mode`.
     pub(super) fn create_successor(&self, draft: &Self, mode: u32) -> io::Result<File> {
         use std::os::unix::fs::fchown;
 
@@ -252,7 +254,8 @@ impl Walk {
         {
             let name = component.as_os_str();
             match self.link_target(name)? {
-                // The text of a link such as `/proc/PID/root` does not say where it leads. Only the kernel makes those.
+                // The text of a link such as `/proc/PID/root` does not say where it leads. Only the
+                // kernel makes those.
                 Some(_) if is_in_proc(&self.folder) => self.open_folder(name, FOLDER)?,
                 Some(target) => self.enter(&target)?,
                 None => self.open_folder(name, FOLDER | OFlags::NOFOLLOW)?,
@@ -308,7 +311,8 @@ fn is_in_proc(_: &OwnedFd) -> bool {
     false
 }
 
-/// Returns the owner and the target of a link. Both come from one open file, so that nobody can swap the link in between.
+/// Returns the owner and the target of a link. Both come from one open file, so that nobody can
+/// swap the link in between.
 #[cfg(target_os = "linux")]
 fn read_link(folder: &OwnedFd, name: &OsStr) -> io::Result<Option<(u32, PathBuf)>> {
     let file = match fs::openat(folder, name, HANDLE | OFlags::NOFOLLOW, Mode::empty()) {
@@ -356,14 +360,16 @@ fn mode_of(bits: u32) -> Mode {
     Mode::from_raw_mode(bits as fs::RawMode)
 }
 
-/// Copies the extended attributes that this user may set. Access control lists and security labels are among them.
+/// Copies the extended attributes that this user may set. Access control lists and security labels
+/// are among them.
 #[cfg(target_os = "linux")]
 fn copy_attributes(from: &File, to: &File) {
     use rustix::fs::{XattrFlags, fgetxattr, flistxattr, fremovexattr, fsetxattr};
 
     /// Linux's limit for the list of names, and for a value.
     const LEN_MAX: usize = 64 * 1024;
-    let _ = fremovexattr(to, "system.posix_acl_access"); // the directory's default, which the old file may lack
+    // The directory's default, which the old file may lack.
+    let _ = fremovexattr(to, "system.posix_acl_access");
     let mut names = vec![0_u8; LEN_MAX];
     let mut value = vec![0_u8; LEN_MAX];
     let names_len = flistxattr(from, &mut names[..]).unwrap_or(0);

@@ -17,7 +17,8 @@ pub(super) enum WireToken<'a> {
 }
 
 impl<'a> WireToken<'a> {
-    /// Consumes the first token of `rest`. Returns `None` if it is cut short, reserved or an extension.
+    /// Consumes the first token of `rest`. Returns `None` if it is cut short, reserved or an
+    /// extension.
     pub(super) fn take(rest: &mut &'a [u8]) -> Option<Self> {
         let [marker] = chunk(rest)?;
         Some(match marker {

@@ -1,4 +1,5 @@
-//! Tests what a program relies on that uses only members, state and messages. Most clusters are in memory, on paused time.
+//! Tests what a program relies on that uses only members, state and messages. Most clusters are in
+//! memory, on paused time.
 
 mod channels;
 mod map;

@@ -16,7 +16,8 @@ use tokio::time::sleep;
 
 use super::{attached, client, order, secs};
 
-/// After most of a fleet died: a counter's sum, the connections taken over, and the nodes that a drain waits for.
+/// After most of a fleet died: a counter's sum, the connections taken over, and the nodes that a
+/// drain waits for.
 async fn after_the_death_of_most(
     all: usize,
     left: usize,

@@ -1,4 +1,5 @@
-//! Tests that a `Fleet` reports drain progress by itself, through restarts and with differing backend lists.
+//! Tests that a `Fleet` reports drain progress by itself, through restarts and with differing
+//! backend lists.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Several troubles at once: zones and lists that differ, rules that need two, deaths and cuts longer than a minute.
+//! Several troubles at once: zones and lists that differ, rules that need two, deaths and cuts
+//! longer than a minute.
 
 use phalanx::{
     Error, NodeId,

@@ -1,9 +1,11 @@
-//! Tests the tables through restarts, pauses, partitions and mass deaths, with whole nodes in memory on paused time.
+//! Tests the tables through restarts, pauses, partitions and mass deaths, with whole nodes in
+//! memory on paused time.
 //!
-//! `restarts`, `absence`, differing `lists`, `mixed` faults, `stale` reports, the `floor`, `fleets` that report their own
-//! drains, and the `evidence` that a success needs. `programs` has what an embedding program relies on, `pool` its choice of
-//! a backend, `pool_faults` and `pool_keys` that choice under errors and by a key, and `pool_client` and `pool_layer` in tower.
-//! `decisions` reads the debug log.
+//! `restarts`, `absence`, differing `lists`, `mixed` faults, `stale` reports, the `floor`, `fleets`
+//! that report their own drains, and the `evidence` that a success needs. `programs` has what an
+//! embedding program relies on, `pool` its choice of a backend, `pool_faults` and `pool_keys` that
+//! choice under errors and by a key, and `pool_client` and `pool_layer` in tower. `decisions` reads
+//! the debug log.
 
 mod absence;
 mod decisions;

@@ -1,4 +1,5 @@
-//! Tests a pool's service over clients whose outcomes the test chooses. `tests/system/pool` has real ones.
+//! Tests a pool's service over clients whose outcomes the test chooses. `tests/system/pool` has
+//! real ones.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;

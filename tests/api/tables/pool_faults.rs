@@ -1,4 +1,5 @@
-//! Tests a pool's choice when backends fail: errors in a row, a peer's circuit, the floor and checks.
+//! Tests a pool's choice when backends fail: errors in a row, a peer's circuit, the floor and
+//! checks.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use super::pool::{alone, assert_near, hold, set, shares, used};
 use super::{fleets, list, order, secs};
 use crate::support::{ports::reserved_port, wait::until};
 
-/// Sends a request every 10 ms, which fails at the backends in `failing`. Returns how many have failed.
+/// Sends a request every 10 ms, which fails at the backends in `failing`. Returns how many have
+/// failed.
 async fn traffic(pool: &Pool, requests: usize, failing: &[u16]) -> usize {
     let mut failed = 0;
     for _ in 0..requests {

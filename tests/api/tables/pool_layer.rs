@@ -1,4 +1,5 @@
-//! Tests a pool's tower layer over a client whose outcomes the test chooses. `tests/commands/examples.rs` has real ones.
+//! Tests a pool's tower layer over a client whose outcomes the test chooses.
+//! `tests/commands/examples.rs` has real ones.
 
 use std::{
     io::{self, ErrorKind},

@@ -1,5 +1,5 @@
-//! Tests what an embedding program relies on with the default rules: that it is no worse off than alone, that a drain
-//! waits for it, and that its copies do not go stale.
+//! Tests what an embedding program relies on with the default rules: that it is no worse off than
+//! alone, that a drain waits for it, and that its copies do not go stale.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Stale reports and claims must not count again, and late joiners must see the same as the other nodes.
+//! Stale reports and claims must not count again, and late joiners must see the same as the other
+//! nodes.
 
 use futures_util::{FutureExt as _, StreamExt as _};
 use phalanx::{

@@ -1,4 +1,5 @@
-//! The later days of a fleet: hosts join under roles, are revoked and readmitted, and issuers are replaced.
+//! The later days of a fleet: hosts join under roles, are revoked and readmitted, and issuers are
+//! replaced.
 
 use std::{
     fs,
@@ -239,7 +240,8 @@ async fn a_revoked_node_of_a_group_stays_out_with_every_token_from_before_its_re
     assert_ne!(id_of(&desk, "pod"), old_id);
 }
 
-/// A revocation list that names a certificate, and that the issuer in the directory `issuer` has signed instead of the root.
+/// A revocation list that names a certificate, and that the issuer in the directory `issuer` has
+/// signed instead of the root.
 fn list_of_issuer(desk: &Desk, issuer: &str, serial: &str) -> String {
     let key = KeyPair::from_pem(&desk.read(&format!("{issuer}/issuer.key"))).unwrap();
     let signer =

@@ -1,4 +1,5 @@
-//! Roles with real agents: refused orders, the signer in the log, the way to `enforce`, and revoked operators.
+//! Roles with real agents: refused orders, the signer in the log, the way to `enforce`, and revoked
+//! operators.
 
 use std::{
     fs,
@@ -15,7 +16,8 @@ use crate::support::{
     wait::until,
 };
 
-/// Starts an agent. A name that begins with `ops` is an operator's, and one that ends in `disk` persists its state.
+/// Starts an agent. A name that begins with `ops` is an operator's, and one that ends in `disk`
+/// persists its state.
 async fn start(desk: &Desk, name: &str, roles: &str, seeds: &[&Agent]) -> Agent {
     if name.starts_with("ops") && !desk.path(name).exists() {
         desk.grant(name, "operator");
@@ -116,7 +118,8 @@ fn view(agent: &Agent) -> Vec<Value> {
         .collect()
 }
 
-/// Waits until the agents have the same orders, those of `batches` calls of `give_orders`. Returns them.
+/// Waits until the agents have the same orders, those of `batches` calls of `give_orders`. Returns
+/// them.
 async fn agreed(agents: &[&Agent], batches: usize) -> Vec<Value> {
     let mut first = Vec::new();
     until(&format!("all have {batches} batches of orders"), || {

@@ -14,7 +14,8 @@ use crate::support::{
     wait::until,
 };
 
-/// Notes each deploy, and waits while a file `hold` exists. A file `NAME.deploy` is a further script for that backend.
+/// Notes each deploy, and waits while a file `hold` exists. A file `NAME.deploy` is a further
+/// script for that backend.
 const RUN: &str = concat!(
     r#"echo "$BACKEND $BACKEND_HOST $BACKEND_ADDRESS" >>runs; while [ -e hold ]; do sleep 0.05; done; "#,
     r#"[ ! -e "$BACKEND.deploy" ] || sh "$BACKEND.deploy""#

@@ -1,4 +1,5 @@
-//! Restarts real agents one after the other while clients write to all of them. No acknowledged write may be lost.
+//! Restarts real agents one after the other while clients write to all of them. No acknowledged
+//! write may be lost.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,5 @@
-//! One balancer under traffic, with its agent and three backends, and the assertions on a drain's answer.
+//! One balancer under traffic, with its agent and three backends, and the assertions on a drain's
+//! answer.
 
 use std::{fs, io, process::Command, time::Duration};
 
@@ -18,9 +19,11 @@ use crate::support::{
     wait::{Wait, until},
 };
 
-/// The pause between a client's requests. It is long, because many of these tests share the machine.
+/// The pause between a client's requests. It is long, because many of these tests share the
+/// machine.
 pub(crate) const REST: Duration = Duration::from_millis(20);
-/// The time limit of a drain that must succeed. It is below the 90 s for which Traefik keeps idle connections by default.
+/// The time limit of a drain that must succeed. It is below the 90 s for which Traefik keeps idle
+/// connections by default.
 const SUCCEEDS_WITHIN: Duration = Duration::from_secs(45);
 
 pub(crate) struct Host {
@@ -45,7 +48,8 @@ pub(crate) struct OpenRequest {
 }
 
 impl Host {
-    /// Starts only the backends, so that a test can still edit the files. `None` if the program is not installed.
+    /// Starts only the backends, so that a test can still edit the files. `None` if the program is
+    /// not installed.
     pub(crate) async fn new(
         program: impl FnOnce(&Desk, &[Backend]) -> Option<Program>,
     ) -> Option<Self> {
@@ -65,7 +69,8 @@ impl Host {
         })
     }
 
-    /// Starts the agent lb-1, adds the first `listed` backends to pool web, and starts the program and the traffic.
+    /// Starts the agent lb-1, adds the first `listed` backends to pool web, and starts the program
+    /// and the traffic.
     pub(crate) async fn start(&mut self, listed: usize) {
         self.start_agent("").await;
         for backend in &self.backends[..listed] {
@@ -122,7 +127,8 @@ impl Host {
         .await;
     }
 
-    /// Writes a file in which `@FRONT` is the balancer's address, and `@0` to `@2` are the backends'.
+    /// Writes a file in which `@FRONT` is the balancer's address, and `@0` to `@2` are the
+    /// backends'.
     pub(crate) fn write(&self, file: &str, text: &str) {
         let mut text = text.replace("@FRONT", &self.program.front.to_string());
         for (index, backend) in self.backends.iter().enumerate() {
@@ -158,8 +164,8 @@ impl Host {
         self.desk.fails(self.agent.as_ref().unwrap(), arguments, 1)
     }
 
-    /// Repeats a command, which must fail each time, until it says all these words. On a busy machine, a short `--wait`
-    /// may end before an agent has reported.
+    /// Repeats a command, which must fail each time, until it says all these words. On a busy
+    /// machine, a short `--wait` may end before an agent has reported.
     pub(crate) async fn fails_saying(&self, arguments: &[&str], words: &[&str]) {
         let wait = Wait::begin();
         loop {
@@ -177,7 +183,8 @@ impl Host {
         self.desk.run_line("doctor --config lb-1.toml").out
     }
 
-    /// Asserts that `drain --wait` succeeds, and that the following traffic does not reach these backends.
+    /// Asserts that `drain --wait` succeeds, and that the following traffic does not reach these
+    /// backends.
     pub(crate) async fn drain(&self, words: &[&str], backends: &[usize]) -> Drained {
         self.run(
             &[
@@ -198,7 +205,8 @@ impl Host {
         drained
     }
 
-    /// Asserts, after 30 more requests, that none has reached the backends since their drain succeeded.
+    /// Asserts, after 30 more requests, that none has reached the backends since their drain
+    /// succeeded.
     pub(crate) async fn spares(&self, Drained(backends): &Drained) {
         let load = self.load.as_ref().unwrap();
         load.faults();
@@ -218,10 +226,12 @@ impl Host {
         }
     }
 
-    /// Asserts that `drain --wait` fails, and repeats it until the line of this host's balancer has all of `texts`.
+    /// Asserts that `drain --wait` fails, and repeats it until the line of this host's balancer has
+    /// all of `texts`.
     #[track_caller]
     pub(crate) fn waits(&self, word: &str, texts: &[&str]) {
-        // A template's driver confirms nothing for a second after a reload, so a shorter wait would fail in any case.
+        // A template's driver confirms nothing for a second after a reload, so a shorter wait would
+        // fail in any case.
         let seconds = if self.program.table.contains("[[template]]") {
             "3"
         } else {
@@ -281,7 +291,8 @@ impl Host {
         panic!("no request reaches {}", backend.name);
     }
 
-    /// Returns a connection that the balancer has accepted, on which `sent` is the beginning of a request.
+    /// Returns a connection that the balancer has accepted, on which `sent` is the beginning of a
+    /// request.
     pub(crate) async fn begin_request(&self, sent: &str) -> BufReader<TcpStream> {
         let mut stream = TcpStream::connect(self.program.front).await.unwrap();
         stream.write_all(sent.as_bytes()).await.unwrap();
@@ -290,7 +301,8 @@ impl Host {
     }
 }
 
-/// Sends the rest of a request, and closes the connection. Returns the backend's name, if one has answered.
+/// Sends the rest of a request, and closes the connection. Returns the backend's name, if one has
+/// answered.
 pub(crate) async fn end_request(mut stream: BufReader<TcpStream>, rest: &str) -> Option<String> {
     stream.write_all(rest.as_bytes()).await.ok()?;
     message(&mut stream).await.ok()?.map(|(_, body)| body)

@@ -74,7 +74,8 @@ pub(crate) struct Backend {
     pub(crate) name: &'static str,
     pub(crate) address: SocketAddr,
     pub(crate) is_healthy: Arc<AtomicBool>,
-    /// Requests for `/slow` stay open while this is locked; those for `/slow?at=NAME` only at that backend.
+    /// Requests for `/slow` stay open while this is locked; those for `/slow?at=NAME` only at that
+    /// backend.
     pub(crate) gate: Arc<tokio::sync::Mutex<()>>,
     last: Arc<Mutex<BTreeMap<String, Last>>>,
     requests: Arc<AtomicU64>,
@@ -84,7 +85,8 @@ pub(crate) struct Backend {
 /// The latest request through one balancer.
 #[derive(Clone, Copy)]
 pub(crate) struct Last {
-    /// When the client began. Assertions use this, because a stalled test can read a request arbitrarily late.
+    /// When the client began. Assertions use this, because a stalled test can read a request
+    /// arbitrarily late.
     pub(crate) begun: Instant,
     pub(crate) arrived: Instant,
 }
@@ -221,7 +223,8 @@ impl Client {
         self
     }
 
-    /// Returns the backend's name. Like a browser, retries if the balancer has closed an idle connection.
+    /// Returns the backend's name. Like a browser, retries if the balancer has closed an idle
+    /// connection.
     pub(crate) async fn get(&mut self, path: &str) -> io::Result<String> {
         let begun = EPOCH.elapsed().as_micros();
         let (front, headers) = (&self.front, &self.headers);
@@ -247,7 +250,8 @@ impl Client {
             .ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 
-    /// Ends the connection without `TIME_WAIT`. Every template's agent reads all such sockets of this host for a drain.
+    /// Ends the connection without `TIME_WAIT`. Every template's agent reads all such sockets of
+    /// this host for a drain.
     fn reset(&mut self) {
         if let Some(stream) = self.stream.take() {
             SockRef::from(stream.get_ref())

@@ -1,6 +1,7 @@
 //! Configures, starts and stops the real balancers.
 //!
-//! `host` has one balancer with its agent, `pair` two of a kind, and `site` a fleet of all kinds in three zones.
+//! `host` has one balancer with its agent, `pair` two of a kind, and `site` a fleet of all kinds in
+//! three zones.
 
 pub(crate) mod host;
 pub(crate) mod http;
@@ -137,7 +138,8 @@ impl Program {
         program.write("upstream.conf.tmpl", UPSTREAM_TEMPLATE);
         program.arguments = "-p . -c nginx.conf -e nginx.log".into();
         let nginx = format!("{} {}", program.binary.display(), program.arguments);
-        // The reload fails, and is repeated, until nginx runs: it may be starting with the previous file.
+        // The reload fails, and is repeated, until nginx runs: it may be starting with the previous
+        // file.
         program.table = format!(
             "[[template]]\nname = 'nginx'\nprocess = 'nginx'\nsource = 'upstream.conf.tmpl'\n\
              target = 'upstream.conf'\ncheck = '{nginx} -t'\ncommand = '{nginx} -s reload'\n"
@@ -227,7 +229,8 @@ impl Program {
             .args(self.arguments.split(' '))
             .args(more)
             .current_dir(&self.dir)
-            .envs(["XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, &self.dir))) // Caddy writes there
+            // Caddy writes there.
+            .envs(["XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, &self.dir)))
             .stdin(Stdio::null())
             .stdout(Stdio::null());
         Process::spawn(command.stderr(log.unwrap()))
@@ -296,7 +299,8 @@ impl Program {
         let reloads = self.haproxy_reloads();
         let mut signalled: Option<Instant> = None;
         until(what, || {
-            // A master that is still executing itself misses the signal. One that is only slow must not reload twice.
+            // A master that is still executing itself misses the signal. One that is only slow must
+            // not reload twice.
             let is_due = signalled.is_none_or(|at| at.elapsed() > Duration::from_secs(3));
             if is_due && self.haproxy_reloads() == reloads {
                 self.signal("USR2");
@@ -338,7 +342,8 @@ impl Program {
         {
             return process.kill();
         }
-        // SIGKILL would orphan a master's workers. SIGTERM is repeated because a reloading master may miss it.
+        // SIGKILL would orphan a master's workers. SIGTERM is repeated because a reloading master
+        // may miss it.
         while !process.has_ended() {
             process.signal("TERM");
         }

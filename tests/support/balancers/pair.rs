@@ -20,7 +20,8 @@ pub(crate) struct Pair {
 }
 
 impl Pair {
-    /// Starts two agents that see each other, and the balancer that `program` makes for each node. `None` if it makes none.
+    /// Starts two agents that see each other, and the balancer that `program` makes for each node.
+    /// `None` if it makes none.
     pub(crate) async fn start(
         program: impl Fn(&Desk, &str, &Backend) -> Option<Program>,
     ) -> Option<Self> {
@@ -79,7 +80,8 @@ impl Pair {
         until("both agents have the rule", || rules(0) == rules(1)).await;
     }
 
-    /// A closure that calls this owns the whole pair. With `agents` alone, the balancers would end at once.
+    /// A closure that calls this owns the whole pair. With `agents` alone, the balancers would end
+    /// at once.
     pub(crate) fn kill_agent(&mut self, index: usize) {
         self.agents[index].kill();
     }

@@ -1,7 +1,8 @@
-//! UDP relays on loopback that carry all traffic between nodes, so that a zone can be cut off without root.
+//! UDP relays on loopback that carry all traffic between nodes, so that a zone can be cut off
+//! without root.
 //!
-//! A node advertises its relay's address on 127.0.0.1 and binds the same port on [`HIDDEN`]. The relay keeps that port
-//! reserved while the node restarts.
+//! A node advertises its relay's address on 127.0.0.1 and binds the same port on [`HIDDEN`]. The
+//! relay keeps that port reserved while the node restarts.
 
 use std::{
     collections::BTreeMap,

@@ -106,8 +106,9 @@ impl Reply {
     }
 }
 
-/// Sends to the fronts in turn, and counts the allowed requests until 20 in a row are denied. Denials before
-/// `expected` is reached do not end the count, because tokens may be on their way from the other agent.
+/// Sends to the fronts in turn, and counts the allowed requests until 20 in a row are denied.
+/// Denials before `expected` is reached do not end the count, because tokens may be on their way
+/// from the other agent.
 pub(crate) async fn allowed(request: &Request, fronts: &[SocketAddr], expected: u32) -> u32 {
     let (begun, mut ticks) = (Instant::now(), interval(POLL));
     let (mut allowed, mut denied) = (0, 0);

@@ -1,5 +1,6 @@
-//! The fleet under test. Zone fra: agent lb-1 with an HAProxy and an Envoy, and a Pingora. Zone lon: agent lb-2 with an
-//! HAProxy and an nginx. Zone ams: the agent at which the operator runs commands.
+//! The fleet under test. Zone fra: agent lb-1 with an HAProxy and an Envoy, and a Pingora. Zone
+//! lon: agent lb-2 with an HAProxy and an nginx. Zone ams: the agent at which the operator runs
+//! commands.
 
 use std::{
     fmt::Write as _,
@@ -38,7 +39,8 @@ pub(crate) const STATE_LOST: &str = "the balancer stays as it is";
 /// One fleet at a time: several would distort each other's figures.
 pub(crate) static TURN: Mutex<()> = Mutex::const_new(());
 
-/// The names of all balancers. Pingora is among them if `PINGORA` names a build of `examples/pingora`, as in `.ci/release`.
+/// The names of all balancers. Pingora is among them if `PINGORA` names a build of
+/// `examples/pingora`, as in `.ci/release`.
 pub(crate) fn all_balancers() -> Vec<&'static str> {
     let mut all = vec!["haproxy-1", "haproxy-2", "envoy", "nginx"];
     if std::env::var_os("PINGORA").is_some() {
@@ -65,7 +67,8 @@ impl Site {
         Self::start_with(balancers, "").await
     }
 
-    /// `settings` continue each agent's table `[agent]`. With any, Pingora gets a floor of half and a network.
+    /// `settings` continue each agent's table `[agent]`. With any, Pingora gets a floor of half and
+    /// a network.
     pub(crate) async fn start_with(balancers: &[&'static str], settings: &str) -> Option<Self> {
         Self::start_as(balancers, settings, Roles::Off).await
     }
@@ -142,7 +145,8 @@ impl Site {
         Some(site)
     }
 
-    /// Like the first node of many clusters, lb-2 has no seeds, so it founds a cluster whenever it starts alone.
+    /// Like the first node of many clusters, lb-2 has no seeds, so it founds a cluster whenever it
+    /// starts alone.
     async fn configure(&self, settings: &str, roles: Roles) {
         self.desk.grant(NODES[OPERATOR].0, "operator");
         let mut seeds = Vec::new();

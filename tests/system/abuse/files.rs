@@ -175,7 +175,8 @@ fn a16_what_is_there_is_replaced_and_not_written_through() {
     let (here, elsewhere) = (dir.path().join("here"), dir.path().join("elsewhere"));
     fs::create_dir(&here).unwrap();
     fs::write(&elsewhere, "precious").unwrap();
-    // A link to another's file, an open one, one that nobody may write, and one that another process has open.
+    // A link to another's file, an open one, one that nobody may write, and one that another
+    // process has open.
     symlink(&elsewhere, here.join("key.pem")).unwrap();
     symlink(dir.path().join("nowhere"), here.join("crl.pem")).unwrap();
     fs::write(here.join("ca.pem"), "old").unwrap();

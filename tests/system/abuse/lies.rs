@@ -204,7 +204,8 @@ async fn w17_nobody_forgets_or_covers_what_another_has_written() {
     .await;
     assert_eq!(world.stats().gossip.counters.claims_forged, before + 1);
     assert!(world.victim().is_alive(&id("n1")));
-    // The peer claims to know all of the victim's future dots. The victim raises its epoch, so its writes count.
+    // The peer claims to know all of the victim's future dots. The victim raises its epoch, so its
+    // writes count.
     let everything: wire::Dots = (
         ("kept".into(), false),
         "n1".into(),
@@ -509,7 +510,8 @@ async fn w27_a_second_hello_and_words_before_the_welcome_end_the_connection() {
                 .await
                 .unwrap();
         }
-        tokio::time::sleep(Duration::from_millis(100)).await; // both are there before the rest of the hello
+        // Both are there before the rest of the hello.
+        tokio::time::sleep(Duration::from_millis(100)).await;
         send.write_all(&hello[9..]).await.unwrap();
         let ended = end_of(&connection).await;
         assert_eq!(

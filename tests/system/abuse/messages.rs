@@ -238,7 +238,8 @@ async fn w05_more_bytes_and_double_fields_are_refused_and_wide_numbers_are_not()
     )
     .await;
     assert_eq!(world.stats().gossip.counters.malformed, before + 2);
-    // Numbers in more bytes than they need, and a struct by the names of its fields: both mean what they say.
+    // Numbers in more bytes than they need, and a struct by the names of its fields: both mean what
+    // they say.
     let acks = peer.count(wire::ACK);
     let wide = b"\x92\xcf\0\0\0\0\0\0\0\x05\x93\xcd\0\x01\xce\0\0\0\x02\xc2";
     let named = b"\x82\xa3seq\x06\xa7digests\x93\x01\x02\xc2";

@@ -1,5 +1,5 @@
-//! Attacks local nodes with a malicious peer built on bare quinn and rustls, and with bad files and calls.
-//! Each test is named after its case in `README.md`.
+//! Attacks local nodes with a malicious peer built on bare quinn and rustls, and with bad files and
+//! calls. Each test is named after its case in `README.md`.
 
 mod callers;
 mod device;

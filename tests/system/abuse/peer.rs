@@ -1,4 +1,5 @@
-//! A scriptable bad peer on bare quinn and rustls, with any certificate. It answers pings only on request.
+//! A scriptable bad peer on bare quinn and rustls, with any certificate. It answers pings only on
+//! request.
 
 use std::{
     collections::BTreeMap,
@@ -289,8 +290,8 @@ impl Peer {
             .count()
     }
 
-    /// Proof that everything sent before was looked at: a ping that is answered. Pings of its own are numbered
-    /// from the top.
+    /// Proof that everything sent before was looked at: a ping that is answered. Pings of its own
+    /// are numbered from the top.
     pub(crate) async fn settle(&self) {
         let seq = u64::MAX - u64::try_from(self.count(wire::ACK)).unwrap();
         let answered = || {

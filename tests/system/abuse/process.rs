@@ -1,4 +1,5 @@
-//! Runs the victim in a child process, so that its memory and CPU time can be measured apart from the bad peer's.
+//! Runs the victim in a child process, so that its memory and CPU time can be measured apart from
+//! the bad peer's.
 
 use std::{net::SocketAddr, path::PathBuf, process::Stdio};
 
@@ -14,7 +15,8 @@ use crate::{
     },
 };
 
-/// Names the directory of the child's configuration. Not `PHALANX_…`, or it would be one of its settings.
+/// Names the directory of the child's configuration. Not `PHALANX_…`, or it would be one of its
+/// settings.
 const VARIABLE: &str = "ABUSE_VICTIM_DIR";
 pub(crate) struct Victim {
     worker: Worker,
@@ -74,7 +76,8 @@ impl Victim {
         std::fs::read_to_string(format!("/proc/{}/{name}", self.worker.id())).unwrap()
     }
 
-    /// Resident memory in bytes, without the pages of the program's file, which the system maps and drops at will.
+    /// Resident memory in bytes, without the pages of the program's file, which the system maps and
+    /// drops at will.
     pub(crate) fn memory(&self) -> u64 {
         let status = self.file("status");
         let line = status

@@ -26,8 +26,8 @@ use crate::{
     },
 };
 
-/// Sends as fast as the other side's socket takes it: what does not fit would be dropped by the system, and
-/// prove nothing.
+/// Sends as fast as the other side's socket takes it: what does not fit would be dropped by the
+/// system, and prove nothing.
 async fn pour(from: &UdpSocket, to: SocketAddr, packets: impl Iterator<Item = Vec<u8>>) {
     for (number, packet) in packets.enumerate() {
         while from
@@ -209,7 +209,8 @@ async fn q13_unknown_versions_and_spoofed_negotiations_change_nothing() {
         std::iter::repeat_n(unknown.clone(), 100),
     )
     .await;
-    // A negotiation that nobody asked for, as if from a peer of a connection that stands: version 0.
+    // A negotiation that nobody asked for, as if from a peer of a connection that stands:
+    // version 0.
     let mut negotiation = unknown[..16].to_vec();
     negotiation[1..5].fill(0);
     negotiation.extend([0, 0, 0, 9]);
@@ -487,7 +488,8 @@ async fn q03_one_certificate_gets_no_more_handshakes_than_its_address_may_have()
     flood.iter().for_each(tokio::task::JoinHandle::abort);
     let (took, used) = (begun.elapsed(), victim.ticks() - ticks);
     let took_ms = u64::try_from(took.as_millis()).unwrap();
-    // An address pays once it is proved, so those under way when its share ends are let in yet: one for each task.
+    // An address pays once it is proved, so those under way when its share ends are let in yet: one
+    // for each task.
     let most = 160 + 32 + took_ms / 50 + 1;
     let done = done.load(Relaxed) as u64;
     assert!(done <= most, "{done} handshakes in {took:?}");
@@ -515,7 +517,8 @@ async fn q04_handshakes_that_are_never_ended_are_given_up_after_five_seconds() {
     for (source, packets) in sources.iter().cycle().zip(handshakes) {
         pour(source, door, packets.into_iter()).await;
     }
-    // Each look counts anew: on a busy machine the first handshakes are given up before the last ones arrive.
+    // Each look counts anew: on a busy machine the first handshakes are given up before the last
+    // ones arrive.
     until("all are seen and given up", || {
         let net = world.stats().net;
         let seen = net.handshakes_seen - before.handshakes_seen;

@@ -3,7 +3,8 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, fs, path::PathBuf};
 
-/// A case's number, what is tried, the outcome, and its tests. A test without a path is in this target.
+/// A case's number, what is tried, the outcome, and its tests. A test without a path is in this
+/// target.
 struct Case(
     &'static str,
     &'static str,

@@ -1,4 +1,5 @@
-//! TLS and certificate cases that need a bare peer. See also `tests/api/strangers.rs` and `tests/api/security.rs`.
+//! TLS and certificate cases that need a bare peer. See also `tests/api/strangers.rs` and
+//! `tests/api/security.rs`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -281,7 +282,8 @@ async fn b12_a_resumed_session_has_no_early_data_and_ends_with_its_certificate()
         quinn::ClientConfig::new(Arc::new(crypto)),
         world.mask("a-returner"),
     );
-    // Each connection lasts two seconds, for want of a hello. A full handshake would end in a TLS alert instead.
+    // Each connection lasts two seconds, for want of a hello. A full handshake would end in a TLS
+    // alert instead.
     for _ in 0..8 {
         let connecting = mask
             .endpoint

@@ -1,4 +1,5 @@
-//! Wire messages encoded independently of the library, so that a bad peer can send what the library never would.
+//! Wire messages encoded independently of the library, so that a bad peer can send what the library
+//! never would.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 

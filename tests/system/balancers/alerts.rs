@@ -1,6 +1,8 @@
-//! The rules of `contrib/alerts.yml` fire in a real Prometheus that scrapes real agents, and the dashboard's queries run.
+//! The rules of `contrib/alerts.yml` fire in a real Prometheus that scrapes real agents, and the
+//! dashboard's queries run.
 //!
-//! Prometheus scrapes two clusters: the job `troubled` has every fault, and the job `healthy` has none.
+//! Prometheus scrapes two clusters: the job `troubled` has every fault, and the job `healthy` has
+//! none.
 
 use std::{
     collections::BTreeSet,
@@ -94,7 +96,8 @@ async fn start_healthy(desk: &Desk, ports: &Ports, haproxy: &Program) -> Agent {
     agent
 }
 
-/// Starts `lb-1` with the faulty balancers and a frozen `lb-2`. `lb-3` joins with a balancer, and leaves.
+/// Starts `lb-1` with the faulty balancers and a frozen `lb-2`. `lb-3` joins with a balancer, and
+/// leaves.
 ///
 /// `lb-1` has no floor, which would keep failing backends ready.
 async fn start_troubled(desk: &Desk, ports: &Ports, haproxies: &[&str]) -> [Agent; 2] {
@@ -115,7 +118,8 @@ async fn start_troubled(desk: &Desk, ports: &Ports, haproxies: &[&str]) -> [Agen
     desk.configure("lb-1", "bind-port = 0", &settings);
     let one = desk.start_configured("lb-1").await;
     let joining = format!("bind-port = 0\nseeds = ['{}']", one.address);
-    fs::create_dir_all(desk.path("state/.lb-2.state.phalanx-new")).unwrap(); // in the place of the file's draft
+    // In the place of the file's draft.
+    fs::create_dir_all(desk.path("state/.lb-2.state.phalanx-new")).unwrap();
     let unsaved = format!("{joining}\nstate-dir = 'state'\npersist-state = true");
     desk.configure(
         "lb-2",
@@ -205,7 +209,8 @@ fn exchange(server: SocketAddr, requests: &str) -> String {
     io::read_to_string(stream).unwrap()
 }
 
-/// The rules with each `for` and a subquery's step cut to a second, and a day's age of a drain to two seconds.
+/// The rules with each `for` and a subquery's step cut to a second, and a day's age of a drain to
+/// two seconds.
 fn hastened_rules() -> String {
     let hasten = |line: &str| match line.split_once("for: ") {
         Some((indent, _)) if indent.trim().is_empty() => format!("{indent}for: 1s\n"),
@@ -227,13 +232,15 @@ impl Prometheus {
             "source_labels": ["__name__", "node_id"], "regex": "phalanx_build_info;lb-2",
             "target_label": "version", "replacement": "0.0.0",
         });
-        // A real overflow takes 16,384 denied keys within five seconds, which a busy machine does not manage. So a counter
-        // of lb-2 that always grows stands in; lb-2 has no port for limits, and thus no such series of its own.
+        // A real overflow takes 16,384 denied keys within five seconds, which a busy machine does
+        // not manage. So a counter of lb-2 that always grows stands in; lb-2 has no port for
+        // limits, and thus no such series of its own.
         let overflows = json!({
             "source_labels": ["__name__", "node_id"], "regex": "phalanx_probes_total;lb-2",
             "target_label": "__name__", "replacement": "phalanx_limit_overflows_total",
         });
-        // Enforcing roles would keep this cluster from taking the test's orders, so another counter stands in here too.
+        // Enforcing roles would keep this cluster from taking the test's orders, so another counter
+        // stands in here too.
         let no_refusals = json!({
             "source_labels": ["__name__", "node_id"], "regex": "phalanx_orders_refused_total;lb-2", "action": "drop",
         });
@@ -353,7 +360,8 @@ impl Prometheus {
         );
     }
 
-    /// Prometheus accepts every query, and has data for those of the rows on backends, balancers and limits.
+    /// Prometheus accepts every query, and has data for those of the rows on backends, balancers
+    /// and limits.
     fn assert_dashboard_works(&self) {
         let dashboard: Value =
             serde_json::from_str(include_str!("../../../contrib/grafana.json")).unwrap();
@@ -412,7 +420,8 @@ async fn alerts_fire_for_each_fault_and_not_for_a_healthy_agent() {
     drop(stopped);
     give_orders(&desk, &one, backends[0].address);
 
-    // A check that no rule matches is no fault while others match. Those have a rate only after two scrapes.
+    // A check that no rule matches is no fault while others match. Those have a rate only after two
+    // scrapes.
     until("Prometheus has a rate of matched checks", || {
         check_limit(ports.healthy_limits, "api", 1);
         let matched =

@@ -1,4 +1,5 @@
-//! Orders, addresses and freezing at the floor, with real balancers under traffic. No request may fail.
+//! Orders, addresses and freezing at the floor, with real balancers under traffic. No request may
+//! fail.
 
 use std::{
     io::Write as _,
@@ -25,7 +26,8 @@ const SETTINGS: &str =
 async fn site(balancers: &[&'static str]) -> Option<Site> {
     let site = Site::start_with(balancers, SETTINGS).await?;
     site.serves().await;
-    site.load.iter().for_each(|load| drop(load.faults())); // from before the balancers had their backends
+    // From before the balancers had their backends.
+    site.load.iter().for_each(|load| drop(load.faults()));
     Some(site)
 }
 

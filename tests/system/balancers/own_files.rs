@@ -9,7 +9,8 @@ use crate::support::{
 };
 
 impl Host {
-    /// Starts an HAProxy with these servers, and then its agent. Nothing is listed, and there is no traffic.
+    /// Starts an HAProxy with these servers, and then its agent. Nothing is listed, and there is no
+    /// traffic.
     async fn with_servers(settings: &str, servers: &str) -> Option<Self> {
         let mut host =
             Self::new(|desk, backends| Program::haproxy(desk, "haproxy", backends)).await?;

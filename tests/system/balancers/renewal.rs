@@ -9,8 +9,9 @@ use crate::support::{
     wait::until,
 };
 
-/// A renewal begins with a third of the lifetime left. One whose issuer is killed under it ends after the 5 s that a
-/// handshake or a request may take, and must still succeed at the other issuer before the warning of expiry.
+/// A renewal begins with a third of the lifetime left. One whose issuer is killed under it ends
+/// after the 5 s that a handshake or a request may take, and must still succeed at the other issuer
+/// before the warning of expiry.
 const LIFETIME: &str = "lifetime = '30s'";
 
 /// How often an issuer has begun to serve, which it does only after its agent is ready.
@@ -92,8 +93,9 @@ async fn thirty_renewals_at_issuers_that_are_killed_in_turn_cost_no_request_and_
             events.iter().any(|event| event["kind"] == "node-join"),
             "{events:?}"
         );
-        // A suspicion proves nothing here. Probes follow the round trips, so a process that is stalled for 0.2 s is
-        // rightly suspected. `tests/api/reload.rs` shows within one process that a renewal causes none.
+        // A suspicion proves nothing here. Probes follow the round trips, so a process that is
+        // stalled for 0.2 s is rightly suspected. `tests/api/reload.rs` shows within one process
+        // that a renewal causes none.
         let bad = events.iter().find(|event| {
             ["node-dead", "identity-expiring"].contains(&event["kind"].as_str().unwrap())
         });

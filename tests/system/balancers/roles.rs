@@ -1,4 +1,5 @@
-//! A plain member tries every order against real balancers under traffic, with roles enforced. No balancer may change.
+//! A plain member tries every order against real balancers under traffic, with roles enforced. No
+//! balancer may change.
 
 use std::{fs, time::Instant};
 
@@ -89,7 +90,8 @@ async fn malicious_peer(site: &Site, agent: usize, name: &str) -> Peer {
     mask.join(site.agents[agent].address.parse().unwrap()).await
 }
 
-/// Runs a push-pull that asks for all orders, and has these parts as its delta. Returns the agent's batches.
+/// Runs a push-pull that asks for all orders, and has these parts as its delta. Returns the agent's
+/// batches.
 async fn push_pull(peer: &Peer, parts: &[Vec<u8>]) -> Vec<SignedBatch> {
     let (types, none) = (GUARDED.map(|name| (name, false)), [0_u8; 0]);
     let open = wire::part(wire::OPEN, &(0, 0, types.map(|of| (of, 1)), none));
@@ -125,7 +127,8 @@ async fn push_pull(peer: &Peer, parts: &[Vec<u8>]) -> Vec<SignedBatch> {
     panic!("the agent refuses every push-pull");
 }
 
-/// The operator's batch as it was, with another value, as a deletion, without its signature, and as superseded.
+/// The operator's batch as it was, with another value, as a deletion, without its signature, and as
+/// superseded.
 fn abuses_of(batch: &SignedBatch, address: &str) -> Vec<SignedBatch> {
     let changed = |change: &dyn Fn(&mut SignedRecord)| {
         let mut batch = batch.clone();
@@ -223,7 +226,8 @@ async fn no_order_of_a_plain_member_changes_a_balancer() {
     site.none_uses(drained).await;
     captured.extend(push_pull(&spy, &[]).await);
     assert_eq!(captured.len(), 2 * GUARDED.len());
-    site.load.iter().for_each(|load| drop(load.faults())); // from before the balancers had their backends
+    // From before the balancers had their backends.
+    site.load.iter().for_each(|load| drop(load.faults()));
     let (before, since) = (state(&site), Instant::now());
 
     let orders: [&[&str]; 13] = [

@@ -1,4 +1,5 @@
-//! Rolls backends behind HAProxy, nginx and the hyper proxy, each on a node of its own, under traffic.
+//! Rolls backends behind HAProxy, nginx and the hyper proxy, each on a node of its own, under
+//! traffic.
 //!
 //! Files hold the roll's commands, so that a test decides when each step ends.
 
@@ -29,7 +30,8 @@ use crate::support::{
 };
 
 const NAMES: [&str; 4] = ["web-1", "web-2", "web-3", "web-4"];
-/// The file `NAME.down` exists from the beginning of a deploy until the test has restarted that backend.
+/// The file `NAME.down` exists from the beginning of a deploy until the test has restarted that
+/// backend.
 const RUN: &str = r#"touch "$BACKEND.down"; while [ -e "$BACKEND.hold" ]; do sleep 0.05; done"#;
 const READY: &str = r#"test ! -e "$BACKEND.down""#;
 const ROLL: [&str; 8] = [
@@ -198,8 +200,8 @@ async fn start_proxy(desk: &Desk, seeds: &str, front: SocketAddr) -> Process {
     proxy
 }
 
-/// Plays a backend's restarts. Each lasts for half a second, and while a file `NAME.bad` exists. The task ends if
-/// a request arrives meanwhile.
+/// Plays a backend's restarts. Each lasts for half a second, and while a file `NAME.bad` exists.
+/// The task ends if a request arrives meanwhile.
 fn restart_on_deploy(desk: &Desk, backend: Backend) -> JoinHandle<()> {
     let [down, bad, sick] =
         ["down", "bad", "sick"].map(|ending| desk.path(&format!("{}.{ending}", backend.name)));
@@ -267,7 +269,8 @@ async fn two_rolls_at_once_and_a_release_that_never_becomes_ready_lose_no_reques
     fleet.has_lost_nothing().await;
 }
 
-/// Lets each balancer pass `WebSockets` on, and keep a client with the cookie `S` at one backend. Adds Envoy.
+/// Lets each balancer pass `WebSockets` on, and keep a client with the cookie `S` at one backend.
+/// Adds Envoy.
 fn with_websockets_and_cookies(desk: &Desk, programs: &mut Vec<Program>) -> Option<()> {
     programs.push(Program::envoy(desk)?);
     let edit = |file: &str, from: &str, to: &str| {
@@ -292,7 +295,8 @@ fn with_websockets_and_cookies(desk: &Desk, programs: &mut Vec<Program>) -> Opti
     let upgrade =
         "proxy_set_header Connection $http_connection; proxy_set_header Upgrade $http_upgrade;";
     edit("nginx.conf", r#"proxy_set_header Connection "";"#, upgrade);
-    // By default nginx closes a silent WebSocket after a minute, which a roll on a busy machine may take.
+    // By default nginx closes a silent WebSocket after a minute, which a roll on a busy machine may
+    // take.
     edit(
         "nginx.conf",
         "    include",

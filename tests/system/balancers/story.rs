@@ -40,7 +40,8 @@ fn print(what: &str, times: Vec<(&str, Duration)>) {
     }
 }
 
-/// The backend fails its checks but keeps answering, so that late requests can be seen. Every checker takes up to 1 s.
+/// The backend fails its checks but keeps answering, so that late requests can be seen. Every
+/// checker takes up to 1 s.
 async fn a_backend_fails_and_recovers(site: &Site) {
     if site
         .programs

@@ -1,4 +1,5 @@
-//! A node without a balancer shows what HAProxy and nginx do with each backend, and orders count only those that work.
+//! A node without a balancer shows what HAProxy and nginx do with each backend, and orders count
+//! only those that work.
 
 use std::sync::atomic::Ordering::SeqCst;
 

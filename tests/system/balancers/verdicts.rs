@@ -17,7 +17,8 @@ async fn another_haproxys_finding_steers_only_the_same_service_where_it_is_unche
     );
     let (head, _) = HAPROXY_CFG.split_once("frontend").unwrap();
     let (mut programs, mut agents) = (Vec::new(), Vec::<Agent>::new());
-    // The first HAProxy finds the server `two` failing in all its sections. The second checks some of them itself.
+    // The first HAProxy finds the server `two` failing in all its sections. The second checks some
+    // of them itself.
     let failing = "check port 1 inter 100ms";
     let first = [
         ("judged", failing),

@@ -1,4 +1,5 @@
-//! Agents at two sites behind NAT that reach a hub but not each other, with an HAProxy at the second site.
+//! Agents at two sites behind NAT that reach a hub but not each other, with an HAProxy at the
+//! second site.
 
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
@@ -96,7 +97,8 @@ impl Sites {
     }
 }
 
-/// Starts two agents at each site. A gateway keeps source ports, so the agents behind it use different ones.
+/// Starts two agents at each site. A gateway keeps source ports, so the agents behind it use
+/// different ones.
 async fn start(net: &mut Net) -> (Relay, Sites) {
     let mut sites = Sites {
         processes: Vec::new(),

@@ -1,4 +1,5 @@
-//! Nodes whose configured or detected address is a loopback, with peers on other hosts and on their own.
+//! Nodes whose configured or detected address is a loopback, with peers on other hosts and on their
+//! own.
 
 use phalanx::EventKind;
 

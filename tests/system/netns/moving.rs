@@ -1,4 +1,5 @@
-//! Hosts that get another address: under a node that runs, and between its crash and its next start.
+//! Hosts that get another address: under a node that runs, and between its crash and its next
+//! start.
 
 use std::time::{Duration, Instant};
 

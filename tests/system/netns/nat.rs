@@ -39,7 +39,8 @@ fn translate(gate: &Host, ports: &str) {
     ));
 }
 
-/// Starts all four with one seed: the first outside, or the gate, behind which the second is then dialled by all others.
+/// Starts all four with one seed: the first outside, or the gate, behind which the second is then
+/// dialled by all others.
 async fn start(desk: &Desk, hosts: &[Host], seed: u8, inner: &str) -> Vec<Node> {
     let mut nodes = Vec::new();
     for (host, number) in hosts.iter().zip(1..) {
@@ -71,7 +72,8 @@ async fn forget(seed: u8, who: &str) {
     })
     .await;
 
-    // Other ports from now on; and all that was remembered is forgotten, as it is when the link goes down.
+    // Other ports from now on; and all that was remembered is forgotten, as it is when the link
+    // goes down.
     translate(&gate, "to :40000-50000 random");
     gate.ip(&format!(
         "link set eth0 down\nlink set eth0 up\nroute add default via {OUTSIDE}.254"

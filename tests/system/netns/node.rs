@@ -55,7 +55,8 @@ impl Look {
 }
 
 impl Desk {
-    /// Writes the certificate and configuration of a node of the library, the settings `more` included.
+    /// Writes the certificate and configuration of a node of the library, the settings `more`
+    /// included.
     pub(crate) fn plan(&self, name: &str, seeds: &[&str], more: &str) -> Plan {
         self.certify(name);
         let config = self.path(name).join("node.toml");

@@ -1,6 +1,6 @@
-//! The network between data centres, where the kernel cannot delay or lose packets: the router between them takes in what
-//! goes from one to another, and a relay on it sends that on in the sender's name, if and when it arrives. Nodes see nothing
-//! of it but the time it takes.
+//! The network between data centres, where the kernel cannot delay or lose packets: the router
+//! between them takes in what goes from one to another, and a relay on it sends that on in the
+//! sender's name, if and when it arrives. Nodes see nothing of it but the time it takes.
 
 use std::{
     collections::BTreeMap,
@@ -91,7 +91,8 @@ pub(crate) async fn serve(words: &str) {
     }
 }
 
-/// A socket with the address of another host: it receives what is for that host, and sends in its name.
+/// A socket with the address of another host: it receives what is for that host, and sends in its
+/// name.
 fn socket_of(node: SocketAddr) -> UdpSocket {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP)).unwrap();
     socket.set_ip_transparent_v4(true).unwrap();

@@ -1,7 +1,9 @@
-//! A node behind a slow or lossy link, with two peers beyond it. The cases run at the same time, since they mostly wait.
+//! A node behind a slow or lossy link, with two peers beyond it. The cases run at the same time,
+//! since they mostly wait.
 //!
-//! Times are printed for the manual, and not asserted. They depend on the packets that the link drops: a trial of a second
-//! peer may restart a value, and so double a short transfer. `src/dev/sim/tests/slow_links.rs` bounds them in virtual time.
+//! Times are printed for the manual, and not asserted. They depend on the packets that the link
+//! drops: a trial of a second peer may restart a value, and so double a short transfer.
+//! `src/dev/sim/tests/slow_links.rs` bounds them in virtual time.
 
 use std::{
     sync::OnceLock,
@@ -177,7 +179,8 @@ impl Site {
 
 async fn joins(link: Link, len: u32) {
     let mut site = Site::new(link).await;
-    // The warning needs a dozen reports of progress, and behind a policer the bytes become readable in few, large steps.
+    // The warning needs a dozen reports of progress, and behind a policer the bytes become readable
+    // in few, large steps.
     let total = if is_full_size() { 1_000_000 } else { 500_000 };
     let count = total / len;
     site.write(0, count, len).await;

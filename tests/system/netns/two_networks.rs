@@ -1,5 +1,6 @@
-//! Hosts with a network for their management, which has the default route and where nobody reaches another, and one for
-//! the cluster; and hosts without a default route, as containers in an internal network are.
+//! Hosts with a network for their management, which has the default route and where nobody reaches
+//! another, and one for the cluster; and hosts without a default route, as containers in an
+//! internal network are.
 
 use std::fs;
 
@@ -101,7 +102,8 @@ fn four_hosts(net: &mut Net, router: &Host) -> [Host; 4] {
     })
 }
 
-/// Checks that four nodes advertise their addresses in the cluster's network, and replicate without their seed.
+/// Checks that four nodes advertise their addresses in the cluster's network, and replicate without
+/// their seed.
 async fn assert_four_reach_one_another(mut nodes: Vec<Node>) {
     until_seen(&mut nodes, "all are where they are reached", |seen| {
         are_there(seen, &[1, 2, 3, 4])

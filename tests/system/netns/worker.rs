@@ -19,7 +19,8 @@ use crate::{
     },
 };
 
-/// Says which role a process has, and what it needs to know for it. Not `PHALANX_…`, or it would be a setting.
+/// Says which role a process has, and what it needs to know for it. Not `PHALANX_…`, or it would be
+/// a setting.
 const ROLE: &str = "NETNS_ROLE";
 
 impl Worker {

@@ -1,5 +1,5 @@
-//! Three data centres with four nodes each, and 40 ms, losses and packets out of order between them. One of them is cut off,
-//! and comes back.
+//! Three data centres with four nodes each, and 40 ms, losses and packets out of order between
+//! them. One of them is cut off, and comes back.
 
 use std::{
     net::SocketAddr,

@@ -1,4 +1,5 @@
-//! The complete proxy of `examples/hyper_proxy.rs`. The test plays both the visitor and the backend.
+//! The complete proxy of `examples/hyper_proxy.rs`. The test plays both the visitor and the
+//! backend.
 
 use std::{net::SocketAddr, process::Command};
 

@@ -68,7 +68,8 @@ impl Faulty {
 fn listen(address: SocketAddr, backlog: u32) -> TcpListener {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
-    socket.set_reuseport(true).unwrap(); // a child that is being forked may still have the last listener
+    // A child that is being forked may still have the last listener.
+    socket.set_reuseport(true).unwrap();
     socket.bind(address).unwrap();
     socket.listen(backlog).unwrap()
 }

@@ -1,5 +1,6 @@
-//! Tests a program's pool among real programs: `twin` beside nginx and Envoy, `upstreams` in front of nginx and tonic, and
-//! `example` and `grpc` as the examples have it. `faulty` and `shop` have the backends.
+//! Tests a program's pool among real programs: `twin` beside nginx and Envoy, `upstreams` in front
+//! of nginx and tonic, and `example` and `grpc` as the examples have it. `faulty` and `shop` have
+//! the backends.
 
 mod example;
 mod faulty;

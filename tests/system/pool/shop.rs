@@ -1,4 +1,5 @@
-//! A sound backend with pages, streams and downloads, behind a firewall that can forget its connections.
+//! A sound backend with pages, streams and downloads, behind a firewall that can forget its
+//! connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};

@@ -1,4 +1,5 @@
-//! The example proxy and its twin get the same backends, traffic and faults. `--nocapture` shows the table.
+//! The example proxy and its twin get the same backends, traffic and faults. `--nocapture` shows
+//! the table.
 
 mod visitors;
 
@@ -15,7 +16,8 @@ use crate::support::{agents::Desk, balancers::Program};
 
 const USERS: usize = 3;
 const REQUESTS_EACH: usize = 100;
-/// Five errors set a backend aside, while the other users may be on their way to it, and a few trials follow.
+/// Five errors set a backend aside, while the other users may be on their way to it, and a few
+/// trials follow.
 const TO_NOTICE: usize = 5 + (USERS - 1) + 3;
 const COMMON: [Fault; 6] = [
     Fault::Refused,

@@ -1,5 +1,6 @@
-//! This build next to a release, whose program `RELEASED_PHALANX` names. `.ci/release releases` builds each from the
-//! repository's history, and `.ci/release arm64` names an emulated agent instead.
+//! This build next to a release, whose program `RELEASED_PHALANX` names. `.ci/release releases`
+//! builds each from the repository's history, and `.ci/release arm64` names an emulated agent
+//! instead.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -451,7 +452,8 @@ async fn a_released_node_shares_orders_under_report_and_receives_them_under_enfo
     let desk = Desk::new();
     desk.configure("lb-1", "bind-port = 0", "");
     let released = start_configured(&desk, &old, "lb-1").await;
-    // The release drops signatures that it does not require, so an enforcing node cannot get its orders back from there.
+    // The release drops signatures that it does not require, so an enforcing node cannot get its
+    // orders back from there.
     let state = "state-dir = 'state'\npersist-state = true";
     let start_operator = async |roles: &str| {
         desk.configure(
@@ -582,8 +584,8 @@ async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
         let has_rule = |agent| desk.json(agent, &["limits"])["rules"][0]["name"] == "quota";
         let is_whole = |agent| desk.status(agent, &NODES) == ["alive"; 3] && has_rule(agent);
         until("all have the rule", || agents.iter().all(is_whole)).await;
-        // The new process gets its share after some seconds. Until then keepers change, and each may grant the last
-        // two tokens again (docs/limit-bounds.md).
+        // The new process gets its share after some seconds. Until then keepers change, and each
+        // may grant the last two tokens again (docs/limit-bounds.md).
         let most = 30 + 2 * NODES.len();
         until("a client gets nearly all of its quota, and no more", || {
             client += 1;
@@ -640,7 +642,8 @@ async fn released_nodes_with_their_old_certificates_share_a_cluster_with_enrolle
     until("all still see all", all_see_all).await;
     assert_eq!(desk.counter(&released, "gossip", "deaths"), 0);
 
-    // The released command keeps the entry for an id, and the released node takes the list that has it.
+    // The released command keeps the entry for an id, and the released node takes the list that has
+    // it.
     run(&desk, &new, "node revoke lb-4", 0);
     run(&desk, &old, "crl publish --out fra/crl.pem", 0);
     desk.ok(&issuer, &["reload"]);
@@ -772,7 +775,8 @@ async fn a_release_obeys_a_prolongation_and_its_removal_wins_over_a_later_one() 
         let removal = json!({ "command": "remove", "state_type": "sessions", "key": "alice" });
         assert_eq!(agent.connect().ask(&removal)["ok"], true);
     } else {
-        // The first release only counts its versions, so it can carry such a removal, but not make one.
+        // The first release only counts its versions, so it can carry such a removal, but not make
+        // one.
         let remover = program_beside(&desk, &agent, "remover").await;
         remover
             .map::<String>("sessions")

@@ -1,7 +1,8 @@
 //! This build starts from the files that each release has stored, and answers as that release did.
 //!
-//! `record.py` has made the recordings. The programs run in a network namespace, since the files name fixed ports. They run on
-//! the clock of the recording, since certificates, tokens and state files age.
+//! `record.py` has made the recordings. The programs run in a network namespace, since the files
+//! name fixed ports. They run on the clock of the recording, since certificates, tokens and state
+//! files age.
 
 use std::{
     fs,
@@ -226,7 +227,8 @@ impl Past {
     }
 }
 
-/// Writes a recorded file. A key is recorded as its private scalar, which is a small number, and its public point.
+/// Writes a recorded file. A key is recorded as its private scalar, which is a small number, and
+/// its public point.
 fn unpack(desk: &Desk, name: &str, file: &Value) {
     let contents = if let Some(scalar) = file["key"].as_u64() {
         let key = from_hex(&format!(
@@ -256,7 +258,8 @@ fn from_hex(hex: &str) -> Vec<u8> {
         .collect()
 }
 
-/// Names the first recorded value that an answer lacks. `{"@like": …}` asks only for a type, and for none if it has `null`.
+/// Names the first recorded value that an answer lacks. `{"@like": …}` asks only for a type, and
+/// for none if it has `null`.
 fn difference(recorded: &Value, now: &Value, path: &str) -> Option<String> {
     let is_same = match (recorded, now) {
         (Value::Object(fields), _) if fields.contains_key("@like") => {

@@ -1,8 +1,9 @@
-//! Counts the instructions of the hottest paths with valgrind, which is independent of the machine's load.
+//! Counts the instructions of the hottest paths with valgrind, which is independent of the
+//! machine's load.
 //!
-//! `.ci/release instructions` runs this, and fails if a path exceeds `tools/instructions.csv` by over 5 %. `--accept` updates
-//! that file. With another compiler than the file names, the counts are only shown, and the stage fails. `flat PATH` prints a
-//! flat profile of one path.
+//! `.ci/release instructions` runs this, and fails if a path exceeds `tools/instructions.csv` by
+//! over 5 %. `--accept` updates that file. With another compiler than the file names, the counts
+//! are only shown, and the stage fails. `flat PATH` prints a flat profile of one path.
 
 use std::{
     collections::BTreeMap,
@@ -180,7 +181,8 @@ fn count(path: &str, times: usize) -> Result<u64, Box<dyn Error>> {
 }
 
 fn valgrind(path: &str, times: usize, out: &Path) -> Result<String, Box<dyn Error>> {
-    // Arguments of another length would move the stack, and so change what `memcpy` costs in the set-up.
+    // Arguments of another length would move the stack, and so change what `memcpy` costs in the
+    // set-up.
     let times = format!("{times:04}");
     let run = Command::new("valgrind")
         .args([

@@ -1,7 +1,8 @@
-//! The limit for anything built on quinn: one datagram goes down a tree with the fanout of `phalanx`.
+//! The limit for anything built on quinn: one datagram goes down a tree with the fanout of
+//! `phalanx`.
 //!
-//! Nothing is acknowledged beyond QUIC's own acks, repeated or stored. A datagram begins with the number of nodes that its
-//! receiver has to serve, which are the next ones on the ring.
+//! Nothing is acknowledged beyond QUIC's own acks, repeated or stored. A datagram begins with the
+//! number of nodes that its receiver has to serve, which are the next ones on the ring.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -75,7 +76,8 @@ fn bind(setup: &Setup) -> Result<Endpoint, Failure> {
     Ok(endpoint)
 }
 
-/// Splits the next `count` nodes into ranges. Yields each relay's distance, and the number of nodes that it serves.
+/// Splits the next `count` nodes into ranges. Yields each relay's distance, and the number of nodes
+/// that it serves.
 fn relays(count: u16) -> impl Iterator<Item = (u16, u16)> {
     let size = count.div_ceil(FANOUT).max(1);
     (1..=count)

@@ -24,7 +24,8 @@ pub enum Product {
     Foca,
 }
 
-/// A product with its settings: its own for a local network, or as close to those of `phalanx` as it can be set.
+/// A product with its settings: its own for a local network, or as close to those of `phalanx` as
+/// it can be set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct System {
     pub product: Product,
@@ -32,8 +33,8 @@ pub struct System {
 }
 
 impl System {
-    /// `phalanx` first. Its defaults are what the others are aligned to; an agent of Serf has no finer setting than a
-    /// profile.
+    /// `phalanx` first. Its defaults are what the others are aligned to; an agent of Serf has no
+    /// finer setting than a profile.
     pub const ALL: [Self; 17] = [
         Self {
             product: Product::Phalanx,

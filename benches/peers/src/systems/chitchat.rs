@@ -1,4 +1,5 @@
-//! `chitchat`: digests and differences on a tick, over UDP, as each node's own keys. It has no encryption.
+//! `chitchat`: digests and differences on a tick, over UDP, as each node's own keys. It has no
+//! encryption.
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 

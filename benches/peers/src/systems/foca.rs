@@ -1,5 +1,5 @@
-//! `foca`: membership and broadcasts as a state machine; the program brings the rest. Here that is the least: UDP, plain,
-//! and a set of what has come before.
+//! `foca`: membership and broadcasts as a state machine; the program brings the rest. Here that is
+//! the least: UDP, plain, and a set of what has come before.
 
 use std::{
     collections::HashSet,

@@ -1,4 +1,5 @@
-//! `iroh-gossip`: Plumtree over QUIC, without relays, discovery or port mapping. It keeps no state and no list of members.
+//! `iroh-gossip`: Plumtree over QUIC, without relays, discovery or port mapping. It keeps no state
+//! and no list of members.
 
 use std::{
     ops::Range,
@@ -24,12 +25,13 @@ use tokio::{runtime::Handle, time::timeout};
 use super::{Node, Observer, Setup, message};
 use crate::Failure;
 
-/// The messages that may wait for the program. The default of 2,048 is a tenth of a second at the higher rates.
+/// The messages that may wait for the program. The default of 2,048 is a tenth of a second at the
+/// higher rates.
 const UNREAD_MAX: usize = 65_536;
 /// A node that takes no message for this long has stalled.
 const STALLED: Duration = Duration::from_secs(2);
-/// The wait before a node asks for an announced message, across zones. It gives faster updates than the default of 80 ms,
-/// and 400 ms gives much slower ones.
+/// The wait before a node asks for an announced message, across zones. It gives faster updates than
+/// the default of 80 ms, and 400 ms gives much slower ones.
 const FAR_GRAFT_TIMEOUT: Duration = Duration::from_millis(10);
 
 pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {

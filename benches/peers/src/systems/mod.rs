@@ -1,5 +1,5 @@
-//! The systems that are compared, behind one small trait. Here: which there are, how a node of one is asked for, and
-//! what it tells. No rule of any of them.
+//! The systems that are compared, behind one small trait. Here: which there are, how a node of one
+//! is asked for, and what it tells. No rule of any of them.
 
 mod agent;
 mod bare_quinn;
@@ -112,7 +112,8 @@ pub trait Node: Send + Sync {
     /// Writes updates, and has them spread. Returns once it may write more.
     fn write(&self, updates: Range<u64>);
 
-    /// Has these in its state, changed so many times; whoever compares state with it is to find them.
+    /// Has these in its state, changed so many times; whoever compares state with it is to find
+    /// them.
     fn load(&self, _updates: Range<u64>, _changed: u64) {
         unreachable!("only nodes of this process that keep state are loaded");
     }
@@ -192,7 +193,8 @@ impl Observer {
         }
     }
 
-    /// Stores the update in a message: a key, and then its value. A line of a server's own protocol is skipped.
+    /// Stores the update in a message: a key, and then its value. A line of a server's own protocol
+    /// is skipped.
     pub fn message(&self, message: &[u8]) {
         if let Ok(text) = str::from_utf8(message)
             && let Some((key, value)) = text.split_at_checked(KEY_LEN)

@@ -1,4 +1,5 @@
-//! Core NATS: a full mesh of servers with mutual TLS. It keeps no state and repeats nothing beyond what TCP does.
+//! Core NATS: a full mesh of servers with mutual TLS. It keeps no state and repeats nothing beyond
+//! what TCP does.
 //!
 //! The clients answer no `PING`, which a server tolerates for four minutes.
 

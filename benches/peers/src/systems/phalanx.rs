@@ -56,7 +56,8 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
     Ok(Box::new(Started { cluster, map }))
 }
 
-/// Passes updates and deaths to `observer`. Updates are read by a task, as those of `iroh-gossip` are.
+/// Passes updates and deaths to `observer`. Updates are read by a task, as those of `iroh-gossip`
+/// are.
 fn listen(cluster: &Cluster, setup: &Setup, observer: Observer) -> Result<(), Failure> {
     let product = setup.system.product;
     if product == Product::PhalanxProvider {

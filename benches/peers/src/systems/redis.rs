@@ -1,4 +1,5 @@
-//! A Redis primary with replicas, mutual TLS between them, and no Sentinel. It saves nothing to disk.
+//! A Redis primary with replicas, mutual TLS between them, and no Sentinel. It saves nothing to
+//! disk.
 
 use std::{fs, net::SocketAddr, process::Command};
 

@@ -1,5 +1,5 @@
-//! HashiCorp's Serf: an agent for each node, as its package installs it, with its profile for a local network and a
-//! shared key. Orders and news go over the agent's own RPC.
+//! HashiCorp's Serf: an agent for each node, as its package installs it, with its profile for a
+//! local network and a shared key. Orders and news go over the agent's own RPC.
 
 use std::{
     io::{BufReader, Write as _},

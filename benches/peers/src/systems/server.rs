@@ -1,4 +1,5 @@
-//! A node that is a server process with two clients: one writes updates, and one reads them as lines of text.
+//! A node that is a server process with two clients: one writes updates, and one reads them as
+//! lines of text.
 
 use std::{
     io::{self, Write},

@@ -114,7 +114,8 @@ impl StoreNode {
 
     pub fn count(&mut self) -> Result<u64, Failure> {
         if self.is_redis() {
-            return Ok(self.ask("DBSIZE\r\n")?[1..].trim().parse().unwrap_or(0)); // a loading replica refuses
+            // A loading replica refuses.
+            return Ok(self.ask("DBSIZE\r\n")?[1..].trim().parse().unwrap_or(0));
         }
         let answer: Value = serde_json::from_str(&self.ask("{\"command\":\"keys\"}\n")?)?;
         let of_type = answer["types"]

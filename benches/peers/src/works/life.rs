@@ -1,5 +1,5 @@
-//! A cluster's life: it starts, an update goes round, nothing happens for a while, a node dies, another stands still,
-//! and the machine has too much to do.
+//! A cluster's life: it starts, an update goes round, nothing happens for a while, a node dies,
+//! another stands still, and the machine has too much to do.
 
 use std::{
     collections::BTreeSet,
@@ -80,7 +80,8 @@ pub(super) fn live(case: &Case) -> Result<(), Failure> {
         updates::on_loopback(&fleet, case)?;
     }
     if case.does(Work::Idle) {
-        // For half a minute pings carry news of who has joined, which is not what standing by costs.
+        // For half a minute pings carry news of who has joined, which is not what standing by
+        // costs.
         fleet.rest(Duration::from_secs(if case.quick { 20 } else { 15 }));
         idle(&fleet, case, case.size - children, memory)?;
     }
@@ -191,7 +192,8 @@ fn freeze(fleet: &Fleet, span: Duration) -> Result<usize, Failure> {
     machine::signal(process, Signal::STOP)?;
     let mut deaths = declared_dead(fleet, span);
     machine::signal(process, Signal::CONT)?;
-    deaths.extend(declared_dead(fleet, Duration::from_secs(8))); // long enough for a suspicion to end
+    // Long enough for a suspicion to end.
+    deaths.extend(declared_dead(fleet, Duration::from_secs(8)));
     fleet.until_all_see(fleet.nodes.len(), Duration::from_secs(30));
     Ok(deaths.len())
 }

@@ -1,6 +1,6 @@
-//! The works that every system is given, and what is told of each. `life` a cluster from its start to a crash · `state`
-//! what comparing and handing over state costs · `rate` how many updates a second are kept up with · `updates`, `series` the
-//! time that an update takes.
+//! The works that every system is given, and what is told of each. `life` a cluster from its start
+//! to a crash · `state` what comparing and handing over state costs · `rate` how many updates a
+//! second are kept up with · `updates`, `series` the time that an update takes.
 
 mod life;
 pub mod rate;

@@ -1,4 +1,5 @@
-//! How many updates a second one node can write so that eight others receive each of them, and do not fall behind.
+//! How many updates a second one node can write so that eight others receive each of them, and do
+//! not fall behind.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,8 @@ use crate::{
     systems::Reporting,
 };
 
-/// The range of the search. Systems that gossip in rounds mostly fail at the lowest rate, so they try that first.
+/// The range of the search. Systems that gossip in rounds mostly fail at the lowest rate, so they
+/// try that first.
 const RATE_MIN: u64 = 50;
 const RATE_MAX: u64 = 500_000;
 /// One that writes and eight that receive.
@@ -19,7 +21,8 @@ const TICK: Duration = Duration::from_millis(2);
 /// The most updates in one go, so that a writer which falls behind still notices the end.
 const WRITE_MAX: u64 = 10_000;
 
-/// Finds the highest rate that is kept up with by bisection, to within a tenth. Each is tried on a cluster of its own.
+/// Finds the highest rate that is kept up with by bisection, to within a tenth. Each is tried on a
+/// cluster of its own.
 pub(super) fn rate(case: &Case) -> Result<(), Failure> {
     let mut kept = 0;
     let mut failed = RATE_MAX;

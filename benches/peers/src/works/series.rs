@@ -51,12 +51,14 @@ impl<'a> Series<'a> {
                     arrivals: [(writer, written)].into(),
                 },
             );
-            // Arrivals carry their time. A thread that woke for each would take processors from the nodes.
+            // Arrivals carry their time. A thread that woke for each would take processors from the
+            // nodes.
             std::thread::sleep(pause);
         }
     }
 
-    /// Returns the sorted times in milliseconds. That of an update which some node has not got is infinite.
+    /// Returns the sorted times in milliseconds. That of an update which some node has not got is
+    /// infinite.
     pub(super) fn finish(mut self) -> Vec<f64> {
         self.fleet.listen(LATE, |observation| {
             self.note(observation);

@@ -1,4 +1,5 @@
-//! State that two nodes share: how a newcomer gets all of it, and what comparing it costs when little has changed.
+//! State that two nodes share: how a newcomer gets all of it, and what comparing it costs when
+//! little has changed.
 
 use std::time::{Duration, Instant};
 
@@ -47,8 +48,8 @@ pub(super) fn join(case: &Case) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Two nodes hold the same and compare it; then the network is cut while one writes, and mended. Nothing else is sent,
-/// where that can be switched off.
+/// Two nodes hold the same and compare it; then the network is cut while one writes, and mended.
+/// Nothing else is sent, where that can be switched off.
 pub(super) fn repair(case: &Case) -> Result<(), Failure> {
     if !case.has_network {
         return Err("it needs a network of its own, to cut it".into());

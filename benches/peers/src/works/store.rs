@@ -1,4 +1,5 @@
-//! The work for which balancers use Redis: confirmed and pipelined writes, reads, and the cases in which the designs differ.
+//! The work for which balancers use Redis: confirmed and pipelined writes, reads, and the cases in
+//! which the designs differ.
 
 use std::time::{Duration, Instant};
 use std::{path::Path, thread::sleep};

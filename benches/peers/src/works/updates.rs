@@ -1,4 +1,5 @@
-//! The time and the cost of an update: on loopback, and across three zones with loss or with a node that dies.
+//! The time and the cost of an update: on loopback, and across three zones with loss or with a node
+//! that dies.
 
 use std::{sync::Arc, time::Duration};
 
@@ -63,7 +64,8 @@ pub(super) fn on_loopback(fleet: &Fleet, case: &Case) -> Result<(), Failure> {
         used.time.as_micros() as f64 / deliveries,
     );
     if case.system.is_server() {
-        tell("update-wakeups", size, used.wakeups as f64 / deliveries); // a library's nodes share their threads
+        // A library's nodes share their threads.
+        tell("update-wakeups", size, used.wakeups as f64 / deliveries);
     }
     if case.has_network {
         tell(

@@ -1,4 +1,5 @@
-//! The program's clock, for dealing with other programs. Unlike the protocol core, it is never simulated.
+//! The program's clock, for dealing with other programs. Unlike the protocol core, it is never
+//! simulated.
 
 use std::time::SystemTime;
 

@@ -20,8 +20,8 @@ pub(crate) struct AgentDiagnosis {
     pub(crate) is_running: bool,
 }
 
-/// A file without `[agent]` may be another program's, so only its balancers can have faults. The ports and the socket
-/// of an agent that already runs with this file are no faults.
+/// A file without `[agent]` may be another program's, so only its balancers can have faults. The
+/// ports and the socket of an agent that already runs with this file are no faults.
 pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
     let mut found = AgentDiagnosis::default();
     let Some(has_table) = AgentSettings::are_in(config) else {
@@ -61,7 +61,8 @@ pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
         return found;
     }
     let socket = settings.socket();
-    // The unit gives the agent root's default socket, which is not the default in a shell of the service's user.
+    // The unit gives the agent root's default socket, which is not the default in a shell of the
+    // service's user.
     found.is_running = client::runs_by(config, &socket)
         || default_sockets(0)
             .iter()

@@ -1,4 +1,5 @@
-//! The agent's HTTP client: one request on one connection, through hyper. It follows no redirect and uses no proxy.
+//! The agent's HTTP client: one request on one connection, through hyper. It follows no redirect
+//! and uses no proxy.
 
 mod tolerant;
 
@@ -68,7 +69,8 @@ struct Spawner(Weak<Mutex<JoinSet<()>>>);
 impl<F: Future + Send + 'static> Executor<F> for Spawner {
     fn execute(&self, work: F) {
         if let Some(tasks) = self.0.upgrade() {
-            lock(&tasks).spawn(boxed(async { _ = work.await })); // the response gets the connection's error too
+            // The response gets the connection's error too.
+            lock(&tasks).spawn(boxed(async { _ = work.await }));
         }
     }
 }
@@ -111,7 +113,8 @@ pub(super) async fn send(
     })
 }
 
-/// The target of a request for a path that begins with `/`. Encodes the characters that hyper refuses.
+/// The target of a request for a path that begins with `/`. Encodes the characters that hyper
+/// refuses.
 pub(super) fn target(path: &str) -> io::Result<PathAndQuery> {
     if let Ok(target) = path.parse() {
         return Ok(target);
@@ -126,7 +129,8 @@ pub(super) fn target(path: &str) -> io::Result<PathAndQuery> {
     encoded.parse::<PathAndQuery>().map_err(io::Error::other)
 }
 
-/// The error of the socket or of TLS behind one of hyper's, or else a text that does not depend on timing.
+/// The error of the socket or of TLS behind one of hyper's, or else a text that does not depend on
+/// timing.
 fn cause(error: &hyper::Error, mode: HttpMode) -> io::Error {
     match error
         .source()

@@ -1,6 +1,8 @@
-//! Stands in for an init process. As process 1 of a container, the agent inherits the orphans of its commands.
+//! Stands in for an init process. As process 1 of a container, the agent inherits the orphans of
+//! its commands.
 //!
-//! The agent itself cannot reap them: it would also take the exit codes that it waits for. So it runs as a child.
+//! The agent itself cannot reap them: it would also take the exit codes that it waits for. So it
+//! runs as a child.
 
 use std::process::{Command, ExitCode};
 use std::{env, io};
@@ -31,7 +33,8 @@ pub(crate) fn run_as_init() -> io::Result<ExitCode> {
     })
 }
 
-/// Reaps the processes that have ended. Returns the agent's exit code as a shell has it, if that is among them.
+/// Reaps the processes that have ended. Returns the agent's exit code as a shell has it, if that is
+/// among them.
 fn reap(agent: Pid) -> Option<ExitCode> {
     let mut ended = std::iter::from_fn(|| wait(WaitOptions::NOHANG).ok()?);
     let (_, status) = ended.find(|(process, _)| *process == agent)?;

@@ -1,4 +1,5 @@
-//! `phalanx agent`: starts and stops a standalone node with its control socket, web server, checks, balancers and limits.
+//! `phalanx agent`: starts and stops a standalone node with its control socket, web server, checks,
+//! balancers and limits.
 
 mod balancers;
 mod checks;
@@ -237,7 +238,8 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
         services.spawn(boxed(site.serve(service.clone())));
     }
 
-    let _keeper = limit_ports.as_ref().map(LimitPorts::limits); // outlasts the ports, so that the stop hands buckets over
+    // Outlasts the ports, so that the stop hands buckets over.
+    let _keeper = limit_ports.as_ref().map(LimitPorts::limits);
     let limiting = limit_ports.map(LimitPorts::listen).transpose();
     let issuing = serve_issuer(&cluster, issuer);
     let ready = match (&limiting, &issuing) {
@@ -358,7 +360,8 @@ fn ready(settings: &AgentSettings, started: &Started) -> Result<Option<ReadyFile
     Ok(file)
 }
 
-/// Loads the node's configuration. Without checks or balancers, tags the node so that drains do not wait for it.
+/// Loads the node's configuration. Without checks or balancers, tags the node so that drains do not
+/// wait for it.
 fn read_config(path: &Path, settings: &AgentSettings) -> Result<Config, String> {
     let mut config = Config::load(path).map_err(|error| error.to_string())?;
     if settings.checks.is_empty() && settings.balancers.is_empty() {

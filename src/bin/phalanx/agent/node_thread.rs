@@ -1,7 +1,8 @@
 //! Gives the node a thread of its own.
 //!
-//! A packet passes through several tasks. On a pool of workers each such step may wake another worker, which costs more than
-//! the step. The pool keeps the work that can be long or plentiful: commands, checks, the web server and rate limits.
+//! A packet passes through several tasks. On a pool of workers each such step may wake another
+//! worker, which costs more than the step. The pool keeps the work that can be long or plentiful:
+//! commands, checks, the web server and rate limits.
 
 use std::{io, thread, time::Duration};
 
@@ -43,7 +44,8 @@ impl NodeThread {
         self.runtime.clone()
     }
 
-    /// Starts the node here. Returns `None` if `interrupt` comes first, once the start is rolled back.
+    /// Starts the node here. Returns `None` if `interrupt` comes first, once the start is rolled
+    /// back.
     pub(super) async fn start(
         &self,
         cluster: &Cluster,

@@ -52,7 +52,8 @@ impl ReadyFile {
             .map_err(|error| unwritable(path, &error))
     }
 
-    /// Removes a file left by a killed agent. Keeps it if its port is in use on `host`, as that agent may still run.
+    /// Removes a file left by a killed agent. Keeps it if its port is in use on `host`, as that
+    /// agent may still run.
     pub(super) fn make_room(path: &Path, host: IpAddr) -> Result<(), String> {
         Self::check(path)?;
         let content = files::read_text(path).unwrap_or_default();
@@ -110,7 +111,8 @@ mod tests {
     #[test]
     fn files_that_differ_in_their_ending_only_do_not_meet() {
         let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join(".ready.phalanx-new")).unwrap(); // the temporary name of `ready`
+        // The temporary name of `ready`.
+        fs::create_dir(dir.path().join(".ready.phalanx-new")).unwrap();
         let file = ReadyFile::write(&dir.path().join("ready.lb-1"), "lb-1", "127.0.0.1:1").unwrap();
         assert_eq!(
             fs::read_to_string(&file.path).unwrap(),

@@ -1,4 +1,5 @@
-//! The settings that decide how far this agent follows the fleet: the floor, the networks, and the rules of health.
+//! The settings that decide how far this agent follows the fleet: the floor, the networks, and the
+//! rules of health.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,9 +12,11 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 
 use crate::shown;
 
-/// The floor for checks and circuits unless `min-ready` is set. Envoy's panic threshold has the same default.
+/// The floor for checks and circuits unless `min-ready` is set. Envoy's panic threshold has the
+/// same default.
 const HEALTH_FLOOR: MinReady = MinReady::percent(50);
-/// How long a new backend waits if nobody checks it: the time after which a node takes over a check that others omit.
+/// How long a new backend waits if nobody checks it: the time after which a node takes over a check
+/// that others omit.
 const FIRST_CHECK: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -1,4 +1,5 @@
-//! Applies a changed configuration file, and lists the changes that need a restart. An invalid file changes nothing.
+//! Applies a changed configuration file, and lists the changes that need a restart. An invalid file
+//! changes nothing.
 
 use phalanx::{
     Cluster, Config, Error, control::Reloaded, for_command::log_standing_drains, lb::Fleet,
@@ -56,7 +57,8 @@ fn apply(cluster: &Cluster, start: &Start<'_>, log: &Log) -> Result<Reloaded, St
     Ok(Reloaded::new(changes, waiting))
 }
 
-/// Resets the settings that need a restart to their running values. `update_config` refuses one that this list lacks.
+/// Resets the settings that need a restart to their running values. `update_config` refuses one
+/// that this list lacks.
 fn without_fixed_changes(config: Config, cluster: &Cluster) -> Config {
     let kept = cluster.config();
     let mut now = config;

@@ -59,7 +59,8 @@ impl From<GivenDuration> for Duration {
     }
 }
 
-/// Reads a duration or a count, or its default. `Err` has the value that is out of range, for the caller's message.
+/// Reads a duration or a count, or its default. `Err` has the value that is out of range, for the
+/// caller's message.
 pub(super) fn within<T: PartialOrd>(
     range: impl RangeBounds<T>,
     given: Option<impl Into<T>>,
@@ -73,7 +74,8 @@ pub(super) fn within<T: PartialOrd>(
     }
 }
 
-/// Whether a text can stand in a request line or in `Host`: it is not empty, and has only visible ASCII characters.
+/// Whether a text can stand in a request line or in `Host`: it is not empty, and has only visible
+/// ASCII characters.
 pub(super) fn is_word(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
@@ -83,7 +85,8 @@ pub(super) fn is_pem(value: &toml::Value) -> bool {
     value.as_str().is_some_and(shown::is_pem)
 }
 
-/// Reads a string, or any other value as it is written, so that a number may stand with or without quotes.
+/// Reads a string, or any other value as it is written, so that a number may stand with or without
+/// quotes.
 pub(super) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let value = toml::Value::deserialize(deserializer)?;
     Ok(value.as_str().map_or_else(|| value.to_string(), Into::into))
@@ -98,7 +101,8 @@ pub(super) fn address<'de, T: From<SocketAddr>, D: Deserializer<'de>>(
         .map_err(D::Error::custom)
 }
 
-/// Resolves a path as the node's are: relative to the configuration's directory, and with `~` for the home directory.
+/// Resolves a path as the node's are: relative to the configuration's directory, and with `~` for
+/// the home directory.
 pub(super) fn path_below(dir: &Path, path: &Path) -> PathBuf {
     // An earlier version has made a directory called `~`, and a balancer may read from there.
     let is_literal = path.starts_with("~") && dir.join("~").is_dir();

@@ -1,4 +1,5 @@
-//! The agent's own settings: the configuration file outside `[cluster]`, overridden by the command line.
+//! The agent's own settings: the configuration file outside `[cluster]`, overridden by the command
+//! line.
 
 use std::{
     collections::BTreeMap,
@@ -58,7 +59,8 @@ impl<'a> Start<'a> {
     }
 }
 
-/// The table `[agent]`. The command line has an option for each key, except for those of the [`FleetPolicy`].
+/// The table `[agent]`. The command line has an option for each key, except for those of the
+/// [`FleetPolicy`].
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub(super) struct AgentSettings {
@@ -258,8 +260,8 @@ impl AgentSettings {
         }
     }
 
-    /// The file in which the agent remembers that it is frozen, and which orders it has obeyed. Without a state
-    /// directory it lies next to a file that the agent writes anyway.
+    /// The file in which the agent remembers that it is frozen, and which orders it has obeyed.
+    /// Without a state directory it lies next to a file that the agent writes anyway.
     pub(super) fn memory_file(&self, config: &Config) -> PathBuf {
         match &config.state_dir {
             Some(dir) => dir.join("steering"),
@@ -332,7 +334,8 @@ impl AgentSettings {
                     .into(),
             );
         }
-        // Two ports that overlap in another way fail when they are bound, with the system's message.
+        // Two ports that overlap in another way fail when they are bound, with the system's
+        // message.
         for (dialect, address) in self.limit_ports() {
             if address.port() != 0
                 && self.ports().filter(|(_, other)| *other == address).count() > 1
@@ -361,7 +364,8 @@ impl AgentSettings {
             .chain(others)
     }
 
-    /// Names two settings that cannot both listen. The metrics and the live view may share one address.
+    /// Names two settings that cannot both listen. The metrics and the live view may share one
+    /// address.
     pub(super) fn port_used_twice(&self) -> Option<String> {
         let ports: Vec<_> = self
             .ports()
@@ -485,7 +489,8 @@ impl AgentSettings {
     }
 }
 
-/// Refuses a table that no agent has, a key outside all tables, and a pasted key or certificate in `[agent]`.
+/// Refuses a table that no agent has, a key outside all tables, and a pasted key or certificate in
+/// `[agent]`.
 fn check_tables(text: &str) -> Result<(), String> {
     let tables: toml::Table = toml::from_str(text).unwrap_or_default();
     if let Some((other, value)) = tables

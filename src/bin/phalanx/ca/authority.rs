@@ -1,4 +1,5 @@
-//! The commands `ca init`, `ca allow-issuers` and `crl publish`, and the loading of the authority for all commands.
+//! The commands `ca init`, `ca allow-issuers` and `crl publish`, and the loading of the authority
+//! for all commands.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! Fetches a running node's certificate, through a handshake that ends once the node has proved that it has the key.
+//! Fetches a running node's certificate, through a handshake that ends once the node has proved
+//! that it has the key.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs},

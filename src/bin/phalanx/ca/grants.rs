@@ -1,4 +1,5 @@
-//! Shows grants in the output of the certificate commands, and keeps a revocation from ending the last operator.
+//! Shows grants in the output of the certificate commands, and keeps a revocation from ending the
+//! last operator.
 
 use std::collections::BTreeSet;
 

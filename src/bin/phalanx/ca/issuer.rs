@@ -140,7 +140,8 @@ pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Rep
         .field("issuer", described(info)))
 }
 
-/// Certifies a new issuer's agent, records both, and writes their files. Returns the agent's identity.
+/// Certifies a new issuer's agent, records both, and writes their files. Returns the agent's
+/// identity.
 fn write_files(
     authority: &Authority,
     home: &Path,
@@ -195,7 +196,8 @@ fn refuse_ambiguous(name: &str, mut meant: Vec<IssuerInfo>, dir: &Path) -> Resul
     )))
 }
 
-/// A warning if a predecessor has more grants. A refusal would force its revocation before its nodes have moved.
+/// A warning if a predecessor has more grants. A refusal would force its revocation before its
+/// nodes have moved.
 fn lost_grants(authority: &Authority, new: &IssuerInfo) -> Option<String> {
     let IssuerInfo { serial, grants, .. } = authority.issuers().into_iter().find(|old| {
         old.name == new.name
@@ -313,8 +315,8 @@ pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure>
     )
 }
 
-/// Revokes the certificate of an issuer's agent, which was made with the issuer and lay beside its key. Returns the grants
-/// of each revoked certificate.
+/// Revokes the certificate of an issuer's agent, which was made with the issuer and lay beside its
+/// key. Returns the grants of each revoked certificate.
 fn revoke_agent(authority: &Authority, issuer: &IssuerInfo) -> Result<Vec<Grants>, Failure> {
     let node = node_of(&issuer.name)?;
     let mut grants = Vec::new();

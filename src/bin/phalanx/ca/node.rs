@@ -472,7 +472,8 @@ impl<'a> Fresh<'a> {
             .field("grants", json!(self.grants))
     }
 
-    /// The failure for a certificate that is already on record, but whose files could not be written.
+    /// The failure for a certificate that is already on record, but whose files could not be
+    /// written.
     fn unwritten(&self, error: &phalanx::Error) -> Failure {
         let id = self.id;
         let serial = &self.serial;

@@ -53,7 +53,8 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
         .as_deref()
         .and_then(|zone| unknown_zone(&authority, zone));
     let token = authority.create_token(&terms)?;
-    authority.write_to(&options.home.dir)?; // on record before anybody has it, so that it can be revoked
+    // On record before anybody has it, so that it can be revoked.
+    authority.write_to(&options.home.dir)?;
     let info = token.info();
     let report = Report::new(format!("made a token for {}", for_whom(info)))
         .warning(doubt)

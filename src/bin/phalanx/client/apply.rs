@@ -20,7 +20,8 @@ use crate::{
     report::{Failure, Report},
 };
 
-/// The bytes of declarations in one request. The rest of its length is for the flags and the user's name.
+/// The bytes of declarations in one request. The rest of its length is for the flags and the user's
+/// name.
 const PART_LEN_MAX: usize = REQUEST_LEN_MAX - 4_096;
 
 pub(super) fn exported(items: Vec<Value>, json: bool) -> Result<Report, Failure> {

@@ -127,8 +127,8 @@ fn labels(entry: &Backend) -> Option<String> {
         .reduce(|all, label| all + " " + &label)
 }
 
-/// The backend table with its header, omitting empty columns. A narrow terminal also omits HEALTH to POOL, to fit the
-/// reason. `state_of` gives the word for STATE.
+/// The backend table with its header, omitting empty columns. A narrow terminal also omits HEALTH
+/// to POOL, to fit the reason. `state_of` gives the word for STATE.
 pub(super) fn rows(
     all: &[&BackendRow],
     state_of: fn(&BackendRow) -> String,
@@ -184,7 +184,8 @@ fn row(one: &BackendRow, state: String) -> [String; 10] {
     })
 }
 
-/// The reason for the state, and the connections per balancer: `kernel update; open: lb-1/haproxy 7, lb-2/envoy 5`.
+/// The reason for the state, and the connections per balancer:
+/// `kernel update; open: lb-1/haproxy 7, lb-2/envoy 5`.
 fn detail(one: &BackendRow) -> String {
     let busy = one.balancers.iter().filter(|at| at.open != 0);
     let named: Vec<_> = busy

@@ -39,7 +39,8 @@ pub(super) fn list(answer: &BalancerList) -> Report {
         .fields(answer)
 }
 
-/// The table with its header; nothing if there are no balancers. `condition_of` gives the word for CONDITION.
+/// The table with its header; nothing if there are no balancers. `condition_of` gives the word for
+/// CONDITION.
 pub(super) fn rows(
     all: &[&BalancerRow],
     condition_of: fn(&BalancerRow) -> String,

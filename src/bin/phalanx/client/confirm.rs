@@ -1,4 +1,5 @@
-//! Asks a person at a terminal before an order takes the last ready backend of a pool. Scripts are never asked.
+//! Asks a person at a terminal before an order takes the last ready backend of a pool. Scripts are
+//! never asked.
 
 use std::io::{IsTerminal as _, stderr, stdin};
 
@@ -58,7 +59,8 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
     } else {
         "The order takes".into()
     };
-    // An older agent does not know this request; any other failure shows again with the order itself.
+    // An older agent does not know this request; any other failure shows again with the order
+    // itself.
     let Ok(MarginList { margins, .. }) = agent
         .ask_for(&Request::Margins {
             backend,

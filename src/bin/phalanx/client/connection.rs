@@ -59,9 +59,9 @@ pub(super) fn typed_items<T: DeserializeOwned>(items: Vec<Value>) -> Result<Vec<
 }
 
 impl Agent {
-    /// Connects to `socket`, or to the first default path that works, and checks that the agent answers.
-    /// The kernel also accepts connections for a stopped process; a separate request detects that within seconds
-    /// without limiting slow commands.
+    /// Connects to `socket`, or to the first default path that works, and checks that the agent
+    /// answers. The kernel also accepts connections for a stopped process; a separate request
+    /// detects that within seconds without limiting slow commands.
     pub(super) async fn connect(socket: Option<PathBuf>) -> Result<Self, Failure> {
         let (mut agent, place) = Self::open(socket).await?;
         let process = agent
@@ -168,7 +168,8 @@ impl Agent {
                 refusal: Some(refusal),
                 ..
             }) => Err(Failure::new(refusal)),
-            // An older agent does not know this request; any other failure shows again with the next one.
+            // An older agent does not know this request; any other failure shows again with the
+            // next one.
             _ => Ok(()),
         }
     }
@@ -274,7 +275,8 @@ impl RefusalLine {
         if self.unknown.is_some() || self.choices.is_some() || self.margins.is_some() {
             return RefusalKind::OfBackend;
         }
-        // Agents pass serde's message on, and have no code for it. The text of a released agent cannot change.
+        // Agents pass serde's message on, and have no code for it. The text of a released agent
+        // cannot change.
         if self.error.starts_with("no request: unknown ") {
             return RefusalKind::UnknownRequest;
         }
@@ -288,7 +290,8 @@ fn failed(error: &impl std::fmt::Display) -> Failure {
     ))
 }
 
-/// Whether a failed connection means that the service of the system below `root` is installed and does not run.
+/// Whether a failed connection means that the service of the system below `root` is installed and
+/// does not run.
 fn shows_stopped_service(place: &Path, error: io::ErrorKind, root: &Path) -> bool {
     let is_unserved = matches!(
         error,
@@ -309,7 +312,8 @@ fn why_unconnected(place: &Path, error: &io::Error) -> String {
     }
 }
 
-/// Whether the path exists but is not a socket. `connect` gives the same error as for a stale socket.
+/// Whether the path exists but is not a socket. `connect` gives the same error as for a stale
+/// socket.
 fn is_something_else(place: &Path) -> bool {
     place
         .metadata()

@@ -47,7 +47,8 @@ fn is_empty(request: &Request, answer: &Value) -> bool {
             state_type: Some(_),
             ..
         } => true,
-        Request::Keys { .. } => rows("types").iter().all(|of| of["per_node"] == true), // the node's own reports
+        // The node's own reports.
+        Request::Keys { .. } => rows("types").iter().all(|of| of["per_node"] == true),
         Request::Backends { backend: None } => rows("backends").is_empty(),
         Request::Balancers {} => rows("balancers").is_empty(),
         Request::Limits {} => rows("rules").is_empty(),

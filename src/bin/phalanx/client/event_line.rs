@@ -1,4 +1,5 @@
-//! Formats an event or an item of a watch on one line. The kind may be one that only a newer agent knows.
+//! Formats an event or an item of a watch on one line. The kind may be one that only a newer agent
+//! knows.
 
 use serde::Deserialize;
 use serde_json::Value;

@@ -19,7 +19,8 @@ use crate::{
 
 /// The longest file, in bytes: 800 for each backend of a full list.
 const FILE_LEN_MAX: u64 = 16 << 20;
-/// TOML that is cut off between two lines is still valid, so an export marks its beginning and its end.
+/// TOML that is cut off between two lines is still valid, so an export marks its beginning and its
+/// end.
 const FIRST_LINE: &str = "# phalanx export";
 const LAST_LINE: &str = "# end of export";
 

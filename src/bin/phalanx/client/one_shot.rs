@@ -388,7 +388,8 @@ fn given(typed: &str, json: bool) -> Result<Value, Failure> {
     })
 }
 
-/// Formats an answer. `before` has the previous counters of `stats --watch`; `json` skips the table of records.
+/// Formats an answer. `before` has the previous counters of `stats --watch`; `json` skips the table
+/// of records.
 pub(super) fn report(
     ask: &Ask,
     items: Vec<Value>,
@@ -496,7 +497,8 @@ fn explained(node: &str, answer: ExplainAnswer) -> Report {
     report_of(text.lines().map(Into::into)).field("explanation", answer.explanation)
 }
 
-/// The JSON has the members as they were sent, without defaults for the fields that an older agent lacks.
+/// The JSON has the members as they were sent, without defaults for the fields that an older agent
+/// lacks.
 fn members(answer: MemberList<Value>) -> Result<Report, Failure> {
     let all: Vec<MemberPart> = typed_items(answer.members.clone())?;
     let mut lines = table(&MEMBER, all.iter().map(member)).into_iter();

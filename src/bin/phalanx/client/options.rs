@@ -15,8 +15,9 @@ pub(crate) struct AgentOptions {
     /// The configuration file, with [cluster] for the node and [agent] for the agent
     #[arg(long, value_name = "FILE", default_value = crate::default_config::SYSTEM_CONFIG)]
     pub(crate) config: PathBuf,
-    /// A file with a token, with which the node enrols if it has no certificate. If the file of --config is missing, the agent
-    /// creates it, and stores the certificate beside it. The variable `PHALANX_TOKEN` may hold the token instead
+    /// A file with a token, with which the node enrols if it has no certificate. If the file of
+    /// --config is missing, the agent creates it, and stores the certificate beside it. The
+    /// variable `PHALANX_TOKEN` may hold the token instead
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
     /// A group, by name or number, whose members may use the control socket for reading only
@@ -40,7 +41,8 @@ pub(crate) struct AgentOptions {
     /// Serve Envoy's rate limit service; a bare port listens on localhost
     #[arg(long, value_name = "[IP:]PORT", value_parser = web_address)]
     pub(crate) limits_envoy: Option<SocketAddr>,
-    /// The longest time that a rate limit check waits for other nodes. Default: two round trips plus 50ms, at most 1s
+    /// The longest time that a rate limit check waits for other nodes. Default: two round trips
+    /// plus 50ms, at most 1s
     #[arg(long, value_name = "TIME", value_parser = limits_wait)]
     pub(crate) limits_wait: Option<std::time::Duration>,
     /// Networks of proxies, such as a CDN's, whose X-Forwarded-For names the client
@@ -52,9 +54,10 @@ pub(crate) struct AgentOptions {
 pub(crate) enum AgentCommand {
     /// Run a node, until SIGTERM, Ctrl-C or `phalanx leave`; it then leaves the cluster
     ///
-    /// SIGHUP reloads the configuration, like `phalanx reload`. Every option except --config, --token-file and --json is
-    /// also a key of `[agent]`. The default socket is /run/phalanx/agent.sock for root. For other users it is phalanx.sock in
-    /// `XDG_RUNTIME_DIR`, or else /tmp/phalanx-UID.sock.
+    /// SIGHUP reloads the configuration, like `phalanx reload`. Every option except --config,
+    /// --token-file and --json is also a key of `[agent]`. The default socket is
+    /// /run/phalanx/agent.sock for root. For other users it is phalanx.sock in `XDG_RUNTIME_DIR`,
+    /// or else /tmp/phalanx-UID.sock.
     #[command(after_help = "Example:\n  phalanx agent --config lb-1.toml --metrics 9946")]
     Agent(AgentOptions),
     /// Ask a running agent
@@ -84,7 +87,8 @@ pub(crate) enum Ask {
     /// Tab shows the next section, / filters, and q quits. With --json, prints everything once.
     #[command(after_help = "Example:\n  phalanx top --filter web")]
     Top {
-        /// Show only the backends and balancers whose name, pool, address, zone, labels or state has this text
+        /// Show only the backends and balancers whose name, pool, address, zone, labels or state
+        /// has this text
         #[arg(
             long,
             value_name = "TEXT",
@@ -95,7 +99,8 @@ pub(crate) enum Ask {
     },
     /// Follow the cluster's events
     ///
-    /// With a type, prints its records and then each change. A slow reader gets a count of the changes it missed.
+    /// With a type, prints its records and then each change. A slow reader gets a count of the
+    /// changes it missed.
     #[command(after_help = "\
 Examples:
   phalanx watch --backends
@@ -122,8 +127,8 @@ Examples:
     },
     /// List the backends with their state, its reason, and the open connections at each balancer
     ///
-    /// A backend is ready, disabled, draining (requests are open or can begin), drained, down (its checks fail) or broken
-    /// (its circuit is open).
+    /// A backend is ready, disabled, draining (requests are open or can begin), drained, down (its
+    /// checks fail) or broken (its circuit is open).
     #[command(args_conflicts_with_subcommands = true)]
     #[command(after_help = "\
 Examples:
@@ -136,9 +141,11 @@ Examples:
         #[command(subcommand)]
         about: Option<BackendsCommand>,
     },
-    /// Print the shared list of backends and the rules of rate limits, as a file for `phalanx apply`
+    /// Print the shared list of backends and the rules of rate limits, as a file for
+    /// `phalanx apply`
     ///
-    /// The file omits the backends that a `[[source]]` manages, and the orders drain, disable and weight.
+    /// The file omits the backends that a `[[source]]` manages, and the orders drain, disable and
+    /// weight.
     #[command(after_help = "Example:\n  phalanx export > fleet.toml")]
     Export,
     /// Make the shared list of backends and the rules of rate limits follow a file, in one step
@@ -160,11 +167,12 @@ Examples:
     },
     /// Stop new requests to a backend at every balancer
     ///
-    /// Open connections run to their end. The order survives restarts and lasts until `phalanx undrain`. If you repeat
-    /// your drain without --why, it keeps its reason and its time limit.
+    /// Open connections run to their end. The order survives restarts and lasts until
+    /// `phalanx undrain`. If you repeat your drain without --why, it keeps its reason and its time
+    /// limit.
     ///
-    /// Any node can give the order. Where roles are enforced, that node needs a grant. A balancer that only observes or is
-    /// frozen does not obey.
+    /// Any node can give the order. Where roles are enforced, that node needs a grant. A balancer
+    /// that only observes or is frozen does not obey.
     #[command(after_help = "\
 Examples:
   phalanx drain web-1 --why upgrade --wait 600
@@ -175,17 +183,20 @@ Examples:
         /// The reason, shown wherever the backend is listed
         #[arg(long, default_value = "", hide_default_value = true)]
         why: String,
-        /// Wait up to this long, or 10 minutes, until no request is open and none can begin; exit code 1 otherwise
+        /// Wait up to this long, or 10 minutes, until no request is open and none can begin; exit
+        /// code 1 otherwise
         #[arg(long, value_name = "SECONDS", value_parser = seconds, num_args = 0..=1)]
         #[expect(
             clippy::option_option,
             reason = "clap's type of an option whose value may be left out"
         )]
         wait: Option<Option<std::time::Duration>>,
-        /// Close the connections that are still open after this long. Of the agent's balancers, only HAProxy can
+        /// Close the connections that are still open after this long. Of the agent's balancers,
+        /// only HAProxy can
         #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
         then_close: Option<std::time::Duration>,
-        /// Also wait for a balancer's idle old workers to exit, and fail if a lost agent has never confirmed the drain. Needs --wait
+        /// Also wait for a balancer's idle old workers to exit, and fail if a lost agent has never
+        /// confirmed the drain. Needs --wait
         #[arg(long, requires = "wait")]
         strict: bool,
         /// Cancel the order automatically after this long
@@ -202,7 +213,8 @@ Examples:
     Undrain {
         #[command(flatten)]
         which: Which,
-        /// Wait up to this long, or 10 minutes, until every balancer uses the backend; exit code 1 otherwise
+        /// Wait up to this long, or 10 minutes, until every balancer uses the backend; exit code 1
+        /// otherwise
         #[arg(long, value_name = "SECONDS", value_parser = seconds, num_args = 0..=1)]
         #[expect(
             clippy::option_option,
@@ -212,11 +224,13 @@ Examples:
     },
     /// Deploy to one backend after the other, each while it is drained
     ///
-    /// For each backend, the roll waits until enough others work (--min-ready), drains it, and runs --run. Once --ready
-    /// passes, the roll undrains the backend, and checks that --ready keeps passing under traffic.
+    /// For each backend, the roll waits until enough others work (--min-ready), drains it, and runs
+    /// --run. Once --ready passes, the roll undrains the backend, and checks that --ready keeps
+    /// passing under traffic.
     ///
-    /// Both commands run on this machine without a terminal, with the variables `BACKEND`, `BACKEND_HOST` and
-    /// `BACKEND_ADDRESS`. The first failure stops the roll. The exit code is 5 if that leaves a backend out of use, or failing.
+    /// Both commands run on this machine without a terminal, with the variables `BACKEND`,
+    /// `BACKEND_HOST` and `BACKEND_ADDRESS`. The first failure stops the roll. The exit code is 5
+    /// if that leaves a backend out of use, or failing.
     #[command(after_help = r#"Example:
   phalanx roll --pool web --why v2 \
     --run 'ssh -o BatchMode=yes "$BACKEND_HOST" deploy v2' \
@@ -246,15 +260,17 @@ Examples:
     },
     /// Set a backend's weight, relative to the others in its pool
     ///
-    /// The output says what share of the requests the backend now gets. `default` restores the weight from the file of
-    /// `phalanx apply`. If `phalanx apply` has never changed the backend, the file's weight returns only with the next apply.
+    /// The output says what share of the requests the backend now gets. `default` restores the
+    /// weight from the file of `phalanx apply`. If `phalanx apply` has never changed the backend,
+    /// the file's weight returns only with the next apply.
     #[command(override_usage = "phalanx weight [OPTIONS] <BACKEND>... <WEIGHT>")]
     #[command(after_help = "\
 Examples:
   phalanx weight web-1 web-2 50
   phalanx weight web-1 default")]
     Weight {
-        /// The backends, as for drain; then a number, or `default` for each balancer's configured weight
+        /// The backends, as for drain; then a number, or `default` for each balancer's configured
+        /// weight
         #[arg(value_name = "BACKEND... WEIGHT", required = true)]
         words: Vec<String>,
         /// All listed backends of this zone
@@ -268,8 +284,8 @@ Examples:
     },
     /// Make this agent's balancers ignore the fleet, until `phalanx thaw`
     ///
-    /// The balancers keep their present backends and drains, and follow only this host's health checks. The command needs
-    /// no network, and the agent stays frozen across a restart.
+    /// The balancers keep their present backends and drains, and follow only this host's health
+    /// checks. The command needs no network, and the agent stays frozen across a restart.
     #[command(after_help = "Example:\n  phalanx freeze")]
     Freeze,
     /// Make this agent's balancers follow the fleet again
@@ -289,8 +305,9 @@ Examples:
     },
     /// Show which members may give orders, and what must be fixed before roles can be enforced
     ///
-    /// ORPHANS counts a member's stored orders that no valid certificate with the grant has signed. An operator's agent also
-    /// lists the orders that it has adopted (re-signed), and the disputed orders, which only other members hold.
+    /// ORPHANS counts a member's stored orders that no valid certificate with the grant has signed.
+    /// An operator's agent also lists the orders that it has adopted (re-signed), and the disputed
+    /// orders, which only other members hold.
     #[command(after_help = "\
 Examples:
   phalanx roles --check && echo 'ready for roles = \"enforce\"'
@@ -299,7 +316,8 @@ Examples:
         /// Exit with code 1 while roles cannot be enforced yet
         #[arg(long)]
         check: bool,
-        /// At an operator: sign the disputed orders that NODE holds. Name only a node that you trust
+        /// At an operator: sign the disputed orders that NODE holds. Name only a node that you
+        /// trust
         #[arg(long, value_name = "NODE", conflicts_with = "check")]
         adopt_from: Option<String>,
     },
@@ -319,8 +337,9 @@ Examples:
     ///
     /// A new type has one record per key, and the last writer wins.
     ///
-    /// If balancers cannot read the value of a built-in type such as health, the command warns, and balancers treat the
-    /// record as removed. An unreadable drain order is refused, because it would cancel the drain.
+    /// If balancers cannot read the value of a built-in type such as health, the command warns, and
+    /// balancers treat the record as removed. An unreadable drain order is refused, because it
+    /// would cancel the drain.
     #[command(after_help = "Example:\n  phalanx set flags checkout off --wait 5")]
     Set {
         /// The type of state
@@ -398,8 +417,8 @@ Examples:
     Leave,
     /// Reload the configuration and certificates
     ///
-    /// A file with a mistake changes nothing. The answer names the changes that need a restart, such as those to balancers,
-    /// checks and sources.
+    /// A file with a mistake changes nothing. The answer names the changes that need a restart,
+    /// such as those to balancers, checks and sources.
     #[command(after_help = "Example:\n  phalanx reload")]
     Reload,
 }
@@ -427,8 +446,8 @@ pub(crate) enum BackendsCommand {
         /// The backend's zone
         #[arg(long)]
         zone: Option<String>,
-        /// The backend's pool: HAProxy's backend, Envoy's cluster, nginx's upstream. May be repeated; the given pools replace
-        /// the backend's present pools
+        /// The backend's pool: HAProxy's backend, Envoy's cluster, nginx's upstream. May be
+        /// repeated; the given pools replace the backend's present pools
         #[arg(long)]
         pool: Vec<String>,
         /// Set a label, which templates see; may be repeated
@@ -457,17 +476,20 @@ pub(crate) enum LimitsCommand {
     List,
     /// Add or replace a rule at every node
     ///
-    /// A request must pass the rules with the most specific pattern that matches its key, and all shared rules that match.
+    /// A request must pass the rules with the most specific pattern that matches its key, and all
+    /// shared rules that match.
     Set {
         /// The rule's name
         name: String,
-        /// A pattern in which * stands for any text, such as `edge/remote_address=*`, or with a network such as
-        /// `edge/remote_address=192.0.2.0/24`; quote it for the shell
+        /// A pattern in which * stands for any text, such as `edge/remote_address=*`, or with a
+        /// network such as `edge/remote_address=192.0.2.0/24`; quote it for the shell
         keys: String,
-        /// The rate over all balancers: 100/s, 5/min, 20/10s, 1000/h, 9/d; 0/s denies everything; unlimited exempts the keys
+        /// The rate over all balancers: 100/s, 5/min, 20/10s, 1000/h, 9/d; 0/s denies everything;
+        /// unlimited exempts the keys
         #[arg(value_parser = rule_rate)]
         rate: RuleRate,
-        /// The number of requests allowed at once after a pause. Default: the rate's count, so 100 for 100/s
+        /// The number of requests allowed at once after a pause. Default: the rate's count, so 100
+        /// for 100/s
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
         burst: Option<u64>,
         /// Keep the limit in a network partition, at the price of denying more
@@ -479,7 +501,8 @@ pub(crate) enum LimitsCommand {
         /// Count what the rule would deny, and deny nothing
         #[arg(long)]
         dry_run: bool,
-        /// Charge a cost above 1 even if it is denied: for costs that are reported after the response
+        /// Charge a cost above 1 even if it is denied: for costs that are reported after the
+        /// response
         #[arg(long)]
         debt: bool,
     },
@@ -522,10 +545,12 @@ pub(crate) struct ApplyOptions {
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RollOptions {
-    /// Backends: NAME, POOL/NAME or HOST:PORT. A host or an IP address takes all its backends together
+    /// Backends: NAME, POOL/NAME or HOST:PORT. A host or an IP address takes all its backends
+    /// together
     #[arg(value_name = "BACKEND", required_unless_present_any = ["pool", "zone"])]
     pub(crate) backends: Vec<String>,
-    /// Deploy to all backends of this pool. With BACKEND or --zone, deploy only to the selected backends of this pool
+    /// Deploy to all backends of this pool. With BACKEND or --zone, deploy only to the selected
+    /// backends of this pool
     #[arg(long, value_name = "NAME")]
     pub(crate) pool: Option<String>,
     /// All listed backends of this zone
@@ -537,23 +562,27 @@ pub(crate) struct RollOptions {
     /// The shell command that succeeds while the backend can take requests; it runs every second
     #[arg(long, value_name = "COMMAND")]
     pub(crate) ready: String,
-    /// How long --ready must pass without a failure: once before the undrain, and again under traffic. Default: 10s
+    /// How long --ready must pass without a failure: once before the undrain, and again under
+    /// traffic. Default: 10s
     #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
     pub(crate) steady: Option<std::time::Duration>,
-    /// How many backends of each pool must keep working at every balancer, as a number or a share. Repeat the option as
-    /// POOL=COUNT for single pools. Default: 50%
+    /// How many backends of each pool must keep working at every balancer, as a number or a share.
+    /// Repeat the option as POOL=COUNT for single pools. Default: 50%
     #[arg(long, value_name = "COUNT")]
     pub(crate) min_ready: Vec<PoolFloor>,
-    /// How many backends to deploy to in parallel, as far as --min-ready allows. The first backend goes alone. Default: 1
+    /// How many backends to deploy to in parallel, as far as --min-ready allows. The first backend
+    /// goes alone. Default: 1
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) at_once: Option<u16>,
     /// The timeout of each step, not counting --steady. Default: 10m
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     pub(crate) wait: Option<std::time::Duration>,
-    /// Close the connections that are still open once a drain has taken this long. If a balancer cannot, deploy anyway
+    /// Close the connections that are still open once a drain has taken this long. If a balancer
+    /// cannot, deploy anyway
     #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
     pub(crate) then_close: Option<std::time::Duration>,
-    /// Wait until a balancer's old workers have exited, even if they have no connection to the backend
+    /// Wait until a balancer's old workers have exited, even if they have no connection to the
+    /// backend
     #[arg(long)]
     pub(crate) strict: bool,
     /// The reason, shown wherever the roll and its backends are listed
@@ -624,8 +653,8 @@ pub(crate) fn limits_wait(text: &str) -> Result<std::time::Duration, String> {
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Floor {
-    /// Give the order even if it leaves a pool with fewer ready backends than min-ready. Also skips the question that a
-    /// command at a terminal asks before it empties a pool
+    /// Give the order even if it leaves a pool with fewer ready backends than min-ready. Also skips
+    /// the question that a command at a terminal asks before it empties a pool
     #[arg(long)]
     pub(crate) below_floor: bool,
 }
@@ -636,7 +665,8 @@ pub(crate) struct Which {
     /// Backends: NAME, POOL/NAME, an IP address or HOST:PORT
     #[arg(value_name = "BACKEND", required_unless_present = "zone")]
     pub(crate) backends: Vec<String>,
-    /// All listed backends of this zone; `phalanx backends add NAME --zone ZONE` gives a backend its zone
+    /// All listed backends of this zone; `phalanx backends add NAME --zone ZONE` gives a backend
+    /// its zone
     #[arg(long)]
     pub(crate) zone: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! Full-screen output that restores the terminal on drop. Without a terminal, frames are appended as plain lines.
+//! Full-screen output that restores the terminal on drop. Without a terminal, frames are appended
+//! as plain lines.
 
 use std::io::{self, IsTerminal, Write, stdin, stdout};
 
@@ -87,7 +88,8 @@ impl Drop for Screen {
             write("\x1b[?25h\x1b[?1049l");
         }
         if let Some(before) = &self.keyboard {
-            let _ = tcsetattr(stdin(), OptionalActions::Flush, before); // keys pressed here are not for the shell
+            // Keys pressed here are not for the shell.
+            let _ = tcsetattr(stdin(), OptionalActions::Flush, before);
         }
     }
 }
@@ -97,7 +99,8 @@ fn write(text: &str) {
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush()); // best effort
 }
 
-/// Turns off echo and line buffering, and Ctrl-Z, which would leave the shell on the alternate screen.
+/// Turns off echo and line buffering, and Ctrl-Z, which would leave the shell on the alternate
+/// screen.
 fn quiet_keyboard() -> Option<Termios> {
     let before = tcgetattr(stdin()).ok()?;
     let mut quiet = before.clone();

@@ -1,4 +1,5 @@
-//! Tables, colours and durations for terminal output. Control characters in text from peers are replaced.
+//! Tables, colours and durations for terminal output. Control characters in text from peers are
+//! replaced.
 
 use std::{
     io::{IsTerminal, stdout},

@@ -1,7 +1,7 @@
 //! Decides whether the program behind a socket may be taken for the agent.
 //!
-//! Any user can bind a free path in `/tmp`, and would then receive orders and invent answers. A service's socket differs in
-//! that root has set its directory aside for the service's user.
+//! Any user can bind a free path in `/tmp`, and would then receive orders and invent answers. A
+//! service's socket differs in that root has set its directory aside for the service's user.
 
 use std::{io, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -29,7 +29,8 @@ fn is_reserved(path: &Path, listener: u32, links_left: u8) -> io::Result<bool> {
     for (part, parent) in path.ancestors().zip(path.ancestors().skip(1)) {
         let entry = part.symlink_metadata()?;
         let dir = parent.metadata()?;
-        // Only its owner can replace an entry of a sticky directory. A file there may be a stranger's hard link.
+        // Only its owner can replace an entry of a sticky directory. A file there may be a
+        // stranger's hard link.
         let is_pinned = dir.mode() & STICKY != 0 && entry.is_dir() && is_me_or_root(entry.uid());
         let is_protected = dir.mode() & WRITABLE_BY_OTHERS == 0 || is_pinned;
         if !is_protected || !(is_me_or_root(entry.uid()) || entry.uid() == listener) {

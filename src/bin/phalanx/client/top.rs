@@ -35,7 +35,8 @@ use crate::{
 };
 
 const EVERY: Duration = Duration::from_secs(1);
-/// Listing records scans the whole table, so its interval grows by a second for each this many records.
+/// Listing records scans the whole table, so its interval grows by a second for each this many
+/// records.
 const RECORDS_PER_POLL: usize = 100_000;
 /// Events kept, and records read per type: more than a terminal has rows.
 const ROWS_MAX: usize = 256;

@@ -16,7 +16,8 @@ use crate::{
     util::clock,
 };
 
-/// Short requests get this long to end after the last balancer has obeyed, unless `--then-close` is shorter.
+/// Short requests get this long to end after the last balancer has obeyed, unless `--then-close` is
+/// shorter.
 const SETTLES: Duration = Duration::from_secs(5);
 /// The balancers that can end connections get this long to do so.
 const CLOSES_WITHIN: Duration = Duration::from_secs(1);
@@ -55,7 +56,8 @@ impl Closing {
     }
 }
 
-/// Says what is open at each balancer that a drain waits for. `None` unless all have the order, and can be counted.
+/// Says what is open at each balancer that a drain waits for. `None` unless all have the order, and
+/// can be counted.
 ///
 /// A roll that `is_strict` also waits for old workers.
 pub(super) fn still_open(
@@ -125,7 +127,8 @@ mod tests {
 
     use super::*;
 
-    /// The notes for a drain of `a` that waits for the nginx of lb-1. The arguments change its progress and its report.
+    /// The notes for a drain of `a` that waits for the nginx of lb-1. The arguments change its
+    /// progress and its report.
     fn notes(progress: &Value, report: &Value, is_strict: bool) -> Option<Vec<String>> {
         let merged = |mut base: Value, changes: &Value| {
             base.as_object_mut()

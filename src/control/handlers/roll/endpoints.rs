@@ -1,7 +1,7 @@
 //! Chooses the addresses that a roll's commands get.
 //!
-//! A command runs with the operator's rights, and any member can report a server. So in a pool of the shared list, only the
-//! list chooses a host.
+//! A command runs with the operator's rights, and any member can report a server. So in a pool of
+//! the shared list, only the list chooses a host.
 
 use std::{
     collections::BTreeSet,
@@ -56,7 +56,8 @@ impl RollScope {
 /// The addresses of a turn's servers.
 #[derive(Default)]
 pub(super) struct TurnEndpoints {
-    /// The addresses in the roll's own pool come first, and `--run` gets the very first. Empty if that pool has none.
+    /// The addresses in the roll's own pool come first, and `--run` gets the very first. Empty if
+    /// that pool has none.
     pub(super) accepted: Vec<RollEndpoint>,
     /// The reasons for which no command gets the other addresses.
     pub(super) refused: BTreeSet<String>,
@@ -140,7 +141,8 @@ impl TurnEndpoints {
         if listed_hosts.contains(&endpoint.host) {
             return Some(endpoint);
         }
-        // The balancer alone says that its host name leads to the listed address, so the command gets that address.
+        // The balancer alone says that its host name leads to the listed address, so the command
+        // gets that address.
         match known
             .server
             .address
@@ -190,7 +192,8 @@ pub(super) fn host_of(address: &str) -> Option<String> {
     }
 }
 
-/// Any member may have written a name, and `ssh` hands its arguments to another shell, however they were quoted here.
+/// Any member may have written a name, and `ssh` hands its arguments to another shell, however they
+/// were quoted here.
 fn check_for_shell(endpoint: &RollEndpoint) -> Result<(), Refusal> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._:-".contains(c);
     for text in [&endpoint.name, &endpoint.host, &endpoint.address] {
@@ -216,7 +219,8 @@ mod tests {
         lb::{Backend, FleetRules, PoolServer},
     };
 
-    /// The accepted addresses of the name `a`, which is listed in pool web, and which balancers report as `POOL ADDRESS [HOST]`.
+    /// The accepted addresses of the name `a`, which is listed in pool web, and which balancers
+    /// report as `POOL ADDRESS [HOST]`.
     fn accepted(listed: &str, reported: &[&str], pool: Option<&str>) -> (String, usize) {
         let backend_networks = vec!["10.0.0.0/8".parse().unwrap()];
         let rules = FleetRules {

@@ -1,4 +1,5 @@
-//! Tests the turns of a roll against its floors and those of the balancers, with the count that a drain uses.
+//! Tests the turns of a roll against its floors and those of the balancers, with the count that a
+//! drain uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,7 +40,8 @@ pub(super) enum RoomOutlook {
     TooSmall(String),
 }
 
-/// Tests one turn of each kind: turns that take equally many servers from the same pools have the same room.
+/// Tests one turn of each kind: turns that take equally many servers from the same pools have the
+/// same room.
 pub(super) async fn outlook(
     service: &Service,
     turns: &[FoundTurn],
@@ -134,7 +136,8 @@ async fn margins(
     let (mut margins, silent) = fleet
         .margins_everywhere(service.cluster(), &change, FloorAnswers::default())
         .await;
-    // A node without balancers counts by the list alone, even in a pool that the fleet's balancers lack.
+    // A node without balancers counts by the list alone, even in a pool that the fleet's balancers
+    // lack.
     let records = BalancerRecords::of(service.cluster(), fleet);
     margins.retain(|margin| margin.pool.is_empty() || !records.lack(&margin.pool));
     Ok((margins, silent))
@@ -184,7 +187,8 @@ fn too_small(backend: &str, margin: &PoolMargin, rest: usize, terms: &RollTerms)
     )
 }
 
-/// Names the setting that has made a margin's floor, and the value that would leave room with `rest` backends.
+/// Names the setting that has made a margin's floor, and the value that would leave room with
+/// `rest` backends.
 fn remedy(margin: &PoolMargin, rest: usize, terms: &RollTerms) -> String {
     let pool = bare(&margin.pool);
     if floors(terms).for_orders(&margin.pool).of(margin.size) < margin.floor {

@@ -75,8 +75,9 @@ pub struct RollAnswer {
     pub verdict: RollVerdict,
     /// The reason for any verdict but `passed`.
     pub why: String,
-    /// All turns in their order, or for the steps `room` and `addresses` that backend's. A `review` that passes has
-    /// earlier turns to check again. A step that stops the roll has the returned turns that are down.
+    /// All turns in their order, or for the steps `room` and `addresses` that backend's. A `review`
+    /// that passes has earlier turns to check again. A step that stops the roll has the returned
+    /// turns that are down.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub turns: Vec<RollTurn>,
     /// The number of balancers that use the backend, for the steps `in-use` and `review`.

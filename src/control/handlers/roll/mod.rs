@@ -1,7 +1,8 @@
-//! Handlers for the requests of `phalanx roll`. The client runs the commands and takes the steps in order.
+//! Handlers for the requests of `phalanx roll`. The client runs the commands and takes the steps in
+//! order.
 //!
-//! `survey` reads the backends, and `endpoints` chooses their addresses. `plan` orders the turns, `floor_check` knows the floors,
-//! and `claim` keeps other rolls out. `claimed` takes the steps.
+//! `survey` reads the backends, and `endpoints` chooses their addresses. `plan` orders the turns,
+//! `floor_check` knows the floors, and `claim` keeps other rolls out. `claimed` takes the steps.
 
 mod claim;
 mod claimed;
@@ -106,7 +107,8 @@ async fn planned(
     scope: &RollScope,
 ) -> Result<(RollAnswer, BTreeSet<String>), Refusal> {
     Drain::new("", "", &terms.why).check()?;
-    // A node that is not in sync may lack a listed pool, which the scope would then leave to the balancers.
+    // A node that is not in sync may lack a listed pool, which the scope would then leave to the
+    // balancers.
     let was_current = service.fleet()?.is_current();
     let survey = Survey::take(service).await?;
     let found = plan::turns(service, &survey, terms, scope).await;

@@ -81,7 +81,8 @@ pub(super) async fn turns(
     Ok(turns)
 }
 
-/// Refuses what a drain would refuse, such as an ambiguous name, and a floor for a pool that does not exist.
+/// Refuses what a drain would refuse, such as an ambiguous name, and a floor for a pool that does
+/// not exist.
 pub(super) async fn check(
     service: &Service,
     survey: &Survey<'_>,
@@ -104,7 +105,8 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Names the addresses that no command gets, and the hosts on which a deploy may restart more than its turn.
+/// Names the addresses that no command gets, and the hosts on which a deploy may restart more than
+/// its turn.
 pub(super) fn warnings(survey: &Survey<'_>, turns: &[FoundTurn]) -> Vec<String> {
     let mut by_host = BTreeMap::<String, Vec<&PoolServer>>::new();
     for known in survey.known.all() {

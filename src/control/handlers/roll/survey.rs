@@ -35,12 +35,14 @@ pub(super) struct FoundTurn {
     pub(super) turn: RollTurn,
     /// The selector that means the turn's own servers.
     own_selector: String,
-    /// The selectors for its drain. They also cover the other names of its addresses, since those are the same processes.
+    /// The selectors for its drain. They also cover the other names of its addresses, since those
+    /// are the same processes.
     pub(super) selectors: BTreeSet<String>,
     pub(super) servers: BTreeSet<PoolServer>,
     /// The pools and names of its own servers, which a deploy may give other addresses.
     places: BTreeSet<(String, String)>,
-    /// Its servers in the pool that the user has named, if they are in use. Another pool cannot stand in for that one.
+    /// Its servers in the pool that the user has named, if they are in use. Another pool cannot
+    /// stand in for that one.
     required: BTreeSet<PoolServer>,
     pub(super) usage: ServerUsage,
     /// The addresses that no command gets, each with the reason.
@@ -50,7 +52,8 @@ pub(super) struct FoundTurn {
 }
 
 impl FoundTurn {
-    /// Whether a pool loses a working backend. That holds for an inherited turn whose earlier drain covers only a part.
+    /// Whether a pool loses a working backend. That holds for an inherited turn whose earlier drain
+    /// covers only a part.
     pub(super) fn needs_room(&self) -> bool {
         match self.turn.standing {
             TurnStanding::Inherited => !self.usage.users.is_empty(),
@@ -96,7 +99,8 @@ impl<'a> Survey<'a> {
         })
     }
 
-    /// Says why the survey may lack a server or a balancer of these pools. The pool without a name stands for any.
+    /// Says why the survey may lack a server or a balancer of these pools. The pool without a name
+    /// stands for any.
     pub(super) fn gap(&self, pools: &BTreeSet<String>) -> Option<String> {
         if !self.fleet.is_current() {
             return Some("this node is not in sync with its cluster".into());

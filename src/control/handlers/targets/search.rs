@@ -1,8 +1,10 @@
-//! Asks other nodes for the servers that an order means, and for their floors in the same round trip.
+//! Asks other nodes for the servers that an order means, and for their floors in the same round
+//! trip.
 //!
-//! The question for floors names the order's targets, which are certain only once all servers are known. So it is sent for
-//! the targets that the servers known so far give. If the targets turn out to differ, the check of the floor asks again.
-//! One combined question would not help with nodes of earlier releases.
+//! The question for floors names the order's targets, which are certain only once all servers are
+//! known. So it is sent for the targets that the servers known so far give. If the targets turn out
+//! to differ, the check of the floor asks again. One combined question would not help with nodes of
+//! earlier releases.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +27,8 @@ pub(super) struct ServerSearch<'a> {
 }
 
 pub(super) struct FoundServers {
-    /// The servers that the selectors mean at any balancer or in the list, with all others of the same names.
+    /// The servers that the selectors mean at any balancer or in the list, with all others of the
+    /// same names.
     pub(super) servers: KnownServers,
     /// The nodes whose answer is missing.
     pub(super) silent: BTreeSet<NodeId>,
@@ -84,7 +87,8 @@ impl ServerSearch<'_> {
                 .iter()
                 .filter(|target| (self.takes_out)(&target.key)),
         );
-        // A name that was found by an address may be another machine at a balancer that lacks that address.
+        // A name that was found by an address may be another machine at a balancer that lacks that
+        // address.
         let further = Vec::from_iter(names - &answers.asked);
         let namesakes = async {
             if !further.is_empty() {
@@ -102,14 +106,16 @@ impl ServerSearch<'_> {
         };
         let reports = async {
             if targets.iter().any(|target| !target.servers.is_empty()) {
-                let _ = self.service.shared.everywhere.ask(self.fleet).await; // cached for `blind_balancer`
+                // Cached for `blind_balancer`.
+                let _ = self.service.shared.everywhere.ask(self.fleet).await;
             }
         };
         tokio::join!(namesakes, floors, reports);
         answers.asked.extend(further);
     }
 
-    /// The targets of a new order if there are no other servers than these. A selector that means none is taken for a name.
+    /// The targets of a new order if there are no other servers than these. A selector that means
+    /// none is taken for a name.
     fn expected_targets(
         &self,
         servers: &BTreeSet<PoolServer>,

@@ -1,4 +1,5 @@
-//! Forges the liar's messages from what it knows, with numbers that are near the truth, at a bound, or random.
+//! Forges the liar's messages from what it knows, with numbers that are near the truth, at a bound,
+//! or random.
 
 use bytes::Bytes;
 

@@ -1,4 +1,5 @@
-//! The Byzantine scenario: honest writes must spread despite the liar, and all must converge once it is revoked.
+//! The Byzantine scenario: honest writes must spread despite the liar, and all must converge once
+//! it is revoked.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -73,7 +74,8 @@ pub(crate) fn run_with_liar(world: &mut World, span: Duration, terms: &LiarOptio
     }
 }
 
-/// Writes for `span`. Returns the number of writes and the longest propagation time, in microseconds.
+/// Writes for `span`. Returns the number of writes and the longest propagation time, in
+/// microseconds.
 fn write_meanwhile(world: &mut World, span: Duration) -> (u64, u64) {
     let pace = fault_scenario::draw_pace(world);
     let has_churn = world.rng.bool();
@@ -107,7 +109,8 @@ impl World {
         }
     }
 
-    /// Checks that old honest writes that are still current have reached all honest nodes. Returns the longest delay.
+    /// Checks that old honest writes that are still current have reached all honest nodes. Returns
+    /// the longest delay.
     fn check_arrivals(&mut self) -> u64 {
         let mut slowest = 0;
         let by = self.now.saturating_sub(micros(ARRIVES_WITHIN));
@@ -119,7 +122,8 @@ impl World {
             let stands = got.is_some_and(|got| {
                 (&got.source_node, got.version) == (&write.source, write.version)
             });
-            // The liar can alter unsigned shared records, and can report the records of a node that left as deleted.
+            // The liar can alter unsigned shared records, and can report the records of a node that
+            // left as deleted.
             let is_signed = write.place.0.is_per_node() || self.settings.signed != Signed::None;
             let is_safe =
                 is_signed && !(self.checks.may_be_hidden() && self.process(&write.source).leaving);

@@ -1,5 +1,5 @@
-//! A simulated balancer that uses the tables as the manual describes: it checks backends, sends requests, reports drain
-//! progress and takes over connections.
+//! A simulated balancer that uses the tables as the manual describes: it checks backends, sends
+//! requests, reports drain progress and takes over connections.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -73,7 +73,8 @@ impl CachedViews {
     }
 }
 
-/// A balancer's knowledge of one backend at a look of the checkers, read from its tables and not from its steering.
+/// A balancer's knowledge of one backend at a look of the checkers, read from its tables and not
+/// from its steering.
 #[derive(Clone, Copy)]
 #[expect(clippy::struct_excessive_bools, reason = "independent findings")]
 pub(super) struct BackendLook {
@@ -169,7 +170,8 @@ impl SimBalancer {
         }
     }
 
-    /// Prepares for its node's leave. A goodbye says that nothing is open, except what a drain under way has counted.
+    /// Prepares for its node's leave. A goodbye says that nothing is open, except what a drain
+    /// under way has counted.
     pub(super) fn leave(&mut self, in_place: bool, now: u64) {
         let is_counted = self.counted_as.is_some() && !self.tables.fleet.drains.has_writes();
         for (open, drain) in self.open.iter_mut().zip(&self.views.drains) {
@@ -203,7 +205,8 @@ impl SimBalancer {
         !self.tables.is(backend, |it| it.is_drained) && !is_failing
     }
 
-    /// Whether a checker that is gone found the backend healthy no earlier than another one found it unhealthy.
+    /// Whether a checker that is gone found the backend healthy no earlier than another one found
+    /// it unhealthy.
     pub(super) fn has_standing_objection(&self, backend: usize) -> bool {
         let opinions = self.tables.fleet.health.status(BACKENDS[backend]).opinions;
         let with = |status| {

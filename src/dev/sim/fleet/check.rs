@@ -5,7 +5,8 @@ use std::time::Duration;
 use super::balancer::INTERVAL;
 use crate::lb::live_nodes::ABSENCE;
 
-/// Allows for a check and its timeout, another interval for a program that reports only changes, and the network.
+/// Allows for a check and its timeout, another interval for a program that reports only changes,
+/// and the network.
 pub(crate) const FOUND_BY: Duration = Duration::from_secs(15);
 /// Allows 10 s for a vanished checker's successor, and then for a check and its report.
 pub(crate) const REPLACED_BY: Duration = FOUND_BY.saturating_add(Duration::from_secs(10));
@@ -13,11 +14,13 @@ pub(crate) const REPLACED_BY: Duration = FOUND_BY.saturating_add(Duration::from_
 pub(crate) const CHECKED_BY: Duration = ABSENCE;
 /// How long it may take until the connections of a balancer that can be reached are known.
 pub(crate) const KNOWN_BY: Duration = Duration::from_secs(5);
-/// The limit for an idle drain without faults: balancers that lack the backend take a minute, and so do vanished ones.
+/// The limit for an idle drain without faults: balancers that lack the backend take a minute, and
+/// so do vanished ones.
 pub(crate) const DRAINED_BY: Duration = Duration::from_secs(180);
 /// How long a connection may have no owner, or two.
 pub(crate) const OWNED_BY: Duration = Duration::from_secs(3);
-/// A node that loses all peers at once needs 46 s to declare them dead, and doubts that for a minute.
+/// A node that loses all peers at once needs 46 s to declare them dead, and doubts that for a
+/// minute.
 pub(crate) const SURE_BY: Duration = Duration::from_secs(120);
 
 /// A balancer must follow a result on which all live checkers agree, within one interval of checks.
@@ -44,10 +47,11 @@ pub(crate) struct PoolUse {
     /// The backends that no obeyed order excludes.
     pub(crate) allowed: usize,
     pub(crate) used: usize,
-    /// The allowed backends that are unused, although the balancer has not failed to connect to them. If it has checks of
-    /// its own, those that pass them.
+    /// The allowed backends that are unused, although the balancer has not failed to connect to
+    /// them. If it has checks of its own, those that pass them.
     pub(crate) unused_without_ground: usize,
-    /// Since the last look, the balancer has obeyed an order on a backend against which nothing spoke.
+    /// Since the last look, the balancer has obeyed an order on a backend against which nothing
+    /// spoke.
     pub(crate) has_lost_working: bool,
     /// The allowed backends that have not failed at both looks.
     pub(crate) may_work: usize,
@@ -61,7 +65,8 @@ pub(crate) fn room(pool: PoolUse) -> Result<(), String> {
     Ok(())
 }
 
-/// Health may take a pool below its floor only by the backends to which the balancer cannot connect, and never empty it.
+/// Health may take a pool below its floor only by the backends to which the balancer cannot
+/// connect, and never empty it.
 pub(crate) fn floor(pool: PoolUse) -> Result<(), String> {
     let PoolUse {
         floor,
@@ -76,7 +81,8 @@ pub(crate) fn floor(pool: PoolUse) -> Result<(), String> {
     Ok(())
 }
 
-/// A balancer with checks of its own must use every backend that it would use alone, except for orders.
+/// A balancer with checks of its own must use every backend that it would use alone, except for
+/// orders.
 pub(crate) fn judges(pool: PoolUse) -> Result<(), String> {
     if pool.allowed < pool.floor || pool.unused_without_ground > 0 {
         return Err(format!(
@@ -94,7 +100,8 @@ pub(crate) fn checked(nobody_for: Duration) -> Result<(), String> {
     Ok(())
 }
 
-/// A drain must not be complete while a balancer that is reachable, or may come back, has connections.
+/// A drain must not be complete while a balancer that is reachable, or may come back, has
+/// connections.
 pub(crate) fn drained(open: usize, is_reached: bool, since: Duration) -> Result<(), String> {
     // The wait starts when the balancer is declared dead, which is after it vanished.
     let is_awaited = if is_reached {
@@ -153,7 +160,8 @@ pub(crate) fn open(overdue: Duration) -> Result<(), String> {
     Ok(())
 }
 
-/// A circuit that a balancer has seen, or had time to see, must stay open whatever becomes of the one that opened it.
+/// A circuit that a balancer has seen, or had time to see, must stay open whatever becomes of the
+/// one that opened it.
 pub(crate) fn closed(is_known: bool, left: Duration) -> Result<(), String> {
     if is_known && left > Duration::from_secs(1) {
         return Err(format!(

@@ -1,4 +1,5 @@
-//! Opens one circuit at a time in a fleet, and checks that it holds in its zone for exactly its period.
+//! Opens one circuit at a time in a fleet, and checks that it holds in its zone for exactly its
+//! period.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -15,7 +16,8 @@ pub(super) struct OpenedCircuit {
     pid: Pid,
     since: u64,
     ends: u64,
-    /// The time of pauses and partitions since. A receiver cannot know how long a record's time to live was under way.
+    /// The time of pauses and partitions since. A receiver cannot know how long a record's time to
+    /// live was under way.
     held_up: u64,
     /// The processes that have shown it.
     known_to: BTreeSet<Pid>,

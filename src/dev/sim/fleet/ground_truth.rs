@@ -67,7 +67,8 @@ impl SimFleet {
                 .is_some_and(|balancer| balancer.tables.is_synced())
     }
 
-    /// Records which hosts run. Follows every event, since a process may start and die between two checks.
+    /// Records which hosts run. Follows every event, since a process may start and die between two
+    /// checks.
     pub(super) fn note_hosts(&mut self, world: &World) {
         for host in &mut self.hosts {
             let is_up = world.is_up(&host.id) && !world.process(&host.id).leaving;
@@ -233,7 +234,8 @@ impl SimFleet {
         if at < changed && world.now - changed <= micros(check::FOUND_BY) {
             return Ok(());
         }
-        // Only another check can show that a later result is wrong, if its checker has just vanished.
+        // Only another check can show that a later result is wrong, if its checker has just
+        // vanished.
         let found_later = |(other, path): (&Host, &Path)| {
             let found = other
                 .balancer
@@ -346,13 +348,14 @@ impl SimFleet {
                 .as_ref()
                 .filter(runs)
                 .map_or(0, |it| it.open_at(backend));
-            // The other host may use the backend again after a cancel that has not arrived here. Partitions are
-            // recorded up to one check late.
+            // The other host may use the backend again after a cancel that has not arrived here.
+            // Partitions are recorded up to one check late.
             let heard = if path.is_open { world.now } else { path.since };
             if cancelled + QUIET.look >= heard {
                 continue;
             }
-            // A process that started behind a partition knows no order, and this side cannot know that it runs.
+            // A process that started behind a partition knows no order, and this side cannot know
+            // that it runs.
             if !path.is_open && other.since > path.since {
                 continue;
             }
@@ -429,7 +432,8 @@ impl SimFleet {
                 .as_ref()
                 .is_some_and(|balancer| balancer.carries(client))
         };
-        // After a cut, both sides first have to hear which connections the other one has taken over.
+        // After a cut, both sides first have to hear which connections the other one has taken
+        // over.
         let both = micros(check::KNOWN_BY + check::OWNED_BY);
         let is_near = |path: &Path| path.is_open && world.now - path.since > both;
         let near = self.hosts.iter().zip(&self.paths[to]).enumerate();

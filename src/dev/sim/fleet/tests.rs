@@ -28,7 +28,8 @@ fn complaint(defect: Defect, befalls: Option<fn(&mut SimFleet, &mut World)>) -> 
         (0..3).for_each(|host| fleet.inject(host, defect));
     }
     fleet.backends[0][0] = Condition::Hangs;
-    // A connection that outlasts those of the others at the backend that is drained, whatever the seed.
+    // A connection that outlasts those of the others at the backend that is drained, whatever the
+    // seed.
     let balancer = fleet.hosts[1].balancer.as_mut().expect("it runs");
     balancer.open[1].push(world.now + 100_000_000);
     // Those of the others end just after the fault.
@@ -48,7 +49,8 @@ fn complaint(defect: Defect, befalls: Option<fn(&mut SimFleet, &mut World)>) -> 
     panic.downcast_ref::<String>().cloned().unwrap_or_default()
 }
 
-/// The violation reported for a fleet of three in which only one balancer, of this kind, still reaches the backends.
+/// The violation reported for a fleet of three in which only one balancer, of this kind, still
+/// reaches the backends.
 fn complaint_of_survivor(floor: MinReady, defect: Option<Defect>) -> Option<String> {
     let mut world = World::new(1);
     let mut fleet = SimFleet::start_of(&mut world, 3, 1, floor);
@@ -167,7 +169,8 @@ mod slow {
         }
     }
 
-    /// Two checkers that disagree write in the same instant, and then the one that finds the backend healthy leaves.
+    /// Two checkers that disagree write in the same instant, and then the one that finds the
+    /// backend healthy leaves.
     #[test]
     fn reports_of_equal_versions_are_settled() {
         let mut world = World::for_counting(952);

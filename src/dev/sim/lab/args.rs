@@ -68,7 +68,8 @@ impl Args {
         values.map(read).collect()
     }
 
-    /// A list of names of `all`'s variants, or `all`. `None` for `drawn`, which leaves the choice to each seed.
+    /// A list of names of `all`'s variants, or `all`. `None` for `drawn`, which leaves the choice
+    /// to each seed.
     pub(super) fn kinds<T: Copy + Debug + Ord>(
         &self,
         name: &str,

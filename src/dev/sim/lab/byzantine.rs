@@ -1,4 +1,5 @@
-//! `simulate byzantine`: runs the Byzantine scenario over many seeds, and counts the lies and the refusals.
+//! `simulate byzantine`: runs the Byzantine scenario over many seeds, and counts the lies and the
+//! refusals.
 
 use std::{collections::BTreeMap, time::Duration};
 

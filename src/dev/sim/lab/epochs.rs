@@ -1,4 +1,5 @@
-//! `simulate epochs`: restarts the writers of one cluster very many times. Only push-pulls and sweeps run.
+//! `simulate epochs`: restarts the writers of one cluster very many times. Only push-pulls and
+//! sweeps run.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,4 +1,5 @@
-//! `simulate fleet`: runs one fleet per seed, and prints the hours checked and how to replay each violation.
+//! `simulate fleet`: runs one fleet per seed, and prints the hours checked and how to replay each
+//! violation.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},

@@ -1,4 +1,5 @@
-//! `simulate keys`: runs the scenario of lasting and deleted keys for each seed, and prints how to replay each violation.
+//! `simulate keys`: runs the scenario of lasting and deleted keys for each seed, and prints how to
+//! replay each violation.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},

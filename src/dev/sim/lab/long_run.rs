@@ -1,4 +1,5 @@
-//! `simulate run`: runs the fault scenario over many seeds with all checks on, and reports costs and failures.
+//! `simulate run`: runs the fault scenario over many seeds with all checks on, and reports costs
+//! and failures.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,5 @@
-//! Runs independent jobs on several threads, with progress on standard error, and reports failed seeds.
+//! Runs independent jobs on several threads, with progress on standard error, and reports failed
+//! seeds.
 
 use std::{
     io::{IsTerminal as _, Write as _},
@@ -68,7 +69,8 @@ fn print_progress(what: &str, done: usize, all: usize, taken: Duration) {
     );
 }
 
-/// Runs a checked scenario in a new world. A panic becomes an error with its virtual time and message.
+/// Runs a checked scenario in a new world. A panic becomes an error with its virtual time and
+/// message.
 pub(super) fn run_checked<T>(
     seed: u64,
     trace: bool,
@@ -88,7 +90,8 @@ pub(super) fn run_checked<T>(
     (world, outcome)
 }
 
-/// Prints the error of each failed seed. If there is any, fails with the line that replays the first with `command`.
+/// Prints the error of each failed seed. If there is any, fails with the line that replays the
+/// first with `command`.
 pub(super) fn report_failures<'a, T: 'a>(
     command: &str,
     seeds: &[u64],

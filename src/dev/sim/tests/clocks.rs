@@ -14,7 +14,8 @@ fn routes() -> StateType {
     StateType::shared("routes")
 }
 
-/// One node writes a key several times. Then another, which is cut off, writes it once, and must win.
+/// One node writes a key several times. Then another, which is cut off, writes it once, and must
+/// win.
 fn later_write_wins(world: &mut World, nodes: &[NodeId], key: &str) {
     world.partition(&[&nodes[..1], &nodes[1..]]);
     for _ in 0..5 {
@@ -109,8 +110,8 @@ fn a_rolling_restart_with_clocks_ahead_neither_ends_nor_shortens_a_time_to_live(
 
 #[test]
 fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
-    // After the longer downtime, the peers have collected the tombstone. With the first seed, a peer compares all
-    // records before the node has heard of the expiry.
+    // After the longer downtime, the peers have collected the tombstone. With the first seed, a
+    // peer compares all records before the node has heard of the expiry.
     for down in [20, 60] {
         seeds(2..40, |world| {
             world.checked = false;
@@ -171,7 +172,8 @@ fn a_corrected_epoch_follows_the_nodes_earlier_epochs() {
     });
 }
 
-/// Node 2 starts while its clock and that of node 1 are ten years ahead. Only node 1 accepts its epoch and its writes.
+/// Node 2 starts while its clock and that of node 1 are ten years ahead. Only node 1 accepts its
+/// epoch and its writes.
 fn start_among_two_wrong_clocks(world: &mut World) -> Vec<NodeId> {
     let nodes = settled(world, 3);
     world.broadcast(&nodes[0], &routes(), "replaced", "old");

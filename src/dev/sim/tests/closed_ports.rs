@@ -1,4 +1,5 @@
-//! Tests that a closed port reveals a killed process early, and that false evidence causes no death.
+//! Tests that a closed port reveals a killed process early, and that false evidence causes no
+//! death.
 
 use super::{ms, secs, settled};
 use crate::{
@@ -145,7 +146,8 @@ fn a_refusal_forged_during_a_pause_deceives_only_its_receiver() {
     });
 }
 
-/// Cuts two groups apart with a firewall, or a host with a duplicate address, that refuses their packets.
+/// Cuts two groups apart with a firewall, or a host with a duplicate address, that refuses their
+/// packets.
 fn reject(world: &mut World, one: &[NodeId], other: &[NodeId]) {
     world.partition(&[one, other]);
     for (probers, targets) in [(one, other), (other, one)] {

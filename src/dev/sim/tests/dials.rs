@@ -15,7 +15,8 @@ const fn micros(micros: u64) -> Duration {
     Duration::from_micros(micros)
 }
 
-/// The order of the steps of two handshakes. A hello arrives after three one-way delays, its welcome after one more.
+/// The order of the steps of two handshakes. A hello arrives after three one-way delays, its
+/// welcome after one more.
 fn order(there: u64, back: u64, later: u64) -> [&'static str; 4] {
     let mut steps = [
         (3 * there, "hello of a"),

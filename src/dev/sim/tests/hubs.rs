@@ -80,7 +80,8 @@ fn helper(world: &World, observer: &NodeId, member: &NodeId) -> Option<NodeId> {
 pub(super) fn time_to_all(world: &mut World, writer: &NodeId, options: Options) -> Duration {
     let (of, key) = (StateType::shared("routes"), world.now.to_string());
     world.broadcast_with(writer, &of, &key, Value::encode("on").unwrap(), options);
-    // In fixed steps: `run_until` may look only at the next event, which on a quiet network comes much later.
+    // In fixed steps: `run_until` may look only at the next event, which on a quiet network comes
+    // much later.
     let mut took = Duration::ZERO;
     while !world.all_read(&of, &key, Some("on")) {
         assert!(took < secs(20), "the write does not reach all");
@@ -90,7 +91,8 @@ pub(super) fn time_to_all(world: &mut World, writer: &NodeId, options: Options) 
     took
 }
 
-/// Gives a writer enough acks for `RETRY` to hold. The variance of a path starts at half its round trip.
+/// Gives a writer enough acks for `RETRY` to hold. The variance of a path starts at half its round
+/// trip.
 fn measure_paths(world: &mut World, writer: &NodeId) {
     for _ in 0..10 {
         time_to_all(world, writer, Options::default());
@@ -327,7 +329,8 @@ mod slow {
         });
     }
 
-    /// The probe schedule of this cluster comes to a remote member once a minute, and dials back off for longer.
+    /// The probe schedule of this cluster comes to a remote member once a minute, and dials back
+    /// off for longer.
     #[test]
     fn every_direct_path_is_tried_again_within_45_seconds() {
         seeds(0..2, |world| {

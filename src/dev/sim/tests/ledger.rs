@@ -1,4 +1,5 @@
-//! Checks users' writes against a ledger, through absences that outlast tombstones and the memory of dead members.
+//! Checks users' writes against a ledger, through absences that outlast tombstones and the memory
+//! of dead members.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Tests that deletions survive the collection of their tombstones, and that no other record is lost.
+//! Tests that deletions survive the collection of their tombstones, and that no other record is
+//! lost.
 
 use std::time::Duration;
 
@@ -31,7 +32,8 @@ fn forgetful(world: &mut World, count: usize) -> Vec<NodeId> {
     nodes
 }
 
-/// Writes on both sides of a partition, deletes on one, and waits until the tombstones are collected.
+/// Writes on both sides of a partition, deletes on one, and waits until the tombstones are
+/// collected.
 fn delete_meanwhile(world: &mut World, here: &NodeId, away: &NodeId) {
     world.remove(here, &routes(), "of-a");
     world.remove(here, &routes(), "of-z");

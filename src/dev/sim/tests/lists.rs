@@ -58,7 +58,8 @@ fn an_older_list_stays_where_it_was_given() {
         let before = taken(world);
         world.give_list(&nodes[1], 1, 3);
         world.run(secs(30));
-        // The real driver refuses an older list. The simulated one takes it, and peers restore the newer one.
+        // The real driver refuses an older list. The simulated one takes it, and peers restore the
+        // newer one.
         assert!(all_have(world, 7));
         assert_eq!(taken(world), before + 1);
     });

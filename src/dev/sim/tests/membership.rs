@@ -110,7 +110,8 @@ fn ten_percent_of_loss_kill_nobody() {
     seeds(0..4, |world| {
         world.link.loss = 0.10;
         let nodes = world.start(8);
-        world.run_until(secs(60), World::all_agree); // a lost handshake costs a second, and then another
+        // A lost handshake costs a second, and then another.
+        world.run_until(secs(60), World::all_agree);
         world.run(secs(120));
         assert!(
             nodes

@@ -13,7 +13,8 @@ fn routes() -> StateType {
     StateType::shared("routes")
 }
 
-/// Three nodes for which a day is 30 s. Returns them with the last one's state file, which has two keys.
+/// Three nodes for which a day is 30 s. Returns them with the last one's state file, which has two
+/// keys.
 fn with_backup(world: &mut World) -> (Vec<NodeId>, SavedSlices) {
     world.checked = false;
     world.settings.tombstone_ttl = secs(30);
@@ -155,7 +156,8 @@ fn nodes_that_sync_only_with_old_files_say_so_and_rejoin_safely_without_them() {
                 .all(|node| world.process(node).record.has_old_state)
         });
 
-        // The manual's steps: stop the restored nodes, repair the link, and start them without their files.
+        // The manual's steps: stop the restored nodes, repair the link, and start them without
+        // their files.
         for node in &nodes[1..] {
             world.crash(node);
         }
@@ -204,7 +206,8 @@ fn a_lost_and_a_returned_key_are_detected() {
 
 #[test]
 fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfway() {
-    // A signed type has no divergence repair to fall back on. The stale node has run all along, and so sends at once.
+    // A signed type has no divergence repair to fall back on. The stale node has run all along, and
+    // so sends at once.
     seeds(0..10, |world| {
         world.checked = false;
         world.settings.tombstone_ttl = secs(3);

@@ -14,7 +14,8 @@ use crate::{
     Error, EventKind, Grants, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value,
 };
 
-/// Four plain members and an operator, which has listed web-1. Tombstones of other types last for 30 s.
+/// Four plain members and an operator, which has listed web-1. Tombstones of other types last for
+/// 30 s.
 fn cluster(world: &mut World, mode: Roles) -> (Vec<NodeId>, NodeId) {
     world.checked = false;
     world.settings.roles.mode = mode;

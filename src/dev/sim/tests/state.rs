@@ -87,7 +87,8 @@ fn each_node_has_a_register_of_its_own() {
 /// Writes a record, and returns the time until all live nodes have it.
 fn spread_of(world: &mut World, node: &NodeId, of: &StateType, key: &str) -> Duration {
     world.broadcast(node, of, key, "open");
-    // `run_until` looks only at an event that follows a pause of 500 µs, which is as long as the spread itself.
+    // `run_until` looks only at an event that follows a pause of 500 µs, which is as long as the
+    // spread itself.
     let step = Duration::from_micros(50);
     let mut took = Duration::ZERO;
     while !world.live().iter().all(|id| {
@@ -127,7 +128,8 @@ fn a_type_that_is_switched_off_and_on_comes_back_whole() {
                     world.checks.relearns(pid, of);
                     let epoch = world.process(&nodes[1]).core.local_node().epoch;
                     for key in (0..5).map(|key| format!("k{key}")) {
-                        world.checks.removes(pid, epoch, (of, &key, &nodes[1])); // disabling withdraws its observations
+                        // Disabling withdraws its observations.
+                        world.checks.removes(pid, epoch, (of, &key, &nodes[1]));
                     }
                     world.command(pid, |core, now| core.set_sync(of, on, now));
                     if on {

@@ -113,7 +113,8 @@ mod slow {
                 write(world, &nodes[0], 0..20_000, 0);
                 world.run(secs(15));
                 assert_eq!(stored(world, &nodes[1]), 20_000);
-                // A record on the wire: key, value, and 30 bytes of dot, version, timestamp and flags.
+                // A record on the wire: key, value, and 30 bytes of dot, version, timestamp and
+                // flags.
                 let wire = u64::from(changes) * (16 + 32 + 30);
                 world.partition(&[&nodes[..1], &nodes[1..]]);
                 world.run(secs(60)); // no connection is left, on which writes would wait

@@ -1,4 +1,5 @@
-//! Tests the tables on simulated cores under faults: all nodes converge, and each flow of a dead node gets one owner.
+//! Tests the tables on simulated cores under faults: all nodes converge, and each flow of a dead
+//! node gets one owner.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,5 @@
-//! Tests that members are watched twice a period with one probe each, and what happens if clocks differ.
+//! Tests that members are watched twice a period with one probe each, and what happens if clocks
+//! differ.
 
 use super::{ms, secs, settled};
 use crate::{

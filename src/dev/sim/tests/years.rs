@@ -20,7 +20,8 @@ mod slow {
 
     #[test]
     fn a_fleet_under_changing_names_does_not_grow_and_keeps_exactly_its_keys() {
-        // Growth shows only after a season. The first days have a cut and a loss of power, which must cost no key.
+        // Growth shows only after a season. The first days have a cut and a loss of power, which
+        // must cost no key.
         let days = if cases::all() { 60 } else { 14 };
         seeds(0..1, |world| {
             assert_eq!(years::stays_flat(&years::live(world, 6, days)), Ok(()))

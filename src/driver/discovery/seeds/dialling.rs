@@ -1,5 +1,5 @@
-//! Dials the addresses of one seed that lead to no member. Any of them may be in another partition, so a success at one
-//! address does not spare the others.
+//! Dials the addresses of one seed that lead to no member. Any of them may be in another partition,
+//! so a success at one address does not spare the others.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -17,20 +17,25 @@ use crate::{
 
 /// How many addresses of one seed are dialled at a time.
 pub(super) const DIALS: usize = 16;
-/// The fewest addresses that an attempt tries again once the seed has led to a member. Each dial sends about 12 kB.
+/// The fewest addresses that an attempt tries again once the seed has led to a member. Each dial
+/// sends about 12 kB.
 const RETRIES_MIN: usize = 2;
-/// The most addresses that are remembered although the seed's latest answer lacks them. A name server may show a sample.
+/// The most addresses that are remembered although the seed's latest answer lacks them. A name
+/// server may show a sample.
 const ABSENT_MAX: usize = 1_024;
 
 /// The dials of one seed, over all its attempts.
 pub(super) struct SeedDialler {
     /// The seed's number in the core.
     number: u64,
-    /// The seed stands for a member, which the core watches. So one of its addresses is dialled even if all are known.
+    /// The seed stands for a member, which the core watches. So one of its addresses is dialled
+    /// even if all are known.
     needs_member: bool,
-    /// Receives the first success as soon as there is one, or else the outcome of the first attempt.
+    /// Receives the first success as soon as there is one, or else the outcome of the first
+    /// attempt.
     first: Option<mpsc::Sender<SeedOutcome>>,
-    /// The node that answered at each address, with its epoch. Behind NAT it advertises another address.
+    /// The node that answered at each address, with its epoch. Behind NAT it advertises another
+    /// address.
     met: SmallMap<SocketAddr, (NodeId, u64)>,
     /// The addresses that have led back to this node in the present attempt.
     own: BTreeSet<SocketAddr>,
@@ -86,7 +91,8 @@ impl SeedDialler {
             failed.truncate(DIALS);
             outcome = self.dial(run, &failed, patience, outcome).await;
         } else if !failed.is_empty() {
-            // Stale addresses must not fill a thin link, and a patient dial repeats its packets seldom.
+            // Stale addresses must not fill a thin link, and a patient dial repeats its packets
+            // seldom.
             failed.truncate((failed.len() / DIALS).clamp(RETRIES_MIN, DIALS));
             outcome = self.dial(run, &failed, limits::HANDSHAKE, outcome).await;
         } else if self.needs_member && self.met.is_empty() {
@@ -111,7 +117,8 @@ impl SeedDialler {
             let rest = addresses.split_off(addresses.len().min(DIALS));
             outcome = self.dial(run, &addresses, patience, outcome).await;
             if !rest.is_empty() {
-                tokio::time::sleep_until(next_turn).await; // a push-pull brings the members in that time
+                // A push-pull brings the members in that time.
+                tokio::time::sleep_until(next_turn).await;
             }
             addresses = self.strangers(run, &rest);
             patience = limits::ANSWER; // 1,000 silent addresses then take a minute
@@ -209,7 +216,8 @@ impl SeedDialler {
     }
 }
 
-/// The addresses that may lead to other nodes: by priority, and within one at random, which spreads a fleet's dials.
+/// The addresses that may lead to other nodes: by priority, and within one at random, which spreads
+/// a fleet's dials.
 fn usable(run: &Running, found: Found, log: &mut SeedLog) -> Vec<SocketAddr> {
     let mut random = fastrand::Rng::with_seed(clock::entropy());
     let mut addresses = Vec::new();
@@ -218,7 +226,8 @@ fn usable(run: &Running, found: Found, log: &mut SeedLog) -> Vec<SocketAddr> {
         addresses.extend(priority);
         random.shuffle(&mut addresses[begin..]);
     }
-    // Skip addresses of a family that the socket cannot reach. If there are no others, their dials name that fault.
+    // Skip addresses of a family that the socket cannot reach. If there are no others, their dials
+    // name that fault.
     if addresses.iter().any(|address| has_way(run, *address)) {
         for address in addresses.extract_if(.., |address| !has_way(run, *address)) {
             log.skipped(address, "bind-address has the other IP version");
@@ -234,7 +243,8 @@ fn has_way(run: &Running, address: SocketAddr) -> bool {
     reachability::wrong_family(run.bound.ip(), address).is_none()
 }
 
-/// The epoch of a live member that is connected or, with an overlay, alive: its own neighbours watch that one.
+/// The epoch of a live member that is connected or, with an overlay, alive: its own neighbours
+/// watch that one.
 fn present_epoch(run: &Running, node: &NodeId) -> Option<u64> {
     let (member, has_overlay) =
         run.read_core(|protocol| (protocol.node(node), protocol.has_overlay()))?;

@@ -1,4 +1,5 @@
-//! Logs at `debug` what becomes of a seed and of each of its addresses. A retry with the same result makes no line.
+//! Logs at `debug` what becomes of a seed and of each of its addresses. A retry with the same
+//! result makes no line.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +24,8 @@ pub(super) struct SeedLog {
     seed: String,
     /// The last result of each topic, unless that was a failure.
     results: BTreeMap<SeedTopic, String>,
-    /// The failures since then. Short and patient dials take turns, and describe one fault in different words.
+    /// The failures since then. Short and patient dials take turns, and describe one fault in
+    /// different words.
     failures: BTreeSet<(SeedTopic, String)>,
 }
 
@@ -138,7 +140,8 @@ impl SeedLog {
         self.failures.insert((topic, error.to_string()))
     }
 
-    /// Also forgets everything while debug lines are off, so that the log is whole once they are on again.
+    /// Also forgets everything while debug lines are off, so that the log is whole once they are on
+    /// again.
     fn make_room(&mut self) {
         if !debug_log::is_on() || self.results.len() + self.failures.len() >= RESULTS_MAX {
             self.results.clear();
@@ -147,7 +150,8 @@ impl SeedLog {
     }
 }
 
-/// Describes a failed lookup. Nothing was dialled, so the advice of `Unreachable` about a firewall would mislead.
+/// Describes a failed lookup. Nothing was dialled, so the advice of `Unreachable` about a firewall
+/// would mislead.
 fn lookup_failure(error: &Error) -> String {
     match error {
         Error::Unreachable { address, reason } => format!("{address}: {reason}"),

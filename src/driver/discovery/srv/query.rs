@@ -1,4 +1,5 @@
-//! Puts one question to one name server, by datagram or over TCP (RFC 1035 §4.2, RFC 7766). The caller limits the time.
+//! Puts one question to one name server, by datagram or over TCP (RFC 1035 §4.2, RFC 7766). The
+//! caller limits the time.
 
 use std::{
     io::{Error, ErrorKind, Result},
@@ -17,9 +18,11 @@ use tokio::{
 
 use crate::util::{backoff, clock};
 
-/// A datagram is sent again after this long, and then after twice as long each time. Earlier ones may still be answered.
+/// A datagram is sent again after this long, and then after twice as long each time. Earlier ones
+/// may still be answered.
 const RESEND: Duration = Duration::from_secs(1);
-/// A connection gets this long before a datagram is tried in its place. That allows for one lost SYN.
+/// A connection gets this long before a datagram is tried in its place. That allows for one lost
+/// SYN.
 const CONNECTS_WITHIN: Duration = Duration::from_secs(2);
 /// Nothing over 512 bytes is asked for, but some servers send more.
 const DATAGRAM_MAX: usize = 65_535;
@@ -32,7 +35,8 @@ const DATAGRAM_MAX: usize = 65_535;
 pub(super) enum DnsTransport {
     /// A datagram, and TCP if the answer is truncated.
     Datagram,
-    /// TCP, and a datagram if that fails or takes this long. Some servers shorten a datagram and do not say so.
+    /// TCP, and a datagram if that fails or takes this long. Some servers shorten a datagram and do
+    /// not say so.
     TcpFirst(Duration),
     Tcp,
 }

@@ -1,5 +1,5 @@
-//! Looks up all addresses of a name or service, for the agent's sources. Unlike a seed's lookup, it never leaves one out
-//! silently: a missing address would be drained.
+//! Looks up all addresses of a name or service, for the agent's sources. Unlike a seed's lookup, it
+//! never leaves one out silently: a missing address would be drained.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,14 +42,17 @@ pub enum DnsRecords {
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct DnsAnswer {
-    /// The addresses, with their weights in a service. The port is 0 unless a service's record names one.
+    /// The addresses, with their weights in a service. The port is 0 unless a service's record
+    /// names one.
     pub found: BTreeMap<SocketAddr, u16>,
-    /// The fault of a question for IPv4 addresses, if only IPv6 addresses were found in their place.
+    /// The fault of a question for IPv4 addresses, if only IPv6 addresses were found in their
+    /// place.
     pub v4_fault: Option<String>,
 }
 
-/// Asks `servers`, or the system's if there are none. The first question goes over TCP, and unless `only_tcp` is set, by
-/// datagram if that fails. With the system's servers, its search domains complete a name that does not end in a dot.
+/// Asks `servers`, or the system's if there are none. The first question goes over TCP, and unless
+/// `only_tcp` is set, by datagram if that fails. With the system's servers, its search domains
+/// complete a name that does not end in a dot.
 ///
 /// # Errors
 /// If a name does not exist or has no address, or if no server gives a whole answer within `limit`.
@@ -118,7 +121,8 @@ async fn host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
         Ok(ips) if !ips.is_empty() => return answer_of(name, ips),
         found => found.err(),
     };
-    // Some servers refuse the question for a family that they lack, so the caller decides whether that fault matters.
+    // Some servers refuse the question for a family that they lack, so the caller decides whether
+    // that fault matters.
     match resolver
         .ask(name, TYPE::AAAA, ip)
         .await
@@ -132,7 +136,8 @@ async fn host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
     }
 }
 
-/// The targets of a service, and the IPv4 addresses that the server has added for their hosts (RFC 2782).
+/// The targets of a service, and the IPv4 addresses that the server has added for their hosts (RFC
+/// 2782).
 fn targets(packet: &Packet<'_>) -> (Vec<Target>, BTreeMap<String, Vec<IpAddr>>) {
     let mut added = BTreeMap::<_, Vec<_>>::new();
     for record in &packet.additional_records {

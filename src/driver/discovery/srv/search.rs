@@ -17,11 +17,12 @@ pub(super) struct SearchList {
     ndots: usize,
 }
 
-/// The next step after a query that has failed without saying that the name is absent. The name as it is written is always
-/// tried.
+/// The next step after a query that has failed without saying that the name is absent. The name as
+/// it is written is always tried.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterFault {
-    /// For seeds, where a wrong answer does no harm. Only a search domain that times out ends the list, to bound the wait.
+    /// For seeds, where a wrong answer does no harm. Only a search domain that times out ends the
+    /// list, to bound the wait.
     NextDomain,
     /// For sources, where a namesake in another domain would replace a pool's backends.
     NoFurtherDomain,
@@ -53,8 +54,8 @@ impl SearchList {
         }
     }
 
-    /// Returns the first answer of `ask` for the full names that `name` may stand for. `ask` reports a name without the
-    /// wanted records as [`absent`].
+    /// Returns the first answer of `ask` for the full names that `name` may stand for. `ask`
+    /// reports a name without the wanted records as [`absent`].
     pub(super) async fn find<T, F: Future<Output = Result<T>>>(
         &self,
         name: &str,

@@ -29,8 +29,8 @@ use crate::{
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
-/// The longest wait for the node's first sync, which brings the revocations that it has missed. An issuer that is cut off
-/// must still renew; peers refuse what it wrongly grants to a revoked node.
+/// The longest wait for the node's first sync, which brings the revocations that it has missed. An
+/// issuer that is cut off must still renew; peers refuse what it wrongly grants to a revoked node.
 const SYNC_WAIT: Duration = Duration::from_secs(3);
 /// The members that a client is told to join through, besides the issuer's own node.
 const SEEDS: usize = 2;
@@ -196,7 +196,8 @@ impl Issuing {
         chain: &[CertificateDer<'static>],
         request: &EnrolRequest,
     ) -> Result<Granted, Denied> {
-        // A list that revokes this node never comes into force here, so the decision would not notice it.
+        // A list that revokes this node never comes into force here, so the decision would not
+        // notice it.
         if self.driver().is_some_and(|driver| driver.is_revoked()) {
             return Err(Denied::Failed("that issuer is revoked".into()));
         }

@@ -1,7 +1,7 @@
 //! Gets a node's first certificate from an issuer, with a token.
 //!
-//! `renewal` gets the later ones, and `trial` asks for `doctor`. `issuing` is the other side, and `notice` tells the
-//! cluster what needs an operator there.
+//! `renewal` gets the later ones, and `trial` asks for `doctor`. `issuing` is the other side, and
+//! `notice` tells the cluster what needs an operator there.
 
 mod issuing;
 pub(crate) mod notice;
@@ -48,7 +48,8 @@ use crate::{
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
-/// No new attempt begins after this long. It allows two handshakes to time out, and an issuer to restart.
+/// No new attempt begins after this long. It allows two handshakes to time out, and an issuer to
+/// restart.
 const PATIENCE: Duration = Duration::from_secs(9);
 /// The mean pause after the first failed attempt. It doubles for each further one.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -63,7 +64,8 @@ pub(in crate::driver) struct EnrolmentState {
     unsaved: Mutex<Option<Identity>>,
     /// The reason why the last attempt to get or save a certificate failed.
     fault: Mutex<Option<String>>,
-    /// The files have a new certificate that only a new handle can use, since it has another id or zone.
+    /// The files have a new certificate that only a new handle can use, since it has another id or
+    /// zone.
     needs_restart: tokio::sync::watch::Sender<bool>,
     /// The issuers are to be asked whether the certificate is revoked.
     is_doubted: AtomicBool,
@@ -84,7 +86,8 @@ impl EnrolmentState {
 }
 
 impl Running {
-    /// Asks the issuers if a close code says that the certificate was refused. A peer's claim alone proves no revocation.
+    /// Asks the issuers if a close code says that the certificate was refused. A peer's claim alone
+    /// proves no revocation.
     pub(in crate::driver) fn note_refusal(&self, number: u64) {
         if close::is_of_certificate(number)
             && let Some(driver) = self.driver()
@@ -95,19 +98,20 @@ impl Running {
 }
 
 impl Token {
-    /// Gets a certificate from an issuer, and writes `ca.pem`, `cert.pem`, `key.pem`, `crl.pem` and `cert.contacts` into
-    /// `dir`. A node that runs with these files renews the certificate by itself.
+    /// Gets a certificate from an issuer, and writes `ca.pem`, `cert.pem`, `key.pem`, `crl.pem` and
+    /// `cert.contacts` into `dir`. A node that runs with these files renews the certificate by
+    /// itself.
     ///
-    /// The key is made on this host, and is never sent. It is safe to call this again after any failure or crash, and
-    /// after success.
+    /// The key is made on this host, and is never sent. It is safe to call this again after any
+    /// failure or crash, and after success.
     ///
     /// # Errors
-    /// - [`Error::Identity`] if the token is expired, used, revoked or for another cluster, or if no issuer answers
-    ///   within ten seconds.
+    /// - [`Error::Identity`] if the token is expired, used, revoked or for another cluster, or if
+    ///   no issuer answers within ten seconds.
     /// - [`Error::File`] if `dir` cannot be written.
     ///
-    /// A failed call leaves no file behind, unless the issuer's answer was lost. The key then stays, and the next call
-    /// asks for a certificate for the same key.
+    /// A failed call leaves no file behind, unless the issuer's answer was lost. The key then
+    /// stays, and the next call asks for a certificate for the same key.
     ///
     /// # Examples
     /// See [`Cluster::serve_issuer`](crate::Cluster::serve_issuer).
@@ -132,7 +136,8 @@ impl Token {
     }
 }
 
-/// The settings that a host takes from its issuer, as lines for its table `[cluster]`. `cert` is its certificate's file.
+/// The settings that a host takes from its issuer, as lines for its table `[cluster]`. `cert` is
+/// its certificate's file.
 #[cfg(feature = "cli")]
 #[must_use]
 pub fn settings_of_issuer(cert: &Path) -> String {
@@ -258,7 +263,8 @@ impl Driver {
             .as_ref()
             .is_some_and(|identity| self.can_replace(identity))
         {
-            self.enrolment.doubt(); // it may have been revoked while it was off, or come from a revoked issuer
+            // It may have been revoked while it was off, or come from a revoked issuer.
+            self.enrolment.doubt();
         }
         run.spawn(renewal::keep_certified(
             Arc::downgrade(self),
@@ -309,7 +315,8 @@ impl Driver {
             .collect()
     }
 
-    /// Adds the issuers among the members, and new `seeds`, to the contacts. Saves and returns them. Blocks on the disk.
+    /// Adds the issuers among the members, and new `seeds`, to the contacts. Saves and returns
+    /// them. Blocks on the disk.
     fn learn_contacts(&self, seeds: &[std::net::SocketAddr]) -> Contacts {
         let mut members: Vec<_> = self
             .read_core(Protocol::nodes)
@@ -352,7 +359,8 @@ impl Driver {
     }
 }
 
-/// Warns if no other member has the zone that the node's token pins. It is then a new zone, or a mistyped one.
+/// Warns if no other member has the zone that the node's token pins. It is then a new zone, or a
+/// mistyped one.
 async fn warn_of_new_zone(run: Weak<Running>) {
     let Some(mut synced) = run.upgrade().map(|run| run.synced()) else {
         return;
@@ -387,12 +395,14 @@ async fn warn_of_new_zone(run: Weak<Running>) {
     }
 }
 
-/// Between half and one and a half times a pause, so that nodes that failed together do not return together.
+/// Between half and one and a half times a pause, so that nodes that failed together do not return
+/// together.
 fn jittered(pause: Duration) -> Duration {
     pause / 2 + pause.mul_f64(fastrand::Rng::with_seed(clock::entropy()).f64())
 }
 
-/// The error for a round in which no issuer gave a certificate. The most telling reason comes first.
+/// The error for a round in which no issuer gave a certificate. The most telling reason comes
+/// first.
 fn failure(what: String, mut misses: Vec<(String, Miss)>, remedy_if_refused: &str) -> Error {
     misses.cold_sort_by_key(|(_, miss)| match miss {
         Miss::Unusable(_) => 0,
@@ -438,8 +448,8 @@ fn failure(what: String, mut misses: Vec<(String, Miss)>, remedy_if_refused: &st
     }
 }
 
-/// Runs work on a runtime of its own, on the blocking pool: it waits for the disk, and perhaps for a key in a device.
-/// Dropping the future ends the work at its next `await`.
+/// Runs work on a runtime of its own, on the blocking pool: it waits for the disk, and perhaps for
+/// a key in a device. Dropping the future ends the work at its next `await`.
 async fn apart<T: Send + 'static, F: Future<Output = Result<T, Error>>>(
     work: impl FnOnce() -> F + Send + 'static,
 ) -> Result<T, Error> {

@@ -1,4 +1,5 @@
-//! Tells the log and the cluster what needs an operator at an issuer: its end, and hosts that have enrolled but not joined.
+//! Tells the log and the cluster what needs an operator at an issuer: its end, and hosts that have
+//! enrolled but not joined.
 //!
 //! The record exists only while there is something to tell.
 
@@ -22,7 +23,8 @@ use crate::{
 
 const KEY: &str = "notice";
 const EVERY: Duration = Duration::from_secs(1);
-/// The record expires, so that a departed issuer leaves nothing behind. A running one writes it again.
+/// The record expires, so that a departed issuer leaves nothing behind. A running one writes it
+/// again.
 const LASTS: Duration = Duration::from_secs(3_600);
 /// A host that enrols at its start is a member within this time.
 const JOINS_WITHIN: Duration = Duration::from_secs(10);
@@ -35,9 +37,11 @@ const REMINDER: Duration = Duration::from_secs(24 * 3_600);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct IssuerNotice {
-    /// The warning of the issuer's end. Only earlier releases show the text, which any member could have written.
+    /// The warning of the issuer's end. Only earlier releases show the text, which any member could
+    /// have written.
     pub(crate) ending: Option<String>,
-    /// The time of that end, in milliseconds since 1970, and the issuer's name. Earlier releases omit both.
+    /// The time of that end, in milliseconds since 1970, and the issuer's name. Earlier releases
+    /// omit both.
     pub(crate) ends_at_ms: Option<u64>,
     pub(crate) name: Option<String>,
     /// Hosts that have enrolled, and have not joined.
@@ -86,7 +90,8 @@ impl AwaitedHosts {
         }
     }
 
-    /// Drops the hosts that have joined, are revoked, or would be forgotten by now. Returns the first that are overdue.
+    /// Drops the hosts that have joined, are revoked, or would be forgotten by now. Returns the
+    /// first that are overdue.
     fn overdue(&self, run: &Running, trust: &Trust, forgotten_after: Duration) -> Vec<NodeId> {
         let mut overdue = Vec::new();
         let hosts = lock(&self.0).clone();

@@ -1,6 +1,8 @@
-//! Keeps a running node certified: renews in time, and enrols again with its token once the certificate is of no use.
+//! Keeps a running node certified: renews in time, and enrols again with its token once the
+//! certificate is of no use.
 //!
-//! A revoked node hears no list, since its peers refuse it. So it asks the issuers at each start, and after a refusal.
+//! A revoked node hears no list, since its peers refuse it. So it asks the issuers at each start,
+//! and after a refusal.
 
 use std::{
     cmp::Reverse,
@@ -33,7 +35,8 @@ use crate::{
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
-/// The longest pause between attempts to renew. Shorter certificates get at least six attempts in their last third.
+/// The longest pause between attempts to renew. Shorter certificates get at least six attempts in
+/// their last third.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 /// The longest pause of a node that is shut out, where somebody may wait for a new token to work.
 const SHUT_OUT_PAUSE_MAX: Duration = Duration::from_secs(8);
@@ -165,7 +168,8 @@ impl Schedule {
         self.back_off((identity.lifetime() / 20).clamp(PAUSE, longest))
     }
 
-    /// Counts a failure. If a report is due, publishes it, and returns the number of failures since the last one.
+    /// Counts a failure. If a report is due, publishes it, and returns the number of failures since
+    /// the last one.
     fn note_failure(&mut self, driver: &Driver, error: &Error) -> Option<u64> {
         lock(&driver.settings).renewals.failed += 1;
         *lock(&driver.enrolment.fault) = Some(error.to_string());
@@ -261,7 +265,8 @@ impl Driver {
         .await
     }
 
-    /// Takes the certificate of the issuer that lasts longest. Returns `false` if no answer can be used.
+    /// Takes the certificate of the issuer that lasts longest. Returns `false` if no answer can be
+    /// used.
     fn take_best_renewal(&self, round: &mut Round) -> bool {
         round
             .granted
@@ -296,7 +301,8 @@ impl Driver {
         self.apply_identity(renewed.clone())?;
         *lock(&self.enrolment.unsaved) = Some(renewed);
         self.learn_contacts(&answer.seeds);
-        let _ = self.save_certificate_and_contacts(); // the next step tries again, and reports a failure
+        // The next step tries again, and reports a failure.
+        let _ = self.save_certificate_and_contacts();
         Ok(())
     }
 
@@ -310,7 +316,8 @@ impl Driver {
             && in_use.is_some_and(|in_use| in_use.serial() == renewed.serial())
             && let Some(cert) = &tls.cert
         {
-            // The list comes first: with `crl-required`, a certificate without it would fail the next start.
+            // The list comes first: with `crl-required`, a certificate without it would fail the
+            // next start.
             if let Some(crl) = &tls.crl
                 && tls.crl_required
             {
@@ -322,7 +329,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Writes new files with the node's token. `round` has the issuers' answers to its old certificate.
+    /// Writes new files with the node's token. `round` has the issuers' answers to its old
+    /// certificate.
     async fn enrol_again(&self, old: OldCertificate, round: &Round) -> Result<Identity, Error> {
         let config = &self.setup().config;
         let files = if config.identity.is_none() {
@@ -340,7 +348,8 @@ impl Driver {
         if newcomer.token().info().is_group {
             issuers.extend(lock(&self.enrolment.contacts).issuers.clone());
             issuers = Contacts::new(issuers, []).issuers;
-            // An issuer that accepts a revoked certificate lacks the list, perhaps because it is revoked itself.
+            // An issuer that accepts a revoked certificate lacks the list, perhaps because it is
+            // revoked itself.
             let is_stale =
                 |issuer: &String| round.granted.iter().any(|(address, _)| address == issuer);
             if !issuers.iter().all(is_stale) {
@@ -351,7 +360,8 @@ impl Driver {
         enrol(&newcomer, &issuers, policy).await
     }
 
-    /// Puts the files of a new enrolment in use, and joins through the members that its issuer has named.
+    /// Puts the files of a new enrolment in use, and joins through the members that its issuer has
+    /// named.
     fn take_enrolment(&self, enrolled: Identity) -> Result<(), Error> {
         tracing::info!(
             target: "phalanx::driver::enrolment::renewal",

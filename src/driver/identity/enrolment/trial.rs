@@ -1,4 +1,5 @@
-//! Asks issuers whether they would refuse a node, for `doctor`. No token is spent, and no file is written.
+//! Asks issuers whether they would refuse a node, for `doctor`. No token is spent, and no file is
+//! written.
 
 use std::{path::Path, sync::Arc, thread, time::Duration};
 
@@ -20,7 +21,8 @@ use crate::{
 /// The wait for further issuers, once one has answered.
 const STRAGGLERS: Duration = Duration::from_secs(1);
 
-/// The reason why a new host could not enrol now. Only a real request shows whether its token is used up.
+/// The reason why a new host could not enrol now. Only a real request shows whether its token is
+/// used up.
 pub(crate) fn refusal_of_token(newcomer: &Newcomer) -> Option<Error> {
     let round = ask(newcomer.applicant(), newcomer.issuers())?;
     if round
@@ -52,7 +54,8 @@ pub(crate) fn refusal_of_certificate(
     Some(failure("renewal".into(), round.misses, remedy))
 }
 
-/// Asks on a thread of its own, since the caller may be inside a runtime. `None` if there is no thread to be had.
+/// Asks on a thread of its own, since the caller may be inside a runtime. `None` if there is no
+/// thread to be had.
 fn ask(applicant: Applicant, issuers: &[String]) -> Option<Round> {
     let issuers = issuers.to_vec();
     let asking = thread::Builder::new().spawn(move || {

@@ -1,8 +1,10 @@
-//! The bytes of the state file: a first line, a frame for each slice of the snapshot, a frame for the head, and a hash.
+//! The bytes of the state file: a first line, a frame for each slice of the snapshot, a frame for
+//! the head, and a hash.
 //!
-//! Format 2 is also a valid file of format 1. A downgraded node therefore keeps its state, and there is no second file
-//! that could go stale. Readers of format 1 refuse unknown parts and longer arrays, but skip unknown names in a map. So
-//! the head is a map, and the slices' optional parts are stored in it.
+//! Format 2 is also a valid file of format 1. A downgraded node therefore keeps its state, and
+//! there is no second file that could go stale. Readers of format 1 refuse unknown parts and longer
+//! arrays, but skip unknown names in a map. So the head is a map, and the slices' optional parts
+//! are stored in it.
 
 use std::{
     hash::Hasher as _,

@@ -1,4 +1,5 @@
-//! Tests of whole nodes that return from their state files, on the in-memory network and paused time.
+//! Tests of whole nodes that return from their state files, on the in-memory network and paused
+//! time.
 
 use bytes::Bytes;
 use tempfile::TempDir;
@@ -154,7 +155,8 @@ fn the_file_is_dated_again_when_the_wall_clock_is_set() {
     }
 }
 
-/// An agent of 0.1.0 with one peer wrote this file: a record, a lease, a tombstone, and a signed record.
+/// An agent of 0.1.0 with one peer wrote this file: a record, a lease, a tombstone, and a signed
+/// record.
 #[test]
 fn a_file_of_0_1_0_is_restored_and_unknown_optional_parts_are_skipped() {
     let saved = parse(&Bytes::from_static(include_bytes!("0.1.0.state"))).unwrap();

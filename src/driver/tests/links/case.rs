@@ -9,7 +9,8 @@ use fastrand::Rng;
 pub(super) enum SeedForm {
     Addresses,
     Name,
-    /// A name that gains each address when its node starts, as a headless Service of Kubernetes does.
+    /// A name that gains each address when its node starts, as a headless Service of Kubernetes
+    /// does.
     GrowingName,
     /// SRV records, with one priority for each zone.
     #[cfg(feature = "srv")]
@@ -46,7 +47,8 @@ pub(super) struct LinkCase {
     pub(super) sim_seed: u64,
     /// The number of nodes in each zone.
     pub(super) zones: Vec<usize>,
-    /// The round trip between the first two zones. Other pairs have between half of it and all of it.
+    /// The round trip between the first two zones. Other pairs have between half of it and all of
+    /// it.
     pub(super) round_trip: Duration,
     /// The rate between any two zones, in each direction.
     pub(super) kbit: u64,

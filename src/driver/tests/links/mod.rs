@@ -1,8 +1,10 @@
-//! The test bed of links: whole nodes with the default settings, in zones that far and thin links connect.
+//! The test bed of links: whole nodes with the default settings, in zones that far and thin links
+//! connect.
 //!
-//! A `case` is drawn from a sim seed, `bed` builds it, and `story` runs and judges it by the promises that hold on
-//! every link. A `scene` is an ordinary network, on which speed counts too: `score` measures it, `ordinary` judges the
-//! figures by what the path allows, and `scorecard` by the recorded ones. The other files have named cases.
+//! A `case` is drawn from a sim seed, `bed` builds it, and `story` runs and judges it by the
+//! promises that hold on every link. A `scene` is an ordinary network, on which speed counts too:
+//! `score` measures it, `ordinary` judges the figures by what the path allows, and `scorecard` by
+//! the recorded ones. The other files have named cases.
 
 mod bed;
 mod case;

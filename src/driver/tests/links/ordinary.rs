@@ -26,7 +26,8 @@ fn excesses(scene: &Scene, score: &Score) -> Vec<String> {
             score.aside,
             crossing(scene) + round_trip * 3 + ms(150) + own_queue(scene),
         ),
-        // A dial, its handshake, the hello and a push-pull. A lost packet of a handshake costs a second.
+        // A dial, its handshake, the hello and a push-pull. A lost packet of a handshake costs a
+        // second.
         (
             "heal",
             score.heal,
@@ -69,7 +70,8 @@ fn slowest_update(scene: &Scene) -> Duration {
     }
 }
 
-/// The wait behind a load in the router's queue. The first load meets slow start, but a later one finds the windows open.
+/// The wait behind a load in the router's queue. The first load meets slow start, but a later one
+/// finds the windows open.
 fn own_queue(scene: &Scene) -> Duration {
     let queued = if scene.loads() > 1 {
         load_bytes(scene).min(scene.links.queue * MTU)
@@ -83,7 +85,8 @@ fn load_bytes(scene: &Scene) -> usize {
     scene.links.burst.0 * (scene.links.burst.1 + 50)
 }
 
-/// The time of one QUIC stream: slow start, and then the link's rate or a window for each round trip.
+/// The time of one QUIC stream: slow start, and then the link's rate or a window for each round
+/// trip.
 fn load_time(scene: &Scene) -> Duration {
     let bytes = load_bytes(scene);
     let packets = u32::try_from(bytes / PACKET).unwrap();
@@ -98,7 +101,8 @@ fn load_time(scene: &Scene) -> Duration {
     let round_trips = (scene.round_trip() + ms(5)) * (10 + packets / window);
     let time = scene.links.time_of(bytes) * 3 / 2 + round_trips + ms(300);
     match scene.odd_host {
-        // From 2 Mbit/s on, its neighbours wait for its share of the load, which it sends to each of them.
+        // From 2 Mbit/s on, its neighbours wait for its share of the load, which it sends to each
+        // of them.
         Some(OddHost::Slow(kbit @ 2_000..)) => time * 2 + secs(3) + ms(bytes as u64 * 8 / kbit),
         Some(OddHost::Slow(_)) => time * 2 + secs(3), // its share crosses again
         _ => time,
@@ -109,16 +113,19 @@ fn detection_time(scene: &Scene) -> Duration {
     let dying = 1 + usize::from(scene.odd_host == Some(OddHost::Dies));
     let survivors = scene.links.zones.iter().sum::<usize>() - dying;
     if survivors == 1 && scene.dead_zone > 0 {
-        return Duration::MAX; // a node that hears none of several members doubts itself, and its probes are void
+        // A node that hears none of several members doubts itself, and its probes are void.
+        return Duration::MAX;
     }
     // Probes visit the dead hosts too, and each of those takes a turn.
     let dead_hosts = 2 * scene.dead_zone as u64;
-    // A lone writer is probed only by other zones, whose turns are 4 s apart. The first turn may miss it.
+    // A lone writer is probed only by other zones, whose turns are 4 s apart. The first turn may
+    // miss it.
     let missed_turn = if scene.links.zones[0] == 1 { 4 } else { 0 };
     secs(10 + dead_hosts + missed_turn) + scene.round_trip() * 6
 }
 
-/// The excesses of two runs in three, since the sim seed does not fix the nodes' own chances. A clean first run suffices.
+/// The excesses of two runs in three, since the sim seed does not fix the nodes' own chances. A
+/// clean first run suffices.
 fn usual_excesses(scene: &Scene) -> Vec<String> {
     let mut runs = (0..3).map(|_| excesses(scene, &Score::of(scene)));
     if runs.next().is_some_and(|first| first.is_empty()) {

@@ -1,4 +1,5 @@
-//! Measures a scene: steady updates, a load, a cut and a death, one after the other. The first node writes.
+//! Measures a scene: steady updates, a load, a cut and a death, one after the other. The first node
+//! writes.
 
 use std::time::Duration;
 

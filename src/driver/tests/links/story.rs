@@ -15,7 +15,8 @@ const EVENTUALLY: Duration = secs(90);
 const THIN_RECOVERY: Duration = secs(600);
 /// The bytes around one value: its record, its hand-off, and their packet.
 const BYTES_PER_VALUE: usize = 200;
-/// The bytes a second that pings, gossip and acks may bring into a zone, for each node of the cluster.
+/// The bytes a second that pings, gossip and acks may bring into a zone, for each node of the
+/// cluster.
 const BYTES_PER_NODE: usize = 500;
 
 /// A promise that a case has broken.
@@ -119,7 +120,8 @@ pub(super) async fn burst(bed: &mut Bed) -> Vec<Breach> {
     write_steadily(bed, writer, backlog / 3).await;
     let operator = bed.rng.usize(..bed.nodes.len());
     let order = bed.order(operator);
-    // The steady writes and the headers leave a third of the link. QUIC needs round trips to find its rate.
+    // The steady writes and the headers leave a third of the link. QUIC needs round trips to find
+    // its rate.
     write_steadily(bed, writer, backlog * 3 + case.round_trip * 30).await;
     let mut breaches = Vec::from_iter(recover(bed, writer, burst).await);
     breaches.extend(converge(bed).await);
@@ -229,7 +231,8 @@ fn false_death(bed: &mut Bed) -> Option<Breach> {
         .map(|(by, of)| Breach::FalseDeath { by, of })
 }
 
-/// Compares the bytes that have entered each zone with one copy of every value, and two of each that fits a datagram.
+/// Compares the bytes that have entered each zone with one copy of every value, and two of each
+/// that fits a datagram.
 fn copies(bed: &Bed, before: &[usize], span: Duration) -> Option<Breach> {
     let (count, len) = bed.written;
     let seconds = usize::try_from(span.as_secs()).unwrap();

@@ -14,7 +14,8 @@ async fn started(case: LinkCase) -> Bed {
     bed
 }
 
-/// The bytes that have entered the second zone since `before`, as a percentage of the values' bytes.
+/// The bytes that have entered the second zone since `before`, as a percentage of the values'
+/// bytes.
 fn percent_carried(bed: &Bed, before: &[usize]) -> usize {
     (bed.bytes_into_zones()[1] - before[1]) * 100 / bed.written.1
 }

@@ -115,7 +115,8 @@ fn no_field_returns_from_before_a_removal() {
     assert_eq!(away.merged.listing.effective(), Backend::at("b:1"));
 }
 
-/// A node that has a file's entry with two pools, a label and the weight 5, which an operator has set to 3.
+/// A node that has a file's entry with two pools, a label and the weight 5, which an operator has
+/// set to 3.
 fn declared() -> EntryPast {
     let mut entry = entry("a:1", Some(5), None);
     entry.set_pools(["web", "api"]);

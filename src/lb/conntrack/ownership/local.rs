@@ -42,7 +42,8 @@ impl Flows {
         true
     }
 
-    /// Updates a flow after packets, taking it over if its owner is silent; `false` if this node does not carry it.
+    /// Updates a flow after packets, taking it over if its owner is silent; `false` if this node
+    /// does not carry it.
     pub(crate) fn update(
         &mut self,
         key: &FlowKey,
@@ -198,7 +199,8 @@ impl Flows {
         }
     }
 
-    /// Forgets this node's claim. Returns whether the store has a record of it, which expires unless it is removed.
+    /// Forgets this node's claim. Returns whether the store has a record of it, which expires
+    /// unless it is removed.
     pub(super) fn lapse(&mut self, key: &FlowKey, changes: &mut Changes<FlowView>) -> bool {
         let me = self.live.me.clone();
         let Some(own) = self.own_of(key) else {

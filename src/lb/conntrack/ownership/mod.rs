@@ -1,5 +1,5 @@
-//! Decides which node owns each flow. The highest claim wins, by generation, then rendezvous rank, then node id, so
-//! concurrent claims converge.
+//! Decides which node owns each flow. The highest claim wins, by generation, then rendezvous rank,
+//! then node id, so concurrent claims converge.
 
 mod entry;
 mod local;
@@ -31,7 +31,8 @@ pub(crate) struct Flows {
     /// How many flows each other node claims.
     claimed: SmallMap<NodeId, usize>,
     work: WorkQueue,
-    /// Claims withdrawn locally, until the store confirms it: store changes that arrive earlier are stale.
+    /// Claims withdrawn locally, until the store confirms it: store changes that arrive earlier are
+    /// stale.
     withdrawn: HashSet<FlowKey>,
     /// Whether a store has been attached, which confirms this node's writes.
     linked: bool,

@@ -1,4 +1,5 @@
-//! Work on many flows, as after a death. It is done one page per call, so that readers get the lock in between.
+//! Work on many flows, as after a death. It is done one page per call, so that readers get the lock
+//! in between.
 
 use std::collections::BTreeSet;
 

@@ -8,12 +8,14 @@ use crate::lb::conntrack::{Claim, ConntrackRules, FlowKey, FlowView, Handover};
 use crate::lb::live_nodes::{LiveNode, Moment, rank};
 use crate::{Error, NodeId, SyncableState, lb::table::Changes};
 
-/// Delay before the first successor takes over an orphan, so that a node back from a partition sees earlier takeovers.
+/// Delay before the first successor takes over an orphan, so that a node back from a partition sees
+/// earlier takeovers.
 const FIRST: Duration = Duration::from_millis(250);
-/// How long each successor waits for the one before it, which may have no table or be dead itself. The wait restarts
-/// while that node's claims keep arriving: a million take seconds.
+/// How long each successor waits for the one before it, which may have no table or be dead itself.
+/// The wait restarts while that node's claims keep arriving: a million take seconds.
 const GRACE: Duration = Duration::from_secs(2);
-/// A silent node's expired claim is kept for this many times to live: confirming its death may take that long.
+/// A silent node's expired claim is kept for this many times to live: confirming its death may take
+/// that long.
 const EXPIRED_KEPT: u32 = 2;
 /// Handovers published in one batch.
 const HANDOVERS_MAX: usize = 1_024;
@@ -73,7 +75,8 @@ impl Flows {
             Err(error) => {
                 self.unreadable.note(record, error, &mut changes.lines);
                 if *node != self.live.me {
-                    self.drop_claim(&key, node, now, changes); // the value replaces its earlier claim
+                    // The value replaces its earlier claim.
+                    self.drop_claim(&key, node, now, changes);
                 }
             }
         }
@@ -92,7 +95,8 @@ impl Flows {
         };
         let was_resumed = own.is_resumed();
         own.lose_record();
-        // Any other claim stays: its record expired while the flow was idle, and the next packets write it again.
+        // Any other claim stays: its record expired while the flow was idle, and the next packets
+        // write it again.
         if was_resumed {
             self.lapse(key, changes);
             self.resolve(key, now, changes);
@@ -203,7 +207,8 @@ impl Flows {
         let Some((owner, claim)) = entry.highest(key) else {
             return;
         };
-        // An expired claim is only kept for a takeover. After that it would revive the flow when its successor ends.
+        // An expired claim is only kept for a takeover. After that it would revive the flow when
+        // its successor ends.
         if let Some(superseded) = entry
             .claims
             .iter()
@@ -245,7 +250,8 @@ impl Flows {
         }
     }
 
-    /// The time at which it is this node's turn to take over a flow that has been an orphan `since` then.
+    /// The time at which it is this node's turn to take over a flow that has been an orphan `since`
+    /// then.
     fn takeover_time(&self, key: &FlowKey, since: Moment) -> Moment {
         let me = &self.live.me;
         let bytes = key.to_bytes();
@@ -276,7 +282,8 @@ impl Flows {
         self.claim(key, claim, now, changes);
     }
 
-    /// Keeps a claim that expired while its node could not be heard: another node may still take the flow over.
+    /// Keeps a claim that expired while its node could not be heard: another node may still take
+    /// the flow over.
     pub(super) fn keep_expired(&mut self, key: &FlowKey, node: &NodeId, now: Moment) {
         let Some(entry) = self.entries.get_mut(key) else {
             return;

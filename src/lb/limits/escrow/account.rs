@@ -1,7 +1,7 @@
 //! A node's part of one bucket, with the loans that it has given and taken.
 //!
-//! Whatever the callers ask for, two sums over the fleet hold: the portions in use are at most the home shares, and the
-//! tokens in buckets and in messages are at most the size of those portions.
+//! Whatever the callers ask for, two sums over the fleet hold: the portions in use are at most the
+//! home shares, and the tokens in buckets and in messages are at most the size of those portions.
 
 use super::message::{LoanGrant, NodeNumber, Portion};
 use super::terms::BucketTerms;
@@ -95,7 +95,8 @@ impl Account {
         self.is_borrowing() || !self.lent.is_empty()
     }
 
-    /// The borrowers whose term is over. A loan for leases outlasts its term, since the leases may still be open.
+    /// The borrowers whose term is over. A loan for leases outlasts its term, since the leases may
+    /// still be open.
     pub(super) fn overdue(&self) -> impl Iterator<Item = NodeNumber> {
         self.lent
             .iter()
@@ -103,7 +104,8 @@ impl Account {
             .map(|(borrower, _)| *borrower)
     }
 
-    /// Refills the bucket and ends loans up to `now`. No timer is involved, so a paused process wakes up without loans.
+    /// Refills the bucket and ends loans up to `now`. No timer is involved, so a paused process
+    /// wakes up without loans.
     pub(super) fn advance(&mut self, now: Moment) {
         while self.next_expiry <= now {
             let expiry = self.next_expiry;
@@ -148,8 +150,8 @@ impl Account {
         self.fill_gain(capacity, (self.capacity() - capacity) * fill);
     }
 
-    /// Cuts a borrowed loan down to `wanted`, as far as open leases allow. Returns the tokens that go back with it,
-    /// of which `reserve` stay if they fit.
+    /// Cuts a borrowed loan down to `wanted`, as far as open leases allow. Returns the tokens that
+    /// go back with it, of which `reserve` stay if they fit.
     pub(super) fn give_back(&mut self, lender: NodeNumber, wanted: Portion, reserve: f64) -> f64 {
         let excess = self
             .borrowed_from(lender)
@@ -191,8 +193,8 @@ impl Account {
         self.fill_gain(capacity, tokens);
     }
 
-    /// Renews a loan and raises it towards `wanted`, out of the home share that exceeds `keep`. Returns the loan, and the
-    /// tokens for which no room is left here.
+    /// Renews a loan and raises it towards `wanted`, out of the home share that exceeds `keep`.
+    /// Returns the loan, and the tokens for which no room is left here.
     pub(super) fn lend(
         &mut self,
         borrower: NodeNumber,
@@ -218,7 +220,8 @@ impl Account {
             },
         );
         let displaced = self.rebalance();
-        // After the home share has shrunk, less is renewed. The whole loan stays booked until the borrower confirms that.
+        // After the home share has shrunk, less is renewed. The whole loan stays booked until the
+        // borrower confirms that.
         (portion.above(lent.above(home)), displaced)
     }
 
@@ -253,7 +256,8 @@ impl Account {
         }
         let surplus = self.fill_gain(capacity, grant.tokens);
         if self.terms.is_rate() {
-            // The lender's bucket refilled while these tokens travelled, so they need room that was free all that time.
+            // The lender's bucket refilled while these tokens travelled, so they need room that was
+            // free all that time.
             self.credit(surplus.min(stub.inflow_max - self.inflow).max(0.0));
         }
     }
@@ -263,7 +267,8 @@ impl Account {
         self.now = self.now.max(now);
     }
 
-    /// Puts tokens into the room that was gained since the bucket had `capacity`. Returns those that do not fit.
+    /// Puts tokens into the room that was gained since the bucket had `capacity`. Returns those
+    /// that do not fit.
     fn fill_gain(&mut self, capacity: f64, tokens: f64) -> f64 {
         let gain = if self.terms.is_rate() {
             (self.capacity() - capacity).min(self.used)
@@ -292,7 +297,8 @@ impl Account {
         })
     }
 
-    /// Recomputes the held portion. Room that is gained is empty; tokens that lose their room are returned.
+    /// Recomputes the held portion. Room that is gained is empty; tokens that lose their room are
+    /// returned.
     fn rebalance(&mut self) -> f64 {
         let capacity = self.capacity();
         self.lent.retain(|_, loan| !loan.portion.is_none());

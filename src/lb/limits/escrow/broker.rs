@@ -1,5 +1,5 @@
-//! Carries the rounds of all hot keys. Each peer has one message on its way at most; loan requests that come up meanwhile
-//! form the next, so batches grow with the load.
+//! Carries the rounds of all hot keys. Each peer has one message on its way at most; loan requests
+//! that come up meanwhile form the next, so batches grow with the load.
 
 use std::collections::VecDeque;
 use std::{sync::Arc, time::Duration};
@@ -12,7 +12,8 @@ use crate::util::small_map::SmallMap;
 /// The time after which the caller reports a message as unanswered.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Keys by fingerprint. A hot key has one open loan request for each peer at most, which bounds the queue.
+/// Keys by fingerprint. A hot key has one open loan request for each peer at most, which bounds the
+/// queue.
 #[derive(Default)]
 struct PeerQueue {
     queued: VecDeque<u64>,
@@ -63,7 +64,8 @@ impl Broker {
         self.buckets.next_timer().map(|(due, _)| due)
     }
 
-    /// Runs a batch of due timers, and returns the messages to send. Each needs a call of [`settle`](Self::settle).
+    /// Runs a batch of due timers, and returns the messages to send. Each needs a call of
+    /// [`settle`](Self::settle).
     pub(crate) fn poll(&mut self, now: Moment) -> Vec<LoanRequests> {
         for _ in 0..REQUESTS_MAX {
             let Some((_, key)) = self.buckets.next_timer().filter(|(due, _)| *due <= now) else {
@@ -98,7 +100,8 @@ impl Broker {
         messages
     }
 
-    /// Answers a peer's message. One that is overtaken, or is from or for another node, gets nothing.
+    /// Answers a peer's message. One that is overtaken, or is from or for another node, gets
+    /// nothing.
     pub(crate) fn answer(&mut self, message: &LoanRequests, now: Moment) -> LoanGrants {
         if message.to != self.division.me || !self.division.live.contains(&message.from) {
             return LoanGrants::default();

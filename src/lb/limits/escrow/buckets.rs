@@ -17,7 +17,8 @@ use crate::lb::limits::rate::{Allowance, Decision, PERIOD_MAX};
 use crate::lb::live_nodes::Moment;
 use crate::util::sync::lock;
 
-/// The most hot keys on up to 8 nodes. A larger fleet has fewer, since each key stores every peer's position.
+/// The most hot keys on up to 8 nodes. A larger fleet has fewer, since each key stores every peer's
+/// position.
 pub(super) const HOT_MAX: usize = 16_384;
 
 /// The counts of one node's [`Limits`](crate::lb::Limits).
@@ -28,11 +29,11 @@ pub struct LimitStats {
     pub allowed: u64,
     /// Requests and leases that were denied.
     pub denied: u64,
-    /// Strict requests that were denied for lack of an answer: their keeper was late or lost, or a failure had
-    /// halved their limit. Their keys may have been within it.
+    /// Strict requests that were denied for lack of an answer: their keeper was late or lost, or a
+    /// failure had halved their limit. Their keys may have been within it.
     pub unanswered: u64,
-    /// Keys that are not being denied, and for which this node has a bucket: as their keeper, as their deputy, or for its
-    /// own requests.
+    /// Keys that are not being denied, and for which this node has a bucket: as their keeper, as
+    /// their deputy, or for its own requests.
     pub cold_keys: u64,
     /// Keys that are being denied, borrow from peers, or have open leases.
     pub hot_keys: u64,
@@ -112,7 +113,8 @@ impl Buckets {
         hasher.finish().max(1)
     }
 
-    /// Decides a request. Returns `None` if it `may_wait` and should: the caller then resumes or abandons it.
+    /// Decides a request. Returns `None` if it `may_wait` and should: the caller then resumes or
+    /// abandons it.
     pub(crate) fn request(
         &self,
         key: &str,
@@ -401,7 +403,8 @@ impl Buckets {
 }
 
 impl Shard {
-    /// Decides from the home share alone. Returns `None` and changes nothing if the key should become hot.
+    /// Decides from the home share alone. Returns `None` and changes nothing if the key should
+    /// become hot.
     fn decide_cold(
         &mut self,
         fingerprint: u64,

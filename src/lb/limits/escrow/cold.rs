@@ -1,7 +1,9 @@
-//! The buckets of keys that get by on the home share: a fingerprint, and the time at which the bucket is full again.
+//! The buckets of keys that get by on the home share: a fingerprint, and the time at which the
+//! bucket is full again.
 //!
-//! A full bucket needs no entry. The time does not depend on the home share, so a change of membership touches nothing.
-//! The table probes linearly, since among a million keys the second cache miss of a Swiss table dominates a check.
+//! A full bucket needs no entry. The time does not depend on the home share, so a change of
+//! membership touches nothing. The table probes linearly, since among a million keys the second
+//! cache miss of a Swiss table dominates a check.
 
 use super::terms::BucketTerms;
 use crate::lb::limits::rate::LimitMode;
@@ -17,7 +19,8 @@ struct Entry {
     fingerprint: u64,
     /// In seconds.
     full_at: f64,
-    /// The rounding error of `full_at`, which is worth whole tokens at a high rate after months of uptime.
+    /// The rounding error of `full_at`, which is worth whole tokens at a high rate after months of
+    /// uptime.
     residue: f32,
     /// The fraction of the bucket that was in use at the last request.
     pressure: f32,
@@ -113,8 +116,9 @@ impl ColdKeys {
         }
     }
 
-    /// Rebuilds the table without full buckets. At its greatest size, a fair table also evicts the keys that are farthest
-    /// from their limits, so that a flood of new keys does not free a limited one. A strict table evicts nothing.
+    /// Rebuilds the table without full buckets. At its greatest size, a fair table also evicts the
+    /// keys that are farthest from their limits, so that a flood of new keys does not free a
+    /// limited one. A strict table evicts nothing.
     fn make_room(&mut self, mode: LimitMode, now: f64) -> bool {
         const KEPT_MAX: usize = ENTRIES_MAX * 3 / 4;
         if now < self.next_sweep {

@@ -1,4 +1,5 @@
-//! Estimates a node's demand for a key. The figure for the peers follows a real change at once, and ignores chance.
+//! Estimates a node's demand for a key. The figure for the peers follows a real change at once, and
+//! ignores chance.
 
 use std::time::Duration;
 

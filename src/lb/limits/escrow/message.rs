@@ -12,10 +12,12 @@ pub(super) const REQUESTS_MAX: usize = 512;
 /// The longest key, in bytes.
 pub(crate) const KEY_LEN_MAX: usize = 512;
 
-/// A random number that names one attached `Limits`, so that a restarted process counts as another node in every loan.
+/// A random number that names one attached `Limits`, so that a restarted process counts as another
+/// node in every loan.
 pub(crate) type NodeNumber = u64;
 
-/// Fractions of a bucket's rate and of its size. They differ, since a node with little demand needs room for a request.
+/// Fractions of a bucket's rate and of its size. They differ, since a node with little demand needs
+/// room for a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Portion {
     pub(super) rate: f64,
@@ -74,7 +76,8 @@ impl Sub for Portion {
     }
 }
 
-/// A node's demand for a key, with its share and its tokens. The default stands for a node that does not answer.
+/// A node's demand for a key, with its share and its tokens. The default stands for a node that
+/// does not answer.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Position {
     pub(super) home: f64,
@@ -85,7 +88,8 @@ pub(super) struct Position {
     /// Its demand as a fraction of the rate, or the further leases that it would like.
     pub(super) demand: f64,
     pub(super) urgency: Urgency,
-    /// Whether it keeps its fraction of a token, since it denies requests and will soon have a whole one.
+    /// Whether it keeps its fraction of a token, since it denies requests and will soon have a
+    /// whole one.
     pub(super) is_saving: bool,
     /// A number that changes whenever the demand changes by more than chance.
     pub(super) revision: u8,
@@ -138,7 +142,8 @@ pub(super) enum Draw {
     Even,
 }
 
-/// A borrower's message about one key. Loans are stated as totals, so the next loan request makes up for a lost one.
+/// A borrower's message about one key. Loans are stated as totals, so the next loan request makes
+/// up for a lost one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct LoanRequest {
     pub(super) key: Arc<str>,
@@ -187,12 +192,14 @@ impl LoanGrant {
 pub(crate) struct LoanRequests {
     pub(crate) from: NodeNumber,
     pub(crate) to: NodeNumber,
-    /// Grows with each message. An overtaken loan request would give back a loan that was granted after it.
+    /// Grows with each message. An overtaken loan request would give back a loan that was granted
+    /// after it.
     pub(crate) sequence: u64,
     pub(super) items: Vec<LoanRequest>,
 }
 
-/// The answers in the order of the loan requests; `None` where the lender takes no part. The default stands for no answer.
+/// The answers in the order of the loan requests; `None` where the lender takes no part. The
+/// default stands for no answer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LoanGrants(pub(super) Vec<Option<LoanGrant>>);
 

@@ -1,4 +1,5 @@
-//! A hot key's knowledge of the peers: their positions, and the loan requests that they have not answered.
+//! A hot key's knowledge of the peers: their positions, and the loan requests that they have not
+//! answered.
 
 use std::time::Duration;
 
@@ -112,7 +113,8 @@ impl KeyPeers {
         has_changed
     }
 
-    /// Starts a round, and returns the peers that get a loan request: all that have answered their last.
+    /// Starts a round, and returns the peers that get a loan request: all that have answered their
+    /// last.
     pub(super) fn begin_round(
         &mut self,
         requests: Vec<OpenRequest>,

@@ -60,7 +60,8 @@ impl LoanPlan {
         self.part_of(node).map_or(Portion::NONE, |part| part.need)
     }
 
-    /// The loan that `borrower` should have from each other node: all lenders give the same fraction of their surplus.
+    /// The loan that `borrower` should have from each other node: all lenders give the same
+    /// fraction of their surplus.
     pub(super) fn loans_to(
         &self,
         borrower: NodeNumber,
@@ -87,12 +88,14 @@ impl LoanPlan {
     }
 }
 
-/// Gives room for a request to as many nodes as fit, and divides the rate and the other room among them by demand.
+/// Gives room for a request to as many nodes as fit, and divides the rate and the other room among
+/// them by demand.
 fn divide_rate(active: &mut [&mut Part], whole: f64, size: f64) {
     let count = active.len() as f64;
     let demand: f64 = active.iter().map(|part| part.position.demand).sum();
     let is_busy = |position: &Position| position.demand * count > 1.5 * demand;
-    // The order is otherwise fixed: room that followed the latest request would always be behind a client that rotates.
+    // The order is otherwise fixed: room that followed the latest request would always be behind a
+    // client that rotates.
     active.cold_sort_by_key(|Part { node, position, .. }| {
         (
             position.urgency != Urgency::Waiting,

@@ -1,11 +1,13 @@
 //! Divides every limit into home shares.
 //!
-//! A node with `Limits` publishes a *seat*; members without one own nothing. The fair share is one over the live seats.
+//! A node with `Limits` publishes a *seat*; members without one own nothing. The fair share is one
+//! over the live seats.
 //!
-//! Strict shares must add up while views of the membership differ, so a seat states the share that its node wants, and a
-//! digest of the live shares that the node has seen. A node lowers the share that it holds at once. It raises it only if all
-//! stated shares fit in the limit and all live seats show its own digest, and then only after a delay in which the last owner's
-//! loans end. The share of a dead node stays reserved, since it may be alive behind a partition.
+//! Strict shares must add up while views of the membership differ, so a seat states the share that
+//! its node wants, and a digest of the live shares that the node has seen. A node lowers the share
+//! that it holds at once. It raises it only if all stated shares fit in the limit and all live
+//! seats show its own digest, and then only after a delay in which the last owner's loans end. The
+//! share of a dead node stays reserved, since it may be alive behind a partition.
 
 use std::{collections::BTreeSet, hash::Hasher as _, time::Duration};
 
@@ -17,7 +19,8 @@ use crate::lb::{limits::rate::LimitMode, live_nodes::Moment};
 
 /// The share that is a whole limit. Shares are integers so that their sum is exact.
 const WHOLE: u64 = 1 << 52;
-/// The delay of a raise: a term for old loans to end, and a second in which the share's bucket would have filled.
+/// The delay of a raise: a term for old loans to end, and a second in which the share's bucket
+/// would have filled.
 const RAISE_DELAY: Duration = TERM_MIN.saturating_add(Duration::from_secs(1));
 /// The time for which a new node assumes that live members have seats that it has not seen yet.
 const DISCOVERY: Duration = Duration::from_millis(250);

@@ -11,8 +11,9 @@ use crate::lb::limits::rate::{Allowance, LimitMode};
 use crate::lb::limits::terms::{BucketTerms, covers};
 use crate::util::sync::{read, write};
 
-/// The most buckets of a node. A limit stops growing at as many as are still free, so one alone gets half, and a limit with
-/// few keys always finds room (Choudhury and Hahne, *Dynamic Queue Length Thresholds*, 1998).
+/// The most buckets of a node. A limit stops growing at as many as are still free, so one alone
+/// gets half, and a limit with few keys always finds room (Choudhury and Hahne, *Dynamic Queue
+/// Length Thresholds*, 1998).
 pub(crate) const BUCKETS_MAX: usize = 3_000_000;
 
 /// Below [`AMOUNT_MAX`], so that every report is a valid message.
@@ -31,7 +32,8 @@ pub(super) enum Queued {
 pub(super) struct BucketFlags(u8);
 
 impl BucketFlags {
-    /// A node has allowed a request of this key without asking, and so should hear when the bucket is empty.
+    /// A node has allowed a request of this key without asking, and so should hear when the bucket
+    /// is empty.
     pub(super) const TELLS_EMPTYING: u8 = 1;
     /// Other nodes may believe that the bucket is empty, and so should hear of a refund.
     pub(super) const TELLS_REFUNDS: u8 = 2;
@@ -59,8 +61,8 @@ pub(super) struct LocalBucket {
     pub(super) used: f64,
     /// In seconds.
     at: f64,
-    /// The part of `used` that the keeper, or the keeper's deputy, has not been sent. Negative for tokens that were paid for
-    /// and not used.
+    /// The part of `used` that the keeper, or the keeper's deputy, has not been sent. Negative for
+    /// tokens that were paid for and not used.
     pub(super) unsent: f32,
     pub(super) queued: Queued,
     pub(super) half: u8,
@@ -105,7 +107,8 @@ impl LocalBucket {
         self.unsent = (self.unsent + tokens as f32).clamp(-UNSENT_MAX, UNSENT_MAX);
     }
 
-    /// Merges another node's figure into the bucket, or lets it replace the bucket. Returns whether its use rose.
+    /// Merges another node's figure into the bucket, or lets it replace the bucket. Returns whether
+    /// its use rose.
     pub(super) fn merge(&mut self, used: f64, replaces: bool) -> bool {
         let before = self.used;
         let used = (used + f64::from(self.unsent)).clamp(0.0, AMOUNT_MAX);
@@ -127,7 +130,8 @@ pub(super) struct BucketBudget {
     limits: RwLock<BTreeMap<Allowance, Arc<BucketTerms>>>,
     buckets: AtomicUsize,
     buckets_max: usize,
-    /// An odd secret. Keys hash alike in every fleet, so a client could otherwise crowd one place of a table.
+    /// An odd secret. Keys hash alike in every fleet, so a client could otherwise crowd one place
+    /// of a table.
     multiplier: u64,
 }
 
@@ -220,7 +224,8 @@ impl BucketTable {
         let is_former = |bucket: &LocalBucket| name.keeps_use && bucket.key == name.key;
         if let Some(bucket) = self.table.find_mut(place, is_former) {
             bucket.refill(now);
-            // A lowered limit is used up, and not in debt: its requests were within the limit of their time.
+            // A lowered limit is used up, and not in debt: its requests were within the limit of
+            // their time.
             bucket.used = bucket.used.min(terms.size);
             bucket.terms = terms;
             bucket.queued = Queued::No;
@@ -260,8 +265,9 @@ impl BucketTable {
             .shrink_to(self.table.len() * 5 / 4, |bucket| budget.place(bucket.key));
     }
 
-    /// Drops the quarter of a fair limit's keys that is farthest from the limit, so that a flood of new keys does not free a
-    /// limited one. A strict limit loses no key. Returns whether any was dropped.
+    /// Drops the quarter of a fair limit's keys that is farthest from the limit, so that a flood of
+    /// new keys does not free a limited one. A strict limit loses no key. Returns whether any was
+    /// dropped.
     fn evict(&mut self, terms: &Arc<BucketTerms>, budget: &BucketBudget, now: f64) -> bool {
         if terms.limit.mode == LimitMode::Strict {
             return false;

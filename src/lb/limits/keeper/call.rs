@@ -1,4 +1,5 @@
-//! Packs what is queued for a peer into messages, and remembers their contents until the answer comes.
+//! Packs what is queued for a peer into messages, and remembers their contents until the answer
+//! comes.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ const SNAPSHOTS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The further time for each snapshot in it, which suffices at 64 kbit/s.
 const PER_SNAPSHOT: Duration = Duration::from_millis(5);
 
-/// A message to send. Its answer, or the lack of one, goes to `KeeperProtocol::handle_reply` with `pending`.
+/// A message to send. Its answer, or the lack of one, goes to `KeeperProtocol::handle_reply` with
+/// `pending`.
 pub(crate) struct KeeperCall {
     pub(crate) message: KeeperMessage,
     pub(crate) timeout: Duration,
@@ -52,7 +54,8 @@ pub(super) fn pack_requests(to: RunId, peer: &mut KeeperPeer, now: Moment) -> Ke
     }
 }
 
-/// Packs the snapshots that are queued for a peer. A peer that is down gets an empty message until it answers.
+/// Packs the snapshots that are queued for a peer. A peer that is down gets an empty message until
+/// it answers.
 pub(super) fn pack_snapshots(
     to: RunId,
     peer: &mut KeeperPeer,
@@ -72,7 +75,8 @@ pub(super) fn pack_snapshots(
             slots.push(slot);
         }
     }
-    // The last slot goes whole unless it is huge, so that its share does not arrive before its buckets.
+    // The last slot goes whole unless it is huge, so that its share does not arrive before its
+    // buckets.
     let mut snapshots = Vec::new();
     for _ in 0..4 * items_max {
         let Some((name, is_lowered)) = peer.snapshots.pop_first() else {

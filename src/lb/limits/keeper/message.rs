@@ -7,8 +7,8 @@ use crate::lb::limits::rate::Allowance;
 use crate::wire::decoder;
 
 pub(crate) const CHANNEL: &str = "phalanx.keepers.1";
-/// The format that this node reads, which its seat announces. Format 1 has no [halves](BucketName::half), and announces
-/// nothing.
+/// The format that this node reads, which its seat announces. Format 1 has no
+/// [halves](BucketName::half), and announces nothing.
 pub(crate) const FORMAT: u8 = 2;
 /// The most items of one message, which then has some 100 kB.
 pub(super) const ITEMS_MAX: usize = 2_048;
@@ -40,10 +40,12 @@ impl BucketName {
         }
     }
 
-    /// Names the key's own bucket by 0, and by 1 or 2 the half of a strict limit that one side of a partition may use.
+    /// Names the key's own bucket by 0, and by 1 or 2 the half of a strict limit that one side of a
+    /// partition may use.
     ///
-    /// A half starts as a copy of the key's bucket, and pays twice for each request. So it is empty when half of what was
-    /// left is used, and the mean of both halves is what the key has used on both sides.
+    /// A half starts as a copy of the key's bucket, and pays twice for each request. So it is empty
+    /// when half of what was left is used, and the mean of both halves is what the key has used on
+    /// both sides.
     pub(super) fn half(self, half: u8) -> Self {
         Self {
             key: self.key ^ u64::from(self.half ^ half),
@@ -108,7 +110,8 @@ pub(crate) enum Grant {
     Withheld,
 }
 
-/// A bucket for another node: a copy for the deputy, a seed for a new keeper, or the news that a bucket is empty.
+/// A bucket for another node: a copy for the deputy, a seed for a new keeper, or the news that a
+/// bucket is empty.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct BucketSnapshot {
     pub(super) name: BucketName,

@@ -7,14 +7,16 @@ use super::message::{BucketName, TokenRequest};
 use super::store::WaitingRequest;
 use crate::lb::live_nodes::Moment;
 
-/// Requests that wait gather for this long for each message that is on its way. At a round trip of 130 ms that costs up
-/// to 6 ms. It keeps the messages near the 64 that a connection carries at once, whatever the load.
+/// Requests that wait gather for this long for each message that is on its way. At a round trip of
+/// 130 ms that costs up to 6 ms. It keeps the messages near the 64 that a connection carries at
+/// once, whatever the load.
 const GATHERING: Duration = Duration::from_micros(125);
 /// The pause between messages for which no request waits, so that batches grow with the load.
 const PAUSE: Duration = Duration::from_millis(5);
 /// The pause between attempts to reach a peer that does not answer.
 const RETRY: Duration = Duration::from_millis(250);
-/// The time beyond three round trips after which a peer counts as down. A busy host answers within it.
+/// The time beyond three round trips after which a peer counts as down. A busy host answers within
+/// it.
 const PATIENCE: Duration = Duration::from_millis(400);
 
 /// A token request, and the request that waits for its reply.
@@ -32,11 +34,13 @@ pub(super) enum PeerLag {
 #[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct KeeperPeer {
     pub(super) requests: VecDeque<OpenTokenRequest>,
-    /// The buckets whose snapshots the peer is to get, and whether each was lowered. The store's size bounds it.
+    /// The buckets whose snapshots the peer is to get, and whether each was lowered. The store's
+    /// size bounds it.
     pub(super) snapshots: BTreeMap<BucketName, bool>,
     /// The slots with which the peer is to be seeded, and whether only with their empty buckets.
     pub(super) seeds: BTreeMap<usize, bool>,
-    /// Whether a message with snapshots is due even if there are none: to tell the peer that it is seeded, or to time it.
+    /// Whether a message with snapshots is due even if there are none: to tell the peer that it is
+    /// seeded, or to time it.
     pub(super) needs_ping: bool,
     /// This node leaves, and the peer has yet to confirm all that was queued for it.
     pub(super) needs_flush: bool,
@@ -44,7 +48,8 @@ pub(super) struct KeeperPeer {
     pub(super) knows_halves: bool,
     pub(super) is_down: bool,
     pub(super) requests_open: u32,
-    /// The time at which the snapshots that are on their way were sent. One message at a time keeps them in order.
+    /// The time at which the snapshots that are on their way were sent. One message at a time keeps
+    /// them in order.
     pub(super) snapshots_sent: Option<Moment>,
     requests_sent: Moment,
     next_snapshots: Moment,
@@ -61,7 +66,8 @@ impl KeeperPeer {
         }
     }
 
-    /// The lesser of the last two round trips, since one may have included a handshake or a lost packet.
+    /// The lesser of the last two round trips, since one may have included a handshake or a lost
+    /// packet.
     pub(super) fn round_trip(&self) -> Duration {
         self.trips.into_iter().flatten().min().unwrap_or_default()
     }
@@ -118,7 +124,8 @@ impl KeeperPeer {
         self.needs_ping = false;
     }
 
-    /// Notes an answer. A round trip that is the first, or much longer than usual, is measured again at once.
+    /// Notes an answer. A round trip that is the first, or much longer than usual, is measured
+    /// again at once.
     pub(super) fn note_answer(&mut self, trip: Duration) {
         self.needs_ping |= self.trips[0].is_none() || trip > 2 * self.round_trip() + PAUSE;
         self.trips = [Some(trip), self.trips[0]];

@@ -1,11 +1,14 @@
-//! Names the keeper and the deputy of each slot, and the share of its strict limits that they may use.
+//! Names the keeper and the deputy of each slot, and the share of its strict limits that they may
+//! use.
 //!
-//! A node that starts is a *learner* of the slots that it will hold, and takes its roles once it has been seeded. A node that
-//! reaches some peers only through others ranks below those that reach all.
+//! A node that starts is a *learner* of the slots that it will hold, and takes its roles once it
+//! has been seeded. A node that reaches some peers only through others ranks below those that reach
+//! all.
 //!
-//! A silent node may be alive behind a partition, so the keeper and the deputy each own half of a slot's strict limits: one
-//! without the other uses half, and a node that was seeded by neither uses nothing. This lasts as long as the *vacancy*: until
-//! the silent node returns or is forgotten, or the fleet again has as many nodes as that node last saw.
+//! A silent node may be alive behind a partition, so the keeper and the deputy each own half of a
+//! slot's strict limits: one without the other uses half, and a node that was seeded by neither
+//! uses nothing. This lasts as long as the *vacancy*: until the silent node returns or is
+//! forgotten, or the fleet again has as many nodes as that node last saw.
 
 use std::cmp::Reverse;
 
@@ -116,7 +119,8 @@ pub(crate) struct Ranking<'a> {
 
 impl<'a> Ranking<'a> {
     pub(crate) fn new(nodes: &'a [Candidate]) -> Self {
-        // A fleet that starts as a whole has nothing to hand over, so all its nodes hold buckets at once.
+        // A fleet that starts as a whole has nothing to hand over, so all its nodes hold buckets at
+        // once.
         let is_new = nodes.iter().all(|of| !of.candidacy.is_seeded);
         let hashed = nodes.iter().map(|of| (hash(of.node.as_str()), of));
         let (holders, learners) = hashed.partition(|(_, of)| of.candidacy.is_seeded || is_new);
@@ -160,7 +164,8 @@ fn first<'a>(nodes: impl Iterator<Item = Hashed<'a>>, slot: usize) -> Option<&'a
         .map(|(_, of)| of)
 }
 
-/// The keeper, and its deputy. The deputy is in another zone if there is one, so that the loss of a zone loses no bucket.
+/// The keeper, and its deputy. The deputy is in another zone if there is one, so that the loss of a
+/// zone loses no bucket.
 fn pair<'a>(nodes: impl Iterator<Item = Hashed<'a>> + Clone, slot: usize) -> [Option<RunId>; 2] {
     let Some(keeper) = first(nodes.clone(), slot) else {
         return [None; 2];
@@ -191,7 +196,8 @@ pub(crate) fn owner(nodes: impl IntoIterator<Item = NodeId>, key: &str) -> Optio
         .max_by_key(|node| rank(hash(node.as_str()), slot))
 }
 
-/// A node's rendezvous rank for a slot. The constants are those of `SplitMix64` (Steele, Lea and Flood, 2014).
+/// A node's rendezvous rank for a slot. The constants are those of `SplitMix64` (Steele, Lea and
+/// Flood, 2014).
 const fn rank(node: u64, slot: usize) -> u64 {
     debug_assert!(slot < SLOTS);
     let mixed = node.wrapping_add((slot as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15));

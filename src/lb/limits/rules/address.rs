@@ -8,7 +8,8 @@ pub(super) const CLIENT: &str = "remote_address";
 /// An IPv6 host can use any address of its /64.
 const HOST_BITS: u32 = 64;
 
-/// A client's address as the agent writes it in a key: an IPv4 address, or the /64 of an IPv6 address.
+/// A client's address as the agent writes it in a key: an IPv4 address, or the /64 of an IPv6
+/// address.
 ///
 /// An IPv6 host can use any address of its /64, so a limit for each address would not hold it.
 ///
@@ -86,7 +87,8 @@ impl AddressBlock {
         self.widened(other.bits) == other.widened(self.bits)
     }
 
-    /// The whole octets or groups that all its addresses have, such as `192.0.2.` for a /24 to a /31.
+    /// The whole octets or groups that all its addresses have, such as `192.0.2.` for a /24 to a
+    /// /31.
     pub(super) fn stem(self) -> String {
         let whole = |width| (self.bits / width) as usize;
         let parts: Vec<_> = match self.first {

@@ -34,18 +34,21 @@ use crate::{
 pub(crate) const TYPE: StateType = BuiltIn::LimitRule.state_type();
 /// The longest name or pattern, in bytes.
 const TEXT_LEN_MAX: usize = 256;
-/// Stands for no limit. It is a rate, so that nodes that know no unlimited rules let it outrank wider rules too.
+/// Stands for no limit. It is a rate, so that nodes that know no unlimited rules let it outrank
+/// wider rules too.
 const UNLIMITED: Rate = Rate::per_second(1_000_000_000_000);
 
-/// A rate for the keys that match a pattern. Its record is `{"keys":"ip/*","rate":"100/s burst 50 strict"}`.
+/// A rate for the keys that match a pattern. Its record is
+/// `{"keys":"ip/*","rate":"100/s burst 50 strict"}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RuleRecord", into = "RuleRecord")]
 #[non_exhaustive]
 pub struct LimitRule {
     /// The pattern of keys, in which `*` stands for any text.
     ///
-    /// A pattern of the form `DOMAIN/NAME=VALUE`, with one or more pairs, is matched pair by pair. Keys with more pairs
-    /// match only where it has `/*` in their place. Names ignore case, and a value may be a network: `192.0.2.0/24`.
+    /// A pattern of the form `DOMAIN/NAME=VALUE`, with one or more pairs, is matched pair by pair.
+    /// Keys with more pairs match only where it has `/*` in their place. Names ignore case, and a
+    /// value may be a network: `192.0.2.0/24`.
     pub keys: String,
     /// The limit, with its mode.
     pub rate: Rate,
@@ -53,8 +56,9 @@ pub struct LimitRule {
     pub shared: bool,
     /// Whether the rule only counts: a request that it denies is served all the same.
     pub dry_run: bool,
-    /// Whether an agent [charges](super::Limits::spend) a cost above 1 even if it denies the request. A balancer that
-    /// reports a cost after the response needs that: the request was served, and the answer is ignored.
+    /// Whether an agent [charges](super::Limits::spend) a cost above 1 even if it denies the
+    /// request. A balancer that reports a cost after the response needs that: the request was
+    /// served, and the answer is ignored.
     pub debt: bool,
 }
 
@@ -84,7 +88,8 @@ impl From<LimitRule> for RuleRecord {
             debt,
         }: LimitRule,
     ) -> Self {
-        // No key begins like this, so older nodes list a dry run but never apply it. 60 characters fit `TEXT_LEN_MAX`.
+        // No key begins like this, so older nodes list a dry run but never apply it. 60 characters
+        // fit `TEXT_LEN_MAX`.
         let keys = if dry_run {
             format!("(dry run) {pattern:.60}")
         } else {
@@ -167,13 +172,15 @@ impl LimitRule {
         }
     }
 
-    /// Creates a rule that exempts the matching keys from rules with less specific patterns, except shared ones.
+    /// Creates a rule that exempts the matching keys from rules with less specific patterns, except
+    /// shared ones.
     #[must_use]
     pub fn unlimited(keys: impl Into<String>) -> Self {
         Self::new(keys, UNLIMITED)
     }
 
-    /// Whether the rule is [unlimited](Self::unlimited). Its rate is then 10¹² a second, and need not be checked.
+    /// Whether the rule is [unlimited](Self::unlimited). Its rate is then 10¹² a second, and need
+    /// not be checked.
     #[must_use]
     pub fn is_unlimited(&self) -> bool {
         self.rate == UNLIMITED
@@ -185,7 +192,8 @@ impl LimitRule {
         KeyPattern::new(&self.keys).matches(&SplitKey::new(key))
     }
 
-    /// The key for [`Limits::check`](super::Limits::check). It has the rule's name, so that two rules share no bucket.
+    /// The key for [`Limits::check`](super::Limits::check). It has the rule's name, so that two
+    /// rules share no bucket.
     #[must_use]
     pub fn bucket(&self, name: &str, key: &str) -> String {
         if self.shared {
@@ -195,8 +203,8 @@ impl LimitRule {
         }
     }
 
-    /// One request of `key`, for [`Limits::check_all`](super::Limits::check_all). If the rule's rate changes, the bucket
-    /// keeps what was used.
+    /// One request of `key`, for [`Limits::check_all`](super::Limits::check_all). If the rule's
+    /// rate changes, the bucket keeps what was used.
     pub fn charge(&self, name: &str, key: &str) -> Charge {
         Charge::new(self.bucket(name, key), self.rate).keeping_use()
     }
@@ -226,7 +234,8 @@ struct IndexedRule {
     specificity: Specificity,
 }
 
-/// The rules by the text that their keys begin with, so that a lookup costs one search for each length of such a prefix.
+/// The rules by the text that their keys begin with, so that a lookup costs one search for each
+/// length of such a prefix.
 #[derive(Default)]
 pub(crate) struct RuleIndex {
     prefixes: BTreeMap<Arc<str>, Vec<u8>>,
@@ -287,7 +296,8 @@ impl RuleIndex {
     }
 }
 
-/// Selects, from matching rules in order of specificity, the shared ones and those of the first pattern.
+/// Selects, from matching rules in order of specificity, the shared ones and those of the first
+/// pattern.
 ///
 /// A dry run is selected if it would be as an enforced rule, but it displaces no enforced rule.
 fn applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
@@ -309,9 +319,9 @@ fn applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
 
 /// The fleet's rate limit rules, by name. A rule outlives the node through which it was written.
 ///
-/// The table only stores rules, so a node that attaches it owns no share of any limit. Clones are cheap. The table is
-/// detached when the last clone is dropped. With [`enabled = false`](crate::Config::enabled) the rules belong to this process
-/// alone.
+/// The table only stores rules, so a node that attaches it owns no share of any limit. Clones are
+/// cheap. The table is detached when the last clone is dropped. With
+/// [`enabled = false`](crate::Config::enabled) the rules belong to this process alone.
 ///
 /// # Examples
 /// ```
@@ -353,11 +363,12 @@ impl LimitRules {
         })
     }
 
-    /// Adds or replaces a rule. Buckets that are [charged](LimitRule::charge) through it keep what was used.
+    /// Adds or replaces a rule. Buckets that are [charged](LimitRule::charge) through it keep what
+    /// was used.
     ///
     /// # Errors
-    /// [`Error::NotRunning`]; [`Error::InvalidReport`] unless the name and the pattern have 1 to 256 bytes without
-    /// control characters.
+    /// [`Error::NotRunning`]; [`Error::InvalidReport`] unless the name and the pattern have 1 to
+    /// 256 bytes without control characters.
     pub fn set(&self, name: impl AsRef<str>, rule: LimitRule) -> Result<(), Error> {
         check_name(name.as_ref())?;
         check_pattern(&rule.keys)?;
@@ -391,7 +402,8 @@ impl LimitRules {
         self.table.views().all_cloned()
     }
 
-    /// The rules that match `key`, with their names, except dry runs. The pattern with the most literal text comes first.
+    /// The rules that match `key`, with their names, except dry runs. The pattern with the most
+    /// literal text comes first.
     #[must_use]
     pub fn matching(&self, key: impl AsRef<str>) -> Vec<(Arc<str>, Arc<LimitRule>)> {
         let mut rules = read(&self.index).matching(key.as_ref());
@@ -399,12 +411,14 @@ impl LimitRules {
         rules
     }
 
-    /// The rules that an agent applies to `key`: those of the most specific pattern, and all shared ones that match.
+    /// The rules that an agent applies to `key`: those of the most specific pattern, and all shared
+    /// ones that match.
     ///
-    /// They include [dry runs](LimitRule::dry_run), whose denials the caller must ignore. A dry run displaces no other rule.
+    /// They include [dry runs](LimitRule::dry_run), whose denials the caller must ignore. A dry run
+    /// displaces no other rule.
     ///
-    /// A network counts as the text of its whole octets, so the narrower one is more specific. In a tie a pattern without
-    /// wildcards wins, and then that of the first rule by name.
+    /// A network counts as the text of its whole octets, so the narrower one is more specific. In a
+    /// tie a pattern without wildcards wins, and then that of the first rule by name.
     #[must_use]
     pub fn applying(&self, key: impl AsRef<str>) -> Vec<(Arc<str>, Arc<LimitRule>)> {
         applying(read(&self.index).matching(key.as_ref()))

@@ -24,7 +24,8 @@ pub(crate) fn pattern(typed: &str) -> Result<String, String> {
     normalised(typed, client_pattern).map_err(refusal)
 }
 
-/// Warns of a pattern that matches no key of an agent. Programs choose their own keys, so it is not refused.
+/// Warns of a pattern that matches no key of an agent. Programs choose their own keys, so it is not
+/// refused.
 pub(crate) fn warning(pattern: &str) -> Option<String> {
     let domain = segments(pattern)[0].1;
     let before_wildcard = pattern.split('*').next().unwrap_or_default();
@@ -112,7 +113,8 @@ fn client_pattern(value: &str) -> Result<String, String> {
     }
 }
 
-/// Whether `text` is an address with `*`. Its octets or groups without one must be written as in keys: without leading zeros.
+/// Whether `text` is an address with `*`. Its octets or groups without one must be written as in
+/// keys: without leading zeros.
 fn is_wildcard(text: &str) -> bool {
     let is_ipv6 = text.contains(':');
     let separator = if is_ipv6 { ':' } else { '.' };

@@ -1,7 +1,7 @@
 //! Matches keys against patterns, and ranks the patterns.
 //!
-//! The key `edge/user=ann/path=/a` has the segments `edge`, `user=ann` and `path=/a`. A value may have a `/` but no `=`,
-//! so a segment begins after the last `/` before each `=`.
+//! The key `edge/user=ann/path=/a` has the segments `edge`, `user=ann` and `path=/a`. A value may
+//! have a `/` but no `=`, so a segment begins after the last `/` before each `=`.
 
 use super::address::{AddressBlock, CLIENT};
 
@@ -9,7 +9,8 @@ use super::address::{AddressBlock, CLIENT};
 #[derive(Debug)]
 pub(super) struct KeyPattern {
     text: String,
-    /// Empty unless the pattern has the form `DOMAIN/NAME=VALUE`. A pattern without segments is matched as plain text.
+    /// Empty unless the pattern has the form `DOMAIN/NAME=VALUE`. A pattern without segments is
+    /// matched as plain text.
     segments: Vec<PatternSegment>,
 }
 
@@ -21,7 +22,8 @@ struct PatternSegment {
     network: Option<AddressBlock>,
 }
 
-/// Orders patterns: by literal text, then without wildcards before with them, then by the length of network prefixes.
+/// Orders patterns: by literal text, then without wildcards before with them, then by the length of
+/// network prefixes.
 pub(super) type Specificity = (usize, bool, u32);
 
 /// A key, parsed once for all patterns.
@@ -82,7 +84,8 @@ impl KeyPattern {
         self.matches_from(0, key, 0, &mut Vec::new())
     }
 
-    /// `failed` has the positions that were tried after a `/*`. Without it, several of those would take exponential time.
+    /// `failed` has the positions that were tried after a `/*`. Without it, several of those would
+    /// take exponential time.
     fn matches_from(
         &self,
         at: usize,
@@ -133,7 +136,8 @@ impl KeyPattern {
             .collect()
     }
 
-    /// A network counts like the wildcard for its whole octets, so that it ranks between that and its addresses.
+    /// A network counts like the wildcard for its whole octets, so that it ranks between that and
+    /// its addresses.
     pub(super) fn specificity(&self) -> Specificity {
         let text = self.with_networks(|network| {
             let stem = network.stem();

@@ -8,7 +8,8 @@ use super::{failure::AttemptFailure, http2::StreamPlace};
 use crate::lb::error_streak::Blame;
 use crate::lb::pool::{silence::RequestStart, slot::Picked};
 
-/// A request that has no answer yet. A visitor who leaves drops it, and so does a caller's time limit.
+/// A request that has no answer yet. A visitor who leaves drops it, and so does a caller's time
+/// limit.
 pub(super) struct Unanswered {
     picked: Option<Picked>,
     start: RequestStart,
@@ -88,7 +89,8 @@ impl Answering {
         }
     }
 
-    /// Notes that the body has broken off. A restart breaks all open responses, and is only one error.
+    /// Notes that the body has broken off. A restart breaks all open responses, and is only one
+    /// error.
     pub(super) fn note_break(&mut self) {
         self.has_erred |= self.picked.slot().count.streak.errors() > self.errors_before;
         self.note_fault(&"a response has broken off");

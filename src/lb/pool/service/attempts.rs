@@ -1,4 +1,5 @@
-//! A request on its way through up to three backends: which gets it, in what form, and whether it may be repeated.
+//! A request on its way through up to three backends: which gets it, in what form, and whether it
+//! may be repeated.
 
 use std::{error::Error, sync::Arc};
 
@@ -38,7 +39,8 @@ impl Attempts {
         }
     }
 
-    /// Picks a backend that has not failed the request. If there is none, one that has accepted a connection may get another.
+    /// Picks a backend that has not failed the request. If there is none, one that has accepted a
+    /// connection may get another.
     pub(super) fn pick(&self, pool: &Pool) -> Result<Unanswered, NoBackend> {
         let untried = pool.roster.pick(pool.scope, self.key, &|slot| {
             self.keeps_home || self.failure_at(slot).is_none()
@@ -61,7 +63,8 @@ impl Attempts {
         last.map(|(_, failure)| *failure)
     }
 
-    /// The head for an attempt: the `original` or else its copy, with the backend's address in the URI.
+    /// The head for an attempt: the `original` or else its copy, with the backend's address in the
+    /// URI.
     pub(super) fn head_for(
         &self,
         attempt: &Unanswered,
@@ -92,7 +95,8 @@ impl Attempts {
         let picked = attempt.end();
         self.keeps_home =
             self.key.is_some() && self.failed.is_empty() && causes(error).any(is_turned_away);
-        // Only once, so that a request that kills its backend does not go on to all (RFC 9110, 9.2.2).
+        // Only once, so that a request that kills its backend does not go on to all (RFC 9110,
+        // 9.2.2).
         let may_arrive_again = self.is_idempotent() && !self.may_have_arrived();
         self.failed.push((picked.upstream().clone(), failure));
         self.failed.len() < ATTEMPTS_MAX && (failure != AttemptFailure::Later || may_arrive_again)
@@ -108,7 +112,8 @@ impl Attempts {
             .any(|(_, failure)| *failure == AttemptFailure::Later)
     }
 
-    /// Lets a response name its backend, and hold the pick for as long as the backend works on the request.
+    /// Lets a response name its backend, and hold the pick for as long as the backend works on the
+    /// request.
     pub(super) fn answer<B: Body>(
         &self,
         attempt: Unanswered,

@@ -1,4 +1,5 @@
-//! The bodies that pass a pool's layer. A request's body can be taken back until it is read; a response's holds its pick.
+//! The bodies that pass a pool's layer. A request's body can be taken back until it is read; a
+//! response's holds its pick.
 
 use std::fmt;
 use std::pin::Pin;
@@ -14,8 +15,9 @@ use crate::lb::pool::slot::Picked;
 use crate::util::sync::lock;
 
 pin_project! {
-    /// The body of a response from a [`PoolClient`](crate::lb::PoolClient). The response counts as an open request until
-    /// its body ends or is dropped. The default is empty. Needs the feature `tower`.
+    /// The body of a response from a [`PoolClient`](crate::lb::PoolClient). The response counts as
+    /// an open request until its body ends or is dropped. The default is empty. Needs the feature
+    /// `tower`.
     pub struct PoolBody<B> {
         #[pin]
         inner: Option<B>,
@@ -39,8 +41,8 @@ impl<B> Loan<B> {
         })
     }
 
-    /// Whether the client has asked for the body's length or data. It needs the length to write the head, so otherwise it has
-    /// sent nothing.
+    /// Whether the client has asked for the body's length or data. It needs the length to write the
+    /// head, so otherwise it has sent nothing.
     pub(super) fn was_seen(&self) -> bool {
         self.was_seen.load(SeqCst)
     }
@@ -62,8 +64,8 @@ impl<B> Loan<B> {
 }
 
 impl<B> PoolBody<B> {
-    /// The pick that a response holds until its body has ended. With [`Picked::draining`], a program can end a long
-    /// response when its backend is drained.
+    /// The pick that a response holds until its body has ended. With [`Picked::draining`], a
+    /// program can end a long response when its backend is drained.
     pub fn picked(&self) -> Option<&Picked> {
         self.answering.as_ref().map(|answering| &answering.picked)
     }

@@ -1,6 +1,7 @@
 //! One call of a backend's client.
 //!
-//! A ready client gets its request at once. So the usual future holds neither, and is cheap to allocate and to move.
+//! A ready client gets its request at once. So the usual future holds neither, and is cheap to
+//! allocate and to move.
 
 use std::task::{Context, Poll, Waker};
 use std::{future::poll_fn, pin::Pin};

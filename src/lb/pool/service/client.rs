@@ -29,18 +29,21 @@ use crate::lb::pool::{
 };
 use crate::types::members::owner_hash;
 
-/// The most requests that have a client of their own at a time. A lost connection of HTTP/2 may have had thousands.
+/// The most requests that have a client of their own at a time. A lost connection of HTTP/2 may
+/// have had thousands.
 const FRESH_MAX: usize = 64;
 
 type KeyHash = dyn Fn(&Parts) -> Option<u64> + Send + Sync;
 
 impl Pool {
-    /// Returns a tower service that sends each request to a backend of this pool. Needs the feature `tower`.
+    /// Returns a tower service that sends each request to a backend of this pool. Needs the feature
+    /// `tower`.
     ///
-    /// `make` returns the client for one backend, and must not block: hyper-util's `Client` for HTTP/1, or an
-    /// [`Http2Client`](crate::lb::Http2Client) for HTTP/2 and gRPC. That client chooses the name that TLS verifies. Each
-    /// request reaches the client with the backend's address in its URI, and its own host in the `Host` header. `make` is
-    /// also called for a request that needs a new connection, so it should not clone one client.
+    /// `make` returns the client for one backend, and must not block: hyper-util's `Client` for
+    /// HTTP/1, or an [`Http2Client`](crate::lb::Http2Client) for HTTP/2 and gRPC. That client
+    /// chooses the name that TLS verifies. Each request reaches the client with the backend's
+    /// address in its URI, and its own host in the `Host` header. `make` is also called for a
+    /// request that needs a new connection, so it should not clone one client.
     ///
     /// # Examples
     /// See [`PoolClient`].
@@ -68,21 +71,24 @@ impl Pool {
     }
 }
 
-/// A tower service that balances HTTP requests over a pool: see [`Pool::client`]. Clones are cheap, and share their
-/// connections. Needs the feature `tower`.
+/// A tower service that balances HTTP requests over a pool: see [`Pool::client`]. Clones are cheap,
+/// and share their connections. Needs the feature `tower`.
 ///
-/// - **The backend gets the request's host:** that of the URI, or else the `Host` header. The request's scheme and version
-///   are ignored.
-/// - **A request counts for drains** until its response body ends or is dropped. After an upgrade, such as to a WebSocket,
-///   the response's extensions have an `Arc<Picked>` instead: keep a clone for as long as the connection lasts. A backend's
-///   client is dropped with its last request after a drain or a removal.
+/// - **The backend gets the request's host:** that of the URI, or else the `Host` header. The
+///   request's scheme and version are ignored.
+/// - **A request counts for drains** until its response body ends or is dropped. After an upgrade,
+///   such as to a WebSocket, the response's extensions have an `Arc<Picked>` instead: keep a clone
+///   for as long as the connection lasts. A backend's client is dropped with its last request after
+///   a drain or a removal.
 /// - **It reports how each request ends,** so that errors [set a backend aside](Pool).
-/// - **A request is repeated where that is safe,** in up to three attempts. Any request is repeated if the backend provably
-///   has not processed it. An idempotent one is also repeated once if no response has begun. So a POST is never processed
-///   twice. No request is repeated once more than 64 KiB of its body were read. If a backend closes an HTTP/1 connection
-///   during a request, its next 200 POSTs get new connections.
+/// - **A request is repeated where that is safe,** in up to three attempts. Any request is repeated
+///   if the backend provably has not processed it. An idempotent one is also repeated once if no
+///   response has begun. So a POST is never processed twice. No request is repeated once more than
+///   64 KiB of its body were read. If a backend closes an HTTP/1 connection during a request, its
+///   next 200 POSTs get new connections.
 ///
-/// A response's extensions have its [`Upstream`]. The error is a [`NoBackend`](crate::lb::NoBackend) or an [`UpstreamError`].
+/// A response's extensions have its [`Upstream`]. The error is a
+/// [`NoBackend`](crate::lb::NoBackend) or an [`UpstreamError`].
 ///
 /// # Examples
 /// ```
@@ -134,8 +140,8 @@ impl<S> PoolClient<S> {
         })
     }
 
-    /// Chooses each request's backend [by its key](Pool::pick_by), or by load if `key` returns `None`. The head that `key` sees
-    /// has its host in the `Host` header.
+    /// Chooses each request's backend [by its key](Pool::pick_by), or by load if `key` returns
+    /// `None`. The head that `key` sees has its host in the `Host` header.
     pub fn by_key<K: AsRef<[u8]>>(
         self,
         key: impl Fn(&Parts) -> Option<K> + Send + Sync + 'static,
@@ -147,9 +153,9 @@ impl<S> PoolClient<S> {
         })
     }
 
-    /// Gives up an attempt if the head of its response has not arrived `limit` after the last part of the request was sent.
-    /// Unlike a time limit around the whole service, this lets a long upload finish, and leaves time to try another
-    /// backend. By default there is no limit.
+    /// Gives up an attempt if the head of its response has not arrived `limit` after the last part
+    /// of the request was sent. Unlike a time limit around the whole service, this lets a long
+    /// upload finish, and leaves time to try another backend. By default there is no limit.
     pub fn answer_within(self, limit: Duration) -> Self {
         self.with(Rules {
             limit: Some(limit),
@@ -313,7 +319,8 @@ async fn within<T>(
     }
 }
 
-/// Gives a head the form that every client takes: HTTP/1.1, with a `Host` and one `Cookie` (RFC 9113, 8.2.3 and 8.3.1).
+/// Gives a head the form that every client takes: HTTP/1.1, with a `Host` and one `Cookie` (RFC
+/// 9113, 8.2.3 and 8.3.1).
 fn as_http1(head: &mut Parts) {
     if let Some(host) = host_of(&head.uri) {
         head.headers.insert(HOST, host);
@@ -340,7 +347,8 @@ fn as_http1(head: &mut Parts) {
     head.version = Version::HTTP_11;
 }
 
-/// Marks a GET whose body has no known length as chunked. Otherwise hyper would send it without its body.
+/// Marks a GET whose body has no known length as chunked. Otherwise hyper would send it without its
+/// body.
 fn announce_body(head: &mut Parts, body: &impl Body) {
     let has_open_length = !body.is_end_stream() && body.size_hint().exact().is_none();
     if has_open_length && head.method == Method::GET && !head.headers.contains_key(CONTENT_LENGTH) {
@@ -370,7 +378,8 @@ impl<S> fmt::Debug for PoolClient<S> {
     }
 }
 
-/// The last attempt of a [`PoolClient`] has failed. A proxy answers 502, or 504 after a time-out. Needs the feature `tower`.
+/// The last attempt of a [`PoolClient`] has failed. A proxy answers 502, or 504 after a time-out.
+/// Needs the feature `tower`.
 #[derive(Debug)]
 pub struct UpstreamError {
     upstream: Upstream,

@@ -12,17 +12,19 @@ use crate::lb::pool::error_chain::{causes, io_kinds, is_unreachable};
 pub(super) enum AttemptFailure {
     /// The backend has refused the connection, has no route, or has not answered it in time.
     Unreachable,
-    /// No connection was made for another reason, which may be this host's. With HTTP/2, hyper also gives no reason to a
-    /// request that has waited for another one's connection.
+    /// No connection was made for another reason, which may be this host's. With HTTP/2, hyper also
+    /// gives no reason to a request that has waited for another one's connection.
     NotConnected,
-    /// The request was not written, or the backend says that it has not processed it (RFC 9113, 8.7).
+    /// The request was not written, or the backend says that it has not processed it (RFC 9113,
+    /// 8.7).
     Unprocessed,
     /// The backend may have processed the request.
     Later,
 }
 
 impl AttemptFailure {
-    /// A client that has not `seen` the body has sent nothing, since it needs the length to write the head.
+    /// A client that has not `seen` the body has sent nothing, since it needs the length to write
+    /// the head.
     pub(super) fn of(error: &(dyn Error + 'static), has_seen_body: bool) -> Self {
         let is_connect = causes(error).any(|cause| {
             cause.is::<NotConnected>()
@@ -60,7 +62,8 @@ pub(super) fn is_turned_away(error: &(dyn Error + 'static)) -> bool {
     error.is::<HandedBack>()
 }
 
-/// Neither proves by itself that nothing was sent: hyper also cancels a request that h2 has queued, and then sends.
+/// Neither proves by itself that nothing was sent: hyper also cancels a request that h2 has queued,
+/// and then sends.
 fn is_given_up(error: &(dyn Error + 'static)) -> bool {
     error.is::<Silence>() || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
 }

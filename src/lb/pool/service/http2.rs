@@ -21,16 +21,18 @@ type Connecting = OnceCell<Result<Http2Connection, NotConnected>>;
 #[derive(Clone)]
 pub(super) struct StreamPlace(Arc<Connecting>);
 
-/// An HTTP/2 client for one backend, to be returned by the closure of [`Pool::client`](crate::lb::Pool::client). Needs the
-/// feature `tower`.
+/// An HTTP/2 client for one backend, to be returned by the closure of
+/// [`Pool::client`](crate::lb::Pool::client). Needs the feature `tower`.
 ///
-/// It sends each request's host as `:authority`, over one connection. It opens another when that connection ends or has no
-/// free stream. hyper-util's `Client` does neither: it sends the backend's address, and lets a request wait behind the open
-/// streams.
+/// It sends each request's host as `:authority`, over one connection. It opens another when that
+/// connection ends or has no free stream. hyper-util's `Client` does neither: it sends the
+/// backend's address, and lets a request wait behind the open streams.
 ///
-/// A paused download holds up no other response, and buffers up to 2 MiB. A response's headers may have 64 KiB.
+/// A paused download holds up no other response, and buffers up to 2 MiB. A response's headers may
+/// have 64 KiB.
 ///
-/// Make one for each backend. It takes the connectors of hyper-util's `Client`; one with TLS must offer `h2` by ALPN.
+/// Make one for each backend. It takes the connectors of hyper-util's `Client`; one with TLS must
+/// offer `h2` by ALPN.
 ///
 /// # Examples
 /// ```
@@ -56,8 +58,8 @@ impl<C> Http2Client<C> {
         Self::with_builder(connector, |_| {})
     }
 
-    /// Like [`new`](Self::new), but lets `adjust` change hyper's builder for each connection. The builder has a timer and this
-    /// client's defaults already.
+    /// Like [`new`](Self::new), but lets `adjust` change hyper's builder for each connection. The
+    /// builder has a timer and this client's defaults already.
     ///
     /// # Examples
     /// ```
@@ -131,7 +133,8 @@ where
 }
 
 impl<C> Link<C> {
-    /// Takes a place on the first connection that has one, or on a new one. Also returns how many others have a place there.
+    /// Takes a place on the first connection that has one, or on a new one. Also returns how many
+    /// others have a place there.
     fn take_place(&self) -> (StreamPlace, usize) {
         let mut connections = lock(&self.connections);
         connections.retain(|connecting| !has_ended(connecting));
@@ -161,7 +164,8 @@ fn places_taken(connecting: &Arc<Connecting>) -> usize {
     Arc::strong_count(connecting) - 1
 }
 
-/// All requests wait for a connection that is being made. Those beyond its limit then go on to the next.
+/// All requests wait for a connection that is being made. Those beyond its limit then go on to the
+/// next.
 fn places(connecting: &Connecting) -> usize {
     connecting
         .get()

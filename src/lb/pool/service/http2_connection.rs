@@ -14,13 +14,16 @@ use tower_service::Service;
 use super::{BoxError, request_body::RequestBody};
 use crate::util::sync::lock;
 
-/// The largest window (RFC 9113, 6.9.1). With a smaller one, a few paused downloads would stop all other responses.
+/// The largest window (RFC 9113, 6.9.1). With a smaller one, a few paused downloads would stop all
+/// other responses.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// So many of hyper's stream windows, of 2 MiB, fit into the connection's.
 const STREAMS_MAX: usize = 1_000;
-/// The limit that h2 reports until the backend's settings arrive. No backend is likely to choose it.
+/// The limit that h2 reports until the backend's settings arrive. No backend is likely to choose
+/// it.
 const STREAMS_UNKNOWN: usize = 1_234_567_891;
-/// The limit of a response's headers, near Envoy's 60 KiB. hyper's 16 KiB are too few for large cookies.
+/// The limit of a response's headers, near Envoy's 60 KiB. hyper's 16 KiB are too few for large
+/// cookies.
 const HEADERS_LEN_MAX: u32 = 64 * 1024;
 
 pub(super) type Adjust = dyn Fn(&mut Builder<Http2Executor>) + Send + Sync;
@@ -87,8 +90,8 @@ impl Http2Connection {
 
 /// Spawns hyper's tasks, except the one that the handshake makes for the socket.
 ///
-/// That one shares a task with hyper's dispatcher of requests. Otherwise a GOAWAY could arrive in the middle of a dispatch,
-/// and hyper would report a request as refused that h2 still sends.
+/// That one shares a task with hyper's dispatcher of requests. Otherwise a GOAWAY could arrive in
+/// the middle of a dispatch, and hyper would report a request as refused that h2 still sends.
 #[derive(Clone, Default)]
 #[expect(
     unnameable_types,

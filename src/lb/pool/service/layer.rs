@@ -15,22 +15,24 @@ use super::{BoxError, answer::Unanswered, failure::AttemptFailure};
 use crate::lb::Pool;
 
 impl Pool {
-    /// Returns a tower layer that sends each request of an HTTP client to a backend of this pool. Needs the feature `tower`.
-    /// New programs should use [`client`](Self::client).
+    /// Returns a tower layer that sends each request of an HTTP client to a backend of this pool.
+    /// Needs the feature `tower`. New programs should use [`client`](Self::client).
     #[doc(hidden)]
     pub fn layer(&self) -> PoolLayer {
         PoolLayer(Arc::new(self.clone()))
     }
 }
 
-/// A tower layer that picks a backend for each request, and puts its address into the URI. Needs the feature `tower`.
+/// A tower layer that picks a backend for each request, and puts its address into the URI. Needs
+/// the feature `tower`.
 ///
-/// **Prefer [`Pool::client`].** The layer counts, judges and repeats requests by the same [rules](crate::lb::PoolClient), but has
-/// one client for all backends, and so these limits:
+/// **Prefer [`Pool::client`].** The layer counts, judges and repeats requests by the same
+/// [rules](crate::lb::PoolClient), but has one client for all backends, and so these limits:
 ///
-/// - Over HTTP/2, a backend gets its own address in place of the request's host. Over HTTP/1 it gets the `Host` header, or
-///   else the host of the URI.
-/// - The URI keeps its scheme, which a proxy's visitor chooses, and a TLS connector needs one fixed name for all backends.
+/// - Over HTTP/2, a backend gets its own address in place of the request's host. Over HTTP/1 it
+///   gets the `Host` header, or else the host of the URI.
+/// - The URI keeps its scheme, which a proxy's visitor chooses, and a TLS connector needs one fixed
+///   name for all backends.
 /// - A request is repeated only if its body is unread, and may meet another closing connection.
 /// - Idle connections outlast a drain.
 ///

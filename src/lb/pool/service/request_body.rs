@@ -1,4 +1,5 @@
-//! The body of a request to a backend. It streams, and keeps its beginning so that another attempt can send it again.
+//! The body of a request to a backend. It streams, and keeps its beginning so that another attempt
+//! can send it again.
 
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
@@ -17,7 +18,8 @@ const KEPT_MAX: usize = 64 * 1024;
 /// The most frames that are kept, since tiny ones cost more than their bytes.
 const FRAMES_MAX: usize = 256;
 
-/// The body that a [`PoolClient`](crate::lb::PoolClient) passes to a backend's client. Needs the feature `tower`.
+/// The body that a [`PoolClient`](crate::lb::PoolClient) passes to a backend's client. Needs the
+/// feature `tower`.
 pub struct RequestBody {
     /// `None` if the body is empty, and its request may arrive twice.
     recording: Option<Arc<Mutex<Recording>>>,
@@ -86,7 +88,8 @@ impl Upload {
         Some(body)
     }
 
-    /// Takes the body from the client of a failed attempt. Returns whether that may have asked for its length or data.
+    /// Takes the body from the client of a failed attempt. Returns whether that may have asked for
+    /// its length or data.
     pub(super) fn end_attempt(&self) -> bool {
         let Some(recording) = &self.0 else {
             return true;

@@ -1,7 +1,7 @@
 //! A copy of a request's head, from which another attempt can be made.
 //!
-//! A clone would share the server's read buffer until the response, so that hyper allocates another for each request. That
-//! cost a proxy about a hundredth of its requests a second.
+//! A clone would share the server's read buffer until the response, so that hyper allocates another
+//! for each request. That cost a proxy about a hundredth of its requests a second.
 
 use http::uri::PathAndQuery;
 use http::{Extensions, HeaderName, HeaderValue, Method, Request, Version, request::Parts};
@@ -13,7 +13,8 @@ pub(super) struct SpareHead {
     method: Method,
     version: Version,
     extensions: Extensions,
-    /// The path, and then each header's name, and its value after a byte that says whether it is sensitive.
+    /// The path, and then each header's name, and its value after a byte that says whether it is
+    /// sensitive.
     text: Vec<u8>,
 }
 

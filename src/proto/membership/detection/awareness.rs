@@ -1,4 +1,5 @@
-//! Local health (Lifeguard, LHA-Probe): a node that misses expected messages stretches its own timeouts.
+//! Local health (Lifeguard, LHA-Probe): a node that misses expected messages stretches its own
+//! timeouts.
 
 /// The greatest score, Lifeguard's S: intervals and time-outs are stretched at most ninefold.
 const SCORE_MAX: u32 = 8;
@@ -21,8 +22,8 @@ impl Awareness {
         self.score + 1
     }
 
-    /// By how much to stretch the period. Late wake-ups do not count: they cancel the probes that they spoil, and with
-    /// long periods a busy moment would slow detection for most of a minute.
+    /// By how much to stretch the period. Late wake-ups do not count: they cancel the probes that
+    /// they spoil, and with long periods a busy moment would slow detection for most of a minute.
     pub(super) fn period_factor(&self) -> u32 {
         debug_assert!(self.missed <= self.score);
         self.missed + 1

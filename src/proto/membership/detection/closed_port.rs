@@ -1,8 +1,10 @@
-//! Detects a killed process early. Its host refuses packets to its port, while that of a paused process stays silent.
+//! Detects a killed process early. Its host refuses packets to its port, while that of a paused
+//! process stays silent.
 //!
-//! ICMP is not authenticated, so a refusal only starts a check. The member is declared dead if it then answers neither
-//! direct nor indirect pings while a helper does answer, and no process has opened the port again. Each node checks for
-//! itself. A check that ends in any other way leaves the member to `suspicion`.
+//! ICMP is not authenticated, so a refusal only starts a check. The member is declared dead if it
+//! then answers neither direct nor indirect pings while a helper does answer, and no process has
+//! opened the port again. Each node checks for itself. A check that ends in any other way leaves
+//! the member to `suspicion`.
 
 use std::time::Duration;
 
@@ -15,29 +17,37 @@ use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The time that a restarting process has to open the port again. No kill is detected sooner.
 const REOPEN: Duration = Duration::from_millis(150);
-/// How long the member is suspect after the pings, in case an ack is late. It adds to the time of detection.
+/// How long the member is suspect after the pings, in case an ack is late. It adds to the time of
+/// detection.
 const GRACE: Duration = Duration::from_millis(25);
 /// The grace if under two helpers tried, whose silence is weaker evidence.
 const GRACE_FEW_HELPERS: Duration = Duration::from_millis(250);
-/// The shortest wait for the answer to a port probe, so that scheduling delay does not use up the attempts.
+/// The shortest wait for the answer to a port probe, so that scheduling delay does not use up the
+/// attempts.
 const ANSWER_MIN: Duration = Duration::from_millis(50);
-/// The wait for the first pings, in multiples of the path's shortest round trip. An indirect ping takes about two.
+/// The wait for the first pings, in multiples of the path's shortest round trip. An indirect ping
+/// takes about two.
 const ROUND_TRIPS: u32 = 8;
 /// Attempts at each stage that ends without a result. It bounds the packets of a check.
 const TRIES: u32 = 3;
-/// Linux sends 50 ICMP errors at once and then one per millisecond, so further members spread their probes out.
+/// Linux sends 50 ICMP errors at once and then one per millisecond, so further members spread their
+/// probes out.
 const ICMP_BURST: usize = 32;
 const ICMP_EVERY: Duration = Duration::from_millis(1);
-/// Checks per second for each `PortCue`. It bounds the sockets and pings that a liar or an overload can cause.
+/// Checks per second for each `PortCue`. It bounds the sockets and pings that a liar or an overload
+/// can cause.
 const CHECK_RATE: u32 = 2;
-/// Checks at once for each `PortCue`. If more processes are killed together, the rest are left to `suspicion`.
+/// Checks at once for each `PortCue`. If more processes are killed together, the rest are left to
+/// `suspicion`.
 const CHECK_BURST: u32 = 16;
 
-/// The reason for probing a port. Each has its own budget, so that neither overload nor a liar exhausts the others.
+/// The reason for probing a port. Each has its own budget, so that neither overload nor a liar
+/// exhausts the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::proto) enum PortCue {
     MissedPing,
-    /// A host sends each peer only six ICMP errors at once, which retries would use up before the next ping.
+    /// A host sends each peer only six ICMP errors at once, which retries would use up before the
+    /// next ping.
     MissedHandoff,
     Report,
 }
@@ -190,7 +200,8 @@ impl Protocol {
         }
     }
 
-    /// Takes the answer to an `Output::ProbePort`: from a QUIC endpoint if `is_open`, else the host's refusal.
+    /// Takes the answer to an `Output::ProbePort`: from a QUIC endpoint if `is_open`, else the
+    /// host's refusal.
     pub(crate) fn handle_port(&mut self, id: &NodeId, probe: u64, is_open: bool, now: Now) {
         self.enter(now);
         let Some(check) = self
@@ -299,8 +310,9 @@ impl Protocol {
             .continue_at(&mut self.cx.io, id, check, until);
     }
 
-    /// Handles the failure of a check's pings, given the helpers and whether each sent a nack. Without a nack, from the
-    /// member's zone if that was asked, a firewall may be refusing this node's packets to all of them.
+    /// Handles the failure of a check's pings, given the helpers and whether each sent a nack.
+    /// Without a nack, from the member's zone if that was asked, a firewall may be refusing this
+    /// node's packets to all of them.
     pub(super) fn on_port_pings_failed(&mut self, id: &NodeId, helpers: &SmallMap<NodeId, bool>) {
         let Some((member, check)) = self.cx.members.get(id).zip(self.swim.ports.running.get(id))
         else {
@@ -358,8 +370,8 @@ impl Protocol {
             return;
         }
         self.set_dead(id, "its port is closed, and there was no answer to pings");
-        // Peers without evidence of their own check a reported death for only one ping timeout. An earlier report
-        // would let one deceived node make them all take a pause for a death.
+        // Peers without evidence of their own check a reported death for only one ping timeout. An
+        // earlier report would let one deceived node make them all take a pause for a death.
         let mut wait = suspicion::shortest(&self.cx.config, self.cx.members.live())
             .saturating_sub(self.cx.config.ping_timeout);
         if check.is_reported {
@@ -409,7 +421,8 @@ fn may_check(cx: &Context, lost: &LostZones, id: &NodeId) -> bool {
         })
 }
 
-/// The median of the shortest round trips to a member's zone. It stands in for a member outside the overlay.
+/// The median of the shortest round trips to a member's zone. It stands in for a member outside the
+/// overlay.
 fn zone_round_trip(members: &Members, member: &Member) -> Option<Duration> {
     let zone = members
         .others()

@@ -1,15 +1,17 @@
 //! Delays accusations while recent ones have proved false.
 //!
-//! Every member receives an accusation and verifies its refutation. On busy hosts that work delays further acks, and
-//! false alarms sustain themselves. All members see them, so all become more patient together.
-//! When 40 simulated hosts pause in turn for up to 2.5 s, each node sees 6.7 suspicions, and 24.4 without this rule.
+//! Every member receives an accusation and verifies its refutation. On busy hosts that work delays
+//! further acks, and false alarms sustain themselves. All members see them, so all become more
+//! patient together. When 40 simulated hosts pause in turn for up to 2.5 s, each node sees 6.7
+//! suspicions, and 24.4 without this rule.
 
 use std::{collections::VecDeque, time::Duration};
 
 use crate::NodeId;
 use crate::proto::Time;
 
-/// How long a false alarm counts. A longer time keeps a busy cluster calm, and detects real deaths later meanwhile.
+/// How long a false alarm counts. A longer time keeps a busy cluster calm, and detects real deaths
+/// later meanwhile.
 const REMEMBERED: Duration = Duration::from_secs(30);
 /// The most that count; with default settings they reach the longest delay at any cluster size.
 const ALARMS_MAX: usize = 32;

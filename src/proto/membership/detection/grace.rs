@@ -1,7 +1,8 @@
-//! Consults the transport before a missing ack counts against a member. On a full link a ping may wait for seconds, while
-//! the member's authenticated packets show that it runs.
+//! Consults the transport before a missing ack counts against a member. On a full link a ping may
+//! wait for seconds, while the member's authenticated packets show that it runs.
 //!
-//! A transport can outlive a core that hangs, so the grace ends `PERIODS` after it began, unless a message arrives.
+//! A transport can outlive a core that hangs, so the grace ends `PERIODS` after it began, unless a
+//! message arrives.
 
 use std::time::Duration;
 
@@ -32,7 +33,8 @@ impl LatePing {
         }
     }
 
-    /// Begins or continues a member's grace. Returns when to judge the member again, or `None` if it is not excused.
+    /// Begins or continues a member's grace. Returns when to judge the member again, or `None` if
+    /// it is not excused.
     pub(super) fn grant_grace(
         self,
         cx: &mut Context,
@@ -52,13 +54,15 @@ impl LatePing {
     }
 }
 
-/// Whether a connection that has not answered a ping is merely slow, so that another one would be no better.
-/// Without this, a node on a thin line delays the small writes of its zone by half as much again during a load.
+/// Whether a connection that has not answered a ping is merely slow, so that another one would be
+/// no better. Without this, a node on a thin line delays the small writes of its zone by half as
+/// much again during a load.
 pub(super) fn is_merely_slow(path: PathReport, waited: Duration) -> bool {
     path.since_ack < waited || path.is_queued && waited < path.answer_within
 }
 
-/// Returns the start of the member's grace, which is now unless one has begun since its last message.
+/// Returns the start of the member's grace, which is now unless one has begun since its last
+/// message.
 fn begin_grace(cx: &mut Context, id: &NodeId) -> Option<Time> {
     let member = cx.members.get(id)?;
     let begun = member

@@ -1,4 +1,5 @@
-//! Detects that this node is probably cut off, and keeps the records of unreachable members in effect meanwhile.
+//! Detects that this node is probably cut off, and keeps the records of unreachable members in
+//! effect meanwhile.
 
 use std::collections::VecDeque;
 
@@ -45,7 +46,8 @@ impl Isolation {
         self.heard = at;
     }
 
-    /// Stops counting a member's death, or a few quick restarts would look like the loss of a majority.
+    /// Stops counting a member's death, or a few quick restarts would look like the loss of a
+    /// majority.
     pub(in crate::proto) fn forget_death(&mut self, id: &NodeId) {
         self.deaths.retain(|(_, dead)| dead != id);
     }
@@ -55,8 +57,8 @@ impl Isolation {
         member.status == NodeStatus::Dead && member.doubted && self.cut_off.is_some()
     }
 
-    /// The isolation that follows if nothing has arrived for the maximum suspicion timeout. Probes are not void from
-    /// then on, or a sole survivor would never declare the others dead.
+    /// The isolation that follows if nothing has arrived for the maximum suspicion timeout. Probes
+    /// are not void from then on, or a sole survivor would never declare the others dead.
     pub(super) fn cut_off_by_silence(&self, cx: &Context) -> Option<CutOff> {
         let before = cx.members.live();
         let is_silent = cx.now.time.since(self.heard) >= suspicion::longest(&cx.config, before);
@@ -78,7 +80,8 @@ impl Isolation {
         );
     }
 
-    /// Counts a death. Returns an isolation if over half of the members died within the maximum suspicion timeout.
+    /// Counts a death. Returns an isolation if over half of the members died within the maximum
+    /// suspicion timeout.
     fn count_death(&mut self, cx: &Context, id: &NodeId) -> Option<CutOff> {
         let window = suspicion::longest(&cx.config, cx.members.live());
         self.deaths.push_back((cx.now.time, id.clone()));
@@ -127,15 +130,16 @@ impl Protocol {
         })
     }
 
-    /// Fails static: if most members die together, this node is more likely cut off. Call before the table shows the
-    /// death, so that no register flaps.
+    /// Fails static: if most members die together, this node is more likely cut off. Call before
+    /// the table shows the death, so that no register flaps.
     pub(in crate::proto) fn note_death(&mut self, id: &NodeId) {
         if let Some(cut_off) = self.swim.isolation.count_death(&self.cx, id) {
             self.set_isolated(Some(cut_off));
         }
     }
 
-    /// Ends the isolation if it is over. Emits `IsolationEnded` once lost zones do not isolate this node either.
+    /// Ends the isolation if it is over. Emits `IsolationEnded` once lost zones do not isolate this
+    /// node either.
     pub(in crate::proto) fn end_isolation(&mut self) {
         if self.swim.isolation.is_over(&self.cx) {
             self.swim.isolation.deaths.clear();

@@ -1,9 +1,10 @@
-//! The last check before a suspect is declared dead: this node pings it, and some alive members as a control group.
-//! Reports from peers alone never cause a death.
+//! The last check before a suspect is declared dead: this node pings it, and some alive members as
+//! a control group. Reports from peers alone never cause a death.
 //!
-//! This check protects healthy members; the length of a suspicion does not. Among 32 simulated nodes of which one loses
-//! 80 % of its packets, a suspicion of 3 s with three accusers causes 61 false deaths a minute without the check. With it
-//! there are none, even at 250 ms with one accuser.
+//! This check protects healthy members; the length of a suspicion does not. Among 32 simulated
+//! nodes of which one loses 80 % of its packets, a suspicion of 3 s with three accusers causes 61
+//! false deaths a minute without the check. With it there are none, even at 250 ms with one
+//! accuser.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,15 +19,16 @@ use crate::util::small_map::SmallMap;
 
 /// The shortest timeout of a check, so that scheduling delay does not cause a death.
 const CHECK_MIN: Duration = Duration::from_millis(50);
-/// Pings to a suspect that is checked before its minimum suspicion timeout. With a single short one, a false report and
-/// a pause of 200 ms were enough for a death.
+/// Pings to a suspect that is checked before its minimum suspicion timeout. With a single short
+/// one, a false report and a pause of 200 ms were enough for a death.
 const EARLY_PINGS: usize = 3;
-/// The longest wait for a handshake with a suspect. It outlasts the repetition of a lost packet, which takes a second.
+/// The longest wait for a handshake with a suspect. It outlasts the repetition of a lost packet,
+/// which takes a second.
 const DIAL_WAIT_MAX: Duration = Duration::from_millis(2_500);
 /// The size of the control group. Two must answer, so one may have failed too.
 const CHECK_OTHERS: usize = 3;
-/// Pings to each member from a node that has been missing messages. Its checks are void again and again, and with
-/// single pings one in 200 would pass by chance if it lost 80 % in each direction.
+/// Pings to each member from a node that has been missing messages. Its checks are void again and
+/// again, and with single pings one in 200 would pass by chance if it lost 80 % in each direction.
 const LOSSY_PINGS: usize = 3;
 
 /// The running checks, by suspect. Invariant: each has a `Timer::CheckEnd`.
@@ -93,7 +95,8 @@ impl LastChecks {
         self.0.keys()
     }
 
-    /// Returns the new end of a check, if packets that arrived during the suspicion excuse the suspect.
+    /// Returns the new end of a check, if packets that arrived during the suspicion excuse the
+    /// suspect.
     fn grant_grace(
         &self,
         cx: &mut Context,
@@ -120,7 +123,8 @@ impl Check {
     /// Whether the control group shows that the fault is not this node's.
     fn is_valid(&self, suspicion: &Suspicion, live: usize, now: Time) -> bool {
         if self.asked == 0 {
-            // No control group: blame the suspect among two or three nodes, else wait for the maximum timeout.
+            // No control group: blame the suspect among two or three nodes, else wait for the
+            // maximum timeout.
             live <= 3 || suspicion.ends_at_most() <= now
         } else {
             // Two members must answer, and may miss one of their repeated pings.
@@ -128,7 +132,8 @@ impl Check {
         }
     }
 
-    /// The time by which all witnesses should have answered. A queue on the way can outlast the ping timeout.
+    /// The time by which all witnesses should have answered. A queue on the way can outlast the
+    /// ping timeout.
     fn answers_due(&self, paths: PathReports<'_>) -> Time {
         let waits = self
             .witnesses
@@ -138,7 +143,8 @@ impl Check {
         self.begun + waits.max().unwrap_or_default()
     }
 
-    /// Interprets a suspect's silence. `has_helper` if this node reaches its zone only through a helper.
+    /// Interprets a suspect's silence. `has_helper` if this node reaches its zone only through a
+    /// helper.
     fn silence(
         &self,
         members: &Members,
@@ -157,7 +163,8 @@ impl Check {
         if !has_helper && !members.others().any(|(_, other)| is_heard(other)) {
             return Silence::OfZone;
         }
-        // A zone behind a helper cannot answer this node, so the helper's verdict stands in for a neighbour's.
+        // A zone behind a helper cannot answer this node, so the helper's verdict stands in for a
+        // neighbour's.
         let is_confirmed =
             |suspicion: &Suspicion| suspicion.by_neighbour || has_helper && suspicion.reported_dead;
         if suspect.suspicion.as_deref().is_some_and(is_confirmed) {
@@ -190,10 +197,12 @@ impl Protocol {
             return;
         }
         self.cx.io.counters.self_checks += 1;
-        // An early check is more patient: a false report plus a short pause or a lost packet must not cause a death.
+        // An early check is more patient: a false report plus a short pause or a lost packet must
+        // not cause a death.
         let is_early = suspicion.is_early(now.time);
         let is_direct = member.is_direct();
-        // A lost handshake is repeated only after a while, so a check that must dial outlasts a few repetitions.
+        // A lost handshake is repeated only after a while, so a check that must dial outlasts a few
+        // repetitions.
         let dials = !member.linked && !self.cx.is_meshed();
         let to_dial = if dials {
             suspicion.ends().since(now.time).min(DIAL_WAIT_MAX)
@@ -224,7 +233,8 @@ impl Protocol {
             );
         }
         let mut wait = self.cx.config.ping_timeout;
-        // Measured paths need less than the ping timeout, which would add half a second to each detection.
+        // Measured paths need less than the ping timeout, which would add half a second to each
+        // detection.
         if is_direct && !is_early && neighbours.is_empty() {
             let for_ack = |id| self.swim.timeouts.for_ack(&self.cx, id);
             wait = wait.min(

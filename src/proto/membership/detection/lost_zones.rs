@@ -1,4 +1,5 @@
-//! Tells a cut between zones from deaths. A wholly silent remote zone is *lost*: its members stay suspect.
+//! Tells a cut between zones from deaths. A wholly silent remote zone is *lost*: its members stay
+//! suspect.
 
 use super::suspicion::{self, Suspicion};
 use super::zones::Zone;
@@ -33,7 +34,8 @@ impl LostZones {
         (self.live(members) * 2 > members.live()).then_some(latest)
     }
 
-    /// Restarts a lost zone's grace period, because a claim relayed by a third zone shows life there.
+    /// Restarts a lost zone's grace period, because a claim relayed by a third zone shows life
+    /// there.
     pub(in crate::proto) fn renew(&mut self, cx: &Context, id: &NodeId) {
         if let Some((since, _)) = cx
             .members
@@ -161,8 +163,8 @@ impl Protocol {
             .set(Timer::Suspicion(id.clone()), until.max(now.time));
     }
 
-    /// Recovers a lost zone when a member of it is heard. Suspects accused from within the zone get a new timeout; the
-    /// others become alive.
+    /// Recovers a lost zone when a member of it is heard. Suspects accused from within the zone get
+    /// a new timeout; the others become alive.
     pub(in crate::proto) fn regain_zone_of(&mut self, id: &NodeId) {
         if self.swim.lost.0.is_empty() {
             return;

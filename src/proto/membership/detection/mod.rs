@@ -1,8 +1,9 @@
 //! Failure detection, in order: `schedule`, `probe`, `suspicion`, `last_check`.
 //!
 //! `round_trip`, `awareness`, `overload` and `false_alarms` hold the evidence for
-//! `membership::timeouts`. `zones` picks peers by zone. `lost_zones` and `isolation` distinguish partitions from deaths.
-//! `closed_port` detects killed processes early, where `port_trust` allows it. `grace` spares members whose packets arrive.
+//! `membership::timeouts`. `zones` picks peers by zone. `lost_zones` and `isolation` distinguish
+//! partitions from deaths. `closed_port` detects killed processes early, where `port_trust` allows
+//! it. `grace` spares members whose packets arrive.
 
 pub(super) mod awareness;
 pub(in crate::proto) mod closed_port;

@@ -1,8 +1,8 @@
-//! Detects that this node or its surroundings are overloaded. Accusations and retries then wait, or they would
-//! feed the overload until it sustains itself.
+//! Detects that this node or its surroundings are overloaded. Accusations and retries then wait, or
+//! they would feed the overload until it sustains itself.
 //!
-//! When every link of 40 simulated nodes suddenly takes 150 ms, an update costs 2.2 copies for each node, and 5.0 without
-//! this rule. Its constants were tuned on starts of 128 nodes on two cores.
+//! When every link of 40 simulated nodes suddenly takes 150 ms, an update costs 2.2 copies for each
+//! node, and 5.0 without this rule. Its constants were tuned on starts of 128 nodes on two cores.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use crate::proto::{Member, Members, Time};
 
 /// The shortest time for which a sign of overload counts.
 const LASTS_MIN: Duration = Duration::from_millis(750);
-/// An ack that takes this much longer than two of the path's shortest round trips has waited in a queue.
+/// An ack that takes this much longer than two of the path's shortest round trips has waited in a
+/// queue.
 const QUEUED: Duration = Duration::from_millis(50);
 /// The most that slow acks delay anything. Gossip repairs losses meanwhile.
 const ACKS_MAX: Duration = Duration::from_secs(4);

@@ -1,5 +1,6 @@
-//! Learns whether a refusal at a member's address is evidence, by probing the port while the member is known to run. A
-//! NAT or a firewall may refuse every new flow, and each pause behind it would look like a killed process.
+//! Learns whether a refusal at a member's address is evidence, by probing the port while the member
+//! is known to run. A NAT or a firewall may refuse every new flow, and each pause behind it would
+//! look like a killed process.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -46,7 +47,8 @@ impl PortTests {
         }
     }
 
-    /// Probes the next port that is due. `checks` numbers the probe, since its own get the same kind of answer.
+    /// Probes the next port that is due. `checks` numbers the probe, since its own get the same
+    /// kind of answer.
     pub(in crate::proto) fn test_next(&mut self, cx: &mut Context, checks: &mut PortChecks) {
         self.running = None;
         while let Some((id, tries)) = self.due.pop_front() {
@@ -113,7 +115,8 @@ impl Protocol {
         self.swim.port_tests.plan(&mut self.cx, id);
     }
 
-    /// Informs the connected peers that this node's port will be closed until the next process opens it.
+    /// Informs the connected peers that this node's port will be closed until the next process
+    /// opens it.
     #[cfg_attr(
         not(unix),
         allow(dead_code, reason = "the hand-over needs a Unix socket")

@@ -40,8 +40,8 @@ impl Rtt {
 }
 
 impl Protocol {
-    /// Takes the shortest round trip that the transport has seen, if it is news. The handshake's sample includes the time
-    /// for signatures, and a member's first probe may be a minute away.
+    /// Takes the shortest round trip that the transport has seen, if it is news. The handshake's
+    /// sample includes the time for signatures, and a member's first probe may be a minute away.
     pub(crate) fn handle_round_trip(&mut self, peer: &NodeId, least: Duration) {
         if let Some(member) = self.cx.members.get(peer)
             && let Some(rtt) = member.rtt()

@@ -1,4 +1,5 @@
-//! The probe schedule. All nodes derive the same order, so with equal views each is probed exactly once a period.
+//! The probe schedule. All nodes derive the same order, so with equal views each is probed exactly
+//! once a period.
 
 use std::{hash::Hasher as _, time::Duration};
 
@@ -16,7 +17,8 @@ impl Schedule {
         Self { key, pass: None }
     }
 
-    /// The ring offset of the target in `period`, within `reach` on either side; `None` if this node is alone.
+    /// The ring offset of the target in `period`, within `reach` on either side; `None` if this
+    /// node is alone.
     pub(crate) fn step(&mut self, period: u64, nodes: usize, reach: usize) -> Option<usize> {
         let others = nodes.checked_sub(1).filter(|others| *others > 0)?;
         let reach = reach.clamp(1, others);
@@ -45,8 +47,9 @@ impl Schedule {
 
 /// The time into a period at which the node of this rank and ring position probes.
 ///
-/// Blocks of `step` ranks alternate between the halves, so a prober and its target use different ones, except around the
-/// end of the ring. The position spreads a half's probes out. A margin at both ends allows for early and late timers.
+/// Blocks of `step` ranks alternate between the halves, so a prober and its target use different
+/// ones, except around the end of the ring. The position spreads a half's probes out. A margin at
+/// both ends allows for early and late timers.
 pub(crate) fn offset(
     period: Duration,
     (rank, place): (usize, u64),

@@ -1,7 +1,9 @@
-//! The suspicion timeout, which shrinks with confirmations (Lifeguard, LHA-Suspicion). `last_check` follows it.
+//! The suspicion timeout, which shrinks with confirmations (Lifeguard, LHA-Suspicion). `last_check`
+//! follows it.
 //!
-//! Of Lifeguard's rules this one prevents the most false deaths. In the paper's interval experiment, simulated with 128
-//! nodes, it leaves 5.7 % of SWIM's. All three rules leave 3.5 %, and none remain with void probes and the last check.
+//! Of Lifeguard's rules this one prevents the most false deaths. In the paper's interval
+//! experiment, simulated with 128 nodes, it leaves 5.7 % of SWIM's. All three rules leave 3.5 %,
+//! and none remain with void probes and the last check.
 
 use std::time::Duration;
 
@@ -68,8 +70,9 @@ impl Suspicion {
         }
     }
 
-    /// Counts an earlier accusation that this node only forwarded, unless it is older than any suspicion gets.
-    /// A node that heard the suspect last thus declares it dead together with the others.
+    /// Counts an earlier accusation that this node only forwarded, unless it is older than any
+    /// suspicion gets. A node that heard the suspect last thus declares it dead together with the
+    /// others.
     pub(crate) fn note_forwarded(&mut self, at: Time) {
         if self.since.since(at) < self.max {
             self.accused = at;

@@ -1,5 +1,5 @@
-//! Picks peers by zone. A member of a remote zone is declared dead only if its neighbours, the other members of that
-//! zone, confirm it. Has no effect in a single zone.
+//! Picks peers by zone. A member of a remote zone is declared dead only if its neighbours, the
+//! other members of that zone, confirm it. Has no effect in a single zone.
 
 use std::ops::Range;
 
@@ -10,16 +10,19 @@ use crate::util::cold::ColdSort as _;
 use crate::wire::path::FAR;
 use crate::wire::{Accusation, Solicit, Span};
 
-/// A remote zone is also probed once in this many periods. It trades traffic between zones for the time to notice a cut.
+/// A remote zone is also probed once in this many periods. It trades traffic between zones for the
+/// time to notice a cut.
 const REMOTE_EVERY: u64 = 4;
-/// The share of push-pull partners drawn from all zones. It trades traffic between zones for the time to repair a loss.
+/// The share of push-pull partners drawn from all zones. It trades traffic between zones for the
+/// time to repair a loss.
 const REMOTE_PERCENT: u8 = 25;
 
 /// A zone's name; nodes without one are a zone of their own.
 pub(super) type Zone = Option<String>;
 
 impl Members {
-    /// Whether a member is at another site, by its zone or its shortest round trip. The link to it may be thin.
+    /// Whether a member is at another site, by its zone or its shortest round trip. The link to it
+    /// may be thin.
     pub(in crate::proto) fn is_far(&self, id: &NodeId) -> bool {
         self.get(id).is_some_and(|member| {
             member.body.zone != *self.my_zone() || member.rtt().is_some_and(|rtt| rtt.least >= FAR)
@@ -71,7 +74,8 @@ impl Context {
         }
     }
 
-    /// Picks other members of a member's remote zone, alive before suspect. Empty for the local zone.
+    /// Picks other members of a member's remote zone, alive before suspect. Empty for the local
+    /// zone.
     pub(super) fn pick_neighbours(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
         let zone = self.members.get(id).map(|member| &member.body.zone);
         let Some(zone) = zone.filter(|zone| *zone != self.members.my_zone()).cloned() else {
@@ -93,7 +97,8 @@ impl Context {
     }
 }
 
-/// This node's turn to probe outside its zone. A zone's nodes work through the remote members together.
+/// This node's turn to probe outside its zone. A zone's nodes work through the remote members
+/// together.
 pub(super) struct RemoteTurn {
     number: u64,
     /// The ring indexes of the local zone, and this node's rank in it.

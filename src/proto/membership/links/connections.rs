@@ -1,5 +1,5 @@
-//! Decides whom to dial when, and handles lost connections and failed dials. A lost connection triggers a probe, never
-//! a death.
+//! Decides whom to dial when, and handles lost connections and failed dials. A lost connection
+//! triggers a probe, never a death.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,22 +14,25 @@ use crate::util::backoff;
 use crate::util::small_map::SmallMap;
 use crate::wire::{CloseCode, limits::HANDSHAKE};
 
-/// Staggers the dials of nodes that discover each other together: a handshake costs each side about 1 ms.
+/// Staggers the dials of nodes that discover each other together: a handshake costs each side about
+/// 1 ms.
 const DIAL_SPREAD_PER_MEMBER: Duration = Duration::from_millis(10);
 /// The longest that this spread delays a first dial.
 const DIAL_SPREAD_MAX: Duration = Duration::from_secs(2);
 /// The base of the back-off after failed dials.
 const DIAL_BACK_OFF: Duration = Duration::from_secs(1);
-/// The longest back-off after failed dials. It bounds how long a member that is reachable again stays unconnected.
+/// The longest back-off after failed dials. It bounds how long a member that is reachable again
+/// stays unconnected.
 const DIAL_BACK_OFF_MAX: Duration = Duration::from_secs(60);
 
 /// Spreads the bits of a sum (Knuth's multiplicative hash).
 pub(crate) const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The most planned dials in flight. On busy machines more would only time out and start over: 64 nodes on one
-/// machine took 9 s to start when each dialled all others at once.
+/// The most planned dials in flight. On busy machines more would only time out and start over: 64
+/// nodes on one machine took 9 s to start when each dialled all others at once.
 const DIALS_AHEAD: usize = 4;
-/// A dial counts as ended after this long, so that a result that is never reported cannot block the others.
+/// A dial counts as ended after this long, so that a result that is never reported cannot block the
+/// others.
 const DIAL_MAX: Duration = HANDSHAKE.saturating_mul(3);
 
 #[derive(Clone, Debug, Default)]
@@ -120,8 +123,9 @@ impl Swim {
             .set(Timer::Dial(id.clone()), cx.now.time + back_off + jitter);
     }
 
-    /// Whether to wait for a member's planned first dial, because this node has just started or is behind with its
-    /// dials. Dialling on demand would make nodes that start together all dial at once.
+    /// Whether to wait for a member's planned first dial, because this node has just started or is
+    /// behind with its dials. Dialling on demand would make nodes that start together all dial at
+    /// once.
     pub(in crate::proto) fn is_awaited(
         &self,
         cx: &Context,
@@ -170,8 +174,8 @@ impl Context {
         }
     }
 
-    /// Opens a second connection to a silent member before it is declared dead. The first may be broken by a NAT
-    /// timeout or a moved host, and would take half a minute to time out.
+    /// Opens a second connection to a silent member before it is declared dead. The first may be
+    /// broken by a NAT timeout or a moved host, and would take half a minute to time out.
     pub(in crate::proto) fn redial(&mut self, id: &NodeId) {
         if let Some(member) = self.members.get(id).filter(|member| member.linked) {
             self.io.outputs.push_back(Output::Redial {
@@ -246,7 +250,8 @@ impl Protocol {
         }
     }
 
-    /// Starts a planned dial once there is room, or plans it anew while this node starts and members still join.
+    /// Starts a planned dial once there is room, or plans it anew while this node starts and
+    /// members still join.
     pub(in crate::proto) fn dial_planned(&mut self, id: &NodeId) {
         if self.cx.is_starting(&self.sync_state) && self.cx.is_growing() {
             self.swim.plan_dial(&mut self.cx, id);
@@ -258,8 +263,9 @@ impl Protocol {
         self.swim.dial_next(&mut self.cx);
     }
 
-    /// Handles a member that only indirect pings reached: probes again the first time, redials the second.
-    /// After a cut between two sites, the next scheduled probe would find the path through a hub seconds later.
+    /// Handles a member that only indirect pings reached: probes again the first time, redials the
+    /// second. After a cut between two sites, the next scheduled probe would find the path through
+    /// a hub seconds later.
     pub(in crate::proto) fn check_connection(&mut self, id: &NodeId) {
         let missed = self.cx.members.get(id).is_some_and(|member| member.missed);
         self.cx.members.note(id, |member| member.missed = true);

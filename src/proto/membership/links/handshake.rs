@@ -1,5 +1,5 @@
-//! The core's part of the handshake: this node's introduction, the admission of a peer, and the first steps on a new
-//! connection.
+//! The core's part of the handshake: this node's introduction, the admission of a peer, and the
+//! first steps on a new connection.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -68,7 +68,8 @@ impl Protocol {
                 "its claim names another node or epoch than its hello",
             );
         }
-        // The hello's zone was checked against the TLS certificate; an older certificate may have signed the claim.
+        // The hello's zone was checked against the TLS certificate; an older certificate may have
+        // signed the claim.
         if body.zone != peer.zone {
             return refuse(
                 CloseCode::IDENTITY_MISMATCH,
@@ -110,7 +111,8 @@ impl Protocol {
         }
     }
 
-    /// Handles a connection that both sides have admitted. `from` is the peer's source address if it dialled.
+    /// Handles a connection that both sides have admitted. `from` is the peer's source address if
+    /// it dialled.
     pub(crate) fn handle_connected(
         &mut self,
         peer: &NodeId,
@@ -174,7 +176,8 @@ impl Protocol {
     }
 }
 
-/// Informs a peer that it dialled from an IP other than its advertised one: it may be behind NAT unknowingly.
+/// Informs a peer that it dialled from an IP other than its advertised one: it may be behind NAT
+/// unknowingly.
 fn send_seen_at(cx: &mut Context, peer: &NodeId, from: SocketAddr) {
     let advertised = cx
         .members
@@ -197,7 +200,8 @@ impl Members {
 }
 
 impl Context {
-    /// Notes the address from which a peer saw this node dial, and reports it if it is not the advertised one.
+    /// Notes the address from which a peer saw this node dial, and reports it if it is not the
+    /// advertised one.
     pub(in crate::proto) fn on_seen_at(
         &mut self,
         limit: &mut RateLimit,

@@ -1,4 +1,5 @@
-//! Picks the helpers of an indirect ping. For a member that seems out of reach, the choice is a search for a path.
+//! Picks the helpers of an indirect ping. For a member that seems out of reach, the choice is a
+//! search for a path.
 
 use std::cmp::Reverse;
 
@@ -7,13 +8,15 @@ use crate::NodeId;
 use crate::proto::{Context, Members, RingPlace, membership::Swim};
 use crate::util::cold::ColdSort as _;
 
-/// The most members asked when no helper is known. Most may be in this node's own site, and of no use.
+/// The most members asked when no helper is known. Most may be in this node's own site, and of no
+/// use.
 const SEARCH_MAX: usize = 12;
 /// The most unconnected members dialled in such a search, since each costs a handshake.
 const DIALLED_MAX: usize = 4;
 
 impl Swim {
-    /// Picks the helpers of a probe, and further members to ask, whose nacks say nothing about this node's health.
+    /// Picks the helpers of a probe, and further members to ask, whose nacks say nothing about this
+    /// node's health.
     pub(in crate::proto) fn choose_helpers(
         &self,
         cx: &mut Context,
@@ -72,8 +75,8 @@ impl Swim {
         (helpers, further)
     }
 
-    /// Whether there is evidence that the direct path is at fault. A member that falls silent must not qualify at once,
-    /// or every prober would ask a liar, which could then hide any death.
+    /// Whether there is evidence that the direct path is at fault. A member that falls silent must
+    /// not qualify at once, or every prober would ask a liar, which could then hide any death.
     fn seems_out_of_reach(&self, cx: &Context, id: &NodeId) -> bool {
         cx.members.get(id).is_some_and(|member| {
             let is_unmet = member.heard.is_none() && !member.linked && self.overlay.keeps(cx, id);
@@ -109,7 +112,8 @@ fn one_of_each_third_zone(
     chosen
 }
 
-/// The unconnected members to which a remote member keeps connections in the overlay. Behind NAT, no others reach it.
+/// The unconnected members to which a remote member keeps connections in the overlay. Behind NAT,
+/// no others reach it.
 fn unconnected_partners_of(cx: &mut Context, place: &RingPlace) -> Vec<NodeId> {
     if cx.is_meshed() {
         return Vec::new();

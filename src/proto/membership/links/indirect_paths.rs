@@ -1,7 +1,9 @@
-//! Remembers which members answer only indirect pings, and through which helpers, as between sites that meet only at a hub.
+//! Remembers which members answer only indirect pings, and through which helpers, as between sites
+//! that meet only at a hub.
 //!
-//! A path carries hand-offs and the polls of confirmed writes. It proves nothing: a helper's answer ends no suspicion.
-//! A direct ack or a handshake ends the path. Other messages do not, since they also arrive over a link that works one way.
+//! A path carries hand-offs and the polls of confirmed writes. It proves nothing: a helper's answer
+//! ends no suspicion. A direct ack or a handshake ends the path. Other messages do not, since they
+//! also arrive over a link that works one way.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,16 +15,19 @@ use crate::{
     util::{cold::ColdSort as _, small_map::SmallMap},
 };
 
-/// The first sweep after this time probes a path again. Its direct ping dials, so a direct path that has returned is
-/// found within a minute.
+/// The first sweep after this time probes a path again. Its direct ping dials, so a direct path
+/// that has returned is found within a minute.
 const REFRESH: Duration = Duration::from_secs(30);
-/// The most helpers remembered per path. Two spare ones let a hand-off be retried without a new probe.
+/// The most helpers remembered per path. Two spare ones let a hand-off be retried without a new
+/// probe.
 const HELPERS_MAX: usize = 3;
 /// The most members that a new path has probed at once, which bounds the burst of indirect pings.
 const FOLLOW_UPS_MAX: usize = 8;
-/// Members that were heard before only fill the follow-ups up to this number, because heavy loss makes paths too.
+/// Members that were heard before only fill the follow-ups up to this number, because heavy loss
+/// makes paths too.
 const FOLLOW_UPS_MIN: usize = 2;
-/// The polls per second that this node forwards for one peer, which bounds the traffic that a peer can cause.
+/// The polls per second that this node forwards for one peer, which bounds the traffic that a peer
+/// can cause.
 const FORWARDS_PER_SECOND: u32 = 1_000;
 /// The burst of such polls. A confirmed write polls all members behind a helper at once.
 const FORWARDS_BURST: u32 = 2_000;
@@ -83,7 +88,8 @@ impl IndirectPaths {
         }
     }
 
-    /// Has the helpers pass the accusation on to a suspect that this node cannot ping. Only its refutation clears it.
+    /// Has the helpers pass the accusation on to a suspect that this node cannot ping. Only its
+    /// refutation clears it.
     pub(in crate::proto) fn ask_for_refutation(&self, cx: &mut Context, id: &NodeId) {
         let Some(member) = cx.members.get(id) else {
             return;
@@ -133,7 +139,8 @@ impl IndirectPaths {
         helpers.filter(|helper| members.can_relay(helper))
     }
 
-    /// The helpers of these members, followed by those of others: a hub that reaches one site likely reaches the next.
+    /// The helpers of these members, followed by those of others: a hub that reaches one site
+    /// likely reaches the next.
     pub(super) fn helpers_of_any<'a>(
         &'a self,
         members: &Members,
@@ -143,7 +150,8 @@ impl IndirectPaths {
         distinct(ids.flat_map(|id| self.helpers_of(members, id)), HELPERS_MAX)
     }
 
-    /// The helpers that lead into a part of one zone, the best first. Empty if no member there has a path.
+    /// The helpers that lead into a part of one zone, the best first. Empty if no member there has
+    /// a path.
     pub(in crate::proto) fn helpers_into(&self, cx: &Context, nodes: &[RingPlace]) -> Vec<NodeId> {
         if !self.has_paths() {
             return Vec::new();
@@ -159,7 +167,8 @@ impl IndirectPaths {
         }
     }
 
-    /// The helper that reaches an alive member of this member's remote zone, if this node reaches none itself.
+    /// The helper that reaches an alive member of this member's remote zone, if this node reaches
+    /// none itself.
     pub(in crate::proto) fn zone_helper<'a>(
         &'a self,
         members: &'a Members,
@@ -242,7 +251,8 @@ impl Protocol {
         }
     }
 
-    /// Whether a member that this node should be connected to has no path, and no probe that may find one.
+    /// Whether a member that this node should be connected to has no path, and no probe that may
+    /// find one.
     fn lacks_path(&self, member: &Member) -> bool {
         let id = &member.body.node_id;
         member.status == NodeStatus::Alive
@@ -251,7 +261,8 @@ impl Protocol {
             && !self.swim.prober.is_probing(id)
     }
 
-    /// Probes a member after the first dial that got no answer, so that a new spoke finds its paths at once.
+    /// Probes a member after the first dial that got no answer, so that a new spoke finds its paths
+    /// at once.
     pub(super) fn look_for_path(&mut self, id: &NodeId) {
         let is_due =
             |member: &Member| member.failed_dials == 1 && !member.linked && self.lacks_path(member);
@@ -322,8 +333,8 @@ impl Protocol {
     }
 }
 
-/// The members to probe after a new path to `id`: quiet ones of its zone, which the same cause may affect. The
-/// schedule would take minutes to reach them.
+/// The members to probe after a new path to `id`: quiet ones of its zone, which the same cause may
+/// affect. The schedule would take minutes to reach them.
 fn follow_ups(cx: &Context, id: &NodeId, lacks_path: impl Fn(&Member) -> bool) -> Vec<NodeId> {
     let Some(zone) = cx.members.get(id).map(|member| &member.body.zone) else {
         return Vec::new();

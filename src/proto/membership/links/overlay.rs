@@ -1,11 +1,14 @@
-//! Chooses the connections to keep in a cluster that is too large for a full mesh, and releases the others.
+//! Chooses the connections to keep in a cluster that is too large for a full mesh, and releases the
+//! others.
 //!
-//! The overlay is a small world (Kleinberg 2000). A node keeps its nearest neighbours on its zone's ring, which probe it,
-//! and others with a chance inverse to their distance. So a relay has a connection into each side of its range, and
-//! ranges shrink geometrically. Two more connections lead into each other zone.
+//! The overlay is a small world (Kleinberg 2000). A node keeps its nearest neighbours on its zone's
+//! ring, which probe it, and others with a chance inverse to their distance. So a relay has a
+//! connection into each side of its range, and ranges shrink geometrically. Two more connections
+//! lead into each other zone.
 //!
-//! The default degree is 16, since more connections cost memory and handshakes and save little but hops. An update reaches
-//! 1,000 simulated nodes in 4.6 ms with 8, in 2.6 ms with 16 and in 1.6 ms with 32. Under 1 % loss all take 8 to 12 ms.
+//! The default degree is 16, since more connections cost memory and handshakes and save little but
+//! hops. An update reaches 1,000 simulated nodes in 4.6 ms with 8, in 2.6 ms with 16 and in 1.6 ms
+//! with 32. Under 1 % loss all take 8 to 12 ms.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,14 +19,16 @@ use crate::proto::{
 };
 use crate::{NodeId, NodeStatus};
 
-/// One in this many connections goes to the nearest neighbours on each side. The rest keep relay trees shallow.
+/// One in this many connections goes to the nearest neighbours on each side. The rest keep relay
+/// trees shallow.
 const NEAR_PART: usize = 5;
-/// Changes of the member table within this time are handled together, since each choice scans the ring.
+/// Changes of the member table within this time are handled together, since each choice scans the
+/// ring.
 const REPLAN: Duration = Duration::from_millis(50);
 /// By this time every synced peer has heard of a new member. Less would probe joiners needlessly.
 const KNOWN_TO_ALL: Duration = Duration::from_secs(10);
-/// A confirmed write needs a connection to every member, and another such write is likely to follow. Holding the
-/// connections this long trades their memory for handshakes.
+/// A confirmed write needs a connection to every member, and another such write is likely to
+/// follow. Holding the connections this long trades their memory for handshakes.
 const MESH_HELD: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug, Default)]
@@ -79,7 +84,8 @@ impl Overlay {
         self.kept.is_empty() || self.keeps(cx, id)
     }
 
-    /// Whether most of the chosen members are connected. A node that reaches few of them needs any connection.
+    /// Whether most of the chosen members are connected. A node that reaches few of them needs any
+    /// connection.
     pub(super) fn is_established(&self, members: &Members) -> bool {
         2 * self.kept.iter().filter(|id| members.is_linked(id)).count() > self.kept.len()
     }
@@ -152,8 +158,8 @@ impl Protocol {
         chosen
     }
 
-    /// Probes one of the alive members that a peer does not list. If the others have forgotten it, no neighbour watches
-    /// it, and it would stay alive here for ever.
+    /// Probes one of the alive members that a peer does not list. If the others have forgotten it,
+    /// no neighbour watches it, and it would stay alive here for ever.
     pub(in crate::proto) fn probe_unwatched(
         &mut self,
         peer: &NodeId,
@@ -207,7 +213,8 @@ pub(super) fn around(
     (before..before + count.min(zone.len())).map(|at| &zone[at % zone.len()])
 }
 
-/// Picks `near` neighbours on each side of `me`, and about `degree` nodes in all, from the rest of a ring.
+/// Picks `near` neighbours on each side of `me`, and about `degree` nodes in all, from the rest of
+/// a ring.
 fn small_world<'a>(
     me: &RingPlace,
     others: &'a [RingPlace],
@@ -229,7 +236,8 @@ fn small_world<'a>(
         .sum();
     let far = degree.saturating_sub(near.saturating_mul(2)) as u64;
     let is_chosen = move |(at, other): &(usize, &RingPlace)| {
-        // The draw belongs to the pair, so it is the same at both ends, and a join changes few choices.
+        // The draw belongs to the pair, so it is the same at both ends, and a join changes few
+        // choices.
         let draw = mine.wrapping_add(other.hash).wrapping_mul(MIX) >> 32;
         distance(*at) <= near || (draw * total) >> 32 < far * weight(distance(*at))
     };

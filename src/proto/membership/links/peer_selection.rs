@@ -23,7 +23,8 @@ impl Members {
         self.some_alive_within(rng, whole, count, except)
     }
 
-    /// Picks up to `count` random alive members from a part of the ring; only connected ones, if there are any.
+    /// Picks up to `count` random alive members from a part of the ring; only connected ones, if
+    /// there are any.
     pub(in crate::proto) fn some_alive_within(
         &mut self,
         rng: &mut Rng,
@@ -62,8 +63,9 @@ impl Members {
 }
 
 impl Context {
-    /// Picks helpers for pinging `id`, preferring its ring neighbours, which are connected to it, then its zone. For a
-    /// remote zone a third come from elsewhere, since the link to that zone may be what fails.
+    /// Picks helpers for pinging `id`, preferring its ring neighbours, which are connected to it,
+    /// then its zone. For a remote zone a third come from elsewhere, since the link to that zone
+    /// may be what fails.
     pub(in crate::proto) fn some_alive_near(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
         let others = self.members.ring().len();
         let reach = self.reach();

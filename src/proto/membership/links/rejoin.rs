@@ -1,5 +1,5 @@
-//! Redials dead and departed members at their last address, since a node that restarts or was cut off may know no peer.
-//! A member revives only once it is heard.
+//! Redials dead and departed members at their last address, since a node that restarts or was cut
+//! off may know no peer. A member revives only once it is heard.
 
 use std::{cmp::Reverse, collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -10,17 +10,22 @@ use crate::{NodeId, NodeStatus, util::cold::ColdSort as _};
 
 /// Roughly the time that a process needs to restart.
 const FIRST: Duration = Duration::from_millis(50);
-/// The interval between rounds of dials to a missing member. It bounds how long a restarted member stays alone.
+/// The interval between rounds of dials to a missing member. It bounds how long a restarted member
+/// stays alone.
 pub(in crate::proto) const EVERY: Duration = Duration::from_secs(1);
-/// How long all members dial a missing one. After that it is *absent*, and only its ring successors dial it.
+/// How long all members dial a missing one. After that it is *absent*, and only its ring successors
+/// dial it.
 pub(crate) const REDIALLED_FOR: Duration = Duration::from_secs(60);
 /// The members that dial per round, cluster-wide: a thousand would keep the member from starting.
 const DIALLERS: usize = 4;
-/// The ring successors that dial an absent member; the second covers an unnoticed crash of the first.
+/// The ring successors that dial an absent member; the second covers an unnoticed crash of the
+/// first.
 const SUCCESSORS: usize = 2;
-/// Absent members dialled per `EVERY`. Where names change with each start, there are always some that never return.
+/// Absent members dialled per `EVERY`. Where names change with each start, there are always some
+/// that never return.
 const ABSENT_PER_ROUND: usize = 4;
-/// The most absent members dialled, so that each is reached before it concludes that it is the first node.
+/// The most absent members dialled, so that each is reached before it concludes that it is the
+/// first node.
 const ABSENT_MAX: usize = 2 * ABSENT_PER_ROUND;
 
 impl Swim {
@@ -34,7 +39,8 @@ impl Swim {
         }
     }
 
-    /// Dials absent members until they are forgotten. One that returns with no seed up would found an empty cluster.
+    /// Dials absent members until they are forgotten. One that returns with no seed up would found
+    /// an empty cluster.
     pub(in crate::proto) fn dial_absent(&self, cx: &mut Context) {
         if self.leave.has_begun() || cx.members.len() == cx.members.live() {
             return;
@@ -112,8 +118,8 @@ impl Protocol {
             .set(Timer::DialMissing(id.clone()), self.cx.now.time + next);
     }
 
-    /// Contacts a random dead member, so that a healed partition merges. Includes members that left without a signed
-    /// claim, or a false report of a leave could keep the halves apart.
+    /// Contacts a random dead member, so that a healed partition merges. Includes members that left
+    /// without a signed claim, or a false report of a leave could keep the halves apart.
     pub(in crate::proto) fn heal_partition(&mut self) {
         self.cx.io.timers.set(
             Timer::HealPartition,
@@ -152,7 +158,8 @@ fn first_wait(cx: &mut Context) -> Duration {
             .jitter(shared_interval(&cx.members, EVERY).saturating_sub(EVERY))
 }
 
-/// Stops dialling after a permanent refusal: another node has the address, or this node is not trusted.
+/// Stops dialling after a permanent refusal: another node has the address, or this node is not
+/// trusted.
 pub(super) fn stop_if_refused(cx: &mut Context, id: &NodeId, code: Option<CloseCode>) {
     let temporary = [
         CloseCode::LEFT,

@@ -10,17 +10,19 @@ use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The interval for a seed that answers: its name may resolve differently later.
 const ANSWERED: Duration = Duration::from_secs(30);
-/// The cluster-wide interval for a silent seed. It bounds how long a seed that starts late stays alone.
+/// The cluster-wide interval for a silent seed. It bounds how long a seed that starts late stays
+/// alone.
 const SILENT: Duration = rejoin::EVERY;
-/// The interval after `LONG` of silence, when the seed may be gone for good. Each call costs a full packet.
+/// The interval after `LONG` of silence, when the seed may be gone for good. Each call costs a full
+/// packet.
 const SILENT_LONG: Duration = SILENT.saturating_mul(2);
 const LONG: Duration = rejoin::REDIALLED_FOR;
 /// The first back-off after a refusal. It doubles, because both sides log each refusal.
 const REFUSED_MIN: Duration = Duration::from_secs(1);
 /// The longest such back-off, which bounds the wait once the cause is fixed.
 const REFUSED_MAX: Duration = Duration::from_secs(60);
-/// A seed's member is pinged after this much silence. If it restarts and is its own only seed, only a packet to the new
-/// process reveals that it is back.
+/// A seed's member is pinged after this much silence. If it restarts and is its own only seed, only
+/// a packet to the new process reveals that it is back.
 const UNHEARD: Duration = Duration::from_millis(400);
 
 /// The result of contacting a seed.
@@ -61,7 +63,8 @@ impl Seed {
         self.is_searching = false;
     }
 
-    /// The seed's member, if it is connected, or needs no connection because its neighbours in the overlay watch it.
+    /// The seed's member, if it is connected, or needs no connection because its neighbours in the
+    /// overlay watch it.
     fn present_member(&self, members: &Members, overlay: &Overlay) -> Option<NodeId> {
         let Some(Answer::Member(id)) = &self.answer else {
             return None;
@@ -135,7 +138,8 @@ impl Protocol {
         self.cx.io.outputs.push_back(Output::AskSeed { number });
     }
 
-    /// Notes that a seed has untried addresses. This node founds no cluster before the seed's next answer.
+    /// Notes that a seed has untried addresses. This node founds no cluster before the seed's next
+    /// answer.
     pub(crate) fn search_seed(&mut self, number: u64) {
         if let Some(seed) = self.swim.seeds.0.get_mut(&number) {
             seed.is_searching = true;

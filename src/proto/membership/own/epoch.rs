@@ -1,5 +1,5 @@
-//! Raises this node's epoch when the current one turns out to be in use, and limits how often peers can cause that.
-//! Lowers it only if it came from a wrong clock.
+//! Raises this node's epoch when the current one turns out to be in use, and limits how often peers
+//! can cause that. Lowers it only if it came from a wrong clock.
 
 use std::time::Duration;
 
@@ -8,9 +8,11 @@ use crate::proto::{MemberChange, Members, Now, Protocol, Ranges, Store, Time};
 use crate::util::backoff;
 use crate::{NodeId, StateType};
 
-/// The largest random step of an epoch. Two processes that leave one epoch draw the same step once in this many times.
+/// The largest random step of an epoch. Two processes that leave one epoch draw the same step once
+/// in this many times.
 pub(crate) const EPOCH_STEP_MAX_MS: u64 = 1_024;
-/// The minimum interval between raises for a rival claim. The rival may be a live process that does the same.
+/// The minimum interval between raises for a rival claim. The rival may be a live process that does
+/// the same.
 const CLAIM_EVERY: Duration = Duration::from_secs(30);
 /// The first back-off for unproven reports. It is short, because the first report is usually true.
 const BACK_OFF_MIN: Duration = Duration::from_secs(1);
@@ -19,7 +21,8 @@ const BACK_OFF_MAX: Duration = Duration::from_secs(32);
 /// The back-off resets after this long without a raise, so that a liar gains little by pausing.
 const BACK_OFF_RESET: Duration = Duration::from_secs(600);
 
-/// Limits raises of the epoch. Signed claims have their own limit, which unproven reports cannot use up.
+/// Limits raises of the epoch. Signed claims have their own limit, which unproven reports cannot
+/// use up.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct EpochGuard {
     for_claim: Option<Time>,
@@ -41,7 +44,8 @@ impl EpochGuard {
         allowed
     }
 
-    /// Allows a raise above an epoch that a peer remembers, or defers it until the back-off is over.
+    /// Allows a raise above an epoch that a peer remembers, or defers it until the back-off is
+    /// over.
     fn allow_or_defer(&mut self, remembered: u64, now: Time) -> bool {
         let allowed = self.allow_for_report(now);
         if !allowed {
@@ -65,7 +69,8 @@ impl EpochGuard {
 }
 
 impl Members {
-    /// Whether the dots name this node's current or a later epoch, but this process did not write them.
+    /// Whether the dots name this node's current or a later epoch, but this process did not write
+    /// them.
     pub(in crate::proto) fn is_impersonated(
         &self,
         store: &Store,
@@ -81,7 +86,8 @@ impl Members {
 }
 
 impl Protocol {
-    /// Raises the epoch above a later one that a peer remembers: this node lost its state or its clock went back.
+    /// Raises the epoch above a later one that a peer remembers: this node lost its state or its
+    /// clock went back.
     pub(in crate::proto) fn raise_epoch_for_peer(&mut self, remembered: u64) {
         let epoch = self.cx.members.me().body.epoch;
         if remembered <= epoch || remembered >= self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS) {
@@ -101,7 +107,8 @@ impl Protocol {
         self.raise_epoch_for_peer(remembered);
     }
 
-    /// Leaves an epoch that has foreign records: they are forged, or this node lost its state or its clock went back.
+    /// Leaves an epoch that has foreign records: they are forged, or this node lost its state or
+    /// its clock went back.
     pub(crate) fn raise_epoch_for_records(&mut self, sender: &NodeId, used: u64) {
         let latest = self.cx.now.wall_ms.saturating_add(AHEAD_MAX_MS);
         if used > latest || !self.swim.epoch_guard.allow_for_report(self.cx.now.time) {
@@ -126,8 +133,8 @@ impl Protocol {
         self.switch_epoch(epoch);
     }
 
-    /// Corrects the epoch of an unconnected node. A connected peer has accepted the epoch, so then the clock may be
-    /// wrong at present, and only an exchange can tell.
+    /// Corrects the epoch of an unconnected node. A connected peer has accepted the epoch, so then
+    /// the clock may be wrong at present, and only an exchange can tell.
     pub(in crate::proto) fn correct_epoch_if_alone(&mut self) {
         if is_future(self.cx.members.me().body.epoch, self.cx.now.wall_ms)
             && self.swim.dials.links() == 0
@@ -138,8 +145,8 @@ impl Protocol {
 
     /// Abandons an epoch so far ahead of the clock that peers refuse it.
     ///
-    /// The new epoch follows this node's earlier ones. Peers refuse records beyond a live member's claim, and would
-    /// never report those that this node knows already.
+    /// The new epoch follows this node's earlier ones. Peers refuse records beyond a live member's
+    /// claim, and would never report those that this node knows already.
     pub(in crate::proto) fn correct_epoch(&mut self) {
         if self.swim.leave.has_begun() {
             return;
@@ -167,8 +174,8 @@ impl Protocol {
     }
 }
 
-/// Draws an epoch greater than `above` and not before now. The step is random, because an earlier process may
-/// have left the same epoch, and two writers in one epoch would reuse dots.
+/// Draws an epoch greater than `above` and not before now. The step is random, because an earlier
+/// process may have left the same epoch, and two writers in one epoch would reuse dots.
 fn draw_epoch(rng: &mut fastrand::Rng, above: u64, now: Now) -> u64 {
     let latest = now.wall_ms.saturating_add(AHEAD_MAX_MS); // peers refuse anything later
     above

@@ -5,7 +5,8 @@ use std::time::Duration;
 use crate::NodeStatus;
 use crate::proto::{Io, Members, Now, Output, Protocol, SyncState, Timer};
 
-/// How long a leave waits for acknowledgements. It bounds the delay that a silent relay adds to a shutdown.
+/// How long a leave waits for acknowledgements. It bounds the delay that a silent relay adds to a
+/// shutdown.
 const LEAVE_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default)]

@@ -1,4 +1,5 @@
-//! This node as a member: its `own_claim`, the `refutation` of suspicions, its `epoch`, and its `leave`.
+//! This node as a member: its `own_claim`, the `refutation` of suspicions, its `epoch`, and its
+//! `leave`.
 
 pub(in crate::proto) mod epoch;
 pub(super) mod leave;

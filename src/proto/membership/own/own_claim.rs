@@ -1,4 +1,5 @@
-//! Signs and spreads this node's own claim when its tags, address, incarnation or certificate change.
+//! Signs and spreads this node's own claim when its tags, address, incarnation or certificate
+//! change.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -15,13 +16,15 @@ const RETRY: Duration = Duration::from_secs(1);
 /// A slow key's silence counts as a failure at this interval. The request is not withdrawn.
 const OVERDUE: Duration = Duration::from_secs(3);
 
-/// The claim's progress at a slow key. `Timer::Sign` is set for as long as the current claim is unsigned.
+/// The claim's progress at a slow key. `Timer::Sign` is set for as long as the current claim is
+/// unsigned.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) enum OwnClaim {
     #[default]
     Idle,
     Wanted,
-    /// A claim that is outdated meanwhile is still sent, or frequent changes would keep all from spreading.
+    /// A claim that is outdated meanwhile is still sent, or frequent changes would keep all from
+    /// spreading.
     Signing(Box<ClaimBody>),
 }
 
@@ -68,7 +71,8 @@ impl Protocol {
         self.publish_claim();
     }
 
-    /// Signs and spreads the claim. Until the key answers, peers get the previous one: unsigned would look forged.
+    /// Signs and spreads the claim. Until the key answers, peers get the previous one: unsigned
+    /// would look forged.
     fn publish_claim(&mut self) {
         if !self.crypto.is_slow() {
             let body = self.cx.members.me().body.clone();

@@ -1,4 +1,5 @@
-//! Refutation (SWIM §4.2): a node that is reported suspect or dead raises its incarnation and spreads a new claim.
+//! Refutation (SWIM §4.2): a node that is reported suspect or dead raises its incarnation and
+//! spreads a new claim.
 
 use crate::NodeId;
 use crate::proto::{
@@ -26,8 +27,8 @@ impl Refutation {
         }
     }
 
-    /// The earliest time for the next refutation: one per gossip tick, or accusers could make this node sign
-    /// and spread at any rate.
+    /// The earliest time for the next refutation: one per gossip tick, or accusers could make this
+    /// node sign and spread at any rate.
     fn earliest(&self, config: &ProtocolConfig) -> Time {
         self.last
             .map_or(Time::ZERO, |last| last + config.gossip_interval)
@@ -70,7 +71,8 @@ impl Protocol {
         if mine.body.left || accused < mine.body.incarnation {
             return;
         }
-        // Ignore `accused`: a later incarnation is a lie, and must not drive this node's to its bound.
+        // Ignore `accused`: a later incarnation is a lie, and must not drive this node's to its
+        // bound.
         self.swim
             .refutation
             .note_accusation(mine.body.incarnation, sender);

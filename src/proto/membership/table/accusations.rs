@@ -1,5 +1,5 @@
-//! Accusations: SWIM's suspect and dead reports. They start and confirm suspicions, but remain hints: a member is
-//! declared dead only after failing this node's own last check.
+//! Accusations: SWIM's suspect and dead reports. They start and confirm suspicions, but remain
+//! hints: a member is declared dead only after failing this node's own last check.
 
 use std::time::Duration;
 
@@ -67,7 +67,8 @@ impl Protocol {
                 warn_accused(&mut self.cx, accusation);
             } else {
                 self.suspect(accusation, "a peer suspects it");
-                // All senders share one budget, because one accuser's reports arrive through many relays.
+                // All senders share one budget, because one accuser's reports arrive through many
+                // relays.
                 if status == NodeStatus::Alive
                     && !self.swim.suspicion_limit.take(&self.me, now.time)
                 {
@@ -149,8 +150,8 @@ impl Protocol {
         }
     }
 
-    /// Starts the last check of a suspect that was reported dead. Any other suspect gets a ping, so that a peer that
-    /// accuses everyone cannot keep them all suspect for the full timeout.
+    /// Starts the last check of a suspect that was reported dead. Any other suspect gets a ping, so
+    /// that a peer that accuses everyone cannot keep them all suspect for the full timeout.
     pub(in crate::proto) fn check_early(&mut self, id: &NodeId) {
         let Some(member) = self.cx.members.get(id) else {
             return;
@@ -171,8 +172,8 @@ impl Protocol {
             return;
         };
         let first = member.status == NodeStatus::Alive;
-        // Spread only accusations that can still shorten the suspicion, and the first from the suspect's own zone,
-        // which other zones wait for.
+        // Spread only accusations that can still shorten the suspicion, and the first from the
+        // suspect's own zone, which other zones wait for.
         let near = self.cx.members.is_neighbour(&self.me, member);
         let needless = member.suspicion.as_ref().is_some_and(|suspicion| {
             suspicion.is_confirmed() && (suspicion.by_neighbour || !near)
@@ -191,7 +192,8 @@ impl Protocol {
         }
     }
 
-    /// Asks K + 2 members to ping a suspect now, so that confirmations need not wait for the probe schedule.
+    /// Asks K + 2 members to ping a suspect now, so that confirmations need not wait for the probe
+    /// schedule.
     pub(in crate::proto) fn solicit(&mut self, id: &NodeId) {
         let Some(member) = self.cx.members.get(id) else {
             return;
@@ -296,8 +298,9 @@ impl Protocol {
         self.swim.await_return(&mut self.cx, id);
     }
 
-    /// Marks a member as left on the evidence of a close code alone. Other nodes declare it dead until a push-pull
-    /// corrects them. That needs no signature, since the member is dialled and can return either way.
+    /// Marks a member as left on the evidence of a close code alone. Other nodes declare it dead
+    /// until a push-pull corrects them. That needs no signature, since the member is dialled and
+    /// can return either way.
     pub(in crate::proto) fn note_left(&mut self, id: &NodeId, cause: &str) {
         let now = self.cx.now;
         self.swim
@@ -334,21 +337,24 @@ impl Protocol {
     }
 }
 
-/// Forwards an accusation to its subject, at most once per gossip tick, which is as often as it refutes.
+/// Forwards an accusation to its subject, at most once per gossip tick, which is as often as it
+/// refutes.
 fn warn_accused(cx: &mut Context, accusation: &Accusation) {
     if take_warning(cx, &accusation.node_id, cx.config.gossip_interval) {
         cx.send_part(&accusation.node_id, kind::ACCUSATION, accusation);
     }
 }
 
-/// Sends a member that left its own leave claim. It may have restarted with a lower epoch, and must then raise it.
+/// Sends a member that left its own leave claim. It may have restarted with a lower epoch, and must
+/// then raise it.
 fn resend_leave_claim(cx: &mut Context, id: &NodeId) {
     if take_warning(cx, id, cx.config.ping_interval) {
         cx.send_claim(id, id);
     }
 }
 
-/// Notes a warning to a member, unless the last one is less than `interval` old. Returns whether it did.
+/// Notes a warning to a member, unless the last one is less than `interval` old. Returns whether it
+/// did.
 fn take_warning(cx: &mut Context, id: &NodeId, interval: Duration) -> bool {
     let warned = cx.members.get(id).and_then(|member| member.notes().warned);
     let is_due = warned.is_none_or(|warned| cx.now.time.since(warned) >= interval);
@@ -359,7 +365,8 @@ fn take_warning(cx: &mut Context, id: &NodeId, interval: Duration) -> bool {
     is_due
 }
 
-/// Schedules an early check, with jitter, because all members receive an accusation at the same time.
+/// Schedules an early check, with jitter, because all members receive an accusation at the same
+/// time.
 fn check_soon(cx: &mut Context, id: &NodeId) {
     let jitter = cx.io.jitter(cx.config.ping_timeout / 4);
     cx.io

@@ -1,7 +1,9 @@
-//! Spreads claims learnt in a push-pull after a random delay, unless another node does so first (as in Trickle, RFC
-//! 6206 §4.2). Without that suppression, nodes that start together would flood the cluster.
+//! Spreads claims learnt in a push-pull after a random delay, unless another node does so first (as
+//! in Trickle, RFC 6206 §4.2). Without that suppression, nodes that start together would flood the
+//! cluster.
 //!
-//! Two halves of 100 simulated nodes agree 3.2 s after their partition has healed, and after 5.2 s without announcements.
+//! Two halves of 100 simulated nodes agree 3.2 s after their partition has healed, and after 5.2 s
+//! without announcements.
 
 use std::time::Duration;
 
@@ -13,7 +15,8 @@ use crate::wire::{Packet, SignedClaim, kind};
 
 /// The minimum delay, in which a claim that is already being relayed can arrive.
 const WAIT: Duration = Duration::from_millis(50);
-/// The jitter added to it. With more, fewer nodes spread the same claim, but the first does so later.
+/// The jitter added to it. With more, fewer nodes spread the same claim, but the first does so
+/// later.
 const SPREAD: Duration = Duration::from_secs(2);
 
 /// When each member's claim is due to be spread.

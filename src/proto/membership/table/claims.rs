@@ -1,5 +1,5 @@
-//! Applies claims to the member table. A claim is SWIM's alive or leave message, signed by the node that it describes.
-//! Claims that would change nothing are not verified.
+//! Applies claims to the member table. A claim is SWIM's alive or leave message, signed by the node
+//! that it describes. Claims that would change nothing are not verified.
 
 use std::time::Duration;
 
@@ -11,10 +11,12 @@ use crate::proto::{Context, CoreCrypto, Member, Members, Now, Protocol, Time};
 use crate::wire::{Accusation, ClaimBody, NeedClaim, RowStatus, SignedClaim, codec, kind, limits};
 use crate::{EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 
-/// How far a peer's epoch or incarnation may lie ahead of this node's wall clock. A day admits a clock that is set to
-/// the wrong time zone, and bounds how long a wrong epoch outranks correct ones.
+/// How far a peer's epoch or incarnation may lie ahead of this node's wall clock. A day admits a
+/// clock that is set to the wrong time zone, and bounds how long a wrong epoch outranks correct
+/// ones.
 pub(crate) const AHEAD_MAX_MS: u64 = 24 * 3_600 * 1_000;
-/// The minimum interval between requests for one claim. Less repeats requests whose answer is on its way.
+/// The minimum interval between requests for one claim. Less repeats requests whose answer is on
+/// its way.
 const REQUEST_EVERY: Duration = Duration::from_millis(500);
 /// The most claim requests in flight, since a peer can name any number of unknown nodes.
 const REQUESTS_MAX: usize = 4_096;
@@ -215,8 +217,8 @@ impl Protocol {
             }
             return ClaimOutcome::Nothing;
         };
-        // Verifying a signature costs as much as a hundred pings. A push-pull carries a whole cluster's claims, so only
-        // its invalid ones are charged to the rate limit.
+        // Verifying a signature costs as much as a hundred pings. A push-pull carries a whole
+        // cluster's claims, so only its invalid ones are charged to the rate limit.
         let is_counted = doubled || origin == ClaimOrigin::Relayed;
         let limit = &mut self.swim.report_limit;
         let is_allowed = if is_counted {
@@ -291,8 +293,8 @@ impl Protocol {
         ClaimOutcome::News
     }
 
-    /// Stores the last claim of a revoked node that the sender reports dead or left. This never revives the node, but
-    /// without it member tables would differ until the node is forgotten.
+    /// Stores the last claim of a revoked node that the sender reports dead or left. This never
+    /// revives the node, but without it member tables would differ until the node is forgotten.
     fn on_revoked_claim(
         &mut self,
         body: ClaimBody,
@@ -449,8 +451,8 @@ impl Protocol {
                 .ports
                 .end(&mut self.cx.io, &mut self.swim.prober, &id);
         }
-        // A ping sent before a refutation must not accuse the new incarnation. Each such accusation would solicit
-        // further pings, and one slow member would cause ever more of both.
+        // A ping sent before a refutation must not accuse the new incarnation. Each such accusation
+        // would solicit further pings, and one slow member would cause ever more of both.
         self.swim.prober.cancel_probes_of(&mut self.cx.io, &id);
         if let Some(kind) = kind {
             self.event(kind, &id, cause);
@@ -468,8 +470,8 @@ impl Protocol {
     }
 }
 
-/// Whether the claim, if true, changes anything. A stored epoch that this node would now refuse came from wrong
-/// clocks, and would outrank the member's claims for years.
+/// Whether the claim, if true, changes anything. A stored epoch that this node would now refuse
+/// came from wrong clocks, and would outrank the member's claims for years.
 fn would_change(cx: &Context, body: &ClaimBody, text: &[u8], origin: ClaimOrigin) -> bool {
     match (
         cx.members.get(&body.node_id),
@@ -487,7 +489,8 @@ fn would_change(cx: &Context, body: &ClaimBody, text: &[u8], origin: ClaimOrigin
     }
 }
 
-/// The event, if any, and the cause for a member with the status `was` whose claim `new` replaces `old`.
+/// The event, if any, and the cause for a member with the status `was` whose claim `new` replaces
+/// `old`.
 fn describe_change(
     was: NodeStatus,
     old: &ClaimBody,
@@ -517,7 +520,8 @@ fn describe_change(
     (kind, cause)
 }
 
-/// Notes the validity of the certificate behind a member's claim, which may be newer than its connection's.
+/// Notes the validity of the certificate behind a member's claim, which may be newer than its
+/// connection's.
 fn note_term(members: &mut Members, crypto: &dyn CoreCrypto, id: &NodeId) {
     let chain = members
         .get(id)

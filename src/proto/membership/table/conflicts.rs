@@ -1,4 +1,5 @@
-//! Reports conflicts: a node id that two processes use, or a key that has signed two things under one number.
+//! Reports conflicts: a node id that two processes use, or a key that has signed two things under
+//! one number.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use crate::proto::{Context, Member, Now, Protocol, Time};
 use crate::wire::{ClaimBody, Conflict, Packet, SignedClaim, kind};
 use crate::{EventData, EventKind, NodeId};
 
-/// The minimum interval between conflict events for one member. A conflict lasts until an operator ends it.
+/// The minimum interval between conflict events for one member. A conflict lasts until an operator
+/// ends it.
 const CONFLICT_EVERY: Duration = Duration::from_secs(60);
 
 fn may_report(last: Option<Time>, now: Now) -> bool {
@@ -21,7 +23,8 @@ impl Member {
 }
 
 impl Context {
-    /// Reports that a member signed two things under one number: its key is shared, and can be revoked.
+    /// Reports that a member signed two things under one number: its key is shared, and can be
+    /// revoked.
     pub(in crate::proto) fn report_equivocation(&mut self, id: &NodeId, what: &str) {
         if self
             .members
@@ -77,8 +80,9 @@ impl Context {
 }
 
 impl Protocol {
-    /// Handles a claim in this node's name: an echo, or one from another process. Peers would prefer a later claim even
-    /// if its process is long gone, so this node raises its epoch above it.
+    /// Handles a claim in this node's name: an echo, or one from another process. Peers would
+    /// prefer a later claim even if its process is long gone, so this node raises its epoch above
+    /// it.
     pub(super) fn on_own_claim(&mut self, sender: &NodeId, body: &ClaimBody, signed: &SignedClaim) {
         let now = self.cx.now;
         let me = self.cx.members.me();
@@ -124,7 +128,8 @@ impl Protocol {
         }
     }
 
-    /// Reports that this node met two live processes with one id. Returns whether an event was emitted.
+    /// Reports that this node met two live processes with one id. Returns whether an event was
+    /// emitted.
     pub(crate) fn meet_conflict(&mut self, node: &NodeId, reason: &str, now: Now) -> bool {
         self.enter(now);
         let news = self.cx.emit_conflict(node, reason);

@@ -1,5 +1,6 @@
-//! Removes members that are gone: after `dead_node_reclaim`, on request, or to make room. A member's age is the
-//! cluster's and not this node's, or nodes that restart daily would never forget anybody.
+//! Removes members that are gone: after `dead_node_reclaim`, on request, or to make room. A
+//! member's age is the cluster's and not this node's, or nodes that restart daily would never
+//! forget anybody.
 
 use std::time::Duration;
 
@@ -9,14 +10,16 @@ use crate::wire::{CloseCode, Forget, MemberRow, Packet, RowStatus, kind};
 use crate::{Error, EventKind, NodeId, NodeStatus};
 
 impl Member {
-    /// Dead and left members can be forgotten, and suspects in a lost zone, which are not declared dead.
+    /// Dead and left members can be forgotten, and suspects in a lost zone, which are not declared
+    /// dead.
     fn is_forgettable(&self, is_lost: bool) -> bool {
         !self.is_live() || self.status == NodeStatus::Suspect && is_lost
     }
 }
 
 impl Members {
-    /// Takes a peer's ages where they are greater, but not from before this node last heard the member.
+    /// Takes a peer's ages where they are greater, but not from before this node last heard the
+    /// member.
     pub(in crate::proto) fn adopt_ages<'a>(
         &mut self,
         rows: impl Iterator<Item = &'a MemberRow>,
@@ -37,7 +40,8 @@ impl Members {
         }
     }
 
-    /// The member to remove for a newcomer if the table is full: the one that has been gone longest.
+    /// The member to remove for a newcomer if the table is full: the one that has been gone
+    /// longest.
     pub(super) fn next_to_evict(&self) -> Option<NodeId> {
         if self.len() < MEMBERS_MAX {
             return None;
@@ -78,7 +82,8 @@ impl Protocol {
         true
     }
 
-    /// Removes a member and remembers its last incarnation, so that old claims cannot bring it back.
+    /// Removes a member and remembers its last incarnation, so that old claims cannot bring it
+    /// back.
     pub(in crate::proto) fn remove_member(&mut self, id: &NodeId) {
         let now = self.cx.now;
         let mut removed = None;

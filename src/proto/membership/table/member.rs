@@ -1,4 +1,5 @@
-//! One row of the member table: a member's claim, its status, and this node's own observations of it.
+//! One row of the member table: a member's claim, its status, and this node's own observations of
+//! it.
 
 use std::{borrow::Cow, collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -193,7 +194,8 @@ impl Member {
         span.zone == self.body.zone && (span.lo..=span.hi).contains(&self.place)
     }
 
-    /// Whether the member speaks wire version 2 or later in the epoch of its claim. Needs no connection.
+    /// Whether the member speaks wire version 2 or later in the epoch of its claim. Needs no
+    /// connection.
     pub(crate) fn speaks_v2(&self) -> bool {
         self.signed.speaks_v2()
     }
@@ -207,7 +209,8 @@ impl Member {
         matches!(self.notes().probed, Some((ProbeOutcome::Void | ProbeOutcome::Failed, ms)) if self.heard_ms < ms)
     }
 
-    /// Whether the member counts as alive although the last dial or probe failed, as after a relayed refutation.
+    /// Whether the member counts as alive although the last dial or probe failed, as after a
+    /// relayed refutation.
     pub(crate) fn is_alive_but_unreached(&self) -> bool {
         let is_refuted = || {
             matches!(self.notes().probed, Some((ProbeOutcome::Failed, _))) && self.is_unanswering()
@@ -246,7 +249,8 @@ impl Member {
         }
     }
 
-    /// The member's row in a snapshot. That is `earlier` if it still holds, so that one change copies no other's tags.
+    /// The member's row in a snapshot. That is `earlier` if it still holds, so that one change
+    /// copies no other's tags.
     pub(crate) fn as_live(&self, earlier: Option<&Arc<LiveMember>>) -> Arc<LiveMember> {
         let ClaimBody {
             node_id,
@@ -273,12 +277,14 @@ impl Member {
         })
     }
 
-    /// Dead, or left without a signed claim. Such a member is dialled periodically and revives when heard.
+    /// Dead, or left without a signed claim. Such a member is dialled periodically and revives when
+    /// heard.
     pub(crate) fn is_gone_unsigned(&self) -> bool {
         self.standing().is_gone_unsigned()
     }
 
-    /// Whether a claim supersedes the stored one. The bytes break ties, so nodes converge even if a key is shared.
+    /// Whether a claim supersedes the stored one. The bytes break ties, so nodes converge even if a
+    /// key is shared.
     pub(crate) fn is_superseded_by(&self, body: &ClaimBody, text: &[u8]) -> bool {
         (rank(body), text) > (rank(&self.body), self.signed.body())
     }
@@ -302,8 +308,9 @@ impl Member {
 
 /// Orders a node's claims: by epoch, then incarnation, then leave over alive.
 ///
-/// A leave raises the incarnation, so it follows all earlier claims of its epoch. It must not beat a greater
-/// incarnation: the known incarnation would go back, and an old claim could revive the member once forgotten.
+/// A leave raises the incarnation, so it follows all earlier claims of its epoch. It must not beat
+/// a greater incarnation: the known incarnation would go back, and an old claim could revive the
+/// member once forgotten.
 pub(crate) fn rank(body: &ClaimBody) -> (u64, u64, bool) {
     (body.epoch, body.incarnation, body.left)
 }

@@ -57,7 +57,8 @@ pub(crate) const MEMBERS_MAX: usize = 65_536;
 pub(crate) struct Members {
     me: NodeId,
     hash_key: (u64, u64),
-    /// Copy-on-write, so that simulated nodes can share rows: 10,000 tables of 10,000 rows would not fit in memory.
+    /// Copy-on-write, so that simulated nodes can share rows: 10,000 tables of 10,000 rows would
+    /// not fit in memory.
     table: BTreeMap<NodeId, Arc<Member>>,
     /// The sum of the rows' hashes.
     hash: u64,
@@ -245,7 +246,8 @@ impl Members {
         }
     }
 
-    /// Hashes the part of a row that nodes must agree on. Suspicion is local, so it counts as alive.
+    /// Hashes the part of a row that nodes must agree on. Suspicion is local, so it counts as
+    /// alive.
     fn row_hash(&self, id: &NodeId, member: &Member) -> u64 {
         let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
         hasher.write(id.as_str().as_bytes());

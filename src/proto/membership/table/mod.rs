@@ -1,9 +1,9 @@
 //! The member table, and the updates that change it.
 //!
-//! `members` holds a row for each `member`. It is changed by signed `claims` and unsigned `accusations`, within a
-//! `rate_limit` per sender. `conflicts` reports ids and keys that are used twice. `stored_claim` keeps the
-//! table small, and `forgetting` removes from it. `piggyback` and `announcements` pass updates on, and `settling`
-//! concerns members that have just started.
+//! `members` holds a row for each `member`. It is changed by signed `claims` and unsigned
+//! `accusations`, within a `rate_limit` per sender. `conflicts` reports ids and keys that are used
+//! twice. `stored_claim` keeps the table small, and `forgetting` removes from it. `piggyback` and
+//! `announcements` pass updates on, and `settling` concerns members that have just started.
 
 pub(super) mod accusations;
 pub(super) mod announcements;

@@ -1,5 +1,5 @@
-//! Piggybacks membership updates on pings and acks (SWIM §4.1), as a fallback for the relays. Under loss, a death is known
-//! sooner with them.
+//! Piggybacks membership updates on pings and acks (SWIM §4.1), as a fallback for the relays. Under
+//! loss, a death is known sooner with them.
 
 use bytes::Bytes;
 

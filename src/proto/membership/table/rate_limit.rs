@@ -5,7 +5,8 @@ use crate::proto::Time;
 use crate::util::small_map::SmallMap;
 use crate::wire::limits;
 
-/// The suspicions per second that peers may report before suspects are pinged at once. Real ones are rarer.
+/// The suspicions per second that peers may report before suspects are pinged at once. Real ones
+/// are rarer.
 const SUSPICIONS_PER_SECOND: u32 = 1;
 /// The burst of such suspicions. It bounds how many members a liar can keep suspect unchecked.
 const SUSPICIONS_BURST: u32 = 8;

@@ -1,8 +1,8 @@
-//! Treats nodes that have just started with patience. Their member tables still change, so they wait before they dial,
-//! and their first acks are slow, so peers forget those.
+//! Treats nodes that have just started with patience. Their member tables still change, so they
+//! wait before they dial, and their first acks are slow, so peers forget those.
 //!
-//! Among 40 simulated nodes, waiting cuts each node's messages in a mass start from 241 to 97. Forgetting cuts the time
-//! until all know of a kill just after a restart from 1.28 s to 0.57 s.
+//! Among 40 simulated nodes, waiting cuts each node's messages in a mass start from 241 to 97.
+//! Forgetting cuts the time until all know of a kill just after a restart from 1.28 s to 0.57 s.
 
 use std::time::Duration;
 
@@ -10,14 +10,15 @@ use crate::NodeId;
 use crate::proto::membership::detection::round_trip::Rtt;
 use crate::proto::{Context, Member, Members, Now, SyncState, Timer};
 
-/// A node this young is not fully connected yet: 512 nodes that start together are synced after about that long. Clock
-/// skew only costs a few extra copies or dials.
+/// A node this young is not fully connected yet: 512 nodes that start together are synced after
+/// about that long. Clock skew only costs a few extra copies or dials.
 const SETTLING_MS: u64 = 4_000;
-/// A new node starts dialling once its member table has been stable for this long. Less wastes handshakes on an
-/// overlay that still changes; more keeps the load on the seed.
+/// A new node starts dialling once its member table has been stable for this long. Less wastes
+/// handshakes on an overlay that still changes; more keeps the load on the seed.
 const STABLE_FOR: Duration = Duration::from_secs(1);
 
-/// Whether a member has just started. An epoch far in the future was raised, and says nothing about the start.
+/// Whether a member has just started. An epoch far in the future was raised, and says nothing about
+/// the start.
 fn is_settling(member: &Member, now: Now) -> bool {
     now.wall_ms.abs_diff(member.body.epoch) < SETTLING_MS
 }

@@ -1,4 +1,5 @@
-//! A member's signed claim in the form that the table keeps: one allocation, without the certificates.
+//! A member's signed claim in the form that the table keeps: one allocation, without the
+//! certificates.
 
 use std::hash::Hasher as _;
 

@@ -1,8 +1,10 @@
-//! Settles *disputes*: orphans that peers hold, and that an enforcing operator lacks and must refuse.
+//! Settles *disputes*: orphans that peers hold, and that an enforcing operator lacks and must
+//! refuse.
 //!
-//! The operator cannot tell an order that it missed from one that a thief signs with the revoked key today. But honest
-//! members hold only what they accepted before they knew of the revocation, so it counts the holders. Each push-pull is a
-//! vote, because a peer offers all that it holds and this node lacks. `tests/revocation_model.rs` shows that simpler rules fail.
+//! The operator cannot tell an order that it missed from one that a thief signs with the revoked
+//! key today. But honest members hold only what they accepted before they knew of the revocation,
+//! so it counts the holders. Each push-pull is a vote, because a peer offers all that it holds and
+//! this node lacks. `tests/revocation_model.rs` shows that simpler rules fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,16 +24,18 @@ use crate::{
     util::{cold::ColdSort as _, small_map::SmallMap},
 };
 
-/// The bytes of refused orders kept of one peer, some 5,000 orders. The rest has its turn once those are settled.
+/// The bytes of refused orders kept of one peer, some 5,000 orders. The rest has its turn once
+/// those are settled.
 const OFFER_LEN_MAX: usize = 1 << 20;
-/// After this long, the answers of more than half of the members decide, so that a silent one cannot block a vote. It is
-/// three times the default back-off between early push-pulls.
+/// After this long, the answers of more than half of the members decide, so that a silent one
+/// cannot block a vote. It is three times the default back-off between early push-pulls.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// The disputes settled in one review, which bounds its signatures and messages.
 const SETTLED_AT_ONCE: usize = 256;
 
-/// The hash of an order without its proof and its dot, either of which would split the vote. A relay can encode the proof in
-/// other ways, and a writer that raises its epoch repeats its orders under new dots.
+/// The hash of an order without its proof and its dot, either of which would split the vote. A
+/// relay can encode the proof in other ways, and a writer that raises its epoch repeats its orders
+/// under new dots.
 type OrderHash = Bytes;
 
 /// The orders of one push-pull that this node has refused, although they would have won.
@@ -62,7 +66,8 @@ impl RefusedOrders {
             records.filter(|record| store.precedence(&of, batch, record, now) == Precedence::Wins)
         {
             let is_read = !record.deleted || store.is_live(&of, &record.key, &batch.source);
-            self.is_visible |= is_read && of.as_str() != BuiltIn::OrderAuthor.name(); // only the log reads that
+            // Only the log reads that.
+            self.is_visible |= is_read && of.as_str() != BuiltIn::OrderAuthor.name();
             if self.len < OFFER_LEN_MAX {
                 self.len += size_of_order(record);
                 // Copied, or each would pin its frame.
@@ -127,7 +132,8 @@ impl VoteCount {
         if is_overdue && self.hold + self.lack > self.silent {
             self.silent = 0;
         }
-        // The operator lacks the order too, and so breaks a tie among members that all know the state.
+        // The operator lacks the order too, and so breaks a tie among members that all know the
+        // state.
         let against = self.lack + usize::from(self.lack > 0 && self.abstain == 0);
         if is_genuine && self.hold >= 2 && self.hold > self.lack + self.silent {
             Some(DisputeVerdict::Adopt)
@@ -379,7 +385,8 @@ impl Protocol {
     }
 }
 
-/// The other members, unless they have left or are revoked. Dead ones count, or one side of a partition would decide.
+/// The other members, unless they have left or are revoked. Dead ones count, or one side of a
+/// partition would decide.
 pub(super) fn voters(
     rights: &RightsCache,
     crypto: &dyn CoreCrypto,
@@ -430,7 +437,8 @@ mod tests {
 
     #[test]
     fn a_majority_of_at_least_two_adopts_and_a_silent_minority_only_delays() {
-        // Holders, members that lack it, abstainers and silent ones; the verdict at once and when overdue.
+        // Holders, members that lack it, abstainers and silent ones; the verdict at once and when
+        // overdue.
         let cases = [
             ([2, 1, 0, 0], [Some(Adopt); 2]),
             ([2, 0, 5, 0], [Some(Adopt); 2]),

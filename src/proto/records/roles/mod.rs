@@ -1,4 +1,5 @@
-//! Lets only certificates with a grant give orders. `docs/internals/protocol/roles.md` specifies the rules, with their reasons.
+//! Lets only certificates with a grant give orders. `docs/internals/protocol/roles.md` specifies
+//! the rules, with their reasons.
 //!
 //! - This file: local writes, and the periodic review.
 //! - `rights`: the grants of each signer.
@@ -94,7 +95,8 @@ impl Protocol {
         })
     }
 
-    /// Forgets a member at all nodes. The message `Forget` has no signature, so enforcing nodes obey a record instead.
+    /// Forgets a member at all nodes. The message `Forget` has no signature, so enforcing nodes
+    /// obey a record instead.
     pub(crate) fn order_forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
         let of = BuiltIn::Forget.state_type();
         self.check_grant(&of, now)?;
@@ -118,7 +120,8 @@ impl Protocol {
         forgotten::order_drop(self, node)
     }
 
-    /// Judges all signers again, because the certificate, the roots or a revocation list may have changed.
+    /// Judges all signers again, because the certificate, the roots or a revocation list may have
+    /// changed.
     pub(in crate::proto) fn on_trust_changed(&mut self) {
         if !self.cx.config.roles.is_on() {
             return;

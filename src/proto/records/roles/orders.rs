@@ -1,4 +1,5 @@
-//! Decides whether a peer's record of a guarded type counts: by the record, its signer's chain and the revocation lists.
+//! Decides whether a peer's record of a guarded type counts: by the record, its signer's chain and
+//! the revocation lists.
 
 use super::rights;
 use crate::proto::records::path::RecordPath;
@@ -8,7 +9,8 @@ use crate::wire::{Proof, RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
 impl Protocol {
-    /// Checks an order. Unless roles are enforced, a fault of the signer's rights implies a valid signature.
+    /// Checks an order. Unless roles are enforced, a fault of the signer's rights implies a valid
+    /// signature.
     pub(in crate::proto::records) fn check_order(
         &mut self,
         from: &NodeId,

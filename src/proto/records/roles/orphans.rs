@@ -1,7 +1,9 @@
-//! Tracks *orphans*: stored orders that lack the signature of a certificate in force with the grant.
+//! Tracks *orphans*: stored orders that lack the signature of a certificate in force with the
+//! grant.
 //!
-//! They are from before `enforce`, or their signer was revoked. They stay in force where they are, so that no balancer
-//! changes. A node with the grant *adopts* them: it writes them again in its own name.
+//! They are from before `enforce`, or their signer was revoked. They stay in force where they are,
+//! so that no balancer changes. A node with the grant *adopts* them: it writes them again in its
+//! own name.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -20,7 +22,8 @@ use crate::{
 
 /// The bytes of orphans adopted in one review: about 300 orders, whose signatures take 10 ms.
 const ADOPTED_AT_ONCE: usize = 48 * 1024;
-/// An enforcing operator waits this long for all members to say whether they hold successors of its orphans.
+/// An enforcing operator waits this long for all members to say whether they hold successors of its
+/// orphans.
 const ASKS_FOR: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Default)]
@@ -87,7 +90,8 @@ impl Orphans {
 }
 
 impl OrderGuard {
-    /// Whether this node may write another node's order again. A per-node record exists only in its owner's name.
+    /// Whether this node may write another node's order again. A per-node record exists only in its
+    /// owner's name.
     pub(super) fn may_adopt(&self, of: &StateType, is_own: bool, now: Now) -> bool {
         self.has_grant(of.as_str(), now) && (is_own || !of.is_per_node())
     }
@@ -225,7 +229,8 @@ impl Protocol {
             Vec::new()
         };
         if let Some(since) = own_since {
-            // The adoption of an outdated orphan could beat its successor, whose version may be only one above.
+            // The adoption of an outdated orphan could beat its successor, whose version may be
+            // only one above.
             let has_asked =
                 !is_enforcing || unanswered(since).is_empty() || now.time.since(since) >= ASKS_FOR;
             let is_informed =
@@ -259,7 +264,8 @@ impl Protocol {
         }
     }
 
-    /// Writes orders again in this node's name. `holders` is empty if they are stored here. Returns their number.
+    /// Writes orders again in this node's name. `holders` is empty if they are stored here. Returns
+    /// their number.
     pub(super) fn adopt_orders(
         &mut self,
         batch: &RecordBatch,
@@ -278,7 +284,8 @@ impl Protocol {
             self.store.write_again(&of, record, now, &mut effects);
             adopted += 1;
             self.cx.io.counters.orders_adopted += 1;
-            // Thousands of old deletions and notes of authors would push the orders in force off the list.
+            // Thousands of old deletions and notes of authors would push the orders in force off
+            // the list.
             let is_old =
                 record.deleted && record.timestamp_ms < self.store.tombstones_reach_ms(now);
             if !is_old && of.as_str() != BuiltIn::OrderAuthor.name() {
@@ -294,7 +301,8 @@ impl Protocol {
         adopted
     }
 
-    /// Drops orphans that most members lack, at the request of a peer with the grant. An order that counts is never dropped.
+    /// Drops orphans that most members lack, at the request of a peer with the grant. An order that
+    /// counts is never dropped.
     pub(in crate::proto) fn on_overrule(&mut self, from: &NodeId, overruled: &Dots) {
         let Some((of, dots)) = self.store.kept_dots(overruled) else {
             return;
@@ -334,7 +342,8 @@ impl Protocol {
     }
 }
 
-/// Drops orphans without a tombstone, up to a page of each range. Returns the live ones, each with its epoch.
+/// Drops orphans without a tombstone, up to a page of each range. Returns the live ones, each with
+/// its epoch.
 fn drop_orphans(
     io: &mut Io,
     store: &mut Store,

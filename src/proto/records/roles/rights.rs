@@ -1,4 +1,5 @@
-//! Judges the signer of an order by its certificate chain, and caches the chains' rights until the trust changes.
+//! Judges the signer of an order by its certificate chain, and caches the chains' rights until the
+//! trust changes.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +8,15 @@ use crate::proto::records::{signatures::RecordFault, writer_chains::WriterChains
 use crate::proto::{CoreCrypto, Member, Members, role_rules::permits};
 use crate::types::grants::SignerRights;
 
-/// The cache is emptied at this size, twice that of a full member table, since a peer can name signers at will.
+/// The cache is emptied at this size, twice that of a full member table, since a peer can name
+/// signers at will.
 const CACHED_MAX: usize = 1 << 17;
-/// The members judged in one review. Each takes a signature check or two, so this blocks the core for about 10 ms.
+/// The members judged in one review. Each takes a signature check or two, so this blocks the core
+/// for about 10 ms.
 const MEMBERS_AT_ONCE: usize = 64;
 
-/// Decides whether an order of that type and date counts. Reads no clock, so that all replicas decide alike.
+/// Decides whether an order of that type and date counts. Reads no clock, so that all replicas
+/// decide alike.
 pub(super) fn judge(
     rights: Option<&SignerRights>,
     name: &str,
@@ -27,7 +31,8 @@ pub(super) fn judge(
     }
 }
 
-/// The rights by node and chain hash; `None` for a chain that no trusted root has issued to that node.
+/// The rights by node and chain hash; `None` for a chain that no trusted root has issued to that
+/// node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RightsCache(BTreeMap<(NodeId, u64), Option<SignerRights>>);
 
@@ -59,7 +64,8 @@ impl RightsCache {
         self.0.get(&signer).map_or_else(judge, Clone::clone)
     }
 
-    /// Judges some members in advance, so that a refused write need not judge them all to name the operators.
+    /// Judges some members in advance, so that a refused write need not judge them all to name the
+    /// operators.
     pub(super) fn learn_members(&mut self, crypto: &dyn CoreCrypto, members: &Members) {
         let new = members
             .iter()

@@ -1,4 +1,5 @@
-//! Publishes this node's setting of roles, and gives an account of all members' settings and grants.
+//! Publishes this node's setting of roles, and gives an account of all members' settings and
+//! grants.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,7 +14,8 @@ use crate::{
 };
 
 const KEY: &str = "setting";
-/// The record lasts as long as a dead node is remembered, within these bounds. It is renewed after a third of that.
+/// The record lasts as long as a dead node is remembered, within these bounds. It is renewed after
+/// a third of that.
 const LASTS_MIN: Duration = Duration::from_secs(30);
 const LASTS_MAX: Duration = Duration::from_secs(24 * 3_600);
 
@@ -120,7 +122,8 @@ impl Protocol {
         status
     }
 
-    /// The node and the certificate's serial number that signed the record or tombstone under a key.
+    /// The node and the certificate's serial number that signed the record or tombstone under a
+    /// key.
     #[cfg_attr(
         not(all(feature = "control", unix)),
         allow(dead_code, reason = "only the control socket logs orders")

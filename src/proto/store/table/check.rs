@@ -1,4 +1,5 @@
-//! Checks a table's indexes and hashes against its records, cheaply enough to run after every call in tests.
+//! Checks a table's indexes and hashes against its records, cheaply enough to run after every call
+//! in tests.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +55,8 @@ impl RecordTable {
                 .sum::<usize>()
         );
         assert_eq!(leases, self.leases, "the hash of those that expire");
-        // Each record was found in each index, so with as many entries as records there is nothing else in it.
+        // Each record was found in each index, so with as many entries as records there is nothing
+        // else in it.
         let all = stay + ends + ended;
         let dots = self.entries.iter().map(|entry| entry.dots.len()).sum();
         let kept = [

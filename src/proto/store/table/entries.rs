@@ -32,7 +32,8 @@ impl RecordTable {
         self.live == 0 && self.tombstones.is_empty()
     }
 
-    /// Dates the entries that have become spent, and clears the dates of those that are in use again.
+    /// Dates the entries that have become spent, and clears the dates of those that are in use
+    /// again.
     pub(in super::super) fn mark_spent(
         &mut self,
         wall_ms: u64,

@@ -1,12 +1,14 @@
 //! A table whose vector has only the dots of records that this node has verified itself.
 //!
-//! Such vectors differ between nodes that hold the same records, so the digest covers the records and tombstones instead.
+//! Such vectors differ between nodes that hold the same records, so the digest covers the records
+//! and tombstones instead.
 
 use std::hash::Hasher as _;
 
 use super::{Fate, RecordTable};
 
-/// The ranges that an entry may have beyond one for each stored record. Far below `RANGES_MAX`, at which records are refused.
+/// The ranges that an entry may have beyond one for each stored record. Far below `RANGES_MAX`, at
+/// which records are refused.
 const SPARE_RANGES: usize = 1_024;
 
 impl RecordTable {
@@ -19,7 +21,8 @@ impl RecordTable {
         self.held_digest.is_some()
     }
 
-    /// Adds a stored record to the digest, or removes it. A record that expires has the same term before and after.
+    /// Adds a stored record to the digest, or removes it. A record that expires has the same term
+    /// before and after.
     #[cold]
     pub(super) fn toggle_held(&mut self, number: u32) {
         let Some(held) = self.at_number(number) else {

@@ -1,4 +1,5 @@
-//! A table's version vector: the known dots and the floor of each source epoch, and their terms in the digest.
+//! A table's version vector: the known dots and the floor of each source epoch, and their terms in
+//! the digest.
 
 use std::hash::Hasher as _;
 
@@ -29,7 +30,8 @@ impl RecordTable {
         self.entry(source, epoch).is_some()
     }
 
-    /// Adds an entry, unless the source already has `most` entries beyond the table's first `others`.
+    /// Adds an entry, unless the source already has `most` entries beyond the table's first
+    /// `others`.
     pub(in super::super) fn reserve_entry(
         &mut self,
         source: &NodeId,
@@ -191,7 +193,8 @@ impl RecordTable {
     }
 }
 
-/// Adds dots to a vector entry and updates the digest incrementally, at a cost independent of the entry's size.
+/// Adds dots to a vector entry and updates the digest incrementally, at a cost independent of the
+/// entry's size.
 pub(in super::super) struct Learner<'a> {
     known: &'a mut Ranges,
     /// The number of stored records of the entry.

@@ -1,4 +1,5 @@
-//! Convergence under lost, repeated and aborted transfers: each store must match `model` after every step.
+//! Convergence under lost, repeated and aborted transfers: each store must match `model` after
+//! every step.
 
 use std::cmp::Reverse;
 
@@ -50,7 +51,8 @@ enum Step {
         to: usize,
         per_node: bool,
     },
-    /// Advances an exchange by a slice, or ends it with its coverage. An unfinished one counts as aborted.
+    /// Advances an exchange by a slice, or ends it with its coverage. An unfinished one counts as
+    /// aborted.
     Go {
         exchange: prop::sample::Index,
     },
@@ -286,7 +288,8 @@ impl World {
                     deleted,
                     if deleted { Bytes::new() } else { value.clone() },
                 );
-                // An expiring record is not replaced at an equal version: nodes where it has expired would disagree.
+                // An expiring record is not replaced at an equal version: nodes where it has
+                // expired would disagree.
                 let wins = self.held(node, &of, &key).is_none_or(|held| {
                     let held_said = (
                         held.version,

@@ -451,8 +451,8 @@ fn an_expired_record_does_not_return_under_a_new_dot() {
         b.check();
         sync(&a, &mut b);
         assert_eq!(a.digest(&of), b.digest(&of));
-        // Only a liar sends the same write with a long time to live. All nodes must treat it as new to converge; for a
-        // shared type the tombstone still wins.
+        // Only a liar sends the same write with a long time to live. All nodes must treat it as new
+        // to converge; for a shared type the tombstone still wins.
         let mut again = batch;
         again.records[0].seq += 1;
         again.records[0].ttl_ms = Some(u64::MAX);

@@ -1,5 +1,6 @@
-//! Tombstone collection at arbitrary times, with arbitrary absences: deleted records must not return, others must not
-//! vanish, and stores must converge. Epochs stay fixed, since a republished record counts as a new write.
+//! Tombstone collection at arbitrary times, with arbitrary absences: deleted records must not
+//! return, others must not vanish, and stores must converge. Epochs stay fixed, since a republished
+//! record counts as a new write.
 
 use proptest::prelude::*;
 
@@ -29,7 +30,8 @@ enum Step {
         per_node: bool,
         slices: usize,
     },
-    /// Collects all tombstones after syncing with their writers, which in practice happens long before.
+    /// Collects all tombstones after syncing with their writers, which in practice happens long
+    /// before.
     Forget { node: usize },
 }
 

@@ -144,7 +144,8 @@ mod slow {
         pause(1_000).await;
     }
 
-    /// The number of requests that 40 clients, spread over all, get beyond or short of the one that they have left.
+    /// The number of requests that 40 clients, spread over all, get beyond or short of the one that
+    /// they have left.
     async fn error(fleet: &Balancers, clients: usize, first: usize, rate: Rate) -> usize {
         let error = async |client| {
             fleet

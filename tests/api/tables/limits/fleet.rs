@@ -37,7 +37,8 @@ impl Balancers {
         Self::in_zones(count, 1).await
     }
 
-    /// Starts the nodes `n0`, `n1` and so on, in turn in zones that are a round trip of 60 ms apart.
+    /// Starts the nodes `n0`, `n1` and so on, in turn in zones that are a round trip of 60 ms
+    /// apart.
     pub(super) async fn in_zones(count: usize, zones: usize) -> Self {
         Self::apart(count, zones, 30).await
     }
@@ -77,7 +78,8 @@ impl Balancers {
 
     /// Starts the first nodes of a new cluster, and does not wait until they are synced.
     pub(super) async fn unsynced(count: usize) -> Self {
-        // Its one node belongs to another cluster. It provides the network, and has the address of place 0.
+        // Its one node belongs to another cluster. It provides the network, and has the address of
+        // place 0.
         let network = TestCluster::start(1).await.unwrap();
         let authority = Authority::generate("test").unwrap();
         let mut nodes = Vec::new();
@@ -181,7 +183,8 @@ impl Balancers {
         async move { limits.check_within(key, rate, 1, wait).await }
     }
 
-    /// Makes requests one after another, 20 ms apart, each `stride` nodes further. Returns how many passed.
+    /// Makes requests one after another, 20 ms apart, each `stride` nodes further. Returns how many
+    /// passed.
     pub(super) async fn in_turn(
         &self,
         count: usize,
@@ -213,7 +216,8 @@ impl Balancers {
             .count()
     }
 
-    /// Has 12 clients each make `count` requests, `stride` nodes apart, and returns how many passed for each.
+    /// Has 12 clients each make `count` requests, `stride` nodes apart, and returns how many passed
+    /// for each.
     pub(super) async fn clients(&self, count: usize, stride: usize, rate: Rate) -> Vec<usize> {
         let client = async |client| {
             self.in_turn(count, stride, &format!("client-{client}"), rate)

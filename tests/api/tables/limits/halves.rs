@@ -1,4 +1,5 @@
-//! While a keeper or its deputy is lost, a strict key gets half of what was left, and is charged its true cost.
+//! While a keeper or its deputy is lost, a strict key gets half of what was left, and is charged
+//! its true cost.
 
 use futures_util::future::join_all;
 use phalanx::lb::{Charge, Limits, Rate};

@@ -22,7 +22,8 @@ async fn start() -> (Balancers, [Cluster; 2]) {
         node.start().await.unwrap();
         node.wait_synced(Duration::from_secs(60)).await.unwrap();
     }
-    // No packet between the spokes arrives within the test. The hub's nodes are not the `TestCluster`'s, and have no delay.
+    // No packet between the spokes arrives within the test. The hub's nodes are not the
+    // `TestCluster`'s, and have no delay.
     fleet
         .network
         .delay(&[&[0, 2], &[1, 3]], Duration::from_secs(86_400));

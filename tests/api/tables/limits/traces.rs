@@ -1,4 +1,5 @@
-//! Replays seeded traces through a fleet and through one central bucket, and prints their differences.
+//! Replays seeded traces through a fleet and through one central bucket, and prints their
+//! differences.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -85,16 +86,19 @@ struct Score {
     /// The requests of clients under their limits, and those of them that were denied.
     modest: u64,
     wrongly_denied: u64,
-    /// The requests of clients over their limits that the central bucket allows, and that the fleet allows.
+    /// The requests of clients over their limits that the central bucket allows, and that the fleet
+    /// allows.
     due: u64,
     allowed: u64,
     /// The wrong denials under fair limits.
     fair_denied: u64,
-    /// The allowed requests that one bucket would deny even with a burst for each node, or with one burst if it is strict.
+    /// The allowed requests that one bucket would deny even with a burst for each node, or with one
+    /// burst if it is strict.
     beyond_bound: u64,
 }
 
-/// Replays a trace and prints its row. With `churn`, three nodes restart, two join and one of those leaves meanwhile.
+/// Replays a trace and prints its row. With `churn`, three nodes restart, two join and one of those
+/// leaves meanwhile.
 async fn replay(fleet: &mut Balancers, name: &str, seed: u64, churn: bool) -> Score {
     let (begun, nodes, messages) = (paused_now(), fleet.all().len(), fleet.messages());
     let (mut central, mut answers) = (BTreeMap::<_, CentralBucket>::new(), Vec::new());

@@ -1,4 +1,5 @@
-//! Drains where the balancer or the agent runs in a container, or as another user: the set-ups of docs/containers.md.
+//! Drains where the balancer or the agent runs in a container, or as another user: the set-ups of
+//! docs/containers.md.
 
 use std::{fs, net::TcpStream, os::unix::fs::PermissionsExt as _};
 
@@ -35,7 +36,8 @@ const AS_NOBODY: [&str; 6] = [
     "--inh-caps=+dac_override,+kill",
     "--ambient-caps=+dac_override,+kill",
 ];
-/// Stalls each new worker of nginx while it has the workers' user already, and still the master's title.
+/// Stalls each new worker of nginx while it has the workers' user already, and still the master's
+/// title.
 const WITH_SLOW_WORKERS: [&str; 6] = [
     "strace",
     "-D",
@@ -57,7 +59,8 @@ fn has_fault(host: &Host, text: &str) {
     );
 }
 
-/// Asserts that a drain ends with a note on what the agent cannot see, that a strict one does not, and that `doctor` knows.
+/// Asserts that a drain ends with a note on what the agent cannot see, that a strict one does not,
+/// and that `doctor` knows.
 pub(super) async fn is_drained_but_not_proved(host: &Host, backend: usize, note: &str) {
     let name = host.backends[backend].name;
     host.drain(&[name], &[backend]).await;
@@ -71,7 +74,8 @@ pub(super) async fn is_drained_but_not_proved(host: &Host, backend: usize, note:
     has_fault(host, note);
 }
 
-/// Starts nginx in a container that mounts `source` at `point`. The agent signals it from the host, as an engine would.
+/// Starts nginx in a container that mounts `source` at `point`. The agent signals it from the host,
+/// as an engine would.
 async fn nginx_with_mount(source: &str, point: &str) -> Option<Host> {
     let mut host = Host::new(|desk, _| Program::nginx(desk))
         .await
@@ -163,7 +167,8 @@ async fn an_haproxy_of_which_the_agent_has_only_the_socket_proves_no_drain() {
     is_drained_but_not_proved(&host, 0, "set `master`").await;
 }
 
-/// Starts nginx with an agent that may not look into its master. `settings` continue the template's table.
+/// Starts nginx with an agent that may not look into its master. `settings` continue the template's
+/// table.
 async fn nginx_with_agent_as_nobody(settings: &str, wrapper: &'static [&str]) -> Option<Host> {
     let mut host = Host::new(|desk, _| Program::nginx(desk))
         .await

@@ -23,7 +23,8 @@ use crate::support::{
 pub(super) const PLAIN: &str = "backend web\n server web-1 @0\n server web-2 @1";
 const SLOTS: &str = "backend web\n server web-1 @0\n server-template slot 1-2 unused.invalid:80 init-addr last,127.0.0.1 disabled";
 
-/// Configures an HAProxy whose frontend sends requests to section web. `sections` continues that frontend.
+/// Configures an HAProxy whose frontend sends requests to section web. `sections` continues that
+/// frontend.
 pub(in crate::balancers) async fn configured(sections: &str) -> Option<Host> {
     let host = Host::new(|desk, backends| Program::haproxy(desk, "haproxy", backends)).await?;
     let (head, _) = HAPROXY_CFG.split_once("frontend").unwrap();
@@ -83,7 +84,8 @@ async fn drain_under_sticky_clients(sections: &str) {
     host.undrain(&name, backend).await;
 }
 
-/// Starts a server for `agent-check` that answers "up ready". Returns the server's options and the number of its answers.
+/// Starts a server for `agent-check` that answers "up ready". Returns the server's options and the
+/// number of its answers.
 async fn agent_check() -> (String, Arc<AtomicU64>) {
     let (listener, answers) = (
         TcpListener::bind("127.0.0.1:0").await.unwrap(),

@@ -1,4 +1,5 @@
-//! Drains where an idle agent reads little: in a large HAProxy, and with connections that are counted on demand.
+//! Drains where an idle agent reads little: in a large HAProxy, and with connections that are
+//! counted on demand.
 
 use super::haproxy::{started, states};
 use crate::support::{

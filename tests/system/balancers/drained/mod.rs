@@ -1,7 +1,8 @@
 //! After `drain --wait` has succeeded, no request reaches the backend.
 //!
-//! Each test starts a real balancer with an agent, and drains under traffic; the backends count their requests. Where the
-//! answer must be *open* or *unknown*, the command fails and names the balancer and the cause, until that is removed.
+//! Each test starts a real balancer with an agent, and drains under traffic; the backends count
+//! their requests. Where the answer must be *open* or *unknown*, the command fails and names the
+//! balancer and the cause, until that is removed.
 
 mod containers;
 mod envoy;

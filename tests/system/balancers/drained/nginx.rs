@@ -11,7 +11,8 @@ use crate::support::{
 };
 
 const TEMPLATE: &str = "upstream.conf.tmpl";
-/// Takes the place of the generated file's `include`. Its pattern has that file's ending, but does not match it.
+/// Takes the place of the generated file's `include`. Its pattern has that file's ending, but does
+/// not match it.
 const WITHOUT_THE_FILE: &str = "upstream web { server @0; server @1; } include extra*.conf;";
 
 async fn configured() -> Option<Host> {

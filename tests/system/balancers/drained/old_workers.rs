@@ -23,15 +23,16 @@ use crate::support::{
     wait::until,
 };
 
-/// The script waits at a named pipe. A daemon that spins has a scheduling group of its own, and starves the other tests.
+/// The script waits at a named pipe. A daemon that spins has a scheduling group of its own, and
+/// starves the other tests.
 const SLOW_START: &str = "core.register_init(function()
     if not io.open('slow') then return end
     io.open('starting', 'w'):write(io.open('/proc/self/stat'):read('n')):close()
     repeat until io.open('gate') or not io.open('slow')
 end)";
 
-/// If the file `slow` exists, HAProxy's next start reads the state file, writes its process id to the file `starting`, and
-/// waits for [`end_slow_start`].
+/// If the file `slow` exists, HAProxy's next start reads the state file, writes its process id to
+/// the file `starting`, and waits for [`end_slow_start`].
 pub(super) fn allow_slow_starts(host: &Host) {
     assert!(
         host.desk
@@ -60,7 +61,8 @@ pub(super) fn without_master(host: &mut Host) {
         .replace("master = 'haproxy-master.sock'", "");
 }
 
-/// Puts a relay before the master socket. Returns the number of commands that the agent has sent to old workers.
+/// Puts a relay before the master socket. Returns the number of commands that the agent has sent to
+/// old workers.
 fn count_forwarded(host: &mut Host) -> Arc<AtomicU64> {
     host.program.table = host
         .program
@@ -252,7 +254,8 @@ async fn an_haproxy_in_a_container_has_stopped_only_once_its_processes_are_gone(
     without_master(&mut host);
     start(&mut host).await;
     let request = host.open_request(0).await;
-    // The signal is repeated, because a master that is executing itself after its start may miss it.
+    // The signal is repeated, because a master that is executing itself after its start may miss
+    // it.
     until("HAProxy stops listening", || {
         assert!(
             Command::new("kill")

@@ -69,7 +69,8 @@ async fn a_template_cannot_confirm_a_drain_in_only_one_of_the_pools() {
     };
     host.start(1).await;
     list_web_2_in_both(&host).await;
-    host.settle().await; // until its first report, nginx holds up only the drains in the template's pool
+    // Until its first report, nginx holds up only the drains in the template's pool.
+    host.settle().await;
     host.is_unknown("api/web-2", "stays in another pool");
     drain_web_2_under_a_request(&host).await;
 }

@@ -1,4 +1,5 @@
-//! A rolling deploy under traffic, with reloads and an HTTP/2 client with long streams, loses no request.
+//! A rolling deploy under traffic, with reloads and an HTTP/2 client with long streams, loses no
+//! request.
 
 use std::net::SocketAddr;
 
@@ -9,7 +10,8 @@ use crate::support::{
     wait::until,
 };
 
-/// Drains a backend, asserts that it then gets nothing, and puts it back. Returns the output of the drain.
+/// Drains a backend, asserts that it then gets nothing, and puts it back. Returns the output of the
+/// drain.
 async fn deploy(host: &Host, index: usize, options: &[&str]) -> String {
     let backend = &host.backends[index];
     let said = host.run(&[&["drain", backend.name, "--wait", "120"], options].concat());
@@ -27,7 +29,8 @@ async fn deploy(host: &Host, index: usize, options: &[&str]) -> String {
     said
 }
 
-/// The streams go to web-3 through `front`. `has_old_workers` if a reload leaves them in a process of their own.
+/// The streams go to web-3 through `front`. `has_old_workers` if a reload leaves them in a process
+/// of their own.
 async fn roll(mut host: Host, front: SocketAddr, has_old_workers: bool) {
     host.start(3).await;
     host.settle().await;
@@ -65,7 +68,8 @@ async fn roll(mut host: Host, front: SocketAddr, has_old_workers: bool) {
     }
     let mut faults = host.load.as_ref().unwrap().faults();
     if host.program.name == "caddy" {
-        // Caddy alone drops the connections that arrive in the instant of a reload. A backend's failure would be a 502.
+        // Caddy alone drops the connections that arrive in the instant of a reload. A backend's
+        // failure would be a 502.
         faults.retain(|fault| !fault.contains("reset by peer") && !fault.contains("end of file"));
     }
     assert_eq!(faults, [""; 0]);

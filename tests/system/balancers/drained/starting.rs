@@ -1,4 +1,5 @@
-//! Drains while a new process of the balancer has read its files before the order, and does not serve yet.
+//! Drains while a new process of the balancer has read its files before the order, and does not
+//! serve yet.
 //!
 //! `strace` pauses a process at a chosen system call, as a busy host may.
 
@@ -84,7 +85,8 @@ fn command_line(process: &str) -> Vec<u8> {
     fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default()
 }
 
-/// Lets the starting process fork after the agent has listed it, and before the agent reads its command line.
+/// Lets the starting process fork after the agent has listed it, and before the agent reads its
+/// command line.
 async fn drain_across_the_fork(host: &Host) {
     let starting = starting_process(host).await;
     let drain = drain_and_pause_at(host, &format!("/proc/{starting}/cmdline")).await;
@@ -92,7 +94,8 @@ async fn drain_across_the_fork(host: &Host) {
     resume_and_check(host, drain).await;
 }
 
-/// Starts a drain of web-1, and pauses the agent between opening `file` and reading it. Returns the waiting command.
+/// Starts a drain of web-1, and pauses the agent between opening `file` and reading it. Returns the
+/// waiting command.
 async fn drain_and_pause_at(host: &Host, file: &str) -> Process {
     let agent = host.agent.as_ref().unwrap().process.id().to_string();
     let arguments = [
@@ -210,7 +213,8 @@ async fn an_haproxy_that_forks_into_the_background_does_not_count_as_stopped() {
     .await;
     let daemon = Daemon::spawn(&host, &[]);
     let starting = starting_process(&host).await;
-    // A newer HAProxy forks before it reads its files, and the agent looks no further than the waiting parent.
+    // A newer HAProxy forks before it reads its files, and the agent looks no further than the
+    // waiting parent.
     let drain = drain_and_pause_at(&host, &format!("/proc/{}/cmdline", daemon.parent.id())).await;
     finish_start(&host, &starting).await;
     resume_and_check(&host, drain).await;

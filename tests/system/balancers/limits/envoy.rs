@@ -101,7 +101,8 @@ async fn descriptors_costs_and_overrides_are_obeyed() {
     pair.set(&["kim", "edge/generic_key=api/user=kim", "2/d"])
         .await;
     assert_eq!(allowed(&user(b"kim"), &fronts, 2).await, 2);
-    // The total counts each request once, and none that was denied. The rule `default` is for one pair, not two.
+    // The total counts each request once, and none that was denied. The rule `default` is for one
+    // pair, not two.
     pair.set(&["default", "edge/generic_key=*", "0/s"]).await;
     assert_eq!(allowed(&user(b"lea"), &fronts, 4).await, 4);
     pair.order(&["limits", "remove", "total"]);

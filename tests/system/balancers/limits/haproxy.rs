@@ -35,7 +35,8 @@ async fn two_haproxies_keep_one_maxconn() {
     let Some(peers) = Pair::of_peers(&excerpt("localpeer").replace("gt 5000", "gt 6")).await else {
         return;
     };
-    peers.both_show("phalanx/open_others", "gpt0", 0).await; // after the connections that waited for the start
+    // After the connections that waited for the start.
+    peers.both_show("phalanx/open_others", "gpt0", 0).await;
     let mut open = Vec::new();
     for program in peers.programs.iter().cycle().take(6) {
         open.push(TcpStream::connect(program.front).await.unwrap());

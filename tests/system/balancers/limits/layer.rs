@@ -1,4 +1,5 @@
-//! The tower layer in a plain hyper server. `tonic_layer.rs` has it in tonic, and `examples/axum_limit.rs` in axum.
+//! The tower layer in a plain hyper server. `tonic_layer.rs` has it in tonic, and
+//! `examples/axum_limit.rs` in axum.
 
 use std::{convert::Infallible, net::SocketAddr};
 

@@ -1,4 +1,5 @@
-//! Completes the excerpts in `docs/limits.md` to configurations that listen on loopback and contact nobody else.
+//! Completes the excerpts in `docs/limits.md` to configurations that listen on loopback and contact
+//! nobody else.
 
 use std::{fs, net::SocketAddr, path::Path};
 
@@ -70,7 +71,8 @@ fn program(
     } else {
         "limits-http"
     };
-    // An agent whose keeper does not answer within the wait allows its own share, beyond the fleet's count.
+    // An agent whose keeper does not answer within the wait allows its own share, beyond the
+    // fleet's count.
     program.table = format!(
         "{setting} = '{agent}'\nlimits-wait = '5s'\nlimits-trusted-proxies = ['127.0.0.7']"
     );

@@ -1,4 +1,5 @@
-//! The servers that a roll and `undrain --wait` mean in HAProxy's sections, and the balancers that hold them up.
+//! The servers that a roll and `undrain --wait` mean in HAProxy's sections, and the balancers that
+//! hold them up.
 
 use std::sync::atomic::Ordering::SeqCst;
 

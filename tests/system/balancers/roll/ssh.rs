@@ -1,4 +1,5 @@
-//! Runs the manual's recipe for a roll, word for word, against a real `sshd`: as a job and at a terminal.
+//! Runs the manual's recipe for a roll, word for word, against a real `sshd`: as a job and at a
+//! terminal.
 
 use std::{
     fs,
@@ -39,7 +40,8 @@ fn write_script(desk: &Desk, name: &str, text: &str) {
     fs::set_permissions(desk.path(name), fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// Starts a server that accepts the test's key. `bin/ssh` is the real client with the server's port and that key.
+/// Starts a server that accepts the test's key. `bin/ssh` is the real client with the server's port
+/// and that key.
 async fn start_sshd(desk: &Desk) -> Option<Process> {
     let (sshd, ssh) = (find("sshd")?, find("ssh")?);
     let (dir, address) = (desk.dir.path().display(), reserved_port());

@@ -230,7 +230,8 @@ async fn a_restarted_agent_counts_once_and_a_dead_one_not_at_all() {
     .await;
 }
 
-/// Prints the delay of a sum and an agent's memory. `STICK_KEYS` is the number of keys in each HAProxy.
+/// Prints the delay of a sum and an agent's memory. `STICK_KEYS` is the number of keys in each
+/// HAProxy.
 #[tokio::test]
 async fn a_large_table_is_summed() {
     let keys: u32 =

@@ -7,7 +7,8 @@ use crate::support::{
 };
 
 impl Pair {
-    /// Starts both with `sections`, whose ports are those of `docs/limits.md`. `None` if HAProxy is not installed.
+    /// Starts both with `sections`, whose ports are those of `docs/limits.md`. `None` if HAProxy is
+    /// not installed.
     pub(crate) async fn of_peers(sections: &str) -> Option<Self> {
         let pair = Self::start(|desk, node, backend| {
             let name = if node == "lb-1" { "haproxy-1" } else { "haproxy-2" };

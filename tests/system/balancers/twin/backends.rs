@@ -1,4 +1,5 @@
-//! The backends and the name server that both twins share, and the faults that a script can give them.
+//! The backends and the name server that both twins share, and the faults that a script can give
+//! them.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,5 @@
-//! The balancers of one host in the twin test: an HAProxy, and on the two twins also an Envoy, an nginx, a Traefik and a Caddy.
+//! The balancers of one host in the twin test: an HAProxy, and on the two twins also an Envoy, an
+//! nginx, a Traefik and a Caddy.
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, net::SocketAddr};
 
@@ -104,7 +105,8 @@ impl Host {
         Some(())
     }
 
-    /// The cluster `checked` has Envoy's own checks, and `plain` has none. Both keep Envoy's panic threshold.
+    /// The cluster `checked` has Envoy's own checks, and `plain` has none. Both keep Envoy's panic
+    /// threshold.
     fn add_envoy(
         &mut self,
         desk: &Desk,
@@ -189,7 +191,8 @@ impl Host {
         Some(())
     }
 
-    /// Alone, the program has its recipe's file with all backends of the pool `web`, under another name.
+    /// Alone, the program has its recipe's file with all backends of the pool `web`, under another
+    /// name.
     fn add_recipe(&mut self, desk: &Desk, backends: &Backends, node: &str, mut program: Program) {
         if node == ALONE {
             let file = program

@@ -1,8 +1,10 @@
-//! The twin test: the same balancers, backends, faults and traffic, once alone and once with agents.
+//! The twin test: the same balancers, backends, faults and traffic, once alone and once with
+//! agents.
 //!
-//! The twin `lb-1` is in a fleet with `lb-2` and `lb-3`. Each round sends one request to each configuration of each twin.
-//! After a change of the backends, balancers need some checks to notice it, and which twin is first is chance. Those
-//! rounds are printed apart; in all others the twin with agents must not fail more requests.
+//! The twin `lb-1` is in a fleet with `lb-2` and `lb-3`. Each round sends one request to each
+//! configuration of each twin. After a change of the backends, balancers need some checks to notice
+//! it, and which twin is first is chance. Those rounds are printed apart; in all others the twin
+//! with agents must not fail more requests.
 
 mod backends;
 mod hosts;
@@ -184,8 +186,8 @@ impl Twins {
         self.settle(|judge| judge == Judge::Agents).await;
     }
 
-    /// Sends requests until both twins have checked often enough, and those configurations with agents that `must_serve`
-    /// have served for a while.
+    /// Sends requests until both twins have checked often enough, and those configurations with
+    /// agents that `must_serve` have served for a while.
     async fn settle(&mut self, must_serve: fn(Judge) -> bool) {
         const CHECKS: [&str; 4] = [
             "alone/reference",

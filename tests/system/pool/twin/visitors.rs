@@ -1,4 +1,5 @@
-//! The rows in which visitors leave, pause and stream. The example has neither keys nor TLS, so those rows use a `PoolClient`.
+//! The rows in which visitors leave, pause and stream. The example has neither keys nor TLS, so
+//! those rows use a `PoolClient`.
 
 use std::{net::SocketAddr, sync::atomic::Ordering::SeqCst, time::Duration};
 

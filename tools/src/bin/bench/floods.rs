@@ -1,5 +1,6 @@
-//! Floods one node of a writing cluster with handshakes: with a valid certificate from one address and from many, and
-//! from addresses that never answer. Measures CPU, memory, false deaths, update latency and the time to join.
+//! Floods one node of a writing cluster with handshakes: with a valid certificate from one address
+//! and from many, and from addresses that never answer. Measures CPU, memory, false deaths, update
+//! latency and the time to join.
 
 #![expect(
     clippy::cast_possible_truncation,

@@ -1,5 +1,5 @@
-//! Measures how long a node holds the lock of its core, and its runtime's only worker, while it handles many records.
-//! A record has a key of 16 bytes and a value of 32.
+//! Measures how long a node holds the lock of its core, and its runtime's only worker, while it
+//! handles many records. A record has a key of 16 bytes and a value of 32.
 
 use std::{
     cell::Cell,
@@ -34,7 +34,8 @@ struct Samples {
     /// The CPU time of each hold.
     holds: Vec<Duration>,
     longest_wall: Duration,
-    /// The most CPU time that the worker spent between two turns of a task that sleeps for a millisecond.
+    /// The most CPU time that the worker spent between two turns of a task that sleeps for a
+    /// millisecond.
     longest_gap: Duration,
 }
 

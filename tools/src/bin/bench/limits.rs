@@ -1,5 +1,5 @@
-//! Measures `Limits` on eight nodes over loopback: the cost of a check, memory and traffic of cold keys, and how closely
-//! a limit is used and kept through faults.
+//! Measures `Limits` on eight nodes over loopback: the cost of a check, memory and traffic of cold
+//! keys, and how closely a limit is used and kept through faults.
 
 use std::{
     hint::black_box,

@@ -1,7 +1,8 @@
-//! Measures `Map::get` beside `DashMap` and `RwLock<HashMap>`, the time of an insert, and the memory of an entry.
+//! Measures `Map::get` beside `DashMap` and `RwLock<HashMap>`, the time of an insert, and the
+//! memory of an entry.
 //!
-//! All three have the same entries, get the same remote writes, and return an `Arc`. They take short turns, so that the
-//! machine's changing speed affects them alike.
+//! All three have the same entries, get the same remote writes, and return an `Arc`. They take
+//! short turns, so that the machine's changing speed affects them alike.
 
 use std::{
     collections::HashMap,
@@ -119,7 +120,8 @@ fn resident() -> Fallible<f64> {
 async fn mirror(mut changes: MapChanges<u64>, rivals: Arc<Rivals>) {
     while let Some((key, Some(value))) = changes.next().await {
         rivals.dash.insert(key.clone(), Arc::new(*value));
-        let (key, value) = (key.clone(), Arc::new(*value)); // neighbours in memory, as in the other maps
+        // Neighbours in memory, as in the other maps.
+        let (key, value) = (key.clone(), Arc::new(*value));
         rivals
             .locked
             .write()

@@ -1,5 +1,6 @@
-//! Runs a cluster for a benchmark, each node as a child process of the benchmark's own binary. Nodes write
-//! continuously, take commands on standard input, and report their status as lines of numbers.
+//! Runs a cluster for a benchmark, each node as a child process of the benchmark's own binary.
+//! Nodes write continuously, take commands on standard input, and report their status as lines of
+//! numbers.
 
 use std::{
     collections::BTreeMap,
@@ -75,8 +76,9 @@ impl Role {
         config
     }
 
-    /// Runs the node until the benchmark ends or sends `leave`. It writes timestamps unless the last command is `rest`.
-    /// `tell` gets the last command and the number of writes, and returns the status to report.
+    /// Runs the node until the benchmark ends or sends `leave`. It writes timestamps unless the
+    /// last command is `rest`. `tell` gets the last command and the number of writes, and returns
+    /// the status to report.
     pub(crate) fn serve(
         &self,
         config: Config,

@@ -1,4 +1,5 @@
-//! Keeps one node busy for a profiler. Its threads are named `role`, and those of the other nodes `rest`.
+//! Keeps one node busy for a profiler. Its threads are named `role`, and those of the other nodes
+//! `rest`.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,8 @@ pub(crate) fn run(name: &str, span: Duration) -> Fallible<()> {
             let runtime = if number == chosen { &role } else { &rest };
             nodes.push(start(&authority, runtime, number, nodes.first())?);
         }
-        rest.block_on(async { tokio::time::sleep(Duration::from_secs(8)).await }); // until all are connected to all
+        // Until all are connected to all.
+        rest.block_on(async { tokio::time::sleep(Duration::from_secs(8)).await });
         Ok(nodes)
     };
     match name {

@@ -1,6 +1,7 @@
 //! Compares a proxy on `Pool::client` with the same proxy on a fixed list of backends, under `wrk`.
 //!
-//! The two take short turns, because the machine's speed varies from second to second by more than they differ.
+//! The two take short turns, because the machine's speed varies from second to second by more than
+//! they differ.
 
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
@@ -99,7 +100,8 @@ fn client<B: Body<Data = Bytes> + Send>() -> Client<HttpConnector, B> {
     Client::builder(TokioExecutor::new()).build(connector)
 }
 
-/// Serves the least that a proxy can do: it takes the backends in turn, and neither counts nor repeats a request.
+/// Serves the least that a proxy can do: it takes the backends in turn, and neither counts nor
+/// repeats a request.
 async fn serve_fixed_list(backends: &[SocketAddr]) -> Fallible<SocketAddr> {
     let list: Arc<[UriAuthority]> = backends
         .iter()

@@ -1,6 +1,6 @@
-//! Measures the cost of signed records: signing and verifying on one core, and update latency among eight nodes and
-//! join time over loopback, with and without signatures. Also times a drain with roles off and enforced.
-//! A record has a key of 16 bytes and a value of 32.
+//! Measures the cost of signed records: signing and verifying on one core, and update latency among
+//! eight nodes and join time over loopback, with and without signatures. Also times a drain with
+//! roles off and enforced. A record has a key of 16 bytes and a value of 32.
 
 use std::time::{Duration, Instant};
 
@@ -121,7 +121,8 @@ fn fleet(authority: &Authority, settings: (Sign, Roles)) -> Fallible<Vec<Node>> 
     Ok(fleet)
 }
 
-/// How long a drain takes until every node has obeyed it and the operator knows that. The two clusters take turns.
+/// How long a drain takes until every node has obeyed it and the operator knows that. The two
+/// clusters take turns.
 fn drain(drains: usize) -> Fallible<()> {
     let mut clusters = Vec::new();
     for roles in [Roles::Off, Roles::Enforce] {

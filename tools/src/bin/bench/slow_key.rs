@@ -1,5 +1,6 @@
-//! Measures a node whose key takes long to sign: how soon it is connected to all peers, whether they doubt it, and the
-//! latency of its unsigned updates while signed ones keep the key busy. The node has a single-threaded runtime.
+//! Measures a node whose key takes long to sign: how soon it is connected to all peers, whether
+//! they doubt it, and the latency of its unsigned updates while signed ones keep the key busy. The
+//! node has a single-threaded runtime.
 
 use std::{
     sync::Arc,

@@ -1,5 +1,5 @@
-//! Measures the worst latency of `HealthTable::is_usable` on one of two balancers while a third joins and leaves. An
-//! empty call shows the machine's own jitter.
+//! Measures the worst latency of `HealthTable::is_usable` on one of two balancers while a third
+//! joins and leaves. An empty call shows the machine's own jitter.
 
 use std::{
     hint::black_box,

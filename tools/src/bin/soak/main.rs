@@ -1,10 +1,13 @@
-//! Runs 16 node processes under faults for hours, and looks for lost writes, false deaths and leaks.
+//! Runs 16 node processes under faults for hours, and looks for lost writes, false deaths and
+//! leaks.
 //!
-//! `cargo run --release --package phalanx-tools --bin soak -- --hours 2`, on Linux and as root. Each round has writes, deletions and table
-//! updates during one fault of each kind, then a quiet minute, then the checks. The exit code is 0 if all checks pass, 1
-//! if one fails, and 2 if the soak cannot run. `--seed` repeats the faults of a run, though not their exact timing.
+//! `cargo run --release --package phalanx-tools --bin soak -- --hours 2`, on Linux and as root.
+//! Each round has writes, deletions and table updates during one fault of each kind, then a quiet
+//! minute, then the checks. The exit code is 0 if all checks pass, 1 if one fails, and 2 if the
+//! soak cannot run. `--seed` repeats the faults of a run, though not their exact timing.
 //!
-//! Networks and disks exist only in namespaces of the soak's own, which end with it, so several soaks can run at once.
+//! Networks and disks exist only in namespaces of the soak's own, which end with it, so several
+//! soaks can run at once.
 
 #![allow(clippy::disallowed_methods, reason = "it runs on real time")]
 

@@ -1,4 +1,5 @@
-//! A node's maps under churn. No key of a session comes twice, so a map that keeps anything of a past key grows.
+//! A node's maps under churn. No key of a session comes twice, so a map that keeps anything of a
+//! past key grows.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -6,7 +7,8 @@ use phalanx::{Cluster, Map, NodeMap, state::WriteOptions};
 
 use crate::Result;
 
-/// The sessions that a node begins in each tick. It removes half of them in the next, and the others expire.
+/// The sessions that a node begins in each tick. It removes half of them in the next, and the
+/// others expire.
 const SESSIONS: usize = 4;
 const LIFETIME: Duration = Duration::from_secs(20);
 

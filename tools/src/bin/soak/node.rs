@@ -1,4 +1,5 @@
-//! A node's process. Its standard input is a socket, on which it answers requests until the soak closes it.
+//! A node's process. Its standard input is a socket, on which it answers requests until the soak
+//! closes it.
 
 use std::{
     alloc::System,
@@ -23,7 +24,8 @@ use crate::{
     tables::Tables,
 };
 
-/// The file to which all nodes append the deaths that they declare, so that none is lost with a killed observer.
+/// The file to which all nodes append the deaths that they declare, so that none is lost with a
+/// killed observer.
 pub(crate) const DEATHS: &str = "/run/phalanx-soak/deaths";
 const ROUTES: &str = "routes";
 const LEASES: &str = "leases";

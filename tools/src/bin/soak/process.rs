@@ -1,4 +1,5 @@
-//! The soak's handle on a node: its files, its process, and the resources that the kernel reports for it.
+//! The soak's handle on a node: its files, its process, and the resources that the kernel reports
+//! for it.
 
 use std::{
     fs::{self, File},
@@ -21,7 +22,8 @@ use crate::{
 
 /// The time limit for an answer, and for recovery from a fault.
 pub(crate) const LIMIT: Duration = Duration::from_secs(90);
-/// The retention of tombstones and dead members. Ended epochs stay 30 times as long, which must fit in the warm-up.
+/// The retention of tombstones and dead members. Ended epochs stay 30 times as long, which must fit
+/// in the warm-up.
 const RETENTION_MS: u32 = 60_000;
 
 pub(crate) struct Process {
@@ -53,7 +55,8 @@ impl Process {
         ours.set_read_timeout(Some(LIMIT))?;
         let child = sandbox::command(host)
             .args(["node", &config])
-            // glibc's arenas for the threads of the blocking pool would vary by more than the allowed growth.
+            // glibc's arenas for the threads of the blocking pool would vary by more than the
+            // allowed growth.
             .env(
                 "MALLOC_ARENA_MAX",
                 std::env::var_os("MALLOC_ARENA_MAX").unwrap_or_else(|| "1".into()),

@@ -1,4 +1,5 @@
-//! The course of a soak: rounds of work under faults, each followed by a quiet minute and the checks.
+//! The course of a soak: rounds of work under faults, each followed by a quiet minute and the
+//! checks.
 
 use std::{io, process::ExitCode, thread::sleep, time::Duration};
 

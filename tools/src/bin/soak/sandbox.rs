@@ -1,5 +1,5 @@
-//! The soak's hosts, switches and disks. They live in a private network and mount namespace, so the kernel removes them
-//! when the last process ends, even if the soak is killed.
+//! The soak's hosts, switches and disks. They live in a private network and mount namespace, so the
+//! kernel removes them when the last process ends, even if the soak is killed.
 
 use std::{
     env,
@@ -109,8 +109,8 @@ pub(crate) fn stall_disk() -> Result<FaultGuard> {
     )
 }
 
-/// A fault that lasts until it is dropped. A shell undoes it when its input closes, so a soak that is killed leaves no
-/// paused process and no frozen disk.
+/// A fault that lasts until it is dropped. A shell undoes it when its input closes, so a soak that
+/// is killed leaves no paused process and no frozen disk.
 pub(crate) struct FaultGuard(Child);
 
 impl FaultGuard {

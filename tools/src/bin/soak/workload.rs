@@ -19,7 +19,8 @@ use crate::{
     sandbox::HOSTS,
 };
 
-/// The nodes of the first hosts are never restarted, so that a leak shows. They suffer all other faults.
+/// The nodes of the first hosts are never restarted, so that a leak shows. They suffer all other
+/// faults.
 pub(crate) const LONG_LIVED: usize = 6;
 
 /// The time between two writes, which keeps the whole soak below a tenth of a core.

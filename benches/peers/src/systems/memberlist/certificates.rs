@@ -1,4 +1,5 @@
-//! Certificates for memberlist's QUIC transport: an authority, a certificate for each node, both sides checked.
+//! Certificates for memberlist's QUIC transport: an authority, a certificate for each node, both
+//! sides checked.
 
 use std::{fs, path::Path, sync::Arc};
 

@@ -1,6 +1,6 @@
-//! `memberlist`, the Rust port of HashiCorp's: over UDP and TCP with its shared key, and over QUIC with certificates. It
-//! keeps no state; the table here is the least that a program on top of it would write, told by gossip and exchanged
-//! whole.
+//! `memberlist`, the Rust port of HashiCorp's: over UDP and TCP with its shared key, and over QUIC
+//! with certificates. It keeps no state; the table here is the least that a program on top of it
+//! would write, told by gossip and exchanged whole.
 
 pub(super) mod certificates;
 mod table;

@@ -1,5 +1,6 @@
-//! The program on top of `memberlist`: a map whose entries have versions. It passes on what is new to it, a limited
-//! number of times as the library's own queue does, and hands over everything when two nodes compare.
+//! The program on top of `memberlist`: a map whose entries have versions. It passes on what is new
+//! to it, a limited number of times as the library's own queue does, and hands over everything when
+//! two nodes compare.
 
 use std::{
     borrow::Cow,

@@ -1,7 +1,8 @@
-//! Assigns each connection to every backend that a balancer's processes may know at its address. Does no I/O.
+//! Assigns each connection to every backend that a balancer's processes may know at its address.
+//! Does no I/O.
 //!
-//! The addresses that a balancer's processes may still use are saved in `.NAME.phalanx-addresses`, so that a restarted agent
-//! counts their connections too.
+//! The addresses that a balancer's processes may still use are saved in `.NAME.phalanx-addresses`,
+//! so that a restarted agent counts their connections too.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -109,7 +110,8 @@ impl AddressLedger {
             || self.open(target) > 0
     }
 
-    /// The connections of a backend or a scope. A connection does not show its pool, so `pool/name` has all of that name.
+    /// The connections of a backend or a scope. A connection does not show its pool, so `pool/name`
+    /// has all of that name.
     pub(super) fn open(&self, target: &str) -> u64 {
         let by_name = self
             .open

@@ -27,15 +27,15 @@ use super::{
 };
 use crate::agent::{clock, sync::lock};
 
-/// An agent that cannot follow the fleet for this long takes back the verdicts of its previous run. A normal restart
-/// syncs sooner.
+/// An agent that cannot follow the fleet for this long takes back the verdicts of its previous run.
+/// A normal restart syncs sooner.
 const ADRIFT: Duration = Duration::from_secs(5);
 /// The polling interval: a base, an increment per backend, and a maximum.
 const POLL: Duration = Duration::from_millis(50);
 const POLL_EACH: Duration = Duration::from_micros(100);
 const POLL_MAX: Duration = Duration::from_secs(1);
-/// The pause between two readings grows to this while a drain waits. That can last for days, and each census costs tens of
-/// milliseconds, because the kernel walks its whole table of sockets.
+/// The pause between two readings grows to this while a drain waits. That can last for days, and
+/// each census costs tens of milliseconds, because the kernel walks its whole table of sockets.
 const AWAITED_MAX: Duration = Duration::from_millis(400);
 
 /// The pause between two looks at this many backends, while something waits for them.
@@ -138,7 +138,8 @@ impl Bridge {
         bridge
     }
 
-    /// Reports a balancer that has not been read yet. It can serve only the `pools`, and is known to have the `servers`.
+    /// Reports a balancer that has not been read yet. It can serve only the `pools`, and is known
+    /// to have the `servers`.
     pub(super) fn report_unread(&self, pools: Option<BTreeSet<String>>, servers: Vec<PoolServer>) {
         let mut view = BalancerView::default();
         view.is_silent = true;
@@ -150,7 +151,8 @@ impl Bridge {
         self.report_unsteered();
     }
 
-    /// Notes that the balancer takes all its backends from these pools of the shared list, or from any.
+    /// Notes that the balancer takes all its backends from these pools of the shared list, or from
+    /// any.
     pub(super) fn follow_only_list(&mut self, pools: Option<BTreeSet<String>>) {
         self.follows_only_list = true;
         if self.took.is_none() {
@@ -162,15 +164,17 @@ impl Bridge {
         self.node.fleet.is_observing()
     }
 
-    /// Whether the desired state has been unknown for so long that the balancer must lose its verdicts.
+    /// Whether the desired state has been unknown for so long that the balancer must lose its
+    /// verdicts.
     pub(super) fn is_adrift(&self) -> bool {
         self.known_at.elapsed() >= ADRIFT && !self.is_observing()
     }
 
-    /// Brings the desired state up to date, and returns whether it has changed since that was last returned. `None` if it
-    /// is unknown, and the balancer must keep its orders.
+    /// Brings the desired state up to date, and returns whether it has changed since that was last
+    /// returned. `None` if it is unknown, and the balancer must keep its orders.
     ///
-    /// The next report confirms the drains that this finds, so the driver must read its balancer in between.
+    /// The next report confirms the drains that this finds, so the driver must read its balancer in
+    /// between.
     pub(super) fn refresh(&mut self) -> Option<bool> {
         if !self.node.fleet.is_synced() {
             self.desired.has_changed = true;
@@ -192,7 +196,8 @@ impl Bridge {
             }
             _ => true,
         };
-        // A restart must not drop the backends whose first lookup is pending. Later lookups delay nothing.
+        // A restart must not drop the backends whose first lookup is pending. Later lookups delay
+        // nothing.
         self.has_resolved |= self.desired.unresolved.is_empty();
         if !(is_intact && self.has_resolved) {
             return None;
@@ -208,8 +213,9 @@ impl Bridge {
         &self.desired.all
     }
 
-    /// The desired state for a balancer that takes all its backends from the shared list: each backend once for each of its
-    /// pools. The backends that the balancer `has` get the orders on their scopes.
+    /// The desired state for a balancer that takes all its backends from the shared list: each
+    /// backend once for each of its pools. The backends that the balancer `has` get the orders on
+    /// their scopes.
     pub(super) fn listed_targets(
         &mut self,
         has: impl Fn(&DesiredBackend) -> bool,
@@ -285,7 +291,8 @@ impl Bridge {
         }
     }
 
-    /// Notes that the balancer's file differs from the fleet at a backend. An observer says what it would write.
+    /// Notes that the balancer's file differs from the fleet at a backend. An observer says what it
+    /// would write.
     pub(super) fn differ(&self, report: &mut BalancerReport, target: &DesiredBackend, text: &str) {
         let text = if self.is_observing() {
             format!("{text}, with it {}", target.state)
@@ -299,7 +306,8 @@ impl Bridge {
         !self.desired.draining.is_empty()
     }
 
-    /// The time after the last report at which a drain wants the next; `None` if no drain waits for this balancer.
+    /// The time after the last report at which a drain wants the next; `None` if no drain waits for
+    /// this balancer.
     pub(super) fn awaited_after(&self) -> Option<Duration> {
         self.balancer.as_ref()?;
         if self
@@ -317,7 +325,8 @@ impl Bridge {
         )
     }
 
-    /// Returns the queries for the balancer's load. The driver drops them once it has reported a fresh count.
+    /// Returns the queries for the balancer's load. The driver drops them once it has reported a
+    /// fresh count.
     pub(super) fn take_queries(&mut self) -> Vec<LoadQuery> {
         std::mem::take(&mut self.asked)
     }
@@ -331,7 +340,8 @@ impl Bridge {
             findings,
             can_close,
         } = report;
-        // Notes are shown for each reported backend, so one that the serving process lacks is reported too.
+        // Notes are shown for each reported backend, so one that the serving process lacks is
+        // reported too.
         let ledger = &self.witness.ledger;
         let remembered = self
             .desired
@@ -394,7 +404,8 @@ impl Bridge {
         self.took = Some(self.known_at.elapsed());
     }
 
-    /// Enters a target's load into the view, and the witness's answer if it has a drain. Returns whether that waits.
+    /// Enters a target's load into the view, and the witness's answer if it has a drain. Returns
+    /// whether that waits.
     fn testify(&mut self, view: &mut BalancerView, name: String, mut facts: DrainFacts) -> bool {
         facts.open += self.witness.ledger.open(&name);
         // A server may be closed for another reason than an order, and open again at any time.
@@ -452,7 +463,8 @@ impl Bridge {
         }
     }
 
-    /// Reports that a balancer which has answered before does not run. It has no connections, and starts from its files.
+    /// Reports that a balancer which has answered before does not run. It has no connections, and
+    /// starts from its files.
     pub(super) fn report_stopped(&mut self, why: &str) {
         self.witness.count(Census::default(), true, clock::now());
         let mut report = BalancerReport::default();
@@ -504,7 +516,8 @@ impl Bridge {
         self.inbox.empty_into(&mut self.desired.stale);
     }
 
-    /// Waits for a change in the fleet, a query, or the end of the pause. Returns `false` when the agent stops.
+    /// Waits for a change in the fleet, a query, or the end of the pause. Returns `false` when the
+    /// agent stops.
     pub(super) async fn wait(&mut self, pause: Duration) -> bool {
         if self.is_last_look {
             self.leaving = None;
@@ -513,7 +526,8 @@ impl Bridge {
         loop {
             tokio::select! {
                 biased;
-                _ = self.node.ended.wait_for(|ended| *ended) => return false, // also if the sender was dropped
+                // Also if the sender was dropped.
+                _ = self.node.ended.wait_for(|ended| *ended) => return false,
                 Some(()) = async { self.leaving.as_mut()?.changed().await.ok() } => {
                     self.is_last_look = true;
                     break;

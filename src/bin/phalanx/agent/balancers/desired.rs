@@ -1,4 +1,5 @@
-//! Keeps the desired state of all backends for one driver, and rereads only the backends that have changed.
+//! Keeps the desired state of all backends for one driver, and rereads only the backends that have
+//! changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +20,8 @@ use crate::agent::clock;
 /// The volatile backends are read this often: a base, and an increment for each of them.
 const VOLATILE: Duration = Duration::from_secs(1);
 const VOLATILE_EACH: Duration = Duration::from_millis(1);
-/// Sticky clients are sent elsewhere this long before `--then-close` ends the connections, so that their last requests finish.
+/// Sticky clients are sent elsewhere this long before `--then-close` ends the connections, so that
+/// their last requests finish.
 const SEALS_BEFORE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -33,11 +35,13 @@ pub(super) struct DesiredState {
     pub(super) held: BTreeMap<String, String>,
     /// The backends and scopes that have a drain, each with the id of the latest order.
     pub(super) draining: BTreeMap<String, String>,
-    /// The drains that end open connections: after how long, and since when this agent has known that.
+    /// The drains that end open connections: after how long, and since when this agent has known
+    /// that.
     pub(super) closing: BTreeMap<String, (Duration, Instant)>,
     /// The backends whose first lookup is pending.
     pub(super) unresolved: BTreeSet<String>,
-    /// The backends that can change unannounced: a lookup expires, and a verdict depends on the share of failing backends.
+    /// The backends that can change unannounced: a lookup expires, and a verdict depends on the
+    /// share of failing backends.
     volatile: BTreeSet<String>,
     /// `None` until all backends have been read once.
     volatile_read_at: Option<Instant>,

@@ -1,8 +1,9 @@
 //! Keeps a restarted agent from applying an empty cluster state to its balancer.
 //!
-//! Agents that restart behind a partition, or all at once, can found a cluster that is synced but has no orders
-//! (listed backends and drains). Two markers distinguish that from an operator having removed the last order: a file
-//! that exists while the balancer has orders, and a record that exists once the cluster has had any.
+//! Agents that restart behind a partition, or all at once, can found a cluster that is synced but
+//! has no orders (listed backends and drains). Two markers distinguish that from an operator having
+//! removed the last order: a file that exists while the balancer has orders, and a record that
+//! exists once the cluster has had any.
 
 use std::{
     path::{Path, PathBuf},
@@ -20,12 +21,14 @@ use tokio::time::Instant;
 
 use crate::agent::clock;
 
-/// After a partition heals, records arrive in any order: a backend may come before its drain. The rest gets this long.
+/// After a partition heals, records arrive in any order: a backend may come before its drain. The
+/// rest gets this long.
 const MERGE: Duration = Duration::from_secs(3);
 
 pub(super) struct Continuity {
     marker: PathBuf,
-    /// Whether the marker file is from a previous run and the cluster's state has not been accepted yet.
+    /// Whether the marker file is from a previous run and the cluster's state has not been accepted
+    /// yet.
     is_inherited: bool,
     was_empty: bool,
     merging_since: Option<Instant>,

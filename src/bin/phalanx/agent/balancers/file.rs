@@ -1,8 +1,9 @@
 //! Writes the files that are generated for other programs, and detects and backs up manual edits.
 //!
-//! A replaced file keeps its mode, its access control list and other attributes, and a symbolic link to it. It keeps its
-//! owner and group as far as the agent's user may set them. Another hard link keeps the old contents. A link of another
-//! user than root is neither written nor read, since a backup would reveal its target.
+//! A replaced file keeps its mode, its access control list and other attributes, and a symbolic
+//! link to it. It keeps its owner and group as far as the agent's user may set them. Another hard
+//! link keeps the old contents. A link of another user than root is neither written nor read, since
+//! a backup would reveal its target.
 
 use std::{
     io::{self, Write as _},
@@ -12,10 +13,12 @@ use std::{
 use phalanx::for_command::files::{self, FileStamp, Replacement, beside, replace};
 use rustix::fs::Access;
 
-/// The most backups besides the latest. The first ones stay, since the user's original is among them.
+/// The most backups besides the latest. The first ones stay, since the user's original is among
+/// them.
 const BACKUPS_MAX: usize = 20;
 
-/// A generated file and the contents that phalanx last wrote to it, of which a hidden copy outlives the agent.
+/// A generated file and the contents that phalanx last wrote to it, of which a hidden copy outlives
+/// the agent.
 #[derive(Debug)]
 pub(super) struct GeneratedFile {
     path: PathBuf,
@@ -105,8 +108,9 @@ impl GeneratedFile {
                 .is_ok_and(|found| found.is_some_and(|it| !it.trim_ascii().is_empty()))
     }
 
-    /// Keeps the contents that the file would have without health verdicts; `None` if it has none. A verdict is a lease:
-    /// an agent that stops, or restarts and cannot follow the fleet, goes back to these contents.
+    /// Keeps the contents that the file would have without health verdicts; `None` if it has none.
+    /// A verdict is a lease: an agent that stops, or restarts and cannot follow the fleet, goes
+    /// back to these contents.
     pub(super) fn set_neutral(&mut self, contents: Option<&[u8]>) -> io::Result<()> {
         if self.neutral.as_deref() != contents {
             match contents {
@@ -152,7 +156,8 @@ impl GeneratedFile {
         Ok(())
     }
 
-    /// Saves contents that phalanx did not write. An earlier backup gets the first number that is free.
+    /// Saves contents that phalanx did not write. An earlier backup gets the first number that is
+    /// free.
     fn back_up(&self, contents: &[u8]) -> io::Result<PathBuf> {
         if let Ok(earlier) = files::read(&beside(&self.path, "old"))
             && earlier != contents
@@ -177,7 +182,8 @@ impl GeneratedFile {
         let path = beside(&self.path, suffix);
         let mut copy = Replacement::anew(&path, 0o600)?;
         copy.write_all(contents)?;
-        // An Envoy with `watched_directory` loads all its files again at each rename, but not for a new link.
+        // An Envoy with `watched_directory` loads all its files again at each rename, but not for a
+        // new link.
         if copy.publish_if_absent().is_err() {
             copy.publish()?;
         }

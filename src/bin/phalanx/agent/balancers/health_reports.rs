@@ -10,7 +10,8 @@ use phalanx::lb::{Fleet, Health, HealthStatus};
 
 use crate::agent::sync::lock;
 
-/// Prefix that distinguishes these reports from those of the agent's own checks, which take precedence.
+/// Prefix that distinguishes these reports from those of the agent's own checks, which take
+/// precedence.
 const MARK: &str = "found by ";
 /// The health table's limit on a reason, in bytes.
 const REASON_MAX: usize = 1_024;
@@ -35,7 +36,8 @@ enum ReportOrigin {
 }
 
 impl ReportOrigin {
-    /// Reads the reason, since a report that an earlier process has left has no other sign of its origin.
+    /// Reads the reason, since a report that an earlier process has left has no other sign of its
+    /// origin.
     fn of(health: &Health) -> Self {
         if health.reason.starts_with(MARK) {
             Self::Balancer
@@ -107,7 +109,8 @@ fn report(fleet: &Fleet, name: &str, opinion: Option<Health>) {
         return;
     }
     if let Some(new) = opinion {
-        // A repeated report is written only if it must answer another node's. HAProxy's wording alone is no news.
+        // A repeated report is written only if it must answer another node's. HAProxy's wording
+        // alone is no news.
         let report = reported
             .filter(|old| is_same_result(old, &new))
             .unwrap_or(new);

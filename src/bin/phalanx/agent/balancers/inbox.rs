@@ -1,7 +1,8 @@
 //! Collects the names of changed backends for one driver, and decides when it is to look at them.
 //!
-//! An order is passed on at once. Other changes wait until the list has come to rest, because each look may cost the
-//! balancer time in proportion to its backends: listing them one by one would otherwise be quadratic.
+//! An order is passed on at once. Other changes wait until the list has come to rest, because each
+//! look may cost the balancer time in proportion to its backends: listing them one by one would
+//! otherwise be quadratic.
 
 use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
@@ -44,7 +45,8 @@ struct Unread {
 }
 
 impl Unread {
-    /// The time at which the changes are due, if the list must be at `rest` for that long. `None` without a change.
+    /// The time at which the changes are due, if the list must be at `rest` for that long. `None`
+    /// without a change.
     fn due_at(&self, rest: Duration) -> Option<Instant> {
         let (first, last) = self.span?;
         if self.has_order {

@@ -1,4 +1,5 @@
-//! Applies the fleet's state to the balancers on this host, and reports their health checks and open connections.
+//! Applies the fleet's state to the balancers on this host, and reports their health checks and
+//! open connections.
 
 mod address_ledger;
 mod bridge;
@@ -233,7 +234,8 @@ impl Balancers {
         all
     }
 
-    /// Returns a future that lets each driver report once more. A node that leaves is lost unless its balancers have stopped.
+    /// Returns a future that lets each driver report once more. A node that leaves is lost unless
+    /// its balancers have stopped.
     pub(super) fn last_look(&self) -> impl Future<Output = ()> + use<> {
         let LocalNode {
             cluster,
@@ -243,12 +245,14 @@ impl Balancers {
         } = self.node.clone();
         async move {
             leaving.send_replace(());
-            let _ = tokio::time::timeout(LAST_LOOK_MAX, leaving.closed()).await; // a busy driver's last report stands
+            // A busy driver's last report stands.
+            let _ = tokio::time::timeout(LAST_LOOK_MAX, leaving.closed()).await;
             fleet.share_record(&cluster);
         }
     }
 
-    /// Drives the balancers until the agent stops. They then keep their orders, and lose the fleet's verdicts.
+    /// Drives the balancers until the agent stops. They then keep their orders, and lose the
+    /// fleet's verdicts.
     pub(super) async fn run(self) {
         let mut all: JoinSet<()> = self.drivers.into_iter().map(DriverThread::run).collect();
         while all.join_next().await.is_some() {}

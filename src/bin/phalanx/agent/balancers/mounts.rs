@@ -1,6 +1,7 @@
 //! Finds out from Linux's `/proc` whether a process has one of the agent's files mounted by itself.
 //!
-//! The agent replaces a file by a rename. A mount of the file, unlike one of its directory, goes on showing the old one.
+//! The agent replaces a file by a rename. A mount of the file, unlike one of its directory, goes on
+//! showing the old one.
 
 use std::{
     fs,

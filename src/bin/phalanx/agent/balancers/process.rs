@@ -18,7 +18,8 @@ const FORKED_WITHOUT_EXEC: u32 = 0x40;
 /// A program forks at most twice on its way to a worker: into the background, and from the master.
 const FORKS_MAX: usize = 2;
 
-/// A running process. Its start time orders it, and distinguishes it from a later one with the same id.
+/// A running process. Its start time orders it, and distinguishes it from a later one with the same
+/// id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HostProcess {
     started: u64,
@@ -27,8 +28,9 @@ pub(super) struct HostProcess {
 
 /// Whether `shows` is true of a listing of the processes with a name that `is_wanted`.
 ///
-/// `/proc` is no snapshot. Between the listing and the reading, a process can fork and then exit or execute itself. Only its
-/// child has its command line then. So the processes are listed again until no new one has appeared.
+/// `/proc` is no snapshot. Between the listing and the reading, a process can fork and then exit or
+/// execute itself. Only its child has its command line then. So the processes are listed again
+/// until no new one has appeared.
 pub(super) fn in_any_listing(
     is_wanted: impl Fn(&str) -> bool,
     mut shows: impl FnMut(&[HostProcess]) -> bool,
@@ -106,7 +108,8 @@ impl HostProcess {
             .unwrap_or(self.id)
     }
 
-    /// The control group of a process that has ids of its own. Unlike its namespaces, any user can read that.
+    /// The control group of a process that has ids of its own. Unlike its namespaces, any user can
+    /// read that.
     pub(super) fn container(self) -> Option<String> {
         (self.own_id() != self.id)
             .then(|| fs::read_to_string(self.path("cgroup")).unwrap_or_default())

@@ -45,7 +45,8 @@ impl BalancerReport {
             .push(unused);
     }
 
-    /// Notes why a listed backend is missing from what the balancer has loaded, unless an order says so.
+    /// Notes why a listed backend is missing from what the balancer has loaded, unless an order
+    /// says so.
     pub(super) fn add_left_out(&mut self, target: &DesiredBackend, pool: &str) {
         let (cause, why) = match target.state {
             BackendState::Ready => (UnusedCause::Pending, "it is not loaded yet"),

@@ -1,7 +1,7 @@
 //! Applies the orders that name a backend in one pool (`api/web-1`) or by its address.
 //!
-//! The fleet knows such a scope only as a backend that is in no pool. So this module keeps the floor for it, and tells
-//! the fleet which servers it has taken out.
+//! The fleet knows such a scope only as a backend that is in no pool. So this module keeps the
+//! floor for it, and tells the fleet which servers it has taken out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,8 @@ fn is_scope_with_order(target: &DesiredBackend) -> bool {
         && (target.has_drain || target.is_ordered() || target.weight.is_some())
 }
 
-/// Whether the server's pool would cross its floor without the server and those that are `taken_out` already.
+/// Whether the server's pool would cross its floor without the server and those that are
+/// `taken_out` already.
 fn crosses_floor(fleet: &Fleet, taken_out: &[&PoolServer], server: &PoolServer) -> bool {
     let mut all: Vec<_> = taken_out
         .iter()
@@ -39,7 +40,8 @@ pub(super) struct Scopes {
     pub(super) obeyed: BTreeSet<InPool>,
     /// The scopes that the floor holds, each with the reason.
     pub(super) held: BTreeMap<String, String>,
-    /// False until the first call of `follow`. Its orders count as obeyed: someone may be rebooting those machines.
+    /// False until the first call of `follow`. Its orders count as obeyed: someone may be rebooting
+    /// those machines.
     has_begun: bool,
 }
 
@@ -115,7 +117,8 @@ impl Scopes {
             .cloned()
             .unwrap_or_else(|| DesiredBackend::named(&place.1));
         for order in orders {
-            // An entry with an address is a backend of its own that is named like a scope, and keeps its weight to itself.
+            // An entry with an address is a backend of its own that is named like a scope, and
+            // keeps its weight to itself.
             if order.address.is_none() && order.weight.is_some_and(|weight| weight > 0) {
                 backend.scope_weight = order.weight;
             }

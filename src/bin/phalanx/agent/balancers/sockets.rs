@@ -11,7 +11,8 @@ use std::{
 
 use super::{address_ledger::UpstreamConnection, process::HostProcess};
 
-/// The kernel returns whole rows until its page of at least 4 kB is full, so a shorter read has reached the end of a table.
+/// The kernel returns whole rows until its page of at least 4 kB is full, so a shorter read has
+/// reached the end of a table.
 const FULL_READ_MIN: usize = 3_500;
 
 /// The connections of these processes. Fails unless the agent runs as root or as their user.
@@ -27,8 +28,8 @@ pub(super) fn connections_of(
     Ok(open)
 }
 
-/// All connections in the network namespaces of these processes, or else in the agent's. The agent's own are left out,
-/// because its checks must not hold a drain.
+/// All connections in the network namespaces of these processes, or else in the agent's. The
+/// agent's own are left out, because its checks must not hold a drain.
 pub(super) fn connections_beside(
     processes: &[HostProcess],
 ) -> io::Result<BTreeSet<UpstreamConnection>> {
@@ -65,9 +66,11 @@ fn tables(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnection>>
 }
 
 fn read_namespace(process: HostProcess, open: &mut BTreeSet<UpstreamConnection>) -> io::Result<()> {
-    // A table is not a snapshot: while other sockets open and close, a read can repeat a row or miss one.
+    // A table is not a snapshot: while other sockets open and close, a read can repeat a row or
+    // miss one.
     for _ in 0..2 {
-        // A system may lack IPv6. Read first, because the second read shows that the process has not ended instead.
+        // A system may lack IPv6. Read first, because the second read shows that the process has
+        // not ended instead.
         open.extend(
             rows(&process.path("net/tcp6"))
                 .unwrap_or_default()
@@ -84,7 +87,8 @@ fn upstream(line: &str) -> Option<UpstreamConnection> {
     let mut fields = line.split_ascii_whitespace();
     let remote = fields.nth(2)?;
     let state = fields.next()?;
-    // ESTABLISHED, SYN_SENT, and half closed: FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT. Most rows of a balancer are none of them.
+    // ESTABLISHED, SYN_SENT, and half closed: FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT. Most rows of a
+    // balancer are none of them.
     if !matches!(state, "01" | "02" | "04" | "05" | "08") {
         return None;
     }
@@ -97,8 +101,9 @@ fn upstream(line: &str) -> Option<UpstreamConnection> {
 
 /// Reads a table up to the first short read.
 ///
-/// At a read after the end, the kernel walks the table again and returns as many rows as it has gained meanwhile. On a host
-/// whose connections in `TIME_WAIT` were growing, the end of the file came only after 50 s.
+/// At a read after the end, the kernel walks the table again and returns as many rows as it has
+/// gained meanwhile. On a host whose connections in `TIME_WAIT` were growing, the end of the file
+/// came only after 50 s.
 fn rows(path: &Path) -> io::Result<String> {
     let mut file = fs::File::open(path)?;
     let mut page = vec![0; 1 << 17];
@@ -123,11 +128,13 @@ fn inodes(process: HostProcess) -> io::Result<BTreeSet<u64>> {
     Ok(descriptors(process)?.iter().filter_map(inode).collect())
 }
 
-/// The numbers of a process's open files, each with the kernel's name for it. Only root and its user can read them.
+/// The numbers of a process's open files, each with the kernel's name for it. Only root and its
+/// user can read them.
 pub(super) fn descriptors(process: HostProcess) -> io::Result<Vec<(OsString, String)>> {
     let mut all = Vec::new();
     let files = match fs::read_dir(process.path("fd")) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(all), // it has just ended
+        // It has just ended.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(all),
         files => files?,
     };
     for file in files.flatten() {
@@ -155,7 +162,8 @@ fn address(text: &str) -> Option<SocketAddr> {
         .collect::<Option<Vec<_>>>()?
         .concat();
     let ip = match <[u8; 16]>::try_from(bytes) {
-        Ok(six) => IpAddr::from(six).to_canonical(), // dual-stack sockets show IPv4-mapped addresses
+        // dual-stack sockets show IPv4-mapped addresses.
+        Ok(six) => IpAddr::from(six).to_canonical(),
         Err(four) => <[u8; 4]>::try_from(four).ok()?.into(),
     };
     Some(SocketAddr::new(ip, port))

@@ -22,7 +22,8 @@ pub(super) type DesiredBackends = BTreeMap<String, Arc<DesiredBackend>>;
 )]
 pub(super) struct DesiredBackend {
     pub(super) name: String,
-    /// Whether the shared list has the backend. Others are known only from a check, a drain or a balancer.
+    /// Whether the shared list has the backend. Others are known only from a check, a drain or a
+    /// balancer.
     pub(super) is_listed: bool,
     /// The entry was removed, and only the floor keeps it.
     pub(super) is_leaving: bool,
@@ -31,7 +32,8 @@ pub(super) struct DesiredBackend {
     /// The host name of the listed address.
     pub(super) host: Option<String>,
     pub(super) weight: Option<u32>,
-    /// The weight of an order on one of the backend's scopes, which applies outside the listed pool too.
+    /// The weight of an order on one of the backend's scopes, which applies outside the listed pool
+    /// too.
     pub(super) scope_weight: Option<u32>,
     pub(super) zone: Option<String>,
     pub(super) pool: Option<String>,
@@ -158,7 +160,8 @@ impl DesiredBackend {
         self.pool.is_none() || self.pools().any(|own| own == pool)
     }
 
-    /// The backend once for each of its pools, with that one as `pool` and the state that it has there.
+    /// The backend once for each of its pools, with that one as `pool` and the state that it has
+    /// there.
     pub(super) fn in_each_pool(self: &Arc<Self>) -> Vec<Arc<Self>> {
         if self.other_pools.is_empty() {
             return vec![Arc::clone(self)];

@@ -1,7 +1,8 @@
 //! Gives each driver a thread of its own.
 //!
-//! A driver waits for the disk, and computes for tens of milliseconds at a large balancer. On the agent's workers that would
-//! delay commands, and the allocator would keep the memory of a poll once for each thread.
+//! A driver waits for the disk, and computes for tens of milliseconds at a large balancer. On the
+//! agent's workers that would delay commands, and the allocator would keep the memory of a poll
+//! once for each thread.
 
 use phalanx::for_command::task::boxed;
 use tokio::{
@@ -39,7 +40,8 @@ impl DriverThread {
                 runtime.block_on(life);
                 runtime.shutdown_background(); // a DNS lookup can block a thread for a long time
             }),
-            Err(_) => tokio::spawn(boxed(life)), // without spare file descriptors it shares the agent's workers
+            // Without spare file descriptors it shares the agent's workers.
+            Err(_) => tokio::spawn(boxed(life)),
         };
         let _ = prepared.await;
         Self { start, thread }

@@ -3,11 +3,13 @@
 //! A backend is drained once three facts hold. The drivers only gather them.
 //!
 //! 1. The process that serves has the order: the [`Gate`].
-//! 2. Nothing is open to any address of the backend. `address_ledger` assigns each connection to its backends.
-//! 3. No process lives that began before the order and could not be told. Such an *old worker* can always send one more
-//!    request: a retry, or an upload that it has buffered.
+//! 2. Nothing is open to any address of the backend. `address_ledger` assigns each connection to
+//!    its backends.
+//! 3. No process lives that began before the order and could not be told. Such an *old worker* can
+//!    always send one more request: a retry, or an upload that it has buffered.
 //!
-//! An agent that cannot see the balancer's processes proves neither of the last two, so a strict wait goes on.
+//! An agent that cannot see the balancer's processes proves neither of the last two, so a strict
+//! wait goes on.
 
 #[cfg(test)]
 mod tests;
@@ -21,13 +23,14 @@ use tokio::time::Instant;
 
 use super::address_ledger::{AddressLedger, UpstreamConnection};
 
-/// An old worker that has had no connection to a backend for this long holds only a strict wait. One stream to another
-/// backend can keep it alive for days.
+/// An old worker that has had no connection to a backend for this long holds only a strict wait.
+/// One stream to another backend can keep it alive for days.
 const QUIET: Duration = Duration::from_secs(30);
 /// Nothing is known of the time between two censuses that are further apart.
 const GAP_MAX: Duration = Duration::from_secs(10);
 
-/// Whether the process that serves can begin a request to a backend, from the best case to the worst.
+/// Whether the process that serves can begin a request to a backend, from the best case to the
+/// worst.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Gate {
     #[default]
@@ -46,7 +49,8 @@ impl Gate {
     }
 }
 
-/// A balancer's processes, and those of their connections that its driver does not count by the balancer's own figures.
+/// A balancer's processes, and those of their connections that its driver does not count by the
+/// balancer's own figures.
 #[derive(Default)]
 pub(super) struct Census {
     /// The ids of the processes whose state the driver reads back.
@@ -65,7 +69,8 @@ pub(super) struct Census {
 pub(super) struct DrainFacts {
     pub(super) gate: Gate,
     pub(super) open: u64,
-    /// An old worker that was not told, and the time for which it has had no connection to the backend.
+    /// An old worker that was not told, and the time for which it has had no connection to the
+    /// backend.
     pub(super) old_worker: Option<(u32, Duration)>,
 }
 
@@ -128,12 +133,14 @@ pub(super) struct Witness {
 struct DrainWorkers {
     /// The processes that had the order when they were last read back.
     told: BTreeSet<u32>,
-    /// The other old workers, each with the time since which it has had no connection to the backend.
+    /// The other old workers, each with the time since which it has had no connection to the
+    /// backend.
     quiet_since: BTreeMap<u32, Instant>,
 }
 
 impl Witness {
-    /// Takes a census. `is_loaded` if the serving processes have none but the ledger's listed addresses.
+    /// Takes a census. `is_loaded` if the serving processes have none but the ledger's listed
+    /// addresses.
     pub(super) fn count(&mut self, mut census: Census, is_loaded: bool, now: Instant) {
         let has_gap = self.counted_at.is_some_and(|before| now - before > GAP_MAX);
         self.counted_at = Some(now);
@@ -165,7 +172,8 @@ impl Witness {
         self.drains.retain(|target, _| stands(target));
     }
 
-    /// Completes the facts that a driver has read from the serving process with those of the last census.
+    /// Completes the facts that a driver has read from the serving process with those of the last
+    /// census.
     pub(super) fn complete(&mut self, target: &str, facts: &mut DrainFacts) {
         let Some(now) = self.counted_at else { return };
         let Census {

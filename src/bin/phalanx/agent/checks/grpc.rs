@@ -1,4 +1,5 @@
-//! Calls `grpc.health.v1.Health/Check`. Its two messages have one field each, which needs no library for protocol buffers.
+//! Calls `grpc.health.v1.Health/Check`. Its two messages have one field each, which needs no
+//! library for protocol buffers.
 
 use std::io;
 
@@ -27,7 +28,8 @@ pub(super) fn request(service: &str) -> Bytes {
     [&[0][..], &length.to_be_bytes(), &message].concat().into()
 }
 
-/// Succeeds if the call succeeds and answers `SERVING`. The server's own message is left out: it may quote a header.
+/// Succeeds if the call succeeds and answers `SERVING`. The server's own message is left out: it
+/// may quote a header.
 pub(super) async fn judge(mut reply: HttpReply) -> io::Result<()> {
     if reply.response.status() != StatusCode::OK {
         return Err(invalid(&format!(
@@ -60,7 +62,8 @@ fn code_in(headers: &HeaderMap) -> Option<u8> {
     headers.get("grpc-status")?.to_str().ok()?.parse().ok()
 }
 
-/// Decodes a body of exactly one uncompressed message. Skips the fields that later versions may add.
+/// Decodes a body of exactly one uncompressed message. Skips the fields that later versions may
+/// add.
 fn serving_status(body: &[u8]) -> Option<u64> {
     let (length, mut rest) = body.strip_prefix(&[0])?.split_first_chunk()?;
     if u32::try_from(rest.len()) != Ok(u32::from_be_bytes(*length)) {

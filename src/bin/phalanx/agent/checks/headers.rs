@@ -1,4 +1,5 @@
-//! Validates the request headers of a `[[check]]`. Their values may be secrets, so no error and no `Debug` shows one.
+//! Validates the request headers of a `[[check]]`. Their values may be secrets, so no error and no
+//! `Debug` shows one.
 
 use hyper::{
     HeaderMap,

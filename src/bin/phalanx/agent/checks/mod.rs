@@ -1,4 +1,5 @@
-//! The plan of the active health checks. Two agents in each zone check a backend and share the result with the fleet.
+//! The plan of the active health checks. Two agents in each zone check a backend and share the
+//! result with the fleet.
 
 mod grpc;
 mod headers;
@@ -116,7 +117,8 @@ impl CheckPlan for AgentChecks {
         check
     }
 
-    /// A quarter of the file descriptors is shared out, because the pools that were there earlier keep their larger shares.
+    /// A quarter of the file descriptors is shared out, because the pools that were there earlier
+    /// keep their larger shares.
     fn places(&self, pools: usize) -> usize {
         let descriptors = getrlimit(Resource::Nofile)
             .current

@@ -1,4 +1,5 @@
-//! Runs one TCP, HTTP or gRPC health check. Error texts are stable, so that a repeated failure is not a change.
+//! Runs one TCP, HTTP or gRPC health check. Error texts are stable, so that a repeated failure is
+//! not a change.
 //!
 //! An HTTP check uses HTTP/1.1 and follows no redirect. A gRPC check passes only on `SERVING`.
 
@@ -217,7 +218,8 @@ mod tests {
 
     use super::*;
 
-    /// Checks a server that sends `answer` unasked, and closes only if that is empty. Also returns the request.
+    /// Checks a server that sends `answer` unasked, and closes only if that is empty. Also returns
+    /// the request.
     async fn exchange(table: &str, answer: &[u8]) -> (Result<(), String>, String) {
         let settings = toml::from_str(&format!("interval = 30\ntimeout = 30\n{table}")).unwrap();
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,7 +1,7 @@
 //! Probes a backend, and blames it only for trouble that is its own.
 //!
-//! The node's own faults are a name that has never resolved, a lack of file descriptors or ports, and a missing route. The
-//! check then reports no result, and another agent takes over.
+//! The node's own faults are a name that has never resolved, a lack of file descriptors or ports,
+//! and a missing route. The check then reports no result, and another agent takes over.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Mutex, time::Duration};
 
@@ -16,8 +16,8 @@ use crate::agent::{clock, sync::lock};
 
 /// The number of other hosts that are tried to tell a silent backend from a lost route.
 const CONTROLS: usize = 4;
-/// Among more backends than this, controls come from a sample of this size, which is kept for a while. Otherwise each check
-/// of a node that is cut off would walk all backends.
+/// Among more backends than this, controls come from a sample of this size, which is kept for a
+/// while. Otherwise each check of a node that is cut off would walk all backends.
 const SAMPLE_LEN: usize = 64;
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(1);
 
@@ -55,8 +55,8 @@ impl Reached {
         &self.sample
     }
 
-    /// The backends to try when one is silent. They are on other hosts if there are any, and spread over all of them,
-    /// because neighbours often fail together.
+    /// The backends to try when one is silent. They are on other hosts if there are any, and spread
+    /// over all of them, because neighbours often fail together.
     fn controls(&mut self, silent: SocketAddr) -> Vec<SocketAddr> {
         let mut others = self.sample().to_vec();
         others.retain(|other| *other != silent);
@@ -83,7 +83,8 @@ impl Reach {
         }
     }
 
-    /// Tries other backends, and returns whether none answers either. The silence may then be this node's own.
+    /// Tries other backends, and returns whether none answers either. The silence may then be this
+    /// node's own.
     async fn probe_for_lost_route(&self, silent: SocketAddr, settings: &CheckSettings) -> bool {
         let controls = {
             let mut reached = lock(&self.0);

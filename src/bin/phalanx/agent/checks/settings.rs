@@ -23,7 +23,8 @@ use crate::{
     shown,
 };
 
-/// A bare number of seconds from here on was probably meant as milliseconds, which HAProxy and `[cluster]` count.
+/// A bare number of seconds from here on was probably meant as milliseconds, which HAProxy and
+/// `[cluster]` count.
 const SUSPICIOUS: Duration = Duration::from_secs(100);
 /// The most bytes of a body that are searched for the expected text.
 pub(super) const BODY_LEN_MAX: usize = 64 << 10;
@@ -255,7 +256,8 @@ impl CheckSettings {
         self.headers.get(HOST)?.to_str().ok()
     }
 
-    /// The name that each backend's certificate must have; `None` if that is the backend's own, or without TLS.
+    /// The name that each backend's certificate must have; `None` if that is the backend's own, or
+    /// without TLS.
     pub(super) fn server_name(&self) -> Option<&str> {
         self.tls
             .as_ref()?
@@ -284,8 +286,8 @@ pub(super) fn split(address: &str) -> (&str, Option<u16>) {
     parts.unwrap_or((address, None))
 }
 
-/// Brings an address into the form that [`split`] reads. One that resolves to nothing gives no result, so it blames no
-/// backend.
+/// Brings an address into the form that [`split`] reads. One that resolves to nothing gives no
+/// result, so it blames no backend.
 fn address_of(text: &str, port: Option<u16>) -> Result<String, String> {
     let (host, own_port) = split(text);
     if text.contains('/') || own_port.or(port).is_none() {

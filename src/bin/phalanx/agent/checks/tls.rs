@@ -1,8 +1,9 @@
-//! The TLS of checks: its settings, and its files, which are read again when they change. It shares nothing with the cluster's.
+//! The TLS of checks: its settings, and its files, which are read again when they change. It shares
+//! nothing with the cluster's.
 //!
-//! Checks use TLS 1.2 or 1.3. An unusable file or an expired client certificate keeps the agent from starting. If a renewed
-//! file is unusable, the agent warns and keeps the previous one. If the client certificate expires later, the checks report
-//! no result.
+//! Checks use TLS 1.2 or 1.3. An unusable file or an expired client certificate keeps the agent
+//! from starting. If a renewed file is unusable, the agent warns and keeps the previous one. If the
+//! client certificate expires later, the checks report no result.
 
 use std::{
     fmt, fs,
@@ -130,7 +131,8 @@ impl CheckTls {
         Ok(())
     }
 
-    /// Returns the configuration for a handshake. While the files are unusable, as in the middle of a renewal, it stays as it was.
+    /// Returns the configuration for a handshake. While the files are unusable, as in the middle of
+    /// a renewal, it stays as it was.
     pub(super) fn config(&self) -> Result<Arc<ClientConfig>, String> {
         let mut cache = lock(&self.cache.0);
         let loaded = match &mut *cache {
@@ -202,7 +204,8 @@ impl CheckTls {
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols.extend(self.alpn.map(Vec::from));
-        config.resumption = Resumption::disabled(); // a resumed session would hide a certificate that has expired
+        // A resumed session would hide a certificate that has expired.
+        config.resumption = Resumption::disabled();
         let at = clock::now();
         Ok(Loaded {
             config: config.into(),
@@ -222,7 +225,8 @@ impl CheckTls {
     ) -> Result<(CertifiedKey, Validity), String> {
         let no_certificate = || fault("cert", self.cert.as_deref(), NO_CERTIFICATE);
         let chain = certificates(cert).ok_or_else(no_certificate)?;
-        // rustls would compare the keys too, but refuses the certificates of version 1 that `openssl x509 -req` makes.
+        // rustls would compare the keys too, but refuses the certificates of version 1 that
+        // `openssl x509 -req` makes.
         let (_, own) = parse_x509_certificate(&chain[0]).map_err(|_| no_certificate())?;
         let key = PrivateKeyDer::from_pem_slice(key)
             .ok()
@@ -248,7 +252,8 @@ impl CheckTls {
         Ok((CertifiedKey::new(chain, key), validity))
     }
 
-    /// Every backend would refuse a client certificate that has expired, and none of them would be to blame.
+    /// Every backend would refuse a client certificate that has expired, and none of them would be
+    /// to blame.
     fn check_validity(&self, validity: Option<&Validity>) -> Result<(), String> {
         let Some(validity) = validity else {
             return Ok(());

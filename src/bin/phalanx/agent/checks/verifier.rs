@@ -16,11 +16,12 @@ use x509_parser::{certificate::Validity, parse_x509_certificate};
 
 /// The usual verifier, which also accepts a certificate that is itself one of the roots.
 ///
-/// `openssl req -x509` marks a self-signed certificate as an authority. webpki refuses that from a server; balancers do not.
+/// `openssl req -x509` marks a self-signed certificate as an authority. webpki refuses that from a
+/// server; balancers do not.
 #[derive(Debug)]
 pub(super) struct BackendVerifier {
-    /// `None` with `tls.skip-verify`. The handshake's signature then proves nothing either, and webpki could not check that
-    /// of a certificate of version 1.
+    /// `None` with `tls.skip-verify`. The handshake's signature then proves nothing either, and
+    /// webpki could not check that of a certificate of version 1.
     usual: Option<Arc<WebPkiServerVerifier>>,
     schemes: Vec<SignatureScheme>,
     roots: Vec<CertificateDer<'static>>,

@@ -1,7 +1,7 @@
 //! Lets hyper talk to the shell scripts and small servers that answer health checks.
 //!
-//! They answer before they are asked, state a wrong length, never end their headers, or close TLS without notice. Balancers
-//! accept that, and hyper alone does not.
+//! They answer before they are asked, state a wrong length, never end their headers, or close TLS
+//! without notice. Balancers accept that, and hyper alone does not.
 
 use std::{
     io,

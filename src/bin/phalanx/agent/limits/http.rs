@@ -1,7 +1,7 @@
 //! Answers nginx's `auth_request`, Traefik's `forwardAuth` and Caddy's `forward_auth`.
 //!
-//! All options are in the path, the only part of such a request that a client cannot influence: by default the
-//! balancers pass on its headers, and Caddy also its query.
+//! All options are in the path, the only part of such a request that a client cannot influence: by
+//! default the balancers pass on its headers, and Caddy also its query.
 
 use std::{convert::Infallible, net::IpAddr, time::Duration};
 
@@ -109,7 +109,8 @@ fn parse(
     ))
 }
 
-/// A header's value, empty if it is missing. Two are refused, because the backend might read the other one.
+/// A header's value, empty if it is missing. Two are refused, because the backend might read the
+/// other one.
 fn only_value<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<&'a [u8], String> {
     let mut values = headers.get_all(name).iter().map(HeaderValue::as_bytes);
     match (values.next(), values.next()) {
@@ -118,8 +119,8 @@ fn only_value<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<&'a [u8],
     }
 }
 
-/// The last address in `X-Forwarded-For` that is not a trusted proxy's. The balancer wrote the last one, and each trusted
-/// proxy the one before its own. The client may have written the others.
+/// The last address in `X-Forwarded-For` that is not a trusted proxy's. The balancer wrote the last
+/// one, and each trusted proxy the one before its own. The client may have written the others.
 fn client(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, &'static str> {
     let lines = headers.get_all("x-forwarded-for").iter().rev();
     let mut client = None;
@@ -135,7 +136,8 @@ fn client(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, &'static
     )
 }
 
-/// The answer has no body: nginx does not read one, and would close the connection instead of reusing it.
+/// The answer has no body: nginx does not read one, and would close the connection instead of
+/// reusing it.
 fn answer(ruling: Option<Ruling>, denial: StatusCode) -> Response<String> {
     let mut response = Response::default();
     let Some(ruling) = ruling else {

@@ -1,4 +1,5 @@
-//! The key that rules are matched against: `DOMAIN/NAME=VALUE`, with a pair for each property of the request.
+//! The key that rules are matched against: `DOMAIN/NAME=VALUE`, with a pair for each property of
+//! the request.
 //!
 //! All balancers get the same form, so one rule and one bucket cover a fleet of different ones.
 
@@ -12,7 +13,8 @@ use phalanx::lb::client_key;
 /// The name of the entry that has the client's address.
 pub(super) const CLIENT: &str = "remote_address";
 
-/// Joins a domain and its entries. Values may come from clients, so `=` is escaped: no value can pose as an entry.
+/// Joins a domain and its entries. Values may come from clients, so `=` is escaped: no value can
+/// pose as an entry.
 pub(super) fn of<'a>(
     domain: &str,
     entries: impl IntoIterator<Item = (&'a str, impl AsRef<[u8]>)>,

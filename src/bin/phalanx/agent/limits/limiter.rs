@@ -36,7 +36,8 @@ pub(super) struct KeyCheck {
     pub(super) rate: Option<Rate>,
 }
 
-/// The decision of the rule that denies a key for longest, or else of the rule with the fewest tokens left.
+/// The decision of the rule that denies a key for longest, or else of the rule with the fewest
+/// tokens left.
 pub(super) struct Ruling {
     #[cfg_attr(
         not(feature = "envoy-limits"),
@@ -73,7 +74,8 @@ impl Limiter {
         }
     }
 
-    /// Decides a request whose balancer gives up after `timeout`. Returns a ruling for each key that has a limit.
+    /// Decides a request whose balancer gives up after `timeout`. Returns a ruling for each key
+    /// that has a limit.
     pub(super) async fn check(
         &self,
         keys: &[KeyCheck],
@@ -156,8 +158,8 @@ impl Limiter {
         }
     }
 
-    /// The buckets of a request. One that several keys lead to is charged once, with the highest of their costs.
-    /// `uncharged` gets each unlimited rule, and `None` for each key without a rule.
+    /// The buckets of a request. One that several keys lead to is charged once, with the highest of
+    /// their costs. `uncharged` gets each unlimited rule, and `None` for each key without a rule.
     fn draws(&self, keys: &[KeyCheck], uncharged: impl Fn(&str, Option<&str>)) -> Vec<BucketDraw> {
         let mut draws = BTreeMap::new();
         for (at, KeyCheck { key, cost, rate }) in keys.iter().enumerate() {
@@ -174,7 +176,8 @@ impl Limiter {
                     uncharged(key, Some(&name));
                     continue;
                 }
-                // Two routes may give one key different overrides, which are not one limit that keeps changing.
+                // Two routes may give one key different overrides, which are not one limit that
+                // keeps changing.
                 let charge = match &*name {
                     OVERRIDE => Charge::new(rule.bucket(&name, key), rule.rate),
                     _ => rule.charge(&name, key),
@@ -239,7 +242,8 @@ impl Limiter {
     }
 }
 
-/// The longest wait for other nodes. A quarter of the balancer's `timeout` is left for the way there and back.
+/// The longest wait for other nodes. A quarter of the balancer's `timeout` is left for the way
+/// there and back.
 fn wait(setting: Option<Duration>, usual: Duration, timeout: Option<Duration>) -> Duration {
     let wait = setting.unwrap_or(usual);
     timeout.map_or(wait, |timeout| wait.min(timeout / 4 * 3))
@@ -264,7 +268,8 @@ impl Ruling {
         }
     }
 
-    /// The `Retry-After` of a denial in seconds, rounded up so that a client that obeys is not early.
+    /// The `Retry-After` of a denial in seconds, rounded up so that a client that obeys is not
+    /// early.
     pub(super) fn retry_after(&self) -> Option<u64> {
         let Decision::Denied { retry_after } = self.decision else {
             return None;
@@ -272,7 +277,8 @@ impl Ruling {
         Some(whole_seconds(retry_after).max(1))
     }
 
-    /// The `X-RateLimit-Reset` in seconds: until the bucket is full, or until a denied request would pass.
+    /// The `X-RateLimit-Reset` in seconds: until the bucket is full, or until a denied request
+    /// would pass.
     pub(super) fn reset(&self) -> u64 {
         self.retry_after()
             .unwrap_or_else(|| whole_seconds(self.rate.time_to_fill(self.remaining())))

@@ -43,7 +43,8 @@ pub(super) enum Dialect {
 }
 
 impl Dialect {
-    /// Binds a port without listening, so that balancers are refused instead of kept waiting while the node starts.
+    /// Binds a port without listening, so that balancers are refused instead of kept waiting while
+    /// the node starts.
     pub(super) fn bind(self, address: SocketAddr) -> Result<TcpSocket, String> {
         bound_socket(address).map_err(|error| self.cannot_listen(address, &error))
     }
@@ -127,7 +128,8 @@ impl LimitPorts {
         self.limits.clone()
     }
 
-    /// Listens on all ports. Shutting the returned tasks down closes the ports and their connections.
+    /// Listens on all ports. Shutting the returned tasks down closes the ports and their
+    /// connections.
     pub(super) fn listen(self) -> Result<JoinSet<()>, String> {
         let Self {
             cluster,

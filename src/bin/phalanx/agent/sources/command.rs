@@ -15,14 +15,16 @@ use crate::{
 
 /// The longest output, in bytes: 400 for each backend of a full list.
 const OUTPUT_MAX: usize = 8 << 20;
-/// The bytes that are kept of the end of the standard error, and the characters of its last line that are shown.
+/// The bytes that are kept of the end of the standard error, and the characters of its last line
+/// that are shown.
 const ERRORS_MAX: usize = 16 << 10;
 const SHOWN_MAX: usize = 300;
-/// Once the command has ended, a pipe that is silent for this long counts as closed. A child in the background may keep
-/// it open, as the master of `ssh`'s `ControlPersist` does.
+/// Once the command has ended, a pipe that is silent for this long counts as closed. A child in the
+/// background may keep it open, as the master of `ssh`'s `ControlPersist` does.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// Returns the output of a command that succeeds within `limit`. Dropping the future ends the command.
+/// Returns the output of a command that succeeds within `limit`. Dropping the future ends the
+/// command.
 pub(super) async fn run(line: &str, dir: &Path, limit: Duration) -> Result<Vec<u8>, String> {
     match output_of(line, dir, limit).await {
         Ok(output) => Ok(output),
@@ -68,7 +70,8 @@ async fn bounded(
     )))
 }
 
-/// The last line after a colon, or nothing. A child that goes on writing there after the command's end is not waited for.
+/// The last line after a colon, or nothing. A child that goes on writing there after the command's
+/// end is not waited for.
 async fn last_line(
     mut pipe: impl AsyncRead + Unpin,
     ended: &watch::Receiver<bool>,

@@ -1,6 +1,8 @@
-//! Runs the `[[source]]` tables: asks DNS or a command at intervals, and lets the elected agent follow the answer.
+//! Runs the `[[source]]` tables: asks DNS or a command at intervals, and lets the elected agent
+//! follow the answer.
 //!
-//! An error is never an empty list: the agent then changes nothing, and lets another agent take over.
+//! An error is never an empty list: the agent then changes nothing, and lets another agent take
+//! over.
 
 mod command;
 mod output;
@@ -91,7 +93,8 @@ fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredB
             "DNS has more than {BACKENDS_MAX} addresses, which is the limit"
         ));
     }
-    // In DNS, a weight of 0 means "seldom", or "alike" if all have it. In the list it would switch the backend off.
+    // In DNS, a weight of 0 means "seldom", or "alike" if all have it. In the list it would switch
+    // the backend off.
     let has_weights = answer.found.values().any(|weight| *weight > 0);
     let mut found = Vec::new();
     for (at, weight) in &answer.found {
@@ -102,12 +105,14 @@ fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredB
         }
         found.push(backend);
     }
-    found.dedup_by(|later, first| later.name == first.name); // `port` can make two records one backend
+    // `port` can make two records one backend.
+    found.dedup_by(|later, first| later.name == first.name);
     Ok(found)
 }
 
 impl Fetched {
-    /// The backends that were found. Fails if the question for IPv4 has failed and a listed IPv4 address is missing.
+    /// The backends that were found. Fails if the question for IPv4 has failed and a listed IPv4
+    /// address is missing.
     fn whole(&self, follower: &SourceFollower) -> Result<&[DeclaredBackend], String> {
         let found = self.found.as_ref()?;
         let Some(fault) = &self.v4_fault else {

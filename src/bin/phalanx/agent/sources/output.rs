@@ -1,4 +1,5 @@
-//! Reads a command's output, which has a line `[NAME] ADDRESS [KEY=VALUE…]` for each backend. One wrong line refuses all.
+//! Reads a command's output, which has a line `[NAME] ADDRESS [KEY=VALUE…]` for each backend. One
+//! wrong line refuses all.
 
 use std::{
     collections::BTreeMap,

@@ -188,7 +188,8 @@ fn span(key: &str, given: Option<GivenDuration>, default: Duration) -> Result<Du
 }
 
 impl SourceSettings {
-    /// A backend of this source, named after its address. Every balancer accepts the characters of that name.
+    /// A backend of this source, named after its address. Every balancer accepts the characters of
+    /// that name.
     pub(super) fn backend_at(&self, address: String) -> DeclaredBackend {
         let mut backend = self.common.clone();
         backend.name = format!(

@@ -1,4 +1,5 @@
-//! Connects the sessions, the local tables and the replicas. Bytes, records and time go in; bytes and records come out.
+//! Connects the sessions, the local tables and the replicas. Bytes, records and time go in; bytes
+//! and records come out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,8 @@ use super::{
 
 /// The time for which a disconnected HAProxy's entries count. It redials within about two seconds.
 const RECONNECT: Millis = 3_000;
-/// Two processes that share a name for longer than this are not the old and the new one of a reload.
+/// Two processes that share a name for longer than this are not the old and the new one of a
+/// reload.
 const OVERLAP_MAX: Millis = 10_000;
 
 pub(super) struct Aggregator {
@@ -113,7 +115,8 @@ impl Aggregator {
         }
     }
 
-    /// Applies a record from the cluster, or its removal. This node's own records are known, or of an earlier run.
+    /// Applies a record from the cluster, or its removal. This node's own records are known, or of
+    /// an earlier run.
     pub(super) fn apply(
         &mut self,
         node: NodeId,

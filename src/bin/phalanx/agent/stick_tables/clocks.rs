@@ -1,7 +1,7 @@
 //! Estimates each agent's clock, and decides whose entries count.
 //!
-//! A rate decays from the moment when it was counted, however late its record arrives. Wall clocks cannot give that
-//! moment: a skew of two seconds would erase every rate with a period of one.
+//! A rate decays from the moment when it was counted, however late its record arrives. Wall clocks
+//! cannot give that moment: a skew of two seconds would erase every rate with a period of one.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,8 @@ use phalanx::NodeId;
 
 use super::{layout::Millis, records::ClockReading};
 
-/// The time without a clock record after which a live node stops counting: it may have restarted without a peer.
+/// The time without a clock record after which a live node stops counting: it may have restarted
+/// without a peer.
 const SILENCE_MAX: Millis = 15_000;
 /// A correction above this is worth sending the sums again.
 const TOLERANCE: Millis = 100;
@@ -40,7 +41,8 @@ impl AgentClocks {
             .get_mut(node)
             .filter(|known| known.run == reading.run)
         {
-            // Lets the minimum rise, to follow a slow clock or one that stood still with its suspended host.
+            // Lets the minimum rise, to follow a slow clock or one that stood still with its
+            // suspended host.
             let excess = now
                 .saturating_sub(reading.time)
                 .saturating_sub(known.offset);

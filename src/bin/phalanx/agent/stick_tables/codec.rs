@@ -1,7 +1,8 @@
 //! Encodes and decodes HAProxy's peers protocol, version 2.1, without I/O.
 //!
-//! A connection begins with three lines of text. Each message then has a class and a type of one byte each and, from
-//! type 128 on, a length and a body. Updates belong to the table that their sender defined last.
+//! A connection begins with three lines of text. Each message then has a class and a type of one
+//! byte each and, from type 128 on, a length and a body. Updates belong to the table that their
+//! sender defined last.
 
 use super::layout::{
     DATA_TYPES, ELEMENTS_MAX, SERVER_KEY, STRING, StickKey, StoredType, TableLayout,
@@ -71,14 +72,16 @@ pub(super) enum PeerMessage {
 pub(super) struct EntryUpdate {
     /// `None` stands for the previous id plus one.
     pub(super) id: Option<u32>,
-    /// Milliseconds until the entry expires. HAProxy sends it only in a resync; `None` stands for the table's `expire`.
+    /// Milliseconds until the entry expires. HAProxy sends it only in a resync; `None` stands for
+    /// the table's `expire`.
     pub(super) lifetime: Option<u32>,
     pub(super) key: StickKey,
     /// Decoding keeps only the numbers of summed types.
     pub(super) numbers: Vec<u64>,
 }
 
-/// Takes the opening lines from `input` and returns the sender's name, or `None` if they are incomplete.
+/// Takes the opening lines from `input` and returns the sender's name, or `None` if they are
+/// incomplete.
 pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerFault> {
     if input
         .iter()
@@ -106,7 +109,8 @@ pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerFaul
     .map(Some)
 }
 
-/// Takes one message from `input`, or nothing if it is incomplete. `table` is the sender's current table.
+/// Takes one message from `input`, or nothing if it is incomplete. `table` is the sender's current
+/// table.
 pub(super) fn decode(
     input: &mut &[u8],
     table: Option<&TableLayout>,
@@ -237,7 +241,8 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Reads HAProxy's variable-length integer, in which the continuation bits count towards the value.
+    /// Reads HAProxy's variable-length integer, in which the continuation bits count towards the
+    /// value.
     fn number<T: TryFrom<u128>>(&mut self) -> Result<T, PeerFault> {
         let mut number = 0;
         for shift in [0, 4, 11, 18, 25, 32, 39, 46, 53, 60] {

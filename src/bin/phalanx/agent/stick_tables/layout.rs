@@ -12,7 +12,8 @@ pub(super) type StickKey = Arc<[u8]>;
 pub(super) const GPT0: u8 = 1;
 pub(super) const CONN_CUR: u8 = 6;
 pub(super) const SERVER_KEY: u8 = 19;
-/// The number of data types in HAProxy 3.4. Later ones follow these in every message, so they can be left unread.
+/// The number of data types in HAProxy 3.4. Later ones follow these in every message, so they can
+/// be left unread.
 pub(super) const DATA_TYPES: u8 = 27;
 /// HAProxy's limit on the elements of an array.
 pub(super) const ELEMENTS_MAX: u8 = 100;
@@ -20,7 +21,8 @@ pub(super) const ELEMENTS_MAX: u8 = 100;
 /// The only key type of variable length.
 pub(super) const STRING: u8 = 6;
 
-/// The endings of the names of tables that receive sums: with and without the receiver's own counts.
+/// The endings of the names of tables that receive sums: with and without the receiver's own
+/// counts.
 const FLEET: &str = "_fleet";
 const OTHERS: &str = "_others";
 
@@ -137,7 +139,8 @@ impl TableLayout {
     }
 }
 
-/// Identifies the tables of all balancers that are added up, and the tables that receive their sums.
+/// Identifies the tables of all balancers that are added up, and the tables that receive their
+/// sums.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct TableFamily {
     pub(super) name: String,

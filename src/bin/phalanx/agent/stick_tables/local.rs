@@ -1,7 +1,8 @@
 //! The agent's copy of one table of a local HAProxy, and the assignment of its entries to pages.
 //!
-//! Changed entries move together to the emptiest page, as in a log-structured store. Traffic thus follows the rate of
-//! changes, whereas with a fixed page for each key every change would resend its unchanged neighbours.
+//! Changed entries move together to the emptiest page, as in a log-structured store. Traffic thus
+//! follows the rate of changes, whereas with a fixed page for each key every change would resend
+//! its unchanged neighbours.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -20,12 +21,15 @@ const PAGE_ENTRIES_MAX: usize = 256;
 const PAGE_BYTES_MAX: usize = 128 * 1_024;
 /// Up to this many pages, changes get an empty one.
 const SPARSE_PAGES: usize = 256;
-/// Limits on the work of one flush. The rest waits, and further changes of a waiting entry cost nothing.
+/// Limits on the work of one flush. The rest waits, and further changes of a waiting entry cost
+/// nothing.
 const CHANGES_PER_FLUSH: usize = 2_048;
 const REWRITES_PER_FLUSH: usize = 8;
-/// The delay before a page is rewritten without its outdated entries, so that one rewrite covers many.
+/// The delay before a page is rewritten without its outdated entries, so that one rewrite covers
+/// many.
 const CLEANUP: Millis = 5_000;
-/// The lifetime of an entry that does not expire: 35 years. Being finite, it keeps such entries in the order of use.
+/// The lifetime of an entry that does not expire: 35 years. Being finite, it keeps such entries in
+/// the order of use.
 const FOREVER: Millis = 1 << 40;
 
 pub(super) struct LocalTable {
@@ -103,7 +107,8 @@ impl LocalTable {
             key = old.entry.key.clone();
             page = old.page;
             self.expiry.remove(&(old.entry.expires, key.clone()));
-            // The published copy must not outlive its successor, or a node that joins later would count it.
+            // The published copy must not outlive its successor, or a node that joins later would
+            // count it.
             if old.entry.expires > expires
                 && let Some(page) = page
             {
@@ -153,7 +158,8 @@ impl LocalTable {
         self.drop_before(u64::MAX, now);
     }
 
-    /// Returns the pages to publish, with their numbers. The record of an empty page is to be removed.
+    /// Returns the pages to publish, with their numbers. The record of an empty page is to be
+    /// removed.
     pub(super) fn flush(&mut self, now: Millis) -> Vec<(usize, Vec<Arc<StickEntry>>)> {
         while self
             .expiry
@@ -230,7 +236,8 @@ impl LocalTable {
         numbers
     }
 
-    /// Finds or adds a page that is at most a quarter full, which bounds both resent entries and the number of pages.
+    /// Finds or adds a page that is at most a quarter full, which bounds both resent entries and
+    /// the number of pages.
     fn emptiest_page(&mut self, capacity: usize) -> usize {
         let resent_max = if self.pages.len() < SPARSE_PAGES {
             0

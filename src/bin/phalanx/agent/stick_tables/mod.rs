@@ -1,17 +1,19 @@
-//! Makes the agent a peer of its balancers: each stick table `NAME` comes back as `NAME_fleet`, with the fleet's sums.
+//! Makes the agent a peer of its balancers: each stick table `NAME` comes back as `NAME_fleet`,
+//! with the fleet's sums.
 //!
-//! `NAME_others` gets the sums without HAProxy's own counts. A rule that adds it to `NAME` sees its own requests at once,
-//! whereas a flood passes a rule on `NAME_fleet` until the next sum arrives.
+//! `NAME_others` gets the sums without HAProxy's own counts. A rule that adds it to `NAME` sees its
+//! own requests at once, whereas a flood passes a rule on `NAME_fleet` until the next sum arrives.
 //!
-//! When an agent dies, its counts leave the other balancers' sums. HAProxy does not send `clear table`, so the sums keep those
-//! counts until they change or expire.
+//! When an agent dies, its counts leave the other balancers' sums. HAProxy does not send
+//! `clear table`, so the sums keep those counts until they change or expire.
 //!
 //! ```text
 //! HAProxy → session → local table → pages → (cluster) → replicas → sum → session → HAProxy
 //! ```
 //!
-//! Agents share each HAProxy's absolute counts, never increments, so nothing that is repeated counts twice. This file
-//! has the sockets and the clock; everything below [`Aggregator`] is free of I/O.
+//! Agents share each HAProxy's absolute counts, never increments, so nothing that is repeated
+//! counts twice. This file has the sockets and the clock; everything below [`Aggregator`] is free
+//! of I/O.
 
 mod aggregator;
 mod clocks;
@@ -53,13 +55,16 @@ pub(super) use self::settings::StickTableSettings;
 use self::{aggregator::Aggregator, codec::PeerFault, layout::Millis, records::StickRecord};
 use super::{clock, sync::lock};
 
-/// The interval at which changes are published and sums are sent. A count waits for one at each end.
+/// The interval at which changes are published and sums are sent. A count waits for one at each
+/// end.
 const TICK: Duration = Duration::from_millis(20);
-/// The pause after a short read. HAProxy writes once for each request, and each read costs a wake-up.
+/// The pause after a short read. HAProxy writes once for each request, and each read costs a
+/// wake-up.
 const READ_PAUSE: Duration = Duration::from_millis(5);
 /// The limit on each read and write. An idle HAProxy sends a heartbeat every three seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
-/// The longest wait for the other agents' entries, without which a restarted agent would lower HAProxy's sums.
+/// The longest wait for the other agents' entries, without which a restarted agent would lower
+/// HAProxy's sums.
 const SYNC_MAX: Duration = Duration::from_secs(1);
 /// Further connections wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 64;
@@ -136,7 +141,8 @@ impl StickTables {
         }
     }
 
-    /// Writes records in the order of their keys, until the node's send queue is full. The rest stays in `unsent`.
+    /// Writes records in the order of their keys, until the node's send queue is full. The rest
+    /// stays in `unsent`.
     fn write_unsent(&self, unsent: &mut BTreeMap<String, Option<StickRecord>>) {
         while let Some(first) = unsent.first_entry() {
             let has_room = self.write(first.key(), first.get().as_ref());

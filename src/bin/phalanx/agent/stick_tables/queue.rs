@@ -4,7 +4,8 @@ use std::collections::{BTreeSet, HashMap};
 
 use super::layout::{Millis, StickKey};
 
-/// Live changes are queued this far in the past, so that they overtake a resync without starving it.
+/// Live changes are queued this far in the past, so that they overtake a resync without starving
+/// it.
 pub(super) const HEAD_START: Millis = 5_000;
 
 #[derive(Default)]

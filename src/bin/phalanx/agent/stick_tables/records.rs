@@ -1,7 +1,7 @@
 //! The records in which agents share their balancers' entries.
 //!
-//! A record per entry would cost 150 bytes of overhead for each change, and leave a tombstone for each client ever seen.
-//! Entries therefore travel in pages, under a bounded set of record keys.
+//! A record per entry would cost 150 bytes of overhead for each change, and leave a tombstone for
+//! each client ever seen. Entries therefore travel in pages, under a bounded set of record keys.
 
 use std::{sync::Arc, time::Duration};
 
@@ -41,7 +41,8 @@ pub(super) struct ClockReading {
     pub(super) time: Millis,
 }
 
-/// Some entries of one table of one HAProxy. If several pages have a key, the page written last counts.
+/// Some entries of one table of one HAProxy. If several pages have a key, the page written last
+/// counts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct EntryPage {
     pub(super) written: ClockReading,

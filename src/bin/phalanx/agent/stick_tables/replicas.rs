@@ -14,7 +14,8 @@ use super::{
     sum::Summand,
 };
 
-/// The time for which a replaced page's entries still count: they may have moved to a page that is yet to arrive.
+/// The time for which a replaced page's entries still count: they may have moved to a page that is
+/// yet to arrive.
 const GRACE: Millis = 1_000;
 
 /// A node, its run, and the name of one of its balancers.
@@ -99,7 +100,8 @@ impl TableReplicas {
             .flat_map(HashMap::keys)
     }
 
-    /// The entries that count for a key, at most one of each HAProxy, and none of the local one named `except`.
+    /// The entries that count for a key, at most one of each HAProxy, and none of the local one
+    /// named `except`.
     pub(super) fn summands(
         &self,
         table: &TableFamily,

@@ -1,4 +1,5 @@
-//! The state of one connection from HAProxy: handshake, resyncs, acknowledgements, and the sums that it is yet to get.
+//! The state of one connection from HAProxy: handshake, resyncs, acknowledgements, and the sums
+//! that it is yet to get.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ use super::{
 pub(super) const TABLES_MAX: usize = 256;
 /// HAProxy closes a connection that is silent for five seconds.
 const HEARTBEAT: Millis = 2_000;
-/// The pause before a partial resync is repeated. HAProxy never pushes the entries that it inherits in a reload.
+/// The pause before a partial resync is repeated. HAProxy never pushes the entries that it inherits
+/// in a reload.
 const RESYNC_RETRY: Millis = 500;
 /// Sums computed for each table in one call, during which other connections wait.
 const SUMS_PER_TRANSMIT: usize = 512;
@@ -72,7 +74,8 @@ impl PeerSession {
         self.tables.values().map(|table| &table.layout)
     }
 
-    /// Consumes bytes from HAProxy, and calls `handle` with its name and the events of the tables that it counts in.
+    /// Consumes bytes from HAProxy, and calls `handle` with its name and the events of the tables
+    /// that it counts in.
     pub(super) fn receive(
         &mut self,
         bytes: &[u8],
@@ -150,8 +153,9 @@ impl PeerSession {
         out.0
     }
 
-    /// Lets the sum of `conn_cur` use a table's `gpt0`, unless the counting table has a `gpt0` of its own: the receiving
-    /// table is then a copy of its line, and rules read that field as a flag.
+    /// Lets the sum of `conn_cur` use a table's `gpt0`, unless the counting table has a `gpt0` of
+    /// its own: the receiving table is then a copy of its line, and rules read that field as a
+    /// flag.
     fn assign_gpt0(&mut self, replicas: &TableReplicas, now: Millis) {
         if !self.has_new_tables {
             return;
@@ -185,7 +189,8 @@ impl PeerSession {
 
     fn on_signal(&mut self, signal: PeerSignal, now: Millis) -> Option<SessionEvent<'_>> {
         let reply = match signal {
-            // HAProxy holds back its updates until it has this answer. Every session gets all sums anyway.
+            // HAProxy holds back its updates until it has this answer. Every session gets all sums
+            // anyway.
             PeerSignal::ResyncRequest => PeerSignal::ResyncFinished,
             PeerSignal::ResyncFinished => {
                 self.is_resynced = true;
@@ -248,7 +253,8 @@ impl PeerSession {
             table.unacknowledged = update.id;
         }
         if let Some(sums) = &mut table.sums {
-            sums.queue(&update.key, now); // a sum from an earlier session, whose summands may be gone
+            // A sum from an earlier session, whose summands may be gone.
+            sums.queue(&update.key, now);
         }
         table
             .layout
@@ -288,7 +294,8 @@ impl Sums {
     }
 
     fn queue(&mut self, key: &StickKey, due: Millis) {
-        // HAProxy would cut a longer string, and so overwrite another key's sum. `key_len` includes a closing NUL.
+        // HAProxy would cut a longer string, and so overwrite another key's sum. `key_len` includes
+        // a closing NUL.
         let fits = self
             .family
             .key_len

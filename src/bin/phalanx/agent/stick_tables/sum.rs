@@ -1,9 +1,10 @@
 //! Adds up the entries that several balancers have for one key.
 //!
-//! HAProxy keeps a rate as three numbers: the age of the current period, its count, and the previous period's count. It
-//! reads them as `current + previous × (1 − age / period)`. Periods begin at different times in each HAProxy, so the
-//! counts cannot simply be added. But the sum falls in a straight line until the first of the periods ends, and one
-//! triple describes that line exactly.
+//! HAProxy keeps a rate as three numbers: the age of the current period, its count, and the
+//! previous period's count. It reads them as `current + previous × (1 − age / period)`. Periods
+//! begin at different times in each HAProxy, so the counts cannot simply be added. But the sum
+//! falls in a straight line until the first of the periods ends, and one triple describes that line
+//! exactly.
 
 use super::layout::{self, CONN_CUR, GPT0, StoredType, TableLayout};
 
@@ -52,7 +53,8 @@ impl EntrySum {
             sum.expire_in((table.expire / 2).into());
         }
         for stored in &table.types {
-            // HAProxy ignores a peer's conn_cur unless the table is `recv-only`, which needs version 3.2.
+            // HAProxy ignores a peer's conn_cur unless the table is `recv-only`, which needs
+            // version 3.2.
             let id = if stored.id == GPT0 {
                 CONN_CUR
             } else {
@@ -126,7 +128,8 @@ struct Rate {
 impl Rate {
     /// The state of a rate `delay` after it was sent, or `None` if it has fallen to zero.
     fn after(delay: u64, [age, current, previous]: [u64; 3], period: u32) -> Option<Self> {
-        // The age is negative, in 32 bits, if the thread that sent it lags behind the one that began the period.
+        // The age is negative, in 32 bits, if the thread that sent it lags behind the one that
+        // began the period.
         let age = if age > u64::from(u32::MAX - 1_000) {
             delay
         } else {

@@ -1,7 +1,8 @@
 //! The gauges of backends, pools, drains, balancers and limit rules, written anew for each scrape.
 //!
-//! The recorder keeps a series for ever. These bypass it, so that a removed pool or balancer leaves the page, and its
-//! alert ends. All values come from this node's replica: a scrape asks no other node.
+//! The recorder keeps a series for ever. These bypass it, so that a removed pool or balancer leaves
+//! the page, and its alert ends. All values come from this node's replica: a scrape asks no other
+//! node.
 
 use std::fmt::{Display, Write as _};
 
@@ -171,7 +172,8 @@ impl GaugePage {
     }
 }
 
-/// Escapes a label's value. Names come from peers, and one malformed line makes Prometheus drop the whole scrape.
+/// Escapes a label's value. Names come from peers, and one malformed line makes Prometheus drop the
+/// whole scrape.
 fn escaped(value: &str) -> String {
     value
         .replace('\\', r"\\")

@@ -1,4 +1,5 @@
-//! The agent's read-only HTTP server for metrics and the live view, with its host check and connection limits.
+//! The agent's read-only HTTP server for metrics and the live view, with its host check and
+//! connection limits.
 
 mod gauges;
 mod metrics;
@@ -42,14 +43,14 @@ use self::{
 };
 use crate::agent::Service;
 
-/// Connections in total, beyond which clients wait, and per host, beyond which they are closed so that no host can
-/// lock out the others.
+/// Connections in total, beyond which clients wait, and per host, beyond which they are closed so
+/// that no host can lock out the others.
 const CLIENTS_MAX: usize = 256;
 const CLIENTS_PER_HOST: usize = 32;
 const REQUEST_WITHIN: Duration = Duration::from_secs(10);
 const REQUEST_LEN_MAX: usize = 16 * 1024;
-/// A client that reads nothing for this long is disconnected. Data in the kernel's buffer counts as read, so the
-/// buffer is small: otherwise a quiet stream would keep a stalled client for an hour.
+/// A client that reads nothing for this long is disconnected. Data in the kernel's buffer counts as
+/// read, so the buffer is small: otherwise a quiet stream would keep a stalled client for an hour.
 const READ_WITHIN: Duration = Duration::from_secs(10);
 const SEND_BUFFER: usize = 64 * 1024;
 /// Time allowed at shutdown for responses in progress.
@@ -253,7 +254,8 @@ impl Client {
         shown.unwrap_or_else(|| plain(StatusCode::NOT_FOUND, "Not found.\n"))
     }
 
-    /// Checks method and host. Only IP addresses and `localhost` are accepted, which prevents DNS rebinding.
+    /// Checks method and host. Only IP addresses and `localhost` are accepted, which prevents DNS
+    /// rebinding.
     fn may_ask(&self, request: &Parts) -> Result<(), HttpAnswer> {
         if ![Method::GET, Method::HEAD].contains(&request.method) {
             return Err(plain(

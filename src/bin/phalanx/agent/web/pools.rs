@@ -1,4 +1,5 @@
-//! Builds the live view's message about backends: counts that cover all of them, and the rows that matter most.
+//! Builds the live view's message about backends: counts that cover all of them, and the rows that
+//! matter most.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +45,8 @@ struct CountsAtBalancer {
     out: usize,
 }
 
-/// The first backends, with counts that cover all of them. `words` is the page's filter, in lower case.
+/// The first backends, with counts that cover all of them. `words` is the page's filter, in lower
+/// case.
 pub(super) fn message(mut list: BackendList, words: &[String]) -> Value {
     list.backends = most_wanted_first(list.backends, words);
     let count = list.backends.len();
@@ -73,7 +75,8 @@ pub(super) fn message(mut list: BackendList, words: &[String]) -> Value {
 
 /// Puts the filter's matches first, and then the troubled backends.
 ///
-/// Pools and conditions take turns, so that a thousand dead backends hide neither another pool nor a drain.
+/// Pools and conditions take turns, so that a thousand dead backends hide neither another pool nor
+/// a drain.
 fn most_wanted_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<BackendRow> {
     let mut turns = BTreeMap::<_, usize>::new();
     let mut ranked = Vec::new();
@@ -132,7 +135,8 @@ fn has_remark(backend: &BackendRow) -> bool {
 
 /// Counts the backends of each pool. The first `matching` backends match the filter.
 ///
-/// The pools of the first `BACKENDS_MAX` backends are all listed, and others until the list has that length.
+/// The pools of the first `BACKENDS_MAX` backends are all listed, and others until the list has
+/// that length.
 fn pools(backends: &[BackendRow], matching: usize) -> Vec<PoolCounts<'_>> {
     let mut pools = BTreeMap::<Option<&String>, PoolCounts<'_>>::new();
     for (place, backend) in backends.iter().enumerate() {

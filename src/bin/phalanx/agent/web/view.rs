@@ -1,4 +1,5 @@
-//! The live view's routes and its stream of server-sent events. Data from peers is sent as JSON, never as markup.
+//! The live view's routes and its stream of server-sent events. Data from peers is sent as JSON,
+//! never as markup.
 
 use std::{collections::BTreeMap, future::poll_fn, pin::Pin, sync::Arc, time::Duration};
 
@@ -153,7 +154,8 @@ impl LiveView {
     }
 }
 
-/// Streams events until the page disconnects or the agent stops. Backends that match `words` are sent first.
+/// Streams events until the page disconnects or the agent stops. Backends that match `words` are
+/// sent first.
 fn live(
     service: Service,
     words: Vec<String>,
@@ -177,7 +179,8 @@ fn live(
     content
 }
 
-/// Sends the backends and the balancers periodically. Runs apart from the snapshots, because it waits for other nodes.
+/// Sends the backends and the balancers periodically. Runs apart from the snapshots, because it
+/// waits for other nodes.
 async fn send_backends(
     pieces: &mpsc::Sender<Bytes>,
     service: &Service,
@@ -221,7 +224,8 @@ impl PageStream {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut waited = 0;
         let mut wait = 0;
-        // Node and backend events come from the history, which includes those before the page was opened.
+        // Node and backend events come from the history, which includes those before the page was
+        // opened.
         let mut place = 0;
         loop {
             tokio::select! {
@@ -419,7 +423,8 @@ fn limits(service: &Service) -> Value {
     json!(LimitsMessage { list, count })
 }
 
-/// The first records of a type whose keys contain the filter. The scan holds `turn` even if the client disconnects.
+/// The first records of a type whose keys contain the filter. The scan holds `turn` even if the
+/// client disconnects.
 async fn table(service: &Service, query: &str, turn: Option<OwnedSemaphorePermit>) -> HttpAnswer {
     let name = field(query, "type");
     let part = field(query, "filter");

@@ -1,4 +1,5 @@
-//! Shows a roll's steps: on a terminal as a line that grows, and elsewhere as a line or an object for each.
+//! Shows a roll's steps: on a terminal as a line that grows, and elsewhere as a line or an object
+//! for each.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +27,8 @@ const CLEAR_LINE: &str = "\r\x1b[K";
 /// Without a terminal, a roll says this often what a long step waits for.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// A write that fails is ignored: the loss of its reader must not end a roll with a backend half deployed.
+/// A write that fails is ignored: the loss of its reader must not end a roll with a backend half
+/// deployed.
 pub(super) struct Console {
     json: bool,
     terminal: Option<Terminal>,
@@ -35,8 +37,8 @@ pub(super) struct Console {
 }
 
 struct Terminal {
-    /// The commands write into a file, from which their output is shown above the status. A pipe would end them, and the
-    /// daemons that they start, together with the roll.
+    /// The commands write into a file, from which their output is shown above the status. A pipe
+    /// would end them, and the daemons that they start, together with the roll.
     output: File,
     unread: File,
     /// The finished steps of the current turns.
@@ -107,7 +109,8 @@ impl Console {
         }
     }
 
-    /// Writes to standard error, because programs read each line of standard output as a finished step.
+    /// Writes to standard error, because programs read each line of standard output as a finished
+    /// step.
     fn log_wait(&mut self, status: &str, now: Duration) {
         self.told_at = now;
         let _ = writeln!(stderr(), "{}", clean(status));

@@ -1,7 +1,7 @@
 //! `phalanx roll`: drains each backend, runs a command on it, and puts it back once it is ready.
 //!
-//! `precheck` orders the turns. `steps` decides, and this file carries that out with the agent and the `commands`. `console`
-//! shows the steps, and `outcome` the end.
+//! `precheck` orders the turns. `steps` decides, and this file carries that out with the agent and
+//! the `commands`. `console` shows the steps, and `outcome` the end.
 
 mod commands;
 mod console;
@@ -38,7 +38,8 @@ use crate::{
 const DEFAULT_STEADY: Duration = Duration::from_secs(10);
 /// The interval at which commands are looked after.
 const TICK: Duration = Duration::from_millis(25);
-/// The longest wait before the first turn. The claim of a roll whose agent is lost has expired by then.
+/// The longest wait before the first turn. The claim of a roll whose agent is lost has expired by
+/// then.
 const BEGINS_WITHIN: Duration = Duration::from_secs(45);
 const OLDER_AGENT: &str = "the agent is older than this command: it does not follow a backend to a new address, and cannot \
     drain one again that fails under traffic; upgrade it";
@@ -132,7 +133,8 @@ pub(super) fn request(options: &RollOptions) -> Result<Request, Failure> {
 
 struct Runner {
     agent: Agent,
-    /// The failure of the connection. The claim has ended with it, so another connection would be of no use.
+    /// The failure of the connection. The claim has ended with it, so another connection would be
+    /// of no use.
     lost: Option<Failure>,
     commands: Commands,
     console: Console,

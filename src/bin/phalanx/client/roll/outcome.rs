@@ -1,4 +1,5 @@
-//! The final report of a roll: its plan, its success, or the backends that remain and the command that rolls them.
+//! The final report of a roll: its plan, its success, or the backends that remain and the command
+//! that rolls them.
 
 use std::path::Path;
 

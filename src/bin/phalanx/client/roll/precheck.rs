@@ -1,7 +1,7 @@
 //! Asks `--ready` about each backend before a roll, so that the broken ones go first.
 //!
-//! A balancer without checks counts every backend as working. The result sets only the order, because `--ready` may test
-//! for the new version.
+//! A balancer without checks counts every backend as working. The result sets only the order,
+//! because `--ready` may test for the new version.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,8 +1,9 @@
 //! The steps of a roll, as a state machine without I/O. Times count from the start of the roll.
 //!
-//! A command runs only on a backend that is drained, and only a backend that is ready returns. A backend is done once it has
-//! stayed ready in use, which `checks` decides. After a failure no further backend is deployed, but those that are past that
-//! point finish. A halt also ends those before their next step, and a bad release returns none of them.
+//! A command runs only on a backend that is drained, and only a backend that is ready returns. A
+//! backend is done once it has stayed ready in use, which `checks` decides. After a failure no
+//! further backend is deployed, but those that are past that point finish. A halt also ends those
+//! before their next step, and a bad release returns none of them.
 
 mod checks;
 
@@ -268,7 +269,8 @@ impl Roll {
         }
     }
 
-    /// Reports a backend that has proved steady, or that another order keeps out. The answer names the turns to check again.
+    /// Reports a backend that has proved steady, or that another order keeps out. The answer names
+    /// the turns to check again.
     fn end_trial(&mut self, at: usize, answer: &RollAnswer, now: Duration) {
         let (name, text) = match (answer.verdict, answer.balancers) {
             (RollVerdict::Skipped, _) => ("keep", format!("kept out: {}", answer.why)),
@@ -307,7 +309,8 @@ impl Roll {
             self.turns[at].since = now;
         }
         let turn = &self.turns[at];
-        // A backend that passes `--ready` gets the time to prove steady. The limit then only ends a check that hangs.
+        // A backend that passes `--ready` gets the time to prove steady. The limit then only ends a
+        // check that hangs.
         let since = match (turn.stage, turn.steady_since) {
             (Stage::Ready, Some(steady_since)) => steady_since + self.pace.steady,
             (Stage::Steady, _) => turn.since + self.pace.steady,

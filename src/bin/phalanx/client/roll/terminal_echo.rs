@@ -1,6 +1,7 @@
 //! Keeps what a user types at a prompt from the screen and from the user's shell.
 //!
-//! A command has no terminal here, but `ssh -tt` gives a remote one its own, and shows its prompt. No answer reaches it.
+//! A command has no terminal here, but `ssh -tt` gives a remote one its own, and shows its prompt.
+//! No answer reaches it.
 
 use std::fs::File;
 
@@ -30,7 +31,8 @@ impl MutedTerminal {
 impl Drop for MutedTerminal {
     fn drop(&mut self) {
         if is_in_foreground(&self.terminal) {
-            let _ = tcsetattr(&self.terminal, OptionalActions::Flush, &self.before); // the terminal may be gone
+            // The terminal may be gone.
+            let _ = tcsetattr(&self.terminal, OptionalActions::Flush, &self.before);
         }
     }
 }

@@ -62,7 +62,8 @@ pub(super) struct Turn {
     pub(super) question_due: Duration,
     round_due: Duration,
     round_began: Duration,
-    /// The checks that are left of this round, each with the index of the turn that owns the address.
+    /// The checks that are left of this round, each with the index of the turn that owns the
+    /// address.
     checks: VecDeque<(usize, RollEndpoint)>,
 }
 
@@ -140,13 +141,15 @@ impl Turn {
         self.round_due = now + ROUND;
     }
 
-    /// Takes a check that has passed. If that ends the round, returns the time at which the round began.
+    /// Takes a check that has passed. If that ends the round, returns the time at which the round
+    /// began.
     pub(super) fn pass_check(&mut self) -> Option<Duration> {
         self.checks.pop_front();
         self.checks.is_empty().then_some(self.round_began)
     }
 
-    /// Takes a check that has failed, which ends the round. Returns the index of the turn that owns the address.
+    /// Takes a check that has failed, which ends the round. Returns the index of the turn that owns
+    /// the address.
     pub(super) fn fail_check(&mut self) -> Option<usize> {
         let (owner, _) = std::mem::take(&mut self.checks).pop_front()?;
         Some(owner)

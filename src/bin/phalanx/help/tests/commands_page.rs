@@ -128,7 +128,8 @@ fn text(help: Option<&StyledStr>) -> String {
     help.map(ToString::to_string).unwrap_or_default()
 }
 
-/// Puts options into code spans, and escapes `*`. The book would otherwise print an option's two hyphens as a dash.
+/// Puts options into code spans, and escapes `*`. The book would otherwise print an option's two
+/// hyphens as a dash.
 fn markdown(help: &str) -> String {
     let mut parts: Vec<_> = help.split('`').map(String::from).collect();
     for prose in parts.iter_mut().step_by(2) {

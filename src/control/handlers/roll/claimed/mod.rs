@@ -1,4 +1,5 @@
-//! Takes the steps of a roll that has its claim: those up to the backend's return here, and the later ones in `review`.
+//! Takes the steps of a roll that has its claim: those up to the backend's return here, and the
+//! later ones in `review`.
 
 mod review;
 
@@ -256,7 +257,8 @@ impl ClaimedRoll {
         }
     }
 
-    /// Says what is open, if the time of `--then-close` is over and only open connections hold these drains.
+    /// Says what is open, if the time of `--then-close` is over and only open connections hold
+    /// these drains.
     async fn cut_short(
         &mut self,
         selector: &str,
@@ -352,7 +354,8 @@ impl ClaimedRoll {
         Ok(RollAnswer::passed())
     }
 
-    /// The answer that stops the roll if a backend that should be out lacks one of the roll's orders.
+    /// The answer that stops the roll if a backend that should be out lacks one of the roll's
+    /// orders.
     fn stop_if_undrained(&self, selector: &str) -> Result<Option<RollAnswer>, Refusal> {
         let turn = self.turn(selector)?;
         if turn.phase != TurnPhase::Out {

@@ -1,4 +1,5 @@
-//! Follows the backends that a roll has returned: each must come into use, and none may go down afterwards.
+//! Follows the backends that a roll has returned: each must come into use, and none may go down
+//! afterwards.
 
 use super::{BegunTurn, ClaimedRoll, TurnPhase};
 use crate::{
@@ -12,8 +13,8 @@ use crate::{
     util::{cold::ColdSort as _, shown::listed},
 };
 
-/// The most earlier backends that the client checks again after a turn, so that a roll's commands grow only in step with
-/// its pool. After the last turn it checks all.
+/// The most earlier backends that the client checks again after a turn, so that a roll's commands
+/// grow only in step with its pool. After the last turn it checks all.
 const RECHECKED_MAX: usize = 8;
 
 impl ClaimedRoll {
@@ -74,7 +75,8 @@ impl ClaimedRoll {
         })
     }
 
-    /// Lets a turn enter `phase` once every balancer uses its backend. A backend that another order keeps out is forgotten.
+    /// Lets a turn enter `phase` once every balancer uses its backend. A backend that another order
+    /// keeps out is forgotten.
     fn advance_if_used(
         &mut self,
         selector: &str,
@@ -137,7 +139,8 @@ fn use_of(found: &FoundTurn, survey: &Survey<'_>) -> RollAnswer {
     if let Some(obstacle) = usage.obstacles().next() {
         return RollAnswer::waiting(obstacle);
     }
-    // Without any balancer for its pools, as before the first is set up, nothing could ever use the backend.
+    // Without any balancer for its pools, as before the first is set up, nothing could ever use the
+    // backend.
     let is_expected = found.usage.has_balancer || survey.has_balancer_of(&found.pools());
     if is_expected && !usage.is_used() {
         return RollAnswer::waiting(

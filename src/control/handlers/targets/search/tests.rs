@@ -30,7 +30,8 @@ const SERVERS: &[&str] = &[
     "api/c 10.0.0.3:81",
 ];
 
-/// Two zones of two nodes. Each node has a balancer with servers of its own configuration, and a floor of half.
+/// Two zones of two nodes. Each node has a balancer with servers of its own configuration, and a
+/// floor of half.
 struct TwoZones {
     nodes: TestCluster,
     agents: Vec<(Fleet, Serving, Balancer)>,

@@ -23,7 +23,8 @@ async fn count(records: DnsRecords, servers: &[SocketAddr]) -> usize {
 
 /// Starts a server without TCP, whose answers come after `delay`.
 async fn datagram_server(delay: Duration, answer: fn(&Packet<'_>) -> Vec<u8>) -> SocketAddr {
-    // The port is bound and does not listen, so that it refuses connections and no other test gets it.
+    // The port is bound and does not listen, so that it refuses connections and no other test gets
+    // it.
     let (socket, closed) = loop {
         let closed = tokio::net::TcpSocket::new_v4().unwrap();
         closed.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();

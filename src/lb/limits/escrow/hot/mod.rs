@@ -1,4 +1,5 @@
-//! A key that needs more than a cold bucket: it runs low here or at a peer, is being denied, or has open leases.
+//! A key that needs more than a cold bucket: it runs low here or at a peer, is being denied, or has
+//! open leases.
 //!
 //! This file decides requests; [`rounds`] deals with the peers.
 
@@ -16,7 +17,8 @@ use crate::lb::live_nodes::Moment;
 const LIMITED_FOR: Duration = Duration::from_secs(5);
 /// The wait that a denial names while tokens are being fetched: time for a few rounds.
 const FETCH_TIME: Duration = Duration::from_millis(20);
-/// The rounds after which a waiting request gives up. One is too few: it misses tokens that travel between two peers.
+/// The rounds after which a waiting request gives up. One is too few: it misses tokens that travel
+/// between two peers.
 const SEARCHES: u8 = 3;
 
 #[derive(Debug)]
@@ -87,7 +89,8 @@ impl HotKey {
         }
     }
 
-    /// Decides a new request. Returns `None` if it `may_wait` and should, which [`resume`](Self::resume) ends.
+    /// Decides a new request. Returns `None` if it `may_wait` and should, which
+    /// [`resume`](Self::resume) ends.
     pub(super) fn request(&mut self, cost: u64, may_wait: bool) -> Option<Decision> {
         if cost == 0 {
             return Some(allowed(self.fleet_level()));
@@ -192,7 +195,8 @@ impl HotKey {
         covers(level, cost) || (fleet_has_it && (may_overdraw || self.is_even()))
     }
 
-    /// Whether the peers may have `tokens` to give. After a round that found none, the answer is no for one pause.
+    /// Whether the peers may have `tokens` to give. After a round that found none, the answer is no
+    /// for one pause.
     fn is_obtainable(&self, tokens: f64) -> bool {
         let peers = self.peers.sums();
         let is_stale = self.peers.age(self.account.now()) >= self.pause;

@@ -12,13 +12,16 @@ use crate::lb::limits::escrow::{plan::LoanPlan, seats::Division};
 use crate::lb::live_nodes::Moment;
 use crate::util::backoff;
 
-/// The time after a denial for which a node keeps its fraction of a token from requests that wait elsewhere.
+/// The time after a denial for which a node keeps its fraction of a token from requests that wait
+/// elsewhere.
 const SAVING_FOR: Duration = Duration::from_millis(100);
 /// The pause before a round on which a request depends.
 const PAUSE_URGENT: Duration = Duration::from_micros(500);
-/// A round was worth its messages if it brought this fraction of the tokens that the limit gained in the pause.
+/// A round was worth its messages if it brought this fraction of the tokens that the limit gained
+/// in the pause.
 const WORTHWHILE: f64 = 0.02;
-/// The seconds of its own demand for which a node keeps tokens. Without this, busy nodes pass the same tokens around.
+/// The seconds of its own demand for which a node keeps tokens. Without this, busy nodes pass the
+/// same tokens around.
 const RESERVE: f64 = 0.04;
 
 impl HotKey {
@@ -41,8 +44,8 @@ impl HotKey {
         self.has_news |= self.has_uncovered_leases();
     }
 
-    /// Starts a round if one is due. Returns the peers that get a loan request, and when to call again. That time is
-    /// `None` if the key no longer concerns any peer.
+    /// Starts a round if one is due. Returns the peers that get a loan request, and when to call
+    /// again. That time is `None` if the key no longer concerns any peer.
     pub(crate) fn tick(&mut self, division: &Division) -> (Vec<NodeNumber>, Option<Moment>) {
         let terms = *self.account.terms();
         let now = self.account.now();
@@ -78,7 +81,8 @@ impl HotKey {
         }
     }
 
-    /// Writes the queued loan request to a lender, and stops using the part of its loan that goes back.
+    /// Writes the queued loan request to a lender, and stops using the part of its loan that goes
+    /// back.
     pub(crate) fn loan_request(&mut self, lender: NodeNumber) -> Option<LoanRequest> {
         let open = self.peers.request_to(lender)?;
         let returned = self
@@ -133,7 +137,8 @@ impl HotKey {
         }
     }
 
-    /// Books a lender's answer, or that none came. Returns whether the plan should be looked at again.
+    /// Books a lender's answer, or that none came. Returns whether the plan should be looked at
+    /// again.
     pub(crate) fn settle(&mut self, lender: NodeNumber, grant: Option<LoanGrant>) -> bool {
         let stub = self
             .peers
@@ -162,7 +167,8 @@ impl HotKey {
             .iter()
             .map(|(from, loan)| self.account.borrowed_from(*from).above(*loan).size)
             .sum();
-        // A node that asks for tokens keeps its room, so one that the plan leaves out would block the nodes before it.
+        // A node that asks for tokens keeps its room, so one that the plan leaves out would block
+        // the nodes before it.
         let is_left_out = self.waiting > 0 && !self.is_pooled() && need.size <= 0.0;
         let takes_tokens = terms.is_rate() && !is_left_out;
         let room = if takes_tokens {
@@ -203,7 +209,8 @@ impl HotKey {
         self.peers.begin_round(requests, self.account.now())
     }
 
-    /// The tokens that this node is willing to give. Of two nodes with waiting requests, one has `precedence`.
+    /// The tokens that this node is willing to give. Of two nodes with waiting requests, one has
+    /// `precedence`.
     fn tokens_for(&self, request: &LoanRequest, precedence: bool) -> f64 {
         let own = self.position();
         let theirs = &request.position;

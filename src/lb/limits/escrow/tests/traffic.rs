@@ -3,7 +3,8 @@
 use super::world::EscrowWorld;
 use crate::lb::limits::{rate::Rate, terms::BucketTerms};
 
-/// Checks that no interval has more than `burst + rate × its length`: one ideal bucket must afford all that was allowed.
+/// Checks that no interval has more than `burst + rate × its length`: one ideal bucket must afford
+/// all that was allowed.
 pub(crate) struct BoundChecker {
     pub(super) rate: f64,
     pub(super) burst: f64,

@@ -1,5 +1,5 @@
-//! A deterministic fleet of escrows, in steps of a millisecond. Messages are delayed, reordered and lost, and each node
-//! learns of seats and deaths in its own time.
+//! A deterministic fleet of escrows, in steps of a millisecond. Messages are delayed, reordered and
+//! lost, and each node learns of seats and deaths in its own time.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -148,7 +148,8 @@ impl EscrowWorld {
         decision.unwrap()
     }
 
-    /// Makes a request at each of `nodes` at once, each of which may wait for 200 ms. Returns how many are allowed.
+    /// Makes a request at each of `nodes` at once, each of which may wait for 200 ms. Returns how
+    /// many are allowed.
     pub(super) fn compete(&mut self, nodes: impl Iterator<Item = usize>, limit: Allowance) -> u64 {
         let (mut waiting, mut allowed, end) = (Vec::new(), 0, self.now + 200);
         let mut is_open = |decision: Option<Decision>| {

@@ -1,6 +1,8 @@
-//! Carries a node's requests and reports to their keepers, and a keeper's snapshots to its deputy and to new keepers.
+//! Carries a node's requests and reports to their keepers, and a keeper's snapshots to its deputy
+//! and to new keepers.
 //!
-//! This file sends and receives. [`routes`] follows the membership, and [`requests`] serves the requests that wait.
+//! This file sends and receives. [`routes`] follows the membership, and [`requests`] serves the
+//! requests that wait.
 
 mod requests;
 mod routes;
@@ -19,7 +21,8 @@ use super::store::{BucketStore, KeeperTask, SlotRoute};
 use crate::lb::live_nodes::Moment;
 use crate::util::small_map::SmallMap;
 
-/// The time without a seed after which a new node stops waiting for a peer that answers, and for one that does not.
+/// The time without a seed after which a new node stops waiting for a peer that answers, and for
+/// one that does not.
 const SEEDING_STALLED: Duration = Duration::from_secs(30);
 const SEEDING_UNREACHED: Duration = Duration::from_secs(3);
 /// The time for which halves outlast a failure, so that those of both sides can meet.
@@ -29,11 +32,13 @@ const HALVES_STAY: Duration = Duration::from_secs(5);
 struct SlotState {
     replicas: SlotReplicas,
     share: StrictShare,
-    /// The [half](BucketName::half) of this side: 2 if the slot's own keeper is silent, and otherwise 1.
+    /// The [half](BucketName::half) of this side: 2 if the slot's own keeper is silent, and
+    /// otherwise 1.
     half: u8,
     /// The node with the highest rank that answers.
     decider: Option<RunId>,
-    /// At the decider: the node that would decide without it, unless that is the deputy. It gets copies, but no share.
+    /// At the decider: the node that would decide without it, unless that is the deputy. It gets
+    /// copies, but no share.
     heir: Option<RunId>,
     /// The route and the number of nodes, as the store has them.
     route: Option<(SlotRoute, usize)>,
@@ -68,7 +73,8 @@ impl KeeperProtocol {
         }
     }
 
-    /// Whether this node knows all nodes, and has the buckets of the slots that it would take, or has waited in vain.
+    /// Whether this node knows all nodes, and has the buckets of the slots that it would take, or
+    /// has waited in vain.
     pub(crate) fn has_buckets(&self, now: Moment) -> bool {
         let is_awaited = |peer: &KeeperPeer| {
             let patience = if peer.is_down {
@@ -101,7 +107,8 @@ impl KeeperProtocol {
         self.peers.values().all(|peer| !peer.needs_flush)
     }
 
-    /// Drops the halves once a failure is over, so that the next one starts from the keys' own buckets.
+    /// Drops the halves once a failure is over, so that the next one starts from the keys' own
+    /// buckets.
     pub(crate) fn sweep(&mut self, now: Moment) {
         let Some(halved_at) = self.halved_at else {
             return;
@@ -278,7 +285,8 @@ impl KeeperProtocol {
         }
     }
 
-    /// Lets a task wait until `due`, rounded up to a multiple of `step` milliseconds so that tasks form batches.
+    /// Lets a task wait until `due`, rounded up to a multiple of `step` milliseconds so that tasks
+    /// form batches.
     fn postpone(&mut self, task: KeeperTask, due: Moment, step: u128) {
         let due = u64::try_from(due.as_millis().next_multiple_of(step)).unwrap_or(u64::MAX);
         self.later
@@ -287,7 +295,8 @@ impl KeeperProtocol {
             .push(task);
     }
 
-    /// Reports a bucket's unsent tokens to the keeper, or copies the keeper's bucket to its followers.
+    /// Reports a bucket's unsent tokens to the keeper, or copies the keeper's bucket to its
+    /// followers.
     fn send(&mut self, name: BucketName, since: Moment, now: Moment) {
         let Some(unsent) = self.store.take_unsent(&name, now) else {
             return;
@@ -314,7 +323,8 @@ impl KeeperProtocol {
         }
     }
 
-    /// Queues a bucket for all peers. One that is down gets only a lowered bucket, without which it would go on denying.
+    /// Queues a bucket for all peers. One that is down gets only a lowered bucket, without which it
+    /// would go on denying.
     fn copy_to_all(&mut self, name: BucketName, is_lowered: bool) {
         for peer in self
             .peers

@@ -1,7 +1,8 @@
 //! Serves the requests that wait for a keeper, at the node that asks and at the node that decides.
 //!
-//! A fair request whose keeper does not answer goes to the node with the next rank. That node decides by its own view, and
-//! reports to the keeper if it reaches it. A strict request is decided by the keeper alone.
+//! A fair request whose keeper does not answer goes to the node with the next rank. That node
+//! decides by its own view, and reports to the keeper if it reaches it. A strict request is decided
+//! by the keeper alone.
 
 use std::time::Duration;
 
@@ -33,7 +34,8 @@ impl KeeperProtocol {
             return; // the caller decides without an answer
         }
         if let Some(peer) = slot.decider.and_then(|run| self.peers.get_mut(&run)) {
-            // The request comes after those that this node has allowed by itself. A spare token stays for its retry.
+            // The request comes after those that this node has allowed by itself. A spare token
+            // stays for its retry.
             let unsent = if is_strict {
                 None
             } else {
@@ -68,13 +70,15 @@ impl KeeperProtocol {
         self.store.apply_request(request, grant, now)
     }
 
-    /// Decides a strict request by this side's half of the limit, and charges its true cost to the key.
+    /// Decides a strict request by this side's half of the limit, and charges its true cost to the
+    /// key.
     fn apply_to_half(&mut self, request: &TokenRequest, half: u8, now: Moment) -> TokenReply {
         let doubled = TokenRequest {
             cost: request.cost.map(|cost| cost.saturating_mul(2)),
             ..*request
         };
-        // A node of format 1 merges to the higher count, which covers both sides only if both have charged twice.
+        // A node of format 1 merges to the higher count, which covers both sides only if both have
+        // charged twice.
         if !self
             .candidates
             .live
@@ -113,7 +117,8 @@ impl KeeperProtocol {
             .filter(|(_, of)| of.grant != Grant::Later)
         {
             let refill = BucketTerms::of(request.name.limit).rate * trip.as_secs_f64() / 2.0;
-            let is_follower = self.slots[request.name.slot()].replicas.deputy == self.me; // its copies may be newer
+            // Its copies may be newer.
+            let is_follower = self.slots[request.name.slot()].replicas.deputy == self.me;
             self.store.merge(
                 &request.name,
                 reply.used - refill,
@@ -149,7 +154,8 @@ impl KeeperProtocol {
         }
     }
 
-    /// Sends token requests that got no answer to the next node. A refund is not repeated, since it may have arrived.
+    /// Sends token requests that got no answer to the next node. A refund is not repeated, since it
+    /// may have arrived.
     pub(super) fn retry_elsewhere(&mut self, requests: Vec<OpenTokenRequest>, now: Moment) {
         for (request, waiting) in requests {
             self.store.confirm(&request);

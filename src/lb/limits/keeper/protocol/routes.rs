@@ -1,4 +1,5 @@
-//! Follows the membership: the replicas of each slot, the seeds that they need, and the node that decides its requests.
+//! Follows the membership: the replicas of each slot, the seeds that they need, and the node that
+//! decides its requests.
 
 use super::{KeeperProtocol, SlotState};
 use crate::lb::limits::keeper::placement::{Candidates, Ranking, RunId};
@@ -129,7 +130,8 @@ impl KeeperProtocol {
     }
 }
 
-/// Queues a slot's buckets for a peer. A seed with all buckets takes precedence over one with only the empty ones.
+/// Queues a slot's buckets for a peer. A seed with all buckets takes precedence over one with only
+/// the empty ones.
 fn queue_seed(peers: &mut SmallMap<RunId, KeeperPeer>, to: RunId, slot: usize, only_empty: bool) {
     if let Some(peer) = peers.get_mut(&to) {
         *peer.seeds.entry(slot).or_insert(only_empty) &= only_empty;

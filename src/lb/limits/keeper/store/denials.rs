@@ -29,7 +29,8 @@ impl DeniedKeys {
         self.0.len()
     }
 
-    /// Counts a denial. A listed key's further denials gather in its bucket, which spares each check a second look-up.
+    /// Counts a denial. A listed key's further denials gather in its bucket, which spares each
+    /// check a second look-up.
     #[inline(always)]
     pub(super) fn count_in(
         &mut self,
@@ -65,7 +66,8 @@ impl DeniedKeys {
         true
     }
 
-    /// Returns the keys that are still limited, with their denials, and forgets the others. Called once a second.
+    /// Returns the keys that are still limited, with their denials, and forgets the others. Called
+    /// once a second.
     pub(super) fn report(
         &mut self,
         buckets: &mut BucketTable,
@@ -105,7 +107,8 @@ impl DeniedKeys {
     }
 }
 
-/// The keys of a shard share their highest bits, which a table compares first. It is too small to be flooded.
+/// The keys of a shard share their highest bits, which a table compares first. It is too small to
+/// be flooded.
 const fn hash(name: &BucketName) -> u64 {
     name.key.rotate_left(32)
 }

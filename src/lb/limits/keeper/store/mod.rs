@@ -174,7 +174,8 @@ impl BucketStore {
             return Pending::Asked(answered);
         }
         let decision = self.take(bucket, cost, (shard.route, shard.nodes), seconds);
-        // The keeper's answer is back before the next request needs it, and keeps the view of a slow limit fresh.
+        // The keeper's answer is back before the next request needs it, and keeps the view of a
+        // slow limit fresh.
         if f64::from(bucket.unsent) * 8.0 * shard.nodes
             > bucket.level().abs().min(bucket.terms.rate)
         {
@@ -346,8 +347,8 @@ impl Shard {
     }
 }
 
-/// The tokens that a node may use of a fair limit before the keeper has confirmed them. All nodes together stay under a
-/// quarter of what is left. A limit that is small and slow stays exact.
+/// The tokens that a node may use of a fair limit before the keeper has confirmed them. All nodes
+/// together stay under a quarter of what is left. A limit that is small and slow stays exact.
 fn unasked_max(bucket: &LocalBucket, nodes: f64) -> f64 {
     let is_large = bucket.terms.size >= 20.0 * nodes || bucket.terms.rate >= 4.0 * nodes;
     if is_large {

@@ -14,7 +14,8 @@ use crate::lb::limits::{
 use crate::lb::live_nodes::Moment;
 use crate::util::sync::lock;
 
-/// The time for which a node keeps tokens that came after their strict request gave up: a client retries after a second.
+/// The time for which a node keeps tokens that came after their strict request gave up: a client
+/// retries after a second.
 const SPARE_FOR: Duration = Duration::from_millis(1_500);
 
 /// The unsent part of a bucket, taken out for a report or a copy.
@@ -104,7 +105,8 @@ impl BucketStore {
         });
     }
 
-    /// Applies a token request. A waiting request gets `grant`, unless it costs nothing or more than is left.
+    /// Applies a token request. A waiting request gets `grant`, unless it costs nothing or more
+    /// than is left.
     pub(crate) fn apply_request(
         &self,
         request: &TokenRequest,
@@ -127,7 +129,8 @@ impl BucketStore {
                 used: 0.0,
             };
         };
-        // Reported requests are past: tokens that have overflowed since then would have paid for them.
+        // Reported requests are past: tokens that have overflowed since then would have paid for
+        // them.
         let overflow = bucket
             .refill(now.as_secs_f64())
             .min(f64::from(request.age) * bucket.terms.rate);
@@ -155,13 +158,15 @@ impl BucketStore {
         }
     }
 
-    /// Merges another node's figure into a bucket, or lets it replace the bucket. Returns whether its use rose.
+    /// Merges another node's figure into a bucket, or lets it replace the bucket. Returns whether
+    /// its use rose.
     pub(crate) fn merge(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
         self.with(name, now, |bucket, _| bucket.merge(used, replaces))
             .unwrap_or(false)
     }
 
-    /// Takes back tokens that were granted to a request that no longer waits. A strict retry may use them for a while.
+    /// Takes back tokens that were granted to a request that no longer waits. A strict retry may
+    /// use them for a while.
     pub(crate) fn keep_spare(&self, name: &BucketName, cost: u64, now: Moment) {
         let after = if name.limit.mode == LimitMode::Strict {
             SPARE_FOR

@@ -6,8 +6,8 @@ use crate::proto::{Context, Member, Protocol};
 use crate::wire::Digests;
 use crate::{NodeId, StateType};
 
-/// Differing digests indicate a loss only after both sides have been unchanged for this long. With less, updates
-/// that are still being spread would start exchanges.
+/// Differing digests indicate a loss only after both sides have been unchanged for this long. With
+/// less, updates that are still being spread would start exchanges.
 const SETTLED: Duration = Duration::from_secs(1);
 
 impl Protocol {

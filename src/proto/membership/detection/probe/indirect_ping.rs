@@ -91,7 +91,8 @@ impl Protocol {
             .is_some_and(|m| m.indirect && m.body.zone == *members.my_zone());
         for helper in helpers.iter().chain(&further) {
             self.cx.io.counters.indirect_probes += 1;
-            // Late enough for the helper to try, early enough for its nack to arrive (Lifeguard: 80 %).
+            // Late enough for the helper to try, early enough for its nack to arrive (Lifeguard:
+            // 80 %).
             let path = timeouts::path_bound(&self.cx, helper);
             let nack = wait.saturating_sub(path).max(wait / 2) * 4 / 5;
             let nack_ms = u32::try_from(nack.as_millis()).unwrap_or(u32::MAX);

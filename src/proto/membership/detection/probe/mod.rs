@@ -1,6 +1,7 @@
 //! The probe cycle (SWIM §3.1, Lifeguard): a direct ping, then indirect pings, then an accusation.
 //!
-//! `timing` times the probes. `ping` and `indirect_ping` handle their messages, which carry `digests`.
+//! `timing` times the probes. `ping` and `indirect_ping` handle their messages, which carry
+//! `digests`.
 
 mod digests;
 mod indirect_ping;
@@ -14,7 +15,8 @@ use crate::proto::{Context, Io, Output, PathReports, Protocol, Time, Timer};
 use crate::wire::{Ping, kind};
 use crate::{NodeId, ProbeOutcome, util::small_map::SmallMap};
 
-/// Unanswered pings are forgotten after this long, which bounds their number. Those that decide anything end sooner.
+/// Unanswered pings are forgotten after this long, which bounds their number. Those that decide
+/// anything end sooner.
 const PING_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Pings and probes in flight, by sequence number. Invariant: each probe has a `Timer::ProbeEnd`.
@@ -42,7 +44,8 @@ struct Probe {
 struct Pinged {
     to: NodeId,
     sent: Time,
-    /// The ack's delay is a round trip: the ping needed no handshake, and was not repeated (Karn's rule).
+    /// The ack's delay is a round trip: the ping needed no handshake, and was not repeated (Karn's
+    /// rule).
     is_timed: bool,
     why: PingPurpose,
 }
@@ -85,7 +88,8 @@ impl Prober {
         });
     }
 
-    /// Cancels probes and solicited pings whose result would be stale, as after the target's new claim or death.
+    /// Cancels probes and solicited pings whose result would be stale, as after the target's new
+    /// claim or death.
     pub(in crate::proto) fn cancel_probes_of(&mut self, io: &mut Io, id: &NodeId) {
         self.cancel_probes(io, |target| target == id);
     }
@@ -227,7 +231,8 @@ impl Protocol {
         };
         let target = &probe.target;
         if self.swim.ports.awaits_pings(target, seq) {
-            // All members run this probe at once, so an accusation from each would flood the cluster.
+            // All members run this probe at once, so an accusation from each would flood the
+            // cluster.
             probe.report(&mut self.cx, ProbeOutcome::Failed);
             self.on_port_pings_failed(target, &probe.helpers);
             return;
@@ -276,12 +281,14 @@ impl Protocol {
         self.accuse(target, &cause);
     }
 
-    /// Repeats the ping of a probe that is too young to accuse, or whose target has a grace. Returns whether it did.
+    /// Repeats the ping of a probe that is too young to accuse, or whose target has a grace.
+    /// Returns whether it did.
     fn extend_probe(&mut self, seq: u64, paths: PathReports<'_>) -> bool {
         let Some(probe) = self.swim.prober.probes.get(&seq) else {
             return false;
         };
-        // Nacks are the control group: the short timeouts hold only while paths are as quick as they were measured.
+        // Nacks are the control group: the short timeouts hold only while paths are as quick as
+        // they were measured.
         let may_be_queued = 2 * probe.missed_nacks() > probe.helpers.len();
         let wait = self
             .swim
@@ -304,7 +311,8 @@ impl Protocol {
         true
     }
 
-    /// Discards the probes and checks that ran while this process was paused, and extends suspicions by the pause.
+    /// Discards the probes and checks that ran while this process was paused, and extends
+    /// suspicions by the pause.
     pub(in crate::proto) fn on_late_wakeup(&mut self, late: Duration) {
         let now = self.cx.now;
         let swim = &mut self.swim;

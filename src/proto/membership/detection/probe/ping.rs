@@ -21,7 +21,8 @@ impl Protocol {
             return seq;
         };
         let linked = member.linked;
-        // A mere sign of life must not cause a refutation, or a liar could flood the cluster with them.
+        // A mere sign of life must not cause a refutation, or a liar could flood the cluster with
+        // them.
         let may_refute = !matches!(why, PingPurpose::Sign);
         let is_buddy = member.status == NodeStatus::Suspect && may_refute;
         let own = if is_buddy {

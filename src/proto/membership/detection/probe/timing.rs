@@ -1,8 +1,10 @@
-//! Times each period's probe by the wall clock, so that a node knows when to expect its prober's ping.
+//! Times each period's probe by the wall clock, so that a node knows when to expect its prober's
+//! ping.
 //!
-//! A node probes in one half of a period and is probed in the other. If the ping is missing, it probes the prober. So
-//! every member is watched twice a period for the packets of one probe. A prober whose clock, view or version differs
-//! costs one more probe, and is accused only if that fails.
+//! A node probes in one half of a period and is probed in the other. If the ping is missing, it
+//! probes the prober. So every member is watched twice a period for the packets of one probe. A
+//! prober whose clock, view or version differs costs one more probe, and is accused only if that
+//! fails.
 //!
 //! Among 16 simulated nodes, all know of a kill after 0.46 s, and after 0.64 s without this rule.
 
@@ -19,9 +21,11 @@ pub(in crate::proto) struct Turns {
     schedule: Schedule,
     /// The clocks when the last period began.
     begun: Option<Now>,
-    /// The wall clock has kept pace since the period before. It jumps when set, and stands still on paused time.
+    /// The wall clock has kept pace since the period before. It jumps when set, and stands still on
+    /// paused time.
     is_in_step: bool,
-    /// The period, prober and time of the next ping. Invariant: `Timer::ExpectedPing` is set exactly while it is `Some`.
+    /// The period, prober and time of the next ping. Invariant: `Timer::ExpectedPing` is set
+    /// exactly while it is `Some`.
     expected: Option<(u64, NodeId, Time)>,
 }
 
@@ -63,8 +67,9 @@ impl Turns {
         }
     }
 
-    /// Picks the target from the zone's shared schedule. With more nodes than connections it picks a connected ring
-    /// neighbour, since a probe that needs a handshake costs more and takes longer to fail.
+    /// Picks the target from the zone's shared schedule. With more nodes than connections it picks
+    /// a connected ring neighbour, since a probe that needs a handshake costs more and takes longer
+    /// to fail.
     pub(in crate::proto) fn target(&mut self, cx: &mut Context) -> Option<NodeId> {
         Some(self.turn(cx, period(cx))?.target)
     }

@@ -1,7 +1,8 @@
-//! Prints a table of `docs/internals/benchmarks.md`: one client floods two balancers of each kind, and then a process is killed.
+//! Prints a table of `docs/internals/benchmarks.md`: one client floods two balancers of each kind,
+//! and then a process is killed.
 //!
-//! `FLOOD_SECONDS` is the length of each flood. Without it, floods last one second and all kinds run at once, which
-//! tests their behaviour but gives no figures worth quoting.
+//! `FLOOD_SECONDS` is the length of each flood. Without it, floods last one second and all kinds
+//! run at once, which tests their behaviour but gives no figures worth quoting.
 
 mod setups;
 mod wrk;
@@ -44,7 +45,8 @@ async fn print_row(
     let begun = Instant::now();
     let first = wrk.run(running.fronts, CONNECTIONS, 1).await;
     let steady = wrk.run(running.fronts, CONNECTIONS, seconds).await;
-    // On a busy machine sums are late, and each HAProxy may allow the whole limit. Two seconds cover the bursts.
+    // On a busy machine sums are late, and each HAProxy may allow the whole limit. Two seconds
+    // cover the bursts.
     let rate = if setup == Setup::HaProxy {
         2 * LIMIT
     } else {

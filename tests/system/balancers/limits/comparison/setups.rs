@@ -27,7 +27,8 @@ pub(super) struct Running {
 }
 
 impl Setup {
-    /// `limit` is in requests per second, with a burst of half as many. `None` if a program is not installed.
+    /// `limit` is in requests per second, with a burst of half as many. `None` if a program is not
+    /// installed.
     pub(super) async fn start(self, limit: Option<u32>) -> Option<Running> {
         match (self, limit) {
             (Self::HaProxy, _) => haproxy(limit).await,
@@ -124,7 +125,8 @@ async fn pingora(limit: Option<u32>) -> Option<Running> {
         "web",
     ]);
     for name in ["lb-1", "lb-2"] {
-        // Each runs in the directory of its certificate: in a shared one the second would attempt an upgrade.
+        // Each runs in the directory of its certificate: in a shared one the second would attempt
+        // an upgrade.
         let dir = pair.desk.path(name);
         let mut program = Program::new("pingora", "pingora", &dir)?;
         program.arguments = format!("serve {} --no-tls", program.front);

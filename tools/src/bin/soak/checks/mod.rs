@@ -17,13 +17,14 @@ const GRACE: Duration = Duration::from_secs(5);
 pub(crate) const WARM_UP: Duration = Duration::from_secs(30 * 60);
 /// The limit for the growth of resident memory, in percent an hour.
 pub(crate) const SLOPE_MAX: f64 = 0.1;
-/// The limit for the heap in use. It follows the traffic, so only a slope beyond two standard errors fails.
+/// The limit for the heap in use. It follows the traffic, so only a slope beyond two standard
+/// errors fails.
 pub(crate) const HEAP_SLOPE_MAX: f64 = 0.2;
 
 pub(crate) type Records = BTreeMap<u16, u64>;
 
-/// The records that every node must have. A key is written at most once between two checks, so that no write can hide
-/// the loss of another.
+/// The records that every node must have. A key is written at most once between two checks, so that
+/// no write can hide the loss of another.
 #[derive(Default)]
 pub(crate) struct Ledger {
     checked: Records,
@@ -39,7 +40,8 @@ struct Write {
 }
 
 impl Ledger {
-    /// Records a write or deletion and returns its key, unless every key has been written since the last check.
+    /// Records a write or deletion and returns its key, unless every key has been written since the
+    /// last check.
     pub(crate) fn write(&mut self, writer: &str, value: Option<u64>) -> Option<u16> {
         let key = Some(self.next_key).filter(|key| !self.unchecked.contains_key(key))?;
         self.next_key = (key + 1) % KEYS;
@@ -54,8 +56,8 @@ impl Ledger {
         Some(key)
     }
 
-    /// Excuses the writes of a killed node that had not reached a survivor, and returns their number. All nodes must still
-    /// agree on their outcome.
+    /// Excuses the writes of a killed node that had not reached a survivor, and returns their
+    /// number. All nodes must still agree on their outcome.
     pub(crate) fn writer_killed(&mut self, writer: &str, survivor: &Records) -> usize {
         let mut excused = 0;
         for (key, write) in &mut self.unchecked {
@@ -136,7 +138,8 @@ pub(crate) struct Death {
     pub(crate) at: SystemTime,
 }
 
-/// A fault that justifies a death. Graceful restarts, short pauses, renewals and slow disks justify none.
+/// A fault that justifies a death. Graceful restarts, short pauses, renewals and slow disks justify
+/// none.
 pub(crate) enum Outage {
     /// A node was killed, or paused for longer than the suspicion timeout.
     Down(String, Range<SystemTime>),
@@ -184,7 +187,8 @@ pub(crate) fn time_of_day(time: SystemTime) -> String {
 #[derive(Clone, Copy)]
 pub(crate) struct Usage {
     pub(crate) resident_kib: u32,
-    /// Allocated and not freed. It shows a leak that is still below the high-water mark of resident memory.
+    /// Allocated and not freed. It shows a leak that is still below the high-water mark of resident
+    /// memory.
     pub(crate) heap_kib: u32,
     pub(crate) descriptors: usize,
 }
@@ -217,8 +221,8 @@ impl Trend {
         self.slope(|usage| usage.heap_kib)
     }
 
-    /// The least-squares slope of a size after the warm-up and its standard error, in percent of the mean an hour.
-    /// `None` until the run has lasted twice the warm-up.
+    /// The least-squares slope of a size after the warm-up and its standard error, in percent of
+    /// the mean an hour. `None` until the run has lasted twice the warm-up.
     fn slope(&self, kib: fn(&Usage) -> u32) -> Option<(f64, f64)> {
         self.0.last().filter(|(at, _)| *at >= WARM_UP * 2)?;
         let points: Vec<_> = (self.0.iter().filter(|(at, _)| *at >= WARM_UP))

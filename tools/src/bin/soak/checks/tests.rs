@@ -1,4 +1,5 @@
-//! Each checker fires on the fault that it looks for, and only then. `.ci/release tools` runs these.
+//! Each checker fires on the fault that it looks for, and only then. `.ci/release tools` runs
+//! these.
 
 use super::*;
 

@@ -37,11 +37,13 @@ pub(super) struct LoadedPool {
 /// The gauges that show cheaply whether anything has happened.
 #[derive(Default)]
 pub(super) struct ClusterGauges {
-    /// The lines with the numbers of each cluster's endpoints: all, healthy, degraded and not yet checked.
+    /// The lines with the numbers of each cluster's endpoints: all, healthy, degraded and not yet
+    /// checked.
     pub(super) members: String,
     uptime: u64,
     epoch: u64,
-    /// 0 is live, 1 draining, and higher ones are stages of the start. These two are set every few seconds.
+    /// 0 is live, 1 draining, and higher ones are stages of the start. These two are set every few
+    /// seconds.
     state: Option<u64>,
     parent_connections: Option<u64>,
 }
@@ -63,7 +65,8 @@ impl ClusterGauges {
         Ok(gauges)
     }
 
-    /// Whether the old process of a hot restart may still serve. It does not show its requests here.
+    /// Whether the old process of a hot restart may still serve. It does not show its requests
+    /// here.
     pub(super) fn may_have_parent(&self) -> bool {
         self.epoch > 0 && (self.parent_connections != Some(0) || !matches!(self.state, Some(0 | 1)))
     }
@@ -186,7 +189,8 @@ fn read(answer: &[u8], checked: &BTreeSet<String>) -> io::Result<BTreeMap<String
     })?;
     let mut pools = BTreeMap::<_, LoadedPool>::new();
     for cluster in clusters.cluster_statuses {
-        let has_checks = checked.contains(&cluster.name.replace(':', "_")); // its name in the statistics
+        // Its name in the statistics.
+        let has_checks = checked.contains(&cluster.name.replace(':', "_"));
         let name = cluster.eds_service_name.filter(|name| !name.is_empty());
         let pool = pools.entry(name.unwrap_or(cluster.name)).or_default();
         pool.is_checked |= has_checks;
@@ -213,7 +217,8 @@ fn read(answer: &[u8], checked: &BTreeSet<String>) -> io::Result<BTreeMap<String
                 .entry(SocketAddr::new(ip, address.port_value))
                 .or_insert(new);
             endpoint.open += open;
-            // The clusters load a file one after the other. One that still uses the endpoint decides.
+            // The clusters load a file one after the other. One that still uses the endpoint
+            // decides.
             endpoint.is_draining &= health_status.eds_health_status == "DRAINING";
             endpoint.is_kept |= health_status.pending_dynamic_removal;
             let is_up = (has_checks && !health_status.pending_active_hc)

@@ -6,7 +6,8 @@ use serde_json::json;
 
 use crate::agent::balancers::target::{DesiredBackend, weights_up_to};
 
-/// The addresses of draining endpoints, each with its zone: in another one Envoy would begin to count anew.
+/// The addresses of draining endpoints, each with its zone: in another one Envoy would begin to
+/// count anew.
 pub(super) type Parting = BTreeMap<SocketAddr, Option<String>>;
 
 const TYPE: &str = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment";
@@ -26,7 +27,8 @@ pub(super) fn file_name(pool: &str) -> String {
     name + ".json"
 }
 
-/// The file's contents, with one line for each endpoint. Backends without a known address are omitted.
+/// The file's contents, with one line for each endpoint. Backends without a known address are
+/// omitted.
 pub(super) fn endpoints(pool: &str, serving: &[&DesiredBackend], parting: &Parting) -> String {
     // Envoy refuses endpoints of one locality whose weights add up to more than 32 bits.
     let limit = u32::MAX

@@ -78,7 +78,8 @@ impl Envoy {
         is_late.then(|| format!("Envoy has not loaded {}", file.path().display()))
     }
 
-    /// Envoy keeps idle connections to the endpoints that it has, so its own counters stand for the sockets of those.
+    /// Envoy keeps idle connections to the endpoints that it has, so its own counters stand for the
+    /// sockets of those.
     fn take_census(&mut self) {
         self.processes.search(&self.settings.endpoints);
         let mut census = self.processes.census().unwrap_or_default();

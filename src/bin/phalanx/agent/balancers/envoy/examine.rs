@@ -1,4 +1,5 @@
-//! Tries an Envoy's admin port and files for `phalanx doctor`, and checks what the agent relies on in its clusters.
+//! Tries an Envoy's admin port and files for `phalanx doctor`, and checks what the agent relies on
+//! in its clusters.
 
 use std::path::Path;
 
@@ -26,7 +27,8 @@ pub(in crate::agent::balancers) async fn examine(settings: &EnvoySettings) -> Ex
             ));
         }
         Ok(clusters) => {
-            // An Envoy is recognised by its watch on the agent's directory, which it lacks until it reads a pool.
+            // An Envoy is recognised by its watch on the agent's directory, which it lacks until it
+            // reads a pool.
             let mut is_read = false;
             for pool in &settings.pools {
                 let readers: Vec<_> = clusters

@@ -1,6 +1,8 @@
-//! Drives an Envoy through endpoint (EDS) files, and reads back its endpoints, checks and connections.
+//! Drives an Envoy through endpoint (EDS) files, and reads back its endpoints, checks and
+//! connections.
 //!
-//! `pool` decides what a file has, `endpoints_file` writes it, `polling` asks Envoy, and `evidence` reports.
+//! `pool` decides what a file has, `endpoints_file` writes it, `polling` asks Envoy, and `evidence`
+//! reports.
 
 mod admin;
 mod eds;
@@ -42,7 +44,8 @@ pub(in crate::agent) struct EnvoySettings {
     pub(in crate::agent) name: String,
     /// The directory of the EDS files, one per cluster: `web.json`.
     pub(in crate::agent) endpoints: PathBuf,
-    /// The pools of the shared list. A cluster reads the one of its `service_name`, or else of its name.
+    /// The pools of the shared list. A cluster reads the one of its `service_name`, or else of its
+    /// name.
     pools: Vec<String>,
     /// The address of the admin port.
     admin: String,
@@ -53,7 +56,8 @@ fn name() -> String {
 }
 
 impl EnvoySettings {
-    /// The pool of a listed backend. A backend that names none has one only if there is a single pool.
+    /// The pool of a listed backend. A backend that names none has one only if there is a single
+    /// pool.
     fn pool_of<'a>(&'a self, target: &'a DesiredBackend) -> Option<&'a String> {
         if !target.is_listed {
             return None;
@@ -79,14 +83,16 @@ struct Envoy {
     /// When the endpoints were last read, and their number. The time is `None` after a fault.
     read_at: Option<Instant>,
     size: usize,
-    /// The gauges' numbers of endpoints at that time; empty once someone has asked for fresh counts.
+    /// The gauges' numbers of endpoints at that time; empty once someone has asked for fresh
+    /// counts.
     members_read: String,
     /// When Envoy last started, or a pool that it had loaded changed.
     changed_at: Instant,
     /// Envoy has answered since the agent started or saw it stop, so it may have requests open.
     has_answered: bool,
     processes: EnvoyProcesses,
-    /// The addresses that an order takes out of one pool and leaves in another. A socket does not show its pool.
+    /// The addresses that an order takes out of one pool and leaves in another. A socket does not
+    /// show its pool.
     shared: BTreeSet<SocketAddr>,
 }
 
@@ -94,7 +100,8 @@ pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
     let mut envoy = Envoy::new(bridge, settings);
     let fault = envoy.make_files().err().map(unwritable);
     envoy.bridge.log(fault);
-    // Envoy is read before the first write. Otherwise a restart of the agent would lift the verdicts for a moment.
+    // Envoy is read before the first write. Otherwise a restart of the agent would lift the
+    // verdicts for a moment.
     envoy.has_answered = envoy.read(false).await.is_ok(); // the first poll reports a fault
     for file in envoy.pools.values_mut() {
         file.pool.adopt_loaded();
@@ -246,7 +253,8 @@ impl Envoy {
         self.is_steered = true;
     }
 
-    /// Reports an Envoy that has not answered, and returns the text for the log. `fault` says why the files cannot be written.
+    /// Reports an Envoy that has not answered, and returns the text for the log. `fault` says why
+    /// the files cannot be written.
     fn on_silence(&mut self, error: &io::Error, fault: Option<&str>) -> String {
         self.read_at = None;
         if !self.processes.is_any_alive() {

@@ -1,7 +1,8 @@
 //! Decides when to ask Envoy for its endpoints.
 //!
-//! Envoy takes 22 µs to describe one, on the thread that also loads its files. So an idle agent reads only a few gauges,
-//! and asks for the endpoints when those move, when it has written a file, or when a drain waits for Envoy's counters.
+//! Envoy takes 22 µs to describe one, on the thread that also loads its files. So an idle agent
+//! reads only a few gauges, and asks for the endpoints when those move, when it has written a file,
+//! or when a drain waits for Envoy's counters.
 
 use std::{io, time::Duration};
 
@@ -14,14 +15,17 @@ use crate::agent::{
     clock,
 };
 
-/// The pause between two reads of the gauges: a base, and an increment per cluster. They cost Envoy 0.3 % of a core.
+/// The pause between two reads of the gauges: a base, and an increment per cluster. They cost Envoy
+/// 0.3 % of a core.
 const GAUGES: Duration = Duration::from_millis(500);
 const GAUGES_EACH: Duration = Duration::from_millis(5);
-/// The pause between two reads of the endpoints: a base, and increments per endpoint and per cluster. Those cost 0.3 % too.
+/// The pause between two reads of the endpoints: a base, and increments per endpoint and per
+/// cluster. Those cost 0.3 % too.
 const ALL: Duration = Duration::from_secs(3);
 const ALL_EACH_ENDPOINT: Duration = Duration::from_millis(8);
 const ALL_EACH_CLUSTER: Duration = Duration::from_millis(100);
-/// The pause after which news of the gauges is followed up, per endpoint. Flapping checks then cost Envoy 10 % at most.
+/// The pause after which news of the gauges is followed up, per endpoint. Flapping checks then cost
+/// Envoy 10 % at most.
 const NEWS_EACH: Duration = Duration::from_micros(220);
 
 impl Envoy {

@@ -1,7 +1,9 @@
-//! One pool of an Envoy: the endpoints that its file is to have, and whether Envoy has loaded them. Does no I/O.
+//! One pool of an Envoy: the endpoints that its file is to have, and whether Envoy has loaded them.
+//! Does no I/O.
 //!
-//! The file has only endpoints that take requests, because Envoy's panic mode and its session cookies reach all others
-//! too. The exception is an endpoint whose requests only Envoy can count: it stays as `DRAINING` until its last one ends.
+//! The file has only endpoints that take requests, because Envoy's panic mode and its session
+//! cookies reach all others too. The exception is an endpoint whose requests only Envoy can count:
+//! it stays as `DRAINING` until its last one ends.
 //!
 //! The fleet's verdicts remove an endpoint only if another would be left.
 
@@ -10,7 +12,8 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 use super::{admin::LoadedPool, eds::Parting};
 use crate::agent::balancers::target::DesiredBackend;
 
-/// Envoy's workers follow its admin port a moment later, so one answer does not show that they have a file.
+/// Envoy's workers follow its admin port a moment later, so one answer does not show that they have
+/// a file.
 const ANSWERS_NEEDED: u8 = 2;
 
 #[derive(Default)]
@@ -23,12 +26,14 @@ pub(super) struct EnvoyPool {
     pub(super) loaded: LoadedPool,
     /// The answers in a row since the last write that agree with the file.
     agreements: u8,
-    /// The listed backends that the file lacks, each with whether Envoy has loaded a file without it since.
+    /// The listed backends that the file lacks, each with whether Envoy has loaded a file without
+    /// it since.
     left_out: BTreeMap<String, bool>,
 }
 
 impl EnvoyPool {
-    /// The backends that take requests. `is_shared` if the fleet's verdicts apply although Envoy has checks of its own.
+    /// The backends that take requests. `is_shared` if the fleet's verdicts apply although Envoy
+    /// has checks of its own.
     pub(super) fn serving(&self, is_shared: bool) -> Vec<&DesiredBackend> {
         let mut serving = self.unordered();
         // Like Envoy's own checks, verdicts never empty a cluster.
@@ -43,9 +48,11 @@ impl EnvoyPool {
 
     /// Whether the fleet's verdict takes a backend out of the file.
     fn is_excluded(&self, target: &DesiredBackend, is_shared: bool) -> bool {
-        // An Envoy that checks a cluster itself is its judge, and so is one that has not said whether it does.
+        // An Envoy that checks a cluster itself is its judge, and so is one that has not said
+        // whether it does.
         let is_unchecked = self.loaded.is_read && !self.loaded.is_checked;
-        // Envoy leaves out an endpoint that fails its checks, and would stop checking it if the file lacked it.
+        // Envoy leaves out an endpoint that fails its checks, and would stop checking it if the
+        // file lacked it.
         let is_up = target
             .address
             .and_then(|address| self.loaded.endpoints.get(&address)?.is_up);
@@ -64,7 +71,8 @@ impl EnvoyPool {
             .collect()
     }
 
-    /// The endpoints that stay in the file as `DRAINING`. `is_counted` where the kernel cannot tell their connections.
+    /// The endpoints that stay in the file as `DRAINING`. `is_counted` where the kernel cannot tell
+    /// their connections.
     pub(super) fn parting(
         &self,
         serving: &[&DesiredBackend],
@@ -75,7 +83,8 @@ impl EnvoyPool {
             .iter()
             .filter(|(at, serves)| !**serves || is_counted(at))
             .map(|(at, _)| *at);
-        // Without `ignore_health_on_host_removal`, only this mark stops the requests to an endpoint that Envoy keeps.
+        // Without `ignore_health_on_host_removal`, only this mark stops the requests to an endpoint
+        // that Envoy keeps.
         let kept = self
             .loaded
             .endpoints
@@ -128,7 +137,8 @@ impl EnvoyPool {
         }
     }
 
-    /// Takes Envoy's endpoints for those of the file, which an earlier run of the agent has written.
+    /// Takes Envoy's endpoints for those of the file, which an earlier run of the agent has
+    /// written.
     pub(super) fn adopt_loaded(&mut self) {
         let endpoints = self
             .loaded
@@ -176,7 +186,8 @@ impl EnvoyPool {
         self.agreements >= ANSWERS_NEEDED
     }
 
-    /// Whether no request to a listed backend can begin, short of a panic at an endpoint that Envoy keeps.
+    /// Whether no request to a listed backend can begin, short of a panic at an endpoint that Envoy
+    /// keeps.
     pub(super) fn is_closed(&self, target: &DesiredBackend) -> bool {
         let endpoint = target
             .address

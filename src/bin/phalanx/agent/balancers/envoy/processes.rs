@@ -1,4 +1,5 @@
-//! Finds an Envoy's processes: those that watch the directory of its endpoint files. A hot restart leaves several.
+//! Finds an Envoy's processes: those that watch the directory of its endpoint files. A hot restart
+//! leaves several.
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -69,7 +70,8 @@ impl EnvoyProcesses {
         all.iter().any(|process| process.is_alive())
     }
 
-    /// Counts the processes; `None` unless the agent can see their sockets. Only the newest has the admin port.
+    /// Counts the processes; `None` unless the agent can see their sockets. Only the newest has the
+    /// admin port.
     pub(super) fn census(&self) -> Option<Census> {
         let Self::Seen(all) = self else { return None };
         let (newest, older) = all.split_last()?;

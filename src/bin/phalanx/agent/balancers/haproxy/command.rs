@@ -4,7 +4,8 @@ use std::{fmt, net::SocketAddr};
 
 use super::report::{AdminState, Row, ServerId};
 
-/// A runtime command. Contains only HAProxy's own names and numbers, so user text cannot inject commands.
+/// A runtime command. Contains only HAProxy's own names and numbers, so user text cannot inject
+/// commands.
 #[derive(Debug)]
 pub(super) struct SetServer {
     pub(super) place: ServerId,
@@ -14,7 +15,8 @@ pub(super) struct SetServer {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ServerChange {
     State(AdminState),
-    /// Keeps new clients away until the server's next good check. HAProxy shows that as `NOLB`, and ends it by itself.
+    /// Keeps new clients away until the server's next good check. HAProxy shows that as `NOLB`, and
+    /// ends it by itself.
     Unchecked,
     Weight(u32),
     Address(SocketAddr),

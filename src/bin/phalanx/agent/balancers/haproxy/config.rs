@@ -1,8 +1,9 @@
-//! Reads from HAProxy's configuration files what its runtime socket does not tell: the servers' configured addresses, and
-//! the settings that the agent relies on.
+//! Reads from HAProxy's configuration files what its runtime socket does not tell: the servers'
+//! configured addresses, and the settings that the agent relies on.
 //!
-//! HAProxy takes a server's port from its row in the state file, and a row cannot omit it. With the configured port at
-//! hand, a row does not undo an edit of the configuration. A server whose line is not plain stays unknown.
+//! HAProxy takes a server's port from its row in the state file, and a row cannot omit it. With the
+//! configured port at hand, a row does not undo an edit of the configuration. A server whose line
+//! is not plain stays unknown.
 
 use std::{
     collections::BTreeMap,
@@ -32,7 +33,8 @@ impl ServerLine {
             .or(address.strip_prefix("ipv6@"))
             .unwrap_or(address);
         let (host, port) = address.rsplit_once(':')?;
-        // `+80` is an offset from the client's port, `$` begins a variable, and `@` ends another address family.
+        // `+80` is an offset from the client's port, `$` begins a variable, and `@` ends another
+        // address family.
         if port.starts_with('+') || host.contains(['$', '@']) {
             return None;
         }
@@ -95,7 +97,8 @@ pub(super) struct ConfigFiles {
     pub(super) sections: BTreeMap<String, Section>,
     /// The `server-state-file`, below the `server-state-base`.
     pub(super) state_file: Option<PathBuf>,
-    /// With `zero-warning` or `-dW`, HAProxy does not start if a row of the state file makes it warn.
+    /// With `zero-warning` or `-dW`, HAProxy does not start if a row of the state file makes it
+    /// warn.
     pub(super) forbids_warnings: bool,
     has_flag_against_warnings: bool,
 }
@@ -161,8 +164,8 @@ impl ConfigFiles {
             .all(|(file, _)| age_of(file).is_some_and(|age| age >= uptime))
     }
 
-    /// The state in which a row lets a server start that is to be in `state`. HAProxy warns of a row that enables a
-    /// `disabled` server, and 2.6 of one with `drain`; none warns of `maint`.
+    /// The state in which a row lets a server start that is to be in `state`. HAProxy warns of a
+    /// row that enables a `disabled` server, and 2.6 of one with `drain`; none warns of `maint`.
     pub(super) fn start_for(&self, row: &Row, state: AdminState) -> AdminState {
         let is_enabling = self.forbids_warnings && row.is_disabled();
         let may_forbid = self.forbids_warnings || self.sections.is_empty();
@@ -243,7 +246,8 @@ impl ConfigFiles {
     }
 }
 
-/// The `.cfg` files of a directory in the order in which HAProxy reads them, or else the path itself.
+/// The `.cfg` files of a directory in the order in which HAProxy reads them, or else the path
+/// itself.
 fn files_at(path: &Path) -> Vec<PathBuf> {
     let Ok(dir) = fs::read_dir(path) else {
         return vec![path.into()];

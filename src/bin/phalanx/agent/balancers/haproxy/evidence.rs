@@ -107,7 +107,8 @@ impl HaProxy {
             let mut own: BTreeSet<String> =
                 self.bridge.scopes.of(&backend).map(Into::into).collect();
             if traffic.open > 0 {
-                // A server that DNS has given another address keeps the connections to its previous one.
+                // A server that DNS has given another address keeps the connections to its previous
+                // one.
                 for former in self.former_scopes(&place, &own) {
                     report.count(&former, traffic.open, &Gate::Closed);
                     own.insert(former);
@@ -143,7 +144,8 @@ impl HaProxy {
         }
     }
 
-    /// The reason why a server is not as the fleet wants it: HAProxy has refused a command, or the server is ready again.
+    /// The reason why a server is not as the fleet wants it: HAProxy has refused a command, or the
+    /// server is ready again.
     fn trouble(&self, row: &Row) -> Option<String> {
         if let Some(refusal) = self.refused.get(&row.id) {
             return Some(refusal.clone());
@@ -159,7 +161,8 @@ impl HaProxy {
         })
     }
 
-    /// The draining scopes for which a server was last counted, and which are no longer among its `own`.
+    /// The draining scopes for which a server was last counted, and which are no longer among its
+    /// `own`.
     fn former_scopes(&self, place: &ServerId, own: &BTreeSet<String>) -> Vec<String> {
         let Some(counted) = self.scopes.get(place) else {
             return Vec::new();
@@ -194,8 +197,9 @@ impl HaProxy {
         self.bridge.witness.count(census, true, clock::now());
     }
 
-    /// Ends the old workers' connections to the backends that are past `--then-close`. A reload may have renamed a server,
-    /// and a slot may have had another backend, so the section and the address identify them.
+    /// Ends the old workers' connections to the backends that are past `--then-close`. A reload may
+    /// have renamed a server, and a slot may have had another backend, so the section and the
+    /// address identify them.
     async fn close_in(&mut self, workers: &BTreeSet<u32>) {
         let rows = self
             .last

@@ -1,4 +1,5 @@
-//! Tries an HAProxy's sockets and files for `phalanx doctor`, and checks what the agent relies on in its configuration.
+//! Tries an HAProxy's sockets and files for `phalanx doctor`, and checks what the agent relies on
+//! in its configuration.
 
 use std::path::Path;
 
@@ -68,7 +69,8 @@ pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> 
         {
             warnings.push(mounts::remedy(file));
         }
-        // A worker may have dropped its rights. Its master keeps those with which the next one reads the file.
+        // A worker may have dropped its rights. Its master keeps those with which the next one
+        // reads the file.
         let master = worker.and_then(|worker| {
             worker
                 .parent()
@@ -161,7 +163,8 @@ fn unmet(settings: &HaProxySettings, report: &RuntimeState, config: &ConfigFiles
     unmet
 }
 
-/// HAProxy's working directory at its start is not known, so a relative path of it is compared by its name.
+/// HAProxy's working directory at its start is not known, so a relative path of it is compared by
+/// its name.
 fn is_same_file(ours: &Path, its: &Path) -> bool {
     let dir = |path: &Path| {
         std::path::absolute(path)

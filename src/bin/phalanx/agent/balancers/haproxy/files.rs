@@ -1,16 +1,18 @@
-//! The two files that the agent keeps for an HAProxy: the server-state file, from which HAProxy starts, and the agent's
-//! own notes, which an operator's dump of the state must not destroy.
+//! The two files that the agent keeps for an HAProxy: the server-state file, from which HAProxy
+//! starts, and the agent's own notes, which an operator's dump of the state must not destroy.
 //!
-//! A row of the state file overrides the configuration. So a server has a row only if it must start in another state than
-//! its line gives it, and the row omits the optional fields: `ssl`, and the addresses of checks.
+//! A row of the state file overrides the configuration. So a server has a row only if it must start
+//! in another state than its line gives it, and the row omits the optional fields: `ssl`, and the
+//! addresses of checks.
 //!
-//! A server that fails HAProxy's own checks has a row only if another server of its section is up, and its configured line is
-//! known and unchanged. That row is removed when HAProxy or the agent stops. The fleet's verdicts are never written, because
-//! they must end with the agent. A deleted state file is written again.
+//! A server that fails HAProxy's own checks has a row only if another server of its section is up,
+//! and its configured line is known and unchanged. That row is removed when HAProxy or the agent
+//! stops. The fleet's verdicts are never written, because they must end with the agent. A deleted
+//! state file is written again.
 //!
-//! Under `zero-warning` or `-dW`, HAProxy does not start if a row makes it warn. There is then no row for a failed check,
-//! none that enables a `disabled` server, and `maint` stands in place of `drain`. An unreadable configuration also gets
-//! `maint`.
+//! Under `zero-warning` or `-dW`, HAProxy does not start if a row makes it warn. There is then no
+//! row for a failed check, none that enables a `disabled` server, and `maint` stands in place of
+//! `drain`. An unreadable configuration also gets `maint`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +33,8 @@ use super::{
 const STATE_HEAD: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight \
     srv_time_since_last_change srv_check_status srv_check_result srv_check_health srv_check_state srv_agent_state \
     bk_f_forced_id srv_f_forced_id srv_fqdn srv_port srvrecord\n";
-/// The notes file has this line, each server's row, and a line of [`NOTES`] for each server that has any.
+/// The notes file has this line, each server's row, and a line of [`NOTES`] for each server that
+/// has any.
 const NOTES_HEAD: &str = "# phalanx notes, format 2\n";
 /// The prefix of a line with [`Notes`]. Format 1 had these lines in the state file.
 const NOTES: &str = "# phalanx notes ";
@@ -40,7 +43,8 @@ const UNMODIFIED: &str = "#unmodified:";
 const UNSAVED: &str =
     "the state file cannot be written: a restart of HAProxy would not obey at once";
 
-/// The values that phalanx set on a server, saved so that a restarted agent can distinguish them from manual changes.
+/// The values that phalanx set on a server, saved so that a restarted agent can distinguish them
+/// from manual changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[expect(
@@ -55,9 +59,11 @@ pub(super) struct Notes {
     pub(super) address: Option<SocketAddr>,
     /// The address that `address` replaced.
     pub(super) configured: Option<SocketAddr>,
-    /// The server starts in maintenance, because HAProxy restores only the port of a server that has no host name.
+    /// The server starts in maintenance, because HAProxy restores only the port of a server that
+    /// has no host name.
     pub(super) is_held: bool,
-    /// The server starts in maintenance, because HAProxy would warn of its state, and refuse to start.
+    /// The server starts in maintenance, because HAProxy would warn of its state, and refuse to
+    /// start.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) avoids_warning: bool,
     /// The server's `agent-check` was switched off for an order.
@@ -71,7 +77,8 @@ pub(super) struct Notes {
 pub(super) struct StateFiles {
     state: Option<PathBuf>,
     notes: PathBuf,
-    /// The hashes of the notes and the state file as they were last written; `None` if they may have been overwritten.
+    /// The hashes of the notes and the state file as they were last written; `None` if they may
+    /// have been overwritten.
     notes_hash: Option<u64>,
     state_hash: Option<u64>,
     /// The servers that have had a row since HAProxy started, or before.
@@ -114,7 +121,8 @@ impl StateFiles {
         )
     }
 
-    /// Has the state file written again. An operator's dump for a reload stays until the new process has read it.
+    /// Has the state file written again. An operator's dump for a reload stays until the new
+    /// process has read it.
     pub(super) fn on_new_process(&mut self) {
         self.state_hash = None;
     }
@@ -203,8 +211,8 @@ fn state_rows(
         let weight = notes
             .weight
             .filter(|weight| *weight == row.weight && *weight != row.initial_weight);
-        // HAProxy's own finding is kept only for the same address, and only if the section has something better to use.
-        // HAProxy warns of such a row.
+        // HAProxy's own finding is kept only for the same address, and only if the section has
+        // something better to use. HAProxy warns of such a row.
         let is_down = report.traffic_of(row).is_down
             && !config.forbids_warnings
             && row.has_checks()

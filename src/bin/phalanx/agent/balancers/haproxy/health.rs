@@ -1,12 +1,13 @@
-//! Decides which health results apply to HAProxy's servers. Health belongs to a service, which is an address in a
-//! section; a server's name may mean another service in each section, and at each balancer.
+//! Decides which health results apply to HAProxy's servers. Health belongs to a service, which is
+//! an address in a section; a server's name may mean another service in each section, and at each
+//! balancer.
 //!
-//! A result is shared under the backend's name if the server is the one in the shared list, or if only one section checks a
-//! server of that name. Any other is shared as `service:SECTION/ADDRESS`, and affects only servers with that section and
-//! address.
+//! A result is shared under the backend's name if the server is the one in the shared list, or if
+//! only one section checks a server of that name. Any other is shared as `service:SECTION/ADDRESS`,
+//! and affects only servers with that section and address.
 //!
-//! A verdict puts a server into `maint`. If HAProxy checks the server too, it gets `drain` instead, so that those checks go
-//! on.
+//! A verdict puts a server into `maint`. If HAProxy checks the server too, it gets `drain` instead,
+//! so that those checks go on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,7 +67,8 @@ impl SectionServer<'_> {
         let address = self.row.address();
         let verdict = &target.verdict;
         let is_at_address = match (target.address, verdict.address) {
-            (Some(_), _) => true, // the agent gives the listed address to the servers of the listed pool
+            // The agent gives the listed address to the servers of the listed pool.
+            (Some(_), _) => true,
             (None, Some(checked)) if Some(checked) == address => true,
             // A check of the agent may use a port of its own.
             (None, Some(checked)) => {
@@ -82,8 +84,8 @@ impl SectionServer<'_> {
     }
 }
 
-/// Returns which servers of a section the fleet's verdicts take out. HAProxy is the judge of the servers that it checks,
-/// unless the section `is_shared` or a `[[check]]` selects them.
+/// Returns which servers of a section the fleet's verdicts take out. HAProxy is the judge of the
+/// servers that it checks, unless the section `is_shared` or a `[[check]]` selects them.
 pub(super) fn excluded(
     fleet: &Fleet,
     is_shared: bool,
@@ -143,13 +145,14 @@ fn member(row: &Row, traffic: &Traffic) -> PoolMember {
     }
 }
 
-/// The last result of HAProxy's checks of each server. It stays while a new process has not checked yet.
+/// The last result of HAProxy's checks of each server. It stays while a new process has not checked
+/// yet.
 #[derive(Default)]
 pub(super) struct CheckResults(BTreeMap<ServerId, Finding>);
 
 impl CheckResults {
-    /// Returns the results by the target under which they are shared: the backend's name if that can only mean this
-    /// service, otherwise its section and address.
+    /// Returns the results by the target under which they are shared: the backend's name if that
+    /// can only mean this service, otherwise its section and address.
     pub(super) fn update(
         &mut self,
         report: &RuntimeState,

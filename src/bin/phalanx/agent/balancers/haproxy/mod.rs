@@ -1,4 +1,5 @@
-//! Drives an HAProxy through its runtime socket and server-state file, and reads back its checks and connections.
+//! Drives an HAProxy through its runtime socket and server-state file, and reads back its checks
+//! and connections.
 
 mod command;
 mod config;
@@ -58,8 +59,8 @@ const CONFIRMATIONS: [&str; 3] = ["changed from", "nothing changed", "no need to
 const STOPPED: &str = "HAProxy does not run";
 /// The pause between two full polls, for each server. They then cost HAProxy about 1.5 % of a core.
 const FULL_POLL_EACH: Duration = Duration::from_micros(750);
-/// The pause between two plans while nothing changes: a base, and an increment per server. They repeat failed writes of
-/// the files, and notice the exit of old workers.
+/// The pause between two plans while nothing changes: a base, and an increment per server. They
+/// repeat failed writes of the files, and notice the exit of old workers.
 const IDLE_PLAN: Duration = Duration::from_secs(1);
 const IDLE_PLAN_EACH: Duration = Duration::from_millis(6);
 
@@ -80,12 +81,14 @@ pub(super) struct HaProxy {
     /// When the last full poll ended, and the last one with a plan and a report.
     polled_at: Instant,
     planned_at: Instant,
-    /// The count of the changes of health that the last plan knew; `None` if another plan is due at once.
+    /// The count of the changes of health that the last plan knew; `None` if another plan is due at
+    /// once.
     planned_for: Option<u64>,
     /// The last plan, without its commands.
     plan: ServerChanges,
     sticky: StickyClients,
-    /// The commands that HAProxy has refused, with its answer, for as long as the server differs from the fleet.
+    /// The commands that HAProxy has refused, with its answer, for as long as the server differs
+    /// from the fleet.
     refused: BTreeMap<ServerId, String>,
     /// The scopes for which each server's connections were last counted.
     scopes: BTreeMap<ServerId, BTreeSet<String>>,
@@ -94,7 +97,8 @@ pub(super) struct HaProxy {
 }
 
 impl HaProxy {
-    /// Reports HAProxy's sections to the fleet, which needs them for the floor before it has any order.
+    /// Reports HAProxy's sections to the fleet, which needs them for the floor before it has any
+    /// order.
     pub(super) async fn new(bridge: Bridge, settings: HaProxySettings, notes: PathBuf) -> Self {
         let (files, mut rows, notes) = StateFiles::open(settings.state_file.clone(), notes);
         let answer = runtime_state(&settings.socket, &rows).await;
@@ -135,7 +139,8 @@ impl HaProxy {
         haproxy
     }
 
-    /// Confines the drains that wait for the first reading to the managed sections, and to the saved servers.
+    /// Confines the drains that wait for the first reading to the managed sections, and to the
+    /// saved servers.
     fn report_unread(&self) {
         if self.settings.pools.is_empty() {
             return;
@@ -161,8 +166,8 @@ impl HaProxy {
         }
     }
 
-    /// Reads all servers if there is a reason, and reconciles them with the fleet. So each plan and each confirmation
-    /// of a drain rests on a reading that began after the order.
+    /// Reads all servers if there is a reason, and reconciles them with the fleet. So each plan and
+    /// each confirmation of a drain rests on a reading that began after the order.
     async fn poll(&mut self) {
         let queries = self.bridge.take_queries();
         let age = self.planned_at.elapsed();
@@ -243,7 +248,8 @@ impl HaProxy {
         let commands = self.settle();
         if !commands.is_empty() {
             let error = self.order(&commands).await;
-            // Only a fresh reading shows that HAProxy obeys, and counts the requests that arrived until it did.
+            // Only a fresh reading shows that HAProxy obeys, and counts the requests that arrived
+            // until it did.
             let after = runtime_state(&self.settings.socket, &self.last.rows).await;
             match after {
                 Ok(after) if after.continues(&self.last) => self.last = after,
@@ -391,7 +397,8 @@ impl HaProxy {
         commands
     }
 
-    /// Plans the commands for the servers that have started with an outdated port from the state file.
+    /// Plans the commands for the servers that have started with an outdated port from the state
+    /// file.
     fn restore_ports(&mut self) -> Vec<SetServer> {
         if !self.config.are_older_than(self.last.uptime) {
             return Vec::new(); // an edit must not take effect before its reload
@@ -450,7 +457,8 @@ impl HaProxy {
             .save(&self.last, &self.reconciler.notes().collect(), &self.config)
     }
 
-    /// Handles a socket without a listener. The next HAProxy starts from the state file, so that is kept current.
+    /// Handles a socket without a listener. The next HAProxy starts from the state file, so that is
+    /// kept current.
     fn on_closed(&mut self, error: &io::Error) {
         // No process has read the configuration.
         self.last.process = None;
@@ -483,7 +491,8 @@ impl HaProxy {
         self.bridge.log(Some(STOPPED.into()));
     }
 
-    /// Whether no HAProxy has left a trace here: a saved server, a socket or a process. One socket alone may be misspelt.
+    /// Whether no HAProxy has left a trace here: a saved server, a socket or a process. One socket
+    /// alone may be misspelt.
     fn has_never_started(&self) -> bool {
         let Some(master) = &self.settings.master else {
             return false;

@@ -1,7 +1,9 @@
-//! Finds an HAProxy's processes: the old workers after a reload, a reload under way, and whether any is left.
+//! Finds an HAProxy's processes: the old workers after a reload, a reload under way, and whether
+//! any is left.
 //!
-//! The kernel is asked wherever the agent can see them. A command that the master forwards to a worker can cost it one of
-//! its ten connections for good (haproxy/haproxy#3351, #3070), so that is the last resort, and is used sparingly.
+//! The kernel is asked wherever the agent can see them. A command that the master forwards to a
+//! worker can cost it one of its ten connections for good (haproxy/haproxy#3351, #3070), so that is
+//! the last resort, and is used sparingly.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,8 +70,8 @@ fn is_haproxy(words: &[String]) -> bool {
     words.iter().any(|word| word == "-f" || word == "--")
 }
 
-/// Whether the process that has opened a socket is HAProxy, and no relay. A master executes itself again just as its new
-/// worker begins to answer, and has no command line meanwhile.
+/// Whether the process that has opened a socket is HAProxy, and no relay. A master executes itself
+/// again just as its new worker begins to answer, and has no command line meanwhile.
 fn is_own_listener(words: &[String]) -> bool {
     words.is_empty() || is_haproxy(words)
 }
@@ -84,7 +86,8 @@ fn predecessors(process: HostProcess) -> Vec<u32> {
     ids.map_while(|word| word.parse().ok()).collect()
 }
 
-/// Whether a process began before a worker, in its container and with its files. The workers in between may have exited.
+/// Whether a process began before a worker, in its container and with its files. The workers in
+/// between may have exited.
 fn is_earlier_run(process: HostProcess, worker: HostProcess) -> bool {
     let paths = paths_of(worker);
     process < worker
@@ -129,8 +132,8 @@ impl HaProxyProcesses {
             .find(|name| !name.is_empty())
     }
 
-    /// Adds the `found` processes, and then those `namesakes` that are masters, workers, predecessors or successors of the
-    /// known ones.
+    /// Adds the `found` processes, and then those `namesakes` that are masters, workers,
+    /// predecessors or successors of the known ones.
     fn search(&mut self, found: Vec<HostProcess>, namesakes: &[HostProcess], current: u32) {
         let mut family: BTreeSet<_> = self
             .visible
@@ -169,7 +172,8 @@ impl HaProxyProcesses {
             .collect();
     }
 
-    /// Whether the agent has seen HAProxy's processes, all have ended, and none is starting with the same files.
+    /// Whether the agent has seen HAProxy's processes, all have ended, and none is starting with
+    /// the same files.
     pub(super) fn are_gone(&self) -> bool {
         let Some((name, paths)) = &self.program else {
             return false;
@@ -245,7 +249,8 @@ impl HaProxyProcesses {
         Ok(())
     }
 
-    /// Searches the processes, and returns whether one was started to replace the worker that has this `state`.
+    /// Searches the processes, and returns whether one was started to replace the worker that has
+    /// this `state`.
     fn search_for_successor(&mut self, state: &RuntimeState) -> bool {
         let current = state.process.unwrap_or_default();
         let name = self.name(&[]);
@@ -295,7 +300,8 @@ impl HaProxyProcesses {
         busy.ok_or_else(|| format!("the old worker {worker} does not answer through the master"))
     }
 
-    /// Ends the connections of the old workers' servers that `is_closing`, one by one: they refuse `shutdown sessions`.
+    /// Ends the connections of the old workers' servers that `is_closing`, one by one: they refuse
+    /// `shutdown sessions`.
     pub(super) async fn close(
         &mut self,
         workers: &BTreeSet<u32>,
@@ -323,14 +329,16 @@ impl HaProxyProcesses {
                 .filter(|line| marks.iter().any(|mark| line.contains(mark)));
             for (id, _) in lines.filter_map(|line| line.split_once(':')) {
                 if id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-                    let _ = ask(&master, &format!("@!{worker} shutdown session {id}")).await; // the next census tells
+                    // The next census tells.
+                    let _ = ask(&master, &format!("@!{worker} shutdown session {id}")).await;
                 }
             }
         }
     }
 }
 
-/// Reads the statistics of a worker's frontends and servers. A master that is reloading answers with nothing.
+/// Reads the statistics of a worker's frontends and servers. A master that is reloading answers
+/// with nothing.
 fn busy_in(answer: &str) -> Option<BusyServers> {
     let all = RuntimeState::read(answer).traffic;
     if all.is_empty() {

@@ -1,10 +1,12 @@
-//! Parses a reply of HAProxy's runtime socket while it arrives: that of ten thousand servers has 3 MB. Does no I/O.
+//! Parses a reply of HAProxy's runtime socket while it arrives: that of ten thousand servers has
+//! 3 MB. Does no I/O.
 
 use std::{sync::Arc, time::Duration};
 
 use super::report::{Row, RuntimeState, ServerId, Traffic};
 
-/// The query for a [`RuntimeState`]. Server statistics come last because they quote text from backends.
+/// The query for a [`RuntimeState`]. Server statistics come last because they quote text from
+/// backends.
 pub(super) const QUERY: &str = "show cli level;show info;show servers state;show stat -1 4 -1";
 
 const ROWS_TITLE: &str = "# be_id ";
@@ -36,7 +38,8 @@ impl RuntimeState {
 #[derive(Default)]
 pub(super) struct ReplyReader<'a> {
     state: RuntimeState,
-    /// The rows of the previous reply. New rows share their names, so that all maps of servers have one copy.
+    /// The rows of the previous reply. New rows share their names, so that all maps of servers have
+    /// one copy.
     known: &'a [Row],
     has_rows: bool,
     /// `None` until the statistics begin.
@@ -153,11 +156,13 @@ fn traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffi
     let [active, queued, total, backup] =
         numbers.map(|column| text(column).parse::<u64>().unwrap_or_default());
     let checked = checked.trim_start_matches("* "); // a check is under way
-    // A server that has left maintenance shows its previous result until the next check ends `NOLB`.
+    // A server that has left maintenance shows its previous result until the next check ends
+    // `NOLB`.
     let is_checked = !matches!(checked, "" | "INI")
         && !status.starts_with("MAINT")
         && !status.starts_with("NOLB");
-    // Only the status tells: after a start, HAProxy 3.4 counts `check_health` up from 0 while the server is up.
+    // Only the status tells: after a start, HAProxy 3.4 counts `check_health` up from 0 while the
+    // server is up.
     let is_down = status.starts_with("DOWN");
     let is_open = status.starts_with("UP") || status == "no check";
     let reason = || match last_check {
@@ -181,8 +186,8 @@ fn traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffi
     (name, traffic)
 }
 
-/// Reads the next line of several comma-separated values into `line`, and returns the rest of the text; `None` if the line
-/// is incomplete. Quotes inside a value stay doubled.
+/// Reads the next line of several comma-separated values into `line`, and returns the rest of the
+/// text; `None` if the line is incomplete. Quotes inside a value stay doubled.
 fn read_csv_line<'a>(text: &'a str, line: &mut Vec<&'a str>) -> Option<&'a str> {
     let mut start = 0;
     let mut is_quoted = false;

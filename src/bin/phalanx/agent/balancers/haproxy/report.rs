@@ -1,4 +1,5 @@
-//! The state of an HAProxy as its runtime socket shows it. Its rows are also those of its server-state file. Does no I/O.
+//! The state of an HAProxy as its runtime socket shows it. Its rows are also those of its
+//! server-state file. Does no I/O.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -129,7 +130,8 @@ impl Row {
         self.admin & admin::UNRESOLVED != 0
     }
 
-    /// Whether the server is no part of its pool for now: it is `disabled`, or an unfilled server of a DNS template.
+    /// Whether the server is no part of its pool for now: it is `disabled`, or an unfilled server
+    /// of a DNS template.
     pub(super) fn is_dormant(&self) -> bool {
         self.is_unresolved() || (self.is_disabled() && self.order() == AdminState::Maint)
     }
@@ -138,7 +140,8 @@ impl Row {
         Some(SocketAddr::new(self.ip?, self.port.try_into().ok()?))
     }
 
-    /// The host name of the server's line. Without one, HAProxy restores only the port from the state file.
+    /// The host name of the server's line. Without one, HAProxy restores only the port from the
+    /// state file.
     pub(super) fn host_name(&self) -> Option<&str> {
         self.host_name.as_deref()
     }
@@ -149,8 +152,8 @@ impl Row {
             .is_some_and(|name| name.trim_end_matches('.').ends_with(".invalid"))
     }
 
-    /// Whether the server is one of a DNS template, whose servers DNS fills in another order at each balancer. `hosts`
-    /// counts the servers by section and host name.
+    /// Whether the server is one of a DNS template, whose servers DNS fills in another order at
+    /// each balancer. `hosts` counts the servers by section and host name.
     pub(super) fn is_dynamic(&self, hosts: &BTreeMap<(&str, Option<&str>), u64>) -> bool {
         self.srv_record.is_some()
             || (self.host_name().is_some() && hosts[&(self.pool(), self.host_name())] > 1)
@@ -187,7 +190,8 @@ impl Row {
         self.unchecked_line(false, self.check, self.agent & (CONFIGURED | ENABLED))
     }
 
-    /// The row with these states of its check and its `agent-check`. Their other fields say "not checked yet".
+    /// The row with these states of its check and its `agent-check`. Their other fields say "not
+    /// checked yet".
     fn unchecked_line(&self, is_down: bool, check: u32, agent: u32) -> String {
         // The operational state is 0 for stopped and 2 for running.
         let running = if is_down { 0 } else { 2 };
@@ -210,8 +214,8 @@ impl Row {
         )
     }
 
-    /// A row for the state file. `None` leaves a value to the configuration; for the port that is not possible, and
-    /// the running one is kept.
+    /// A row for the state file. `None` leaves a value to the configuration; for the port that is
+    /// not possible, and the running one is kept.
     pub(super) fn saved(
         &self,
         state: AdminState,
@@ -224,7 +228,8 @@ impl Row {
         row.admin = self.admin & admin::CONFIGURED_MAINT;
         row.set_order(state);
         row.weight = weight.unwrap_or(self.initial_weight);
-        // Only its host and its record tie a server of an SRV template to the machine that the state is meant for.
+        // Only its host and its record tie a server of an SRV template to the machine that the
+        // state is meant for.
         if self.srv_record.is_none() {
             row.ip = ip;
             row.host_name = None;
@@ -232,7 +237,8 @@ impl Row {
         if let Some(port) = port {
             row.port = port.into();
         }
-        // An `agent-check` that is off stays off while the server is out, or it would end the order.
+        // An `agent-check` that is off stays off while the server is out, or it would end the
+        // order.
         let is_paused =
             self.has_agent_check() && !self.is_agent_check_on() && state != AdminState::Ready;
         row.unchecked_line(is_down, 0, if is_paused { CONFIGURED } else { 0 })
@@ -296,12 +302,14 @@ impl Traffic {
         })
     }
 
-    /// Whether maintenance could end a connection, here or at a server to which HAProxy passes it on.
+    /// Whether maintenance could end a connection, here or at a server to which HAProxy passes it
+    /// on.
     pub(super) const fn is_busy(&self) -> bool {
         self.open > 0 || self.has_busy_tracker
     }
 
-    /// Whether HAProxy judges the server's health itself: by its checks, an `agent-check`, or `track`.
+    /// Whether HAProxy judges the server's health itself: by its checks, an `agent-check`, or
+    /// `track`.
     pub(super) fn is_judged(&self, row: &Row) -> bool {
         row.has_checks() || row.is_agent_check_on() || self.tracks.is_some()
     }
@@ -315,14 +323,16 @@ pub(super) struct RuntimeState {
     /// The socket's level, if it is below `admin`.
     pub(super) low_level: Option<&'static str>,
     pub(super) uptime: Duration,
-    /// Up to version 3.0, the master reads the files of a reload; later ones leave that to the new worker.
+    /// Up to version 3.0, the master reads the files of a reload; later ones leave that to the new
+    /// worker.
     pub(super) parses_in_master: bool,
     pub(super) rows: Vec<Row>,
     pub(super) traffic: HashMap<ServerId, Traffic>,
 }
 
 impl RuntimeState {
-    /// Whether a plan would find nothing new in this state, which follows `earlier`. The load of ready servers decides nothing.
+    /// Whether a plan would find nothing new in this state, which follows `earlier`. The load of
+    /// ready servers decides nothing.
     pub(super) fn repeats(&self, earlier: &Self) -> bool {
         let decisive = |state: &Self, row: &Row| {
             let it = state.traffic_of(row);
@@ -342,7 +352,8 @@ impl RuntimeState {
                 .all(|row| decisive(self, row) == decisive(earlier, row))
     }
 
-    /// Whether this state is of the same process as an earlier one. In a container, a restarted HAProxy has the same id.
+    /// Whether this state is of the same process as an earlier one. In a container, a restarted
+    /// HAProxy has the same id.
     pub(super) fn continues(&self, earlier: &Self) -> bool {
         self.process == earlier.process && self.uptime >= earlier.uptime
     }

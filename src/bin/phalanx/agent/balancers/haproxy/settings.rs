@@ -6,7 +6,8 @@ use serde::Deserialize;
 
 use crate::agent::setting_values::GivenDuration;
 
-/// Longer than the pause between the requests of one page or one script; a deploy waits this long for each backend.
+/// Longer than the pause between the requests of one page or one script; a deploy waits this long
+/// for each backend.
 const STICKY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]

@@ -1,8 +1,9 @@
-//! Agrees with the fleet on the slot of each listed backend. Hashes and replicated stick tables choose by slot, so they
-//! would otherwise send a key to another backend at each balancer.
+//! Agrees with the fleet on the slot of each listed backend. Hashes and replicated stick tables
+//! choose by slot, so they would otherwise send a key to another backend at each balancer.
 //!
-//! A section's table is a shared record: the names of the backends, in the order of the slots. Any agent enters a backend
-//! that it lacks. Of two such writes one wins, and the other agent's backends move.
+//! A section's table is a shared record: the names of the backends, in the order of the slots. Any
+//! agent enters a backend that it lacks. Of two such writes one wins, and the other agent's
+//! backends move.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +35,8 @@ impl SlotTables {
 
     pub(super) fn publish(&mut self, cluster: &Cluster) {
         for pool in std::mem::take(&mut self.edited) {
-            let _ = cluster.broadcast(BuiltIn::Slots.state_type(), &pool, &self.sections[&pool]); // it still serves here
+            // It still serves here.
+            let _ = cluster.broadcast(BuiltIn::Slots.state_type(), &pool, &self.sections[&pool]);
         }
     }
 }

@@ -1,9 +1,11 @@
 //! Assigns listed backends to spare servers. Does no I/O.
 //!
-//! A backend belongs in the slot that the fleet's table gives it. It gets there, and to a new address, by moving to a free
-//! slot: HAProxy 2.6 reuses the busy connections of a server whose address has changed.
+//! A backend belongs in the slot that the fleet's table gives it. It gets there, and to a new
+//! address, by moving to a free slot: HAProxy 2.6 reuses the busy connections of a server whose
+//! address has changed.
 //!
-//! A server counts as a slot only if it has the prefix, and its line says `disabled` or its host name ends in `.invalid`.
+//! A server counts as a slot only if it has the prefix, and its line says `disabled` or its host
+//! name ends in `.invalid`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,9 +24,11 @@ use crate::agent::balancers::target::{DesiredBackend, DesiredBackends};
 
 #[derive(Default)]
 pub(super) struct SpareServers {
-    /// The backend of each slot. A slot that its backend has left is free once its last connection ends.
+    /// The backend of each slot. A slot that its backend has left is free once its last connection
+    /// ends.
     tenants: BTreeMap<ServerId, Option<String>>,
-    /// The slots that are no backend's best one. Each keeps its address while its tenant's new slot awaits a check.
+    /// The slots that are no backend's best one. Each keeps its address while its tenant's new slot
+    /// awaits a check.
     left: BTreeMap<ServerId, Option<SocketAddr>>,
     pub(super) tables: SlotTables,
 }
@@ -64,7 +68,8 @@ impl<'a> Slot<'a> {
         }
     }
 
-    /// HAProxy cannot set the address of a server that has none, and overrides that of one that it resolves.
+    /// HAProxy cannot set the address of a server that has none, and overrides that of one that it
+    /// resolves.
     fn is_usable(&self) -> bool {
         self.row.address().is_some() && !self.row.is_unresolved()
     }
@@ -117,8 +122,8 @@ impl SpareServers {
         settings.is_slot_name(row.name()) && (row.is_dummy() || is_off)
     }
 
-    /// Assigns slots to the listed backends that have no server of their own name. Returns those that get none, each with
-    /// the reason.
+    /// Assigns slots to the listed backends that have no server of their own name. Returns those
+    /// that get none, each with the reason.
     pub(super) fn fill<'a>(
         &mut self,
         report: &'a RuntimeState,
@@ -178,7 +183,8 @@ impl SpareServers {
         unplaced
     }
 
-    /// Enters the backends that the section's table lacks, and returns the position of each that has one among the slots.
+    /// Enters the backends that the section's table lacks, and returns the position of each that
+    /// has one among the slots.
     fn homes(
         &mut self,
         pool: &str,
@@ -193,7 +199,8 @@ impl SpareServers {
         for name in &*table {
             missing.remove(name);
         }
-        // The shared list decides, and not this HAProxy's needs. Otherwise two agents could overwrite each other for ever.
+        // The shared list decides, and not this HAProxy's needs. Otherwise two agents could
+        // overwrite each other for ever.
         let is_vacant = |name| {
             targets
                 .get(name)
@@ -202,7 +209,8 @@ impl SpareServers {
         let mut vacant: Vec<_> = (0..slots.len())
             .filter(|at| is_vacant(&table[*at]))
             .collect();
-        // A backend stays where it is. The others get unused slots first, which have no connection left.
+        // A backend stays where it is. The others get unused slots first, which have no connection
+        // left.
         let stays = |at: usize| {
             slots[at]
                 .tenant
@@ -227,7 +235,8 @@ impl SpareServers {
             .collect()
     }
 
-    /// Gives each backend the best slot that it can have now, and returns the names of those that get none.
+    /// Gives each backend the best slot that it can have now, and returns the names of those that
+    /// get none.
     fn place(
         &mut self,
         mut slots: Vec<Slot<'_>>,
@@ -245,7 +254,8 @@ impl SpareServers {
             let mut own = held.remove(&Some(target.name.clone())).unwrap_or_default();
             // Slots that still serve come first, and among them those with the right address.
             own.cold_sort_by_key(|at| (slots[*at].given.is_none(), !slots[*at].fits(target)));
-            // A move would end a state that was set by hand, and gains nothing for a backend that is out.
+            // A move would end a state that was set by hand, and gains nothing for a backend that
+            // is out.
             if let Some(&current) = own.first()
                 && slots[current].is_taken_out()
             {
@@ -274,7 +284,8 @@ impl SpareServers {
     }
 }
 
-/// Chooses among the slots of one section. A backend's *home* is the slot that the fleet's table gives it.
+/// Chooses among the slots of one section. A backend's *home* is the slot that the fleet's table
+/// gives it.
 struct SlotChoice<'a> {
     homes: &'a BTreeMap<String, usize>,
     /// The slots that are some backend's home.
@@ -322,7 +333,8 @@ impl<'a> SlotChoice<'a> {
     }
 }
 
-/// Lets the backends of a full section change places, at a moment when none of them has a connection or fails.
+/// Lets the backends of a full section change places, at a moment when none of them has a
+/// connection or fails.
 fn release_for_exchange(slots: &mut [Slot<'_>], homes: &BTreeMap<String, usize>) {
     let home = |at: usize| Some((at, *homes.get(slots[at].tenant.as_ref()?)?));
     let moves: BTreeMap<_, _> = (0..slots.len())

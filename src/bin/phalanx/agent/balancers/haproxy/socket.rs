@@ -13,7 +13,8 @@ use super::{
 };
 use crate::agent::balancers::http::within;
 
-/// The longest silence, and the longest reply. A busy HAProxy with many servers answers slowly, but steadily.
+/// The longest silence, and the longest reply. A busy HAProxy with many servers answers slowly, but
+/// steadily.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 const REPLY_MAX: Duration = Duration::from_secs(10);
 const BUFFER: usize = 64 << 10;

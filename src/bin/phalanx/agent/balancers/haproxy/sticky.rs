@@ -1,8 +1,9 @@
-//! Decides when a draining server is closed. HAProxy's state `drain` still lets sticky clients through, so a server that
-//! may have some goes to `maint` once they have stayed away.
+//! Decides when a draining server is closed. HAProxy's state `drain` still lets sticky clients
+//! through, so a server that may have some goes to `maint` once they have stayed away.
 //!
-//! If the running configuration cannot be read, every server with a cookie counts as sticky, and all servers do if HAProxy
-//! has a stick table. Where maintenance may end connections, it also waits until the server and those that track it are idle.
+//! If the running configuration cannot be read, every server with a cookie counts as sticky, and
+//! all servers do if HAProxy has a stick table. Where maintenance may end connections, it also
+//! waits until the server and those that track it are idle.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,8 +45,8 @@ impl StickyClients {
                 .any(|section| section.shuts_sessions_down)
     }
 
-    /// Notes which draining servers have had requests, and returns those for which a drain now means maintenance.
-    /// `is_ours` tells whether phalanx has put a server into maintenance.
+    /// Notes which draining servers have had requests, and returns those for which a drain now
+    /// means maintenance. `is_ours` tells whether phalanx has put a server into maintenance.
     pub(super) fn update_sealed(
         &mut self,
         report: &RuntimeState,

@@ -62,7 +62,8 @@ impl HaProxy {
     }
 }
 
-/// The reason that lies in HAProxy's own state. `is_served` if a server of the section that is no backup takes requests.
+/// The reason that lies in HAProxy's own state. `is_served` if a server of the section that is no
+/// backup takes requests.
 fn own_reason(row: &Row, traffic: &Traffic, is_served: bool) -> Option<(UnusedCause, String)> {
     let aside = |why: &str| Some((UnusedCause::SetAside, why.into()));
     match row.order() {

@@ -1,4 +1,5 @@
-//! Gathers the facts on each backend from the file that the program has loaded, and from its processes.
+//! Gathers the facts on each backend from the file that the program has loaded, and from its
+//! processes.
 
 use std::collections::BTreeSet;
 
@@ -42,7 +43,8 @@ impl Program {
             .count(census, self.is_written && self.load.is_loaded(), at);
     }
 
-    /// Fails unless the program reads this very file, nginx's `accepting` workers are new, and `loaded` shows the revision.
+    /// Fails unless the program reads this very file, nginx's `accepting` workers are new, and
+    /// `loaded` shows the revision.
     async fn evidence(&self, accepting: &BTreeSet<u32>) -> Result<(), String> {
         let Some(offer) = self.load.awaited() else {
             return Ok(());
@@ -64,7 +66,8 @@ impl Program {
         }
     }
 
-    /// The backends that the current contents let the program use. One that only fails its checks may be a fallback.
+    /// The backends that the current contents let the program use. One that only fails its checks
+    /// may be a fallback.
     pub(super) fn uses(&self) -> BTreeSet<String> {
         let used = self
             .targets
@@ -191,7 +194,8 @@ impl Program {
         }
     }
 
-    /// Connections to an unknown address cannot be counted. But in nginx only old workers have any, until they exit.
+    /// Connections to an unknown address cannot be counted. But in nginx only old workers have any,
+    /// until they exit.
     fn gate_without_address(&self) -> Gate {
         const UNCOUNTED: &str = "its address is not known, so its connections cannot be counted; list it with its address";
         match (

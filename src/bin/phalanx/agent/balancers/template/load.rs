@@ -16,7 +16,8 @@ pub(super) struct FileLoad {
     stage: Stage,
     /// The latest failure. It stands until a file is seen to be loaded.
     failure: Option<Failure>,
-    /// The backends of every file that the serving processes may have. `None`, which means all, until one is loaded.
+    /// The backends of every file that the serving processes may have. `None`, which means all,
+    /// until one is loaded.
     live: Option<BTreeSet<String>>,
     /// The live backends that the last loaded file lacks.
     arriving: BTreeSet<String>,
@@ -30,7 +31,8 @@ enum Stage {
     Offered(Offer),
     /// The evidence is overdue, and may still come.
     Rejected(Offer),
-    /// The evidence has come. Until this time, a request that was on its way may not have its connection yet.
+    /// The evidence has come. Until this time, a request that was on its way may not have its
+    /// connection yet.
     Shown(Instant),
     Loaded,
 }
@@ -57,7 +59,8 @@ impl FileLoad {
     pub(super) fn is_due(&self, contents: &str, is_stale: bool, now: Instant) -> bool {
         let failure = self.failure.as_ref();
         match &self.stage {
-            // While nginx replaces its workers, those of a second reload could not be told from the first's.
+            // While nginx replaces its workers, those of a second reload could not be told from the
+            // first's.
             Stage::Offered(offer) => is_stale && offer.workers.is_empty(),
             _ => failure.map_or(is_stale, |failure| {
                 failure.contents != contents || now >= failure.again
@@ -113,7 +116,8 @@ impl FileLoad {
         }
     }
 
-    /// Takes the result of a look that began `at`: the evidence for the awaited offer, or the reason for its lack.
+    /// Takes the result of a look that began `at`: the evidence for the awaited offer, or the
+    /// reason for its lack.
     pub(super) fn look(&mut self, evidence: Result<(), String>, at: Instant) {
         self.stage = match (std::mem::take(&mut self.stage), evidence) {
             (Stage::Offered(offer) | Stage::Rejected(offer), Ok(())) => {

@@ -1,6 +1,8 @@
-//! Drives nginx, or any program that reads a file: renders a template, checks the result and runs a reload command.
+//! Drives nginx, or any program that reads a file: renders a template, checks the result and runs a
+//! reload command.
 //!
-//! `load` follows each file until the program has it, `process_finder` finds the program's processes, and `evidence` reports.
+//! `load` follows each file until the program has it, `process_finder` finds the program's
+//! processes, and `evidence` reports.
 
 mod evidence;
 mod language;
@@ -39,11 +41,14 @@ use crate::{
 
 /// Changes within this time of the first share one reload.
 const TOGETHER: Duration = Duration::from_millis(50);
-/// The minimum time between the starts of two reloads, each of which closes idle client connections.
+/// The minimum time between the starts of two reloads, each of which closes idle client
+/// connections.
 const APART: Duration = Duration::from_millis(500);
-/// A program may always use its old file for this long after a reload, or twice as long as its check took.
+/// A program may always use its old file for this long after a reload, or twice as long as its
+/// check took.
 const TAKES_OVER: Duration = Duration::from_secs(1);
-/// A rendering that has failed is repeated after this long, even without a change: the host may have been busy.
+/// A rendering that has failed is repeated after this long, even without a change: the host may
+/// have been busy.
 const RENDERS_AGAIN: Duration = Duration::from_secs(10);
 /// The pause between two looks at the template, the file and the program's processes.
 const LOOKS: Duration = Duration::from_millis(200);
@@ -60,7 +65,8 @@ pub(super) struct Program {
     difference: Option<String>,
     /// The backends that the file can mention; `None` until the node is synced.
     targets: Option<Vec<DesiredBackend>>,
-    /// The result of rendering them; `None` while the fleet's state is unknown, or there is no template.
+    /// The result of rendering them; `None` while the fleet's state is unknown, or there is no
+    /// template.
     contents: Result<Option<String>, String>,
     rendered_at: Instant,
     trials: Trials,
@@ -135,7 +141,8 @@ impl Program {
         self.end_reload();
     }
 
-    /// The reason why the program does not use the file that the fleet's state gives. An observer expects no such thing.
+    /// The reason why the program does not use the file that the fleet's state gives. An observer
+    /// expects no such thing.
     fn lag(&self) -> Option<String> {
         if self.bridge.is_observing() {
             return None;
@@ -143,8 +150,9 @@ impl Program {
         self.load.fault().or(self.difference.as_ref()).cloned()
     }
 
-    /// A census takes tens of milliseconds even on an idle host. So one is taken only while a drain or a reload waits,
-    /// when someone asks, and when the program starts or ends. A pause of the same length follows each.
+    /// A census takes tens of milliseconds even on an idle host. So one is taken only while a drain
+    /// or a reload waits, when someone asks, and when the program starts or ends. A pause of the
+    /// same length follows each.
     fn is_look_due(&self, last: &Range<Instant>, is_asked: bool) -> bool {
         let age = last.end.elapsed();
         let is_wanted = is_asked
@@ -159,7 +167,8 @@ impl Program {
         self.bridge.is_last_look || (is_wanted && age >= last.end - last.start)
     }
 
-    /// Puts the backends that the template selects by name under the floor, as a pool with the template's name.
+    /// Puts the backends that the template selects by name under the floor, as a pool with the
+    /// template's name.
     fn report_pool(&mut self) {
         let named = self
             .source
@@ -170,8 +179,8 @@ impl Program {
             .report_pools([(self.bridge.name.clone(), named.collect())].into());
     }
 
-    /// A marker that exists from the write until the program has loaded the file, so that an agent that dies in between
-    /// reloads at its next start.
+    /// A marker that exists from the write until the program has loaded the file, so that an agent
+    /// that dies in between reloads at its next start.
     fn pending(&self) -> PathBuf {
         beside(&self.settings.target, "pending")
     }
@@ -195,7 +204,8 @@ impl Program {
         self.difference = difference.unwrap_or_else(|error| Some(self.unwritable(&error)));
     }
 
-    /// A verdict is a lease. It ends when the file cannot follow the fleet, and the agent no longer knows it to hold.
+    /// A verdict is a lease. It ends when the file cannot follow the fleet, and the agent no longer
+    /// knows it to hold.
     fn have_verdicts_lapsed(&self) -> bool {
         let has_recovered = |written: &DesiredBackend| {
             written.is_unhealthy()
@@ -215,7 +225,8 @@ impl Program {
         }
     }
 
-    /// Writes the file and reloads the program, if that is due. Returns the reason why the file is left as it is.
+    /// Writes the file and reloads the program, if that is due. Returns the reason why the file is
+    /// left as it is.
     async fn write(&mut self, contents: String) -> io::Result<Option<String>> {
         let old = self.file.read()?;
         let path = self.settings.target.display().to_string();
@@ -266,7 +277,8 @@ impl Program {
         Ok(())
     }
 
-    /// The backends that must be listed before a file that phalanx did not write may be replaced, if any.
+    /// The backends that must be listed before a file that phalanx did not write may be replaced,
+    /// if any.
     fn lack(&self) -> Option<String> {
         let lack = self.source.lack(self.targets.as_deref()?)?;
         (self.file.is_foreign() && !self.pending().exists()).then_some(lack)
@@ -281,7 +293,8 @@ impl Program {
         )
     }
 
-    /// Renders again if the fleet's state or the template has changed. Returns `false` if neither has.
+    /// Renders again if the fleet's state or the template has changed. Returns `false` if neither
+    /// has.
     fn render_if_changed(&mut self, is_edited: bool) -> bool {
         let is_retried = self.contents.is_err() && self.rendered_at.elapsed() >= RENDERS_AGAIN;
         if is_edited {
@@ -351,7 +364,8 @@ impl Program {
         self.file.set_neutral(None) // one attempt
     }
 
-    /// Writes the file, checks it and runs the reload command. Their failure is a matter for `load`.
+    /// Writes the file, checks it and runs the reload command. Their failure is a matter for
+    /// `load`.
     async fn reload(&mut self, contents: &str) -> io::Result<()> {
         let TemplateSettings {
             target,
@@ -363,8 +377,8 @@ impl Program {
         files::create_marker(&self.pending())?;
         let before = self.file.snapshot()?;
         self.file.settle(contents.as_bytes())?;
-        // An nginx that starts later reads this file. The reload cannot wait for an earlier one: with
-        // `master_process off`, nginx always looks as if it were starting.
+        // An nginx that starts later reads this file. The reload cannot wait for an earlier one:
+        // with `master_process off`, nginx always looks as if it were starting.
         let is_first_start = command.is_some() && self.finder.is_in_first_start();
         self.missed_reload = is_first_start.then(|| contents.into());
         let begun = clock::now();

@@ -18,8 +18,8 @@ pub(super) fn is_name(name: &str) -> bool {
     name == "nginx" || name == "openresty"
 }
 
-/// A new worker has its master's title until it has set itself up. The new master of an upgrade is a master's child too,
-/// but it has executed the program.
+/// A new worker has its master's title until it has set itself up. The new master of an upgrade is
+/// a master's child too, but it has executed the program.
 pub(super) fn is_master(process: HostProcess) -> bool {
     let is_worker = || process.is_fork() && process.parent().is_some_and(has_master_title);
     has_master_title(process) && !is_worker()
@@ -34,8 +34,8 @@ pub(super) fn is_orphan(process: HostProcess) -> bool {
     process.title().starts_with(ACCEPTING) && !process.parent().is_some_and(is_master)
 }
 
-/// Whether a process is a master whose configuration includes the target or names its path; `None` if one of the two
-/// cannot be read.
+/// Whether a process is a master whose configuration includes the target or names its path; `None`
+/// if one of the two cannot be read.
 pub(super) fn reads(process: HostProcess, target: &Path) -> Option<bool> {
     if !is_master(process) {
         return Some(false);

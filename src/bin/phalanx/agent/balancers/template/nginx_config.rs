@@ -45,7 +45,8 @@ impl NginxConfig {
         })
     }
 
-    /// Whether the configuration includes the target or names its path; `None` if that depends on something unreadable.
+    /// Whether the configuration includes the target or names its path; `None` if that depends on
+    /// something unreadable.
     pub(super) fn includes(&self, target: &Path) -> Option<bool> {
         let target = std::path::absolute(target).ok()?;
         let own = identity(&target)?;
@@ -122,7 +123,8 @@ fn included(path: &Path) -> Option<Vec<PathBuf>> {
     Some(paths)
 }
 
-/// Translates one part of a path from the syntax of glob(3). The crate has no escapes and no classes like `[[:digit:]]`.
+/// Translates one part of a path from the syntax of glob(3). The crate has no escapes and no
+/// classes like `[[:digit:]]`.
 fn pattern(part: &str) -> Option<Pattern> {
     if part.contains('\\') || part.contains("[:") {
         return None;
@@ -151,7 +153,8 @@ fn is_absent(path: &Path) -> bool {
 mod tests {
     use super::*;
 
-    /// Searches for `target` in a directory that also has an `nginx.conf` with this text, and an empty `other/snippet`.
+    /// Searches for `target` in a directory that also has an `nginx.conf` with this text, and an
+    /// empty `other/snippet`.
     fn search(text: &str, target: &str) -> Option<bool> {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in [("nginx.conf", text), ("other/snippet", ""), (target, "")] {

@@ -1,8 +1,9 @@
-//! Finds the processes of the program that reads a generated file, and their connections. Blocks, and changes nothing.
+//! Finds the processes of the program that reads a generated file, and their connections. Blocks,
+//! and changes nothing.
 //!
-//! Several instances of one program are told apart by `pid-file`. nginx needs none if the agent can read which instance
-//! includes the target. Only nginx's old workers are recognised; those of another program hold a drain only while they have a
-//! connection.
+//! Several instances of one program are told apart by `pid-file`. nginx needs none if the agent can
+//! read which instance includes the target. Only nginx's old workers are recognised; those of
+//! another program hold a drain only while they have a connection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,9 +34,11 @@ pub(super) struct Finder {
     pub(super) is_nginx: bool,
     pid_file: Option<PathBuf>,
     target: PathBuf,
-    /// The main processes that the pid file has named or that read the target, each with its process group.
+    /// The main processes that the pid file has named or that read the target, each with its
+    /// process group.
     masters: BTreeMap<HostProcess, Option<u32>>,
-    /// The process groups of those that have ended. nginx's workers go on serving when their master is killed.
+    /// The process groups of those that have ended. nginx's workers go on serving when their master
+    /// is killed.
     orphaned: BTreeSet<Option<u32>>,
     /// The processes of the last search, the oldest first.
     found: Vec<HostProcess>,
@@ -79,7 +82,8 @@ impl Finder {
         self.name.is_some() && self.found.is_empty()
     }
 
-    /// Whether the oldest process or the newest has ended, as they do after a stop and after a reload.
+    /// Whether the oldest process or the newest has ended, as they do after a stop and after a
+    /// reload.
     pub(super) fn has_changed(&self) -> bool {
         self.found
             .first()
@@ -218,7 +222,8 @@ impl Finder {
         if self.pid_file.is_some() && !self.is_nginx {
             self.look_for_newcomer();
         }
-        // With `master_process off`, an nginx never gets a title. Such a process must not delay a running one's reloads.
+        // With `master_process off`, an nginx never gets a title. Such a process must not delay a
+        // running one's reloads.
         let has_nginx_stopped = self.is_nginx && self.has_run && self.found.is_empty();
         if !has_nginx_stopped {
             return;
@@ -230,7 +235,8 @@ impl Finder {
         }
     }
 
-    /// A process that has appeared since the program stopped may be the program, before it has written its pid file.
+    /// A process that has appeared since the program stopped may be the program, before it has
+    /// written its pid file.
     fn look_for_newcomer(&mut self) {
         let namesakes = self.namesakes();
         let is_known = |it: &HostProcess| {
@@ -297,7 +303,8 @@ impl Finder {
                 None => unreadable.push(*process),
             }
         }
-        // A lone nginx whose configuration cannot be read counts, unless the agent has known another.
+        // A lone nginx whose configuration cannot be read counts, unless the agent has known
+        // another.
         let knows_none = self.masters.is_empty() && self.orphaned.is_empty();
         self.doubt = (knows_none && unreadable.len() > 1).then_some(SearchDoubt::Ambiguous);
         if knows_none && unreadable.len() == 1 {

@@ -7,7 +7,8 @@ use serde::Deserialize;
 use super::{nginx, process_finder::Finder, source::TemplateSource};
 use crate::agent::balancers::{Examination, file::unwritable, http, mounts};
 
-/// The words of the manual's recipes that a drain relies on: the program, the word, and what is lost without it.
+/// The words of the manual's recipes that a drain relies on: the program, the word, and what is
+/// lost without it.
 const RELIED_ON: [(&str, &str, &str); 3] = [
     (
         "traefik",
@@ -37,7 +38,8 @@ pub(in crate::agent) struct TemplateSettings {
     pub(in crate::agent) name: String,
     pub(super) source: PathBuf,
     pub(in crate::agent) target: PathBuf,
-    /// Validates the new file in place. On failure the old file is restored and `command` is not run.
+    /// Validates the new file in place. On failure the old file is restored and `command` is not
+    /// run.
     pub(super) check: Option<String>,
     /// Reloads the program.
     pub(super) command: Option<String>,

@@ -1,7 +1,8 @@
-//! A template's source file and the values that it can use. An edit goes live only once it is complete.
+//! A template's source file and the values that it can use. An edit goes live only once it is
+//! complete.
 //!
-//! An edit is rejected if it is empty, cannot be parsed, or no longer uses any backend. The previous template then stays in
-//! use.
+//! An edit is rejected if it is empty, cannot be parsed, or no longer uses any backend. The
+//! previous template then stays in use.
 
 use std::{
     collections::BTreeSet,
@@ -17,9 +18,11 @@ use tokio::time::Instant;
 use super::language::{REVISION_MARK, Template, TemplateFacts, TemplateRow};
 use crate::agent::{balancers::target::DesiredBackend, clock, sync::lock};
 
-/// An edited template must stay unchanged for this long: editors and deployment tools write files in place.
+/// An edited template must stay unchanged for this long: editors and deployment tools write files
+/// in place.
 const SETTLED: Duration = Duration::from_secs(1);
-/// A template that has reached a limit is not tried again for this long, so that it cannot keep a core busy.
+/// A template that has reached a limit is not tried again for this long, so that it cannot keep a
+/// core busy.
 const REST: Duration = Duration::from_secs(15);
 const TEXT_LEN_MAX: usize = 8 << 20;
 
@@ -61,13 +64,15 @@ impl TemplateSource {
             .map_err(|fault| format!("template {} {fault}", path.display()))
     }
 
-    /// Reads a template that may go live. An empty one does not keep the agent from starting, but is never rendered.
+    /// Reads a template that may go live. An empty one does not keep the agent from starting, but
+    /// is never rendered.
     pub(super) fn read(path: &Path) -> Result<String, String> {
         let text = text_of(path)?;
         usable(path, &text).map(|_| text)
     }
 
-    /// Takes over an edit that has settled, and returns whether there was one. After an error the previous text stays in use.
+    /// Takes over an edit that has settled, and returns whether there was one. After an error the
+    /// previous text stays in use.
     pub(super) fn refresh(&mut self) -> Result<bool, String> {
         let latest = self.look()?;
         let facts = &latest.template.as_ref()?.facts;
@@ -105,7 +110,8 @@ impl TemplateSource {
         Ok(latest)
     }
 
-    /// Renders the text in use; `None` if there has been none. A backend has one target for each pool, and they are adjacent.
+    /// Renders the text in use; `None` if there has been none. A backend has one target for each
+    /// pool, and they are adjacent.
     pub(super) fn render(
         &self,
         targets: &[DesiredBackend],
@@ -134,7 +140,8 @@ impl TemplateSource {
         Err(error)
     }
 
-    /// The pools that the template takes backends from; `None` unless each of its loops selects by pool.
+    /// The pools that the template takes backends from; `None` unless each of its loops selects by
+    /// pool.
     pub(super) fn pools(&self) -> Option<BTreeSet<String>> {
         self.facts()?.pools()
     }
@@ -146,7 +153,8 @@ impl TemplateSource {
             .unwrap_or_default()
     }
 
-    /// Names the backends that are missing for the template's loops to produce anything; `None` if none are.
+    /// Names the backends that are missing for the template's loops to produce anything; `None` if
+    /// none are.
     pub(super) fn lack(&self, targets: &[DesiredBackend]) -> Option<String> {
         let facts = self.facts().filter(|facts| facts.lists_backends())?;
         let listed: BTreeSet<_> = targets
@@ -222,7 +230,8 @@ pub(super) fn revision_in(contents: &str) -> Option<&str> {
         .find(is_hash)
 }
 
-/// The words with an address that a backend's drain removes from a file, or else those on the lines that it changes.
+/// The words with an address that a backend's drain removes from a file, or else those on the lines
+/// that it changes.
 pub(super) fn addresses_between<'a>(ready: &'a str, drained: &str) -> BTreeSet<&'a str> {
     fn words<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
         let is_part =

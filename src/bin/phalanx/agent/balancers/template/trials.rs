@@ -1,6 +1,8 @@
-//! Learns from trial renderings what a template does with a backend: whether it heeds a drain, and which addresses it has.
+//! Learns from trial renderings what a template does with a backend: whether it heeds a drain, and
+//! which addresses it has.
 //!
-//! If a template names a backend that is not in the shared list, its address is taken from the lines that a drain changes.
+//! If a template names a backend that is not in the shared list, its address is taken from the
+//! lines that a drain changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,10 +15,12 @@ use phalanx::lb::BackendState;
 use super::{Program, source::addresses_between};
 use crate::agent::balancers::{address_ledger::Addresses, target::DesiredBackend};
 
-/// A trial has at most this many other backends, or draining a zone would render the whole list for each of its backends.
+/// A trial has at most this many other backends, or draining a zone would render the whole list for
+/// each of its backends.
 const TRIAL_OTHERS: usize = 32;
 
-/// The results of rendering the template for other states than the current one. They hold until the template changes.
+/// The results of rendering the template for other states than the current one. They hold until the
+/// template changes.
 #[derive(Default)]
 pub(super) struct Trials {
     /// The addresses that the template itself has for the backends that it names.
@@ -132,7 +136,8 @@ impl Program {
         }
     }
 
-    /// Brings the trials up to date, and gives the witness the addresses of all backends of the template.
+    /// Brings the trials up to date, and gives the witness the addresses of all backends of the
+    /// template.
     pub(super) fn list_addresses(&mut self) {
         self.update_trials();
         let resolved = |word: &String| match word.parse::<IpAddr>() {

@@ -1,8 +1,9 @@
-//! Envoy's rate limit service, `envoy.service.ratelimit.v3`: each descriptor of a request is one key.
+//! Envoy's rate limit service, `envoy.service.ratelimit.v3`: each descriptor of a request is one
+//! key.
 //!
-//! `hits_addend` is a key's cost, and negative hits are refunds. With `apply_on_stream_done`, Envoy reports a cost once the
-//! request is over, and ignores the answer. That call looks like any other, so only a rule with debt charges it if it is
-//! denied.
+//! `hits_addend` is a key's cost, and negative hits are refunds. With `apply_on_stream_done`, Envoy
+//! reports a cost once the request is over, and ignores the answer. That call looks like any other,
+//! so only a rule with debt charges it if it is denied.
 
 mod request;
 mod response;
@@ -32,7 +33,8 @@ use super::{
 };
 
 const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
-/// Envoy lets a request pass if its check fails, so this is far above the 60 KiB of headers that it accepts by default.
+/// Envoy lets a request pass if its check fails, so this is far above the 60 KiB of headers that it
+/// accepts by default.
 const REQUEST_LEN_MAX: usize = 1 << 20;
 /// Envoy's default limit of requests in flight to a cluster.
 const STREAMS_MAX: u32 = 1_024;

@@ -1,7 +1,8 @@
 //! Envoy's `RateLimitRequest`, with bytes as the values of its entries.
 //!
-//! Envoy copies clients' headers into these values unchecked. The generated type refuses any that is not UTF-8, and Envoy
-//! lets a request pass if its check fails, so one such byte would lift all limits.
+//! Envoy copies clients' headers into these values unchecked. The generated type refuses any that
+//! is not UTF-8, and Envoy lets a request pass if its check fails, so one such byte would lift all
+//! limits.
 
 use prost::Message;
 

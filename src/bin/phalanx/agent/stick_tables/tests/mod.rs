@@ -1,4 +1,5 @@
-//! Tests of the peer without sockets, on virtual time. `tests/system/balancers` has those with the real HAProxy.
+//! Tests of the peer without sockets, on virtual time. `tests/system/balancers` has those with the
+//! real HAProxy.
 
 mod codec;
 mod fleet;

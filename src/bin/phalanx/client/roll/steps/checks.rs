@@ -1,4 +1,5 @@
-//! Judges the results of `--ready`: before a backend's return, under traffic, and after later turns.
+//! Judges the results of `--ready`: before a backend's return, under traffic, and after later
+//! turns.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -31,7 +32,8 @@ impl Roll {
                 turn.steady_since = None;
                 turn.endpoints.clear();
             }
-            // A backend in use is checked at its last addresses, where balancers may still send requests.
+            // A backend in use is checked at its last addresses, where balancers may still send
+            // requests.
             _ => {}
         }
         self.begin_round(at, now);
@@ -47,7 +49,8 @@ impl Roll {
         turn.begin_round(checks, now);
     }
 
-    /// Ends a turn with a round over these earlier ones. Balancers without checks would not tell that one has died.
+    /// Ends a turn with a round over these earlier ones. Balancers without checks would not tell
+    /// that one has died.
     pub(super) fn recheck(&mut self, at: usize, earlier: &[RollTurn], now: Duration) {
         let mut checks = VecDeque::new();
         for RollTurn {
@@ -75,7 +78,8 @@ impl Roll {
         let steady = self.pace.steady;
         let turn = &mut self.turns[at];
         if turn.stage == Stage::Recheck {
-            turn.since = now; // the limit is for one check, since the last turn makes one for each backend
+            // The limit is for one check, since the last turn makes one for each backend.
+            turn.since = now;
         }
         let Some(round_began) = turn.pass_check() else {
             return;
@@ -160,8 +164,8 @@ impl Roll {
         }
     }
 
-    /// Only a backend on trial is drained again. The room of an earlier turn has gone to later ones, and a fault that all
-    /// share would empty the pool.
+    /// Only a backend on trial is drained again. The room of an earlier turn has gone to later
+    /// ones, and a fault that all share would empty the pool.
     fn give_up_on(&mut self, at: usize, now: Duration) {
         self.is_release_bad = true;
         match self.turns[at].stage {

@@ -1,5 +1,5 @@
-//! Computes the commands that reconcile an HAProxy with the fleet: the desired state of each server here, and the way
-//! to it in `server`.
+//! Computes the commands that reconcile an HAProxy with the fleet: the desired state of each server
+//! here, and the way to it in `server`.
 
 mod server;
 #[cfg(test)]
@@ -170,8 +170,8 @@ impl Reconciler {
         )
     }
 
-    /// Takes note of the line from which a server has started. If the server `is_pinned` by a row of the state file to
-    /// another port than the line's, returns the command that corrects it.
+    /// Takes note of the line from which a server has started. If the server `is_pinned` by a row
+    /// of the state file to another port than the line's, returns the command that corrects it.
     pub(super) fn on_start(
         &mut self,
         row: &mut Row,
@@ -229,7 +229,8 @@ impl Reconciler {
                 continue;
             };
             let server = self.servers.entry(place.clone()).or_default();
-            // A server from `add server` may have been deleted and added again, which looks like a manual `ready`.
+            // A server from `add server` may have been deleted and added again, which looks like a
+            // manual `ready`.
             if inputs.config.lacks(&place) && wish.order > Some(row.order()) {
                 server.wish = None;
             }
@@ -263,7 +264,8 @@ impl Reconciler {
         plan
     }
 
-    /// Plans as an agent that has just started would, and returns the commands as differences. Changes no server.
+    /// Plans as an agent that has just started would, and returns the commands as differences.
+    /// Changes no server.
     pub(super) fn rehearse(&mut self, report: &RuntimeState, inputs: &Inputs<'_>) -> ServerChanges {
         let mut trial = Self::new(
             self.notes()
@@ -313,7 +315,8 @@ impl Reconciler {
             let mut services = Vec::new();
             for (row, target) in rows.iter().copied().zip(targets.iter().copied()) {
                 let place = row.place();
-                // An order applies in every section that has the backend's name, its address and weight only in its pool.
+                // An order applies in every section that has the backend's name, its address and
+                // weight only in its pool.
                 let listed = target.filter(|target| target.applies_in(pool));
                 let is_slot = self.slots.has(&place);
                 let address = self
@@ -386,7 +389,8 @@ impl Reconciler {
     }
 }
 
-/// A backend's weight in a section. The listed weight applies only in the listed pools, and that of a scope in any.
+/// A backend's weight in a section. The listed weight applies only in the listed pools, and that of
+/// a scope in any.
 fn weight_in(pool: &str, target: &DesiredBackend) -> Option<u32> {
     let listed = if target.applies_in(pool) {
         target.weight
@@ -404,8 +408,9 @@ fn apply_health(
 ) {
     for (SectionServer { row, traffic, .. }, is_excluded) in services.iter().zip(excluded) {
         if *is_excluded && let Some(wish) = wishes.get_mut(&row.id) {
-            // `maint` also keeps sticky clients away, but stops HAProxy's checks. Forcing the server's `health` down
-            // would be undone by those checks, and read back as their result until then.
+            // `maint` also keeps sticky clients away, but stops HAProxy's checks. Forcing the
+            // server's `health` down would be undone by those checks, and read back as their result
+            // until then.
             wish.order = Some(if traffic.is_judged(row) {
                 AdminState::Drain
             } else {
@@ -416,7 +421,8 @@ fn apply_health(
     }
 }
 
-/// Lets the servers that are to go to maintenance drain first, unless their connections are to be ended.
+/// Lets the servers that are to go to maintenance drain first, unless their connections are to be
+/// ended.
 fn spare_connections(
     report: &RuntimeState,
     rows: &[&Row],

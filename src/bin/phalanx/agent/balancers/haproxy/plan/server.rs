@@ -1,11 +1,11 @@
 //! Reconciles one server: its address, weight and state.
 //!
-//! phalanx sets a value once and reverts only values that it set. A manual change stays, and is shown as a
-//! difference: see [`StateOwner`].
+//! phalanx sets a value once and reverts only values that it set. A manual change stays, and is
+//! shown as a difference: see [`StateOwner`].
 //!
-//! If the fleet wants the state of a manual change at a restart, the agent treats that change as its own from then on. A
-//! server from `add server` gets its order back at once. Removing an entry from the shared list restores the configured
-//! weight and address.
+//! If the fleet wants the state of a manual change at a restart, the agent treats that change as
+//! its own from then on. A server from `add server` gets its order back at once. Removing an entry
+//! from the shared list restores the configured weight and address.
 
 use std::{
     fmt,
@@ -55,11 +55,13 @@ pub(super) struct ManagedServer {
 enum StateOwner {
     /// The agent has set the state, or nobody has. The agent changes it as the fleet wants.
     Agent,
-    /// The server's line says `disabled`. Were that adopted as an order, the order's end would switch the server on.
+    /// The server's line says `disabled`. Were that adopted as an order, the order's end would
+    /// switch the server on.
     Line,
     /// An operator is at least as strict as the fleet. Once that ends, the fleet's state applies.
     StrictOperator,
-    /// An operator has undone the agent's state. That stays until the fleet has news of the backend.
+    /// An operator has undone the agent's state. That stays until the fleet has news of the
+    /// backend.
     LaxOperator,
 }
 
@@ -69,7 +71,8 @@ enum Step<T> {
     Differ,
 }
 
-/// Decides on one property: `has` is its value, `gave` the last value phalanx set, `own` the configured value.
+/// Decides on one property: `has` is its value, `gave` the last value phalanx set, `own` the
+/// configured value.
 fn step<T: Copy + PartialEq + fmt::Debug>(
     has: T,
     wants: Option<T>,
@@ -112,7 +115,8 @@ impl ManagedServer {
         }
     }
 
-    /// Appends the commands for one server and returns its differences. `is_new` after a start of HAProxy or the agent.
+    /// Appends the commands for one server and returns its differences. `is_new` after a start of
+    /// HAProxy or the agent.
     pub(super) fn settle(
         &mut self,
         row: &mut Row,
@@ -134,7 +138,8 @@ impl ManagedServer {
         let mut differences = Vec::new();
         // The address before the state, so that no request goes to the old one.
         differences.extend(self.settle_address(row, wish, is_news, out));
-        // A check that was under way may still undo the order. That is no operator's wish, so the order is repeated.
+        // A check that was under way may still undo the order. That is no operator's wish, so the
+        // order is repeated.
         let is_repeated = self.settle_agent_check(row, wish, out);
         differences.extend(self.settle_weight(row, wish, is_news, out));
         match owner {
@@ -154,8 +159,9 @@ impl ManagedServer {
         differences
     }
 
-    /// Whether the server had an address from the agent, and was not in maintenance. An HAProxy that has just started would
-    /// take such a server for healthy, if only it had been able to restore it.
+    /// Whether the server had an address from the agent, and was not in maintenance. An HAProxy
+    /// that has just started would take such a server for healthy, if only it had been able to
+    /// restore it.
     fn was_in_service(&self) -> bool {
         self.gave.address.is_some() && self.gave.order != Some(AdminState::Maint)
     }
@@ -170,7 +176,8 @@ impl ManagedServer {
     ) -> Option<String> {
         let has = row.address()?;
         let gave = &mut self.gave;
-        // After a restart, a server without a host name has its configured IP address and the saved port.
+        // After a restart, a server without a host name has its configured IP address and the saved
+        // port.
         if wish.address.is_none()
             && gave.is_held
             && gave.address.is_some_and(|gave| gave.port() == has.port())
@@ -193,7 +200,8 @@ impl ManagedServer {
             Step::Differ => Some(format!("is at {has}")),
         };
         if wish.is_slot && gave.address.is_some() && row.host_name().is_some() {
-            gave.configured = Some((Ipv4Addr::UNSPECIFIED, 0).into()); // a slot needs its row, wherever it pointed before
+            // A slot needs its row, wherever it pointed before.
+            gave.configured = Some((Ipv4Addr::UNSPECIFIED, 0).into());
         }
         if gave.address.is_none() && !wish.is_slot {
             gave.configured = None;
@@ -201,8 +209,8 @@ impl ManagedServer {
         difference
     }
 
-    /// Switches the server's `agent-check` off while an order keeps it out, because the answer `ready` would end that.
-    /// Returns whether it is to be off.
+    /// Switches the server's `agent-check` off while an order keeps it out, because the answer
+    /// `ready` would end that. Returns whether it is to be off.
     fn settle_agent_check(
         &mut self,
         row: &mut Row,
@@ -245,7 +253,8 @@ impl ManagedServer {
         }
     }
 
-    /// Forgets the agent's state. Otherwise the end of the operator's state would look as if the operator had undone it.
+    /// Forgets the agent's state. Otherwise the end of the operator's state would look as if the
+    /// operator had undone it.
     fn yield_to_operator(&mut self) {
         if self.gave.order.is_some() {
             self.gave.order = Some(AdminState::Ready);
@@ -253,7 +262,8 @@ impl ManagedServer {
         self.replaced = None;
     }
 
-    /// Notes whether the server's state is for reasons of health, and whether the state file must hold it in maintenance.
+    /// Notes whether the server's state is for reasons of health, and whether the state file must
+    /// hold it in maintenance.
     fn note_for_next_start(&mut self, row: &Row, wish: &DesiredServer) {
         self.gave.is_verdict = wish.is_verdict && self.gave.order == wish.order;
         let starts_in_maintenance = row.order() == AdminState::Maint && !self.gave.is_verdict;
@@ -282,7 +292,8 @@ impl ManagedServer {
         if gave.order.unwrap_or_default() == has {
             return StateOwner::Agent;
         }
-        // After a start, the state may be from the state file, or from a command whose note was lost.
+        // After a start, the state may be from the state file, or from a command whose note was
+        // lost.
         let is_back = self
             .replaced
             .is_some_and(|(state, at)| state == has && at.elapsed() < RELOAD_MAX);
@@ -314,7 +325,8 @@ impl ManagedServer {
             return;
         }
         self.replaced = Some((row.order(), clock::now()));
-        // HAProxy takes a server that leaves maintenance for healthy, even a replica in a section of primaries.
+        // HAProxy takes a server that leaves maintenance for healthy, even a replica in a section
+        // of primaries.
         if row.order() == AdminState::Maint && row.has_checks() && !is_restored {
             out.push(ServerChange::State(AdminState::Drain).apply_to(row));
             out.push(ServerChange::Unchecked.apply_to(row));

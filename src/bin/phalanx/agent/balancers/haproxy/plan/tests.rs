@@ -32,7 +32,8 @@ struct Model {
 }
 
 impl Model {
-    /// Without orders: `web-1` has checks and `web-2` has none, `slot2` is free, and nothing is open.
+    /// Without orders: `web-1` has checks and `web-2` has none, `slot2` is free, and nothing is
+    /// open.
     fn new() -> Self {
         let mut report = RuntimeState::read(ANSWER);
         report.rows[0].set_order(AdminState::Ready);

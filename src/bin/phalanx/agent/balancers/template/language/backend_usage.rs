@@ -1,4 +1,5 @@
-//! Reads from a template's tags which backends and pools it uses. Any form that is not plain counts as unknown.
+//! Reads from a template's tags which backends and pools it uses. Any form that is not plain counts
+//! as unknown.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +42,8 @@ impl TemplateFacts {
         self.lists_backends() || self.looks_up
     }
 
-    /// The pools that the template takes backends from; `None` unless each use of `backends` plainly selects by pool.
+    /// The pools that the template takes backends from; `None` unless each use of `backends`
+    /// plainly selects by pool.
     pub(crate) fn pools(&self) -> Option<BTreeSet<String>> {
         if self.looks_up {
             return None;
@@ -86,7 +88,8 @@ fn is_position(key: &[TagToken<'_>]) -> bool {
         || matches!(key, [TagToken::Word(word)] | [TagToken::Sign("-"), TagToken::Word(word)] if is_number(word))
 }
 
-/// The pools that `backends` is limited to by the filters after it, and by the condition of the loop that goes over it.
+/// The pools that `backends` is limited to by the filters after it, and by the condition of the
+/// loop that goes over it.
 fn limit_of(
     mut filters: &[TagToken<'_>],
     head: Option<&ForTag<'_, '_>>,

@@ -1,4 +1,5 @@
-//! A backend as templates see it. It has a row for each of its pools, because its state can differ between them.
+//! A backend as templates see it. It has a row for each of its pools, because its state can differ
+//! between them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,5 @@
-//! The variable `backends`: a list of those with an address, which also finds any backend by its name.
+//! The variable `backends`: a list of those with an address, which also finds any backend by its
+//! name.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

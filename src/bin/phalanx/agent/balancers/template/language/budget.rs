@@ -1,7 +1,8 @@
 //! Bounds the time, the memory and the output of one rendering.
 //!
-//! minijinja's fuel pays for an instruction or for 64 bytes. But it charges a list only for its own slots, so a list that holds
-//! another one many times is cheap to build and endless to print. Such values are charged here for all that they hold.
+//! minijinja's fuel pays for an instruction or for 64 bytes. But it charges a list only for its own
+//! slots, so a list that holds another one many times is cheap to build and endless to print. Such
+//! values are charged here for all that they hold.
 
 use std::{io, time::Duration};
 

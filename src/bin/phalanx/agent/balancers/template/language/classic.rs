@@ -1,7 +1,8 @@
 //! Translates a template that has only the syntax of 0.1.0 into Jinja with the same output.
 //!
-//! That syntax looks like Jinja, but its numbers are strings, its strings have no escapes and are encoded like values, `and`
-//! and `or` give truth values, and any word can name a loop's variable. The translation keeps the line numbers.
+//! That syntax looks like Jinja, but its numbers are strings, its strings have no escapes and are
+//! encoded like values, `and` and `or` give truth values, and any word can name a loop's variable.
+//! The translation keeps the line numbers.
 
 use std::{collections::VecDeque, fmt::Write as _};
 

@@ -1,4 +1,5 @@
-//! Compares values for templates. A missing label equals the empty text, and is neither less nor more than anything.
+//! Compares values for templates. A missing label equals the empty text, and is neither less nor
+//! more than anything.
 
 use minijinja::{Environment, Error, State, Value, value::ValueKind};
 
@@ -83,7 +84,8 @@ fn holds(
     })
 }
 
-/// Single values of different types are equal if they print alike, so `port == "80"` holds as it did in 0.1.0.
+/// Single values of different types are equal if they print alike, so `port == "80"` holds as it
+/// did in 0.1.0.
 fn is_equal(state: &State<'_, '_>, left: &Value, right: &Value) -> Result<bool, Error> {
     use ValueKind::{Bool, Number, String, Undefined};
 

@@ -1,4 +1,5 @@
-//! Escapes the values that a template prints. Its own strings are *safe* in minijinja's terms, and stay as they are written.
+//! Escapes the values that a template prints. Its own strings are *safe* in minijinja's terms, and
+//! stay as they are written.
 
 use std::{borrow::Cow, fmt::Write as _};
 
@@ -56,7 +57,8 @@ pub(super) fn unescaped(state: &State<'_, '_>, value: &Value) -> Result<Value, E
 
 fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
     match value.kind() {
-        // An `if` without `else` gives an undefined value that counts as empty, and only minijinja can tell.
+        // An `if` without `else` gives an undefined value that counts as empty, and only minijinja
+        // can tell.
         ValueKind::Undefined => filters::string(state, value),
         ValueKind::String => Ok(plain(value.as_str().unwrap_or_default()).as_ref().into()),
         ValueKind::Seq | ValueKind::Iterable => value
@@ -81,7 +83,8 @@ fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
     }
 }
 
-/// Joins values and the template's own strings. Without any of those, the result is a value like its pieces.
+/// Joins values and the template's own strings. Without any of those, the result is a value like
+/// its pieces.
 fn joined(state: &State<'_, '_>, pieces: &[Value]) -> Result<Value, Error> {
     let is_safe = pieces.iter().any(Value::is_safe);
     let mut whole = String::new();
@@ -174,7 +177,8 @@ pub(super) fn force(state: &State<'_, '_>, value: &Value) -> Result<Value, Error
     ))))
 }
 
-/// Quotes a single value for JSON, YAML or JavaScript, also escaping characters that are special to shells and HTML.
+/// Quotes a single value for JSON, YAML or JavaScript, also escaping characters that are special to
+/// shells and HTML.
 pub(super) fn json(state: &mut State<'_, '_>, value: &Value) -> Result<Value, Error> {
     if value.as_object().is_some() {
         return state.apply_filter("tojson", std::slice::from_ref(value));
@@ -186,7 +190,8 @@ pub(super) fn json(state: &mut State<'_, '_>, value: &Value) -> Result<Value, Er
     )))
 }
 
-/// Writes any value as JSON of its own type. minijinja escapes the characters that are special to HTML, but not to shells.
+/// Writes any value as JSON of its own type. minijinja escapes the characters that are special to
+/// HTML, but not to shells.
 pub(super) fn tojson(
     state: &State<'_, '_>,
     value: &Value,

@@ -16,7 +16,8 @@ use super::{
     pools,
 };
 
-/// The methods of Python's strings and dictionaries that templates commonly use, and those of `loop`.
+/// The methods of Python's strings and dictionaries that templates commonly use, and those of
+/// `loop`.
 pub(super) const METHODS: [&str; 14] = [
     "changed",
     "cycle",
@@ -111,7 +112,8 @@ fn filter(
     apply(state, name, input, &rest.into_values())
 }
 
-/// Applies a filter. A missing label stays missing, so that it is false in a condition and an error when it is printed.
+/// Applies a filter. A missing label stays missing, so that it is false in a condition and an error
+/// when it is printed.
 fn apply(
     state: &mut State<'_, '_>,
     name: &str,
@@ -127,13 +129,15 @@ fn apply(
             in_pool(state, input, pool)?
         }
         ("lines" | "split", _) => {
-            budget::charge_bytes(state, len.saturating_mul(size_of::<Value>()))?; // the list that it may become
+            // The list that it may become.
+            budget::charge_bytes(state, len.saturating_mul(size_of::<Value>()))?;
             input
                 .as_str()
                 .map_or_else(|| input.clone(), |text| without_marks(text, input))
         }
         ("trim", [these]) => {
-            budget::charge_bytes(state, len.saturating_mul(these.len().unwrap_or(0)))?; // each pair of characters
+            // Each pair of characters.
+            budget::charge_bytes(state, len.saturating_mul(these.len().unwrap_or(0)))?;
             input.clone()
         }
         ("d" | "default", _) => input.clone(),
@@ -198,7 +202,8 @@ fn timed(state: &mut State<'_, '_>, list: &Value) -> Result<Value, Error> {
 fn charged(state: &mut State<'_, '_>, value: Value) -> Result<Value, Error> {
     budget::check_time(state)?;
     budget::charge(state, &value)?;
-    // Lazy lists can wrap one another deeply enough to overflow the stack, without showing any depth.
+    // Lazy lists can wrap one another deeply enough to overflow the stack, without showing any
+    // depth.
     if value.kind() == ValueKind::Iterable {
         value.try_iter()?.checked().collect()
     } else {

@@ -1,7 +1,8 @@
-//! Writes a template out for minijinja, with a call of one of our filters wherever the manual departs from Jinja.
+//! Writes a template out for minijinja, with a call of one of our filters wherever the manual
+//! departs from Jinja.
 //!
-//! minijinja has no hooks for strings, comparisons or loops. Each call depends only on the tokens beside it, or for a loop on
-//! its body. Every tag stays on its line.
+//! minijinja has no hooks for strings, comparisons or loops. Each call depends only on the tokens
+//! beside it, or for a loop on its body. Every tag stays on its line.
 
 use std::{fmt::Write as _, ops::Range};
 
@@ -46,7 +47,8 @@ impl Source {
         self
     }
 
-    /// A loop sees a backend once for each pool if its body reads `.pool`, and otherwise at most once.
+    /// A loop sees a backend once for each pool if its body reads `.pool`, and otherwise at most
+    /// once.
     fn for_tag(&mut self, head: &ForTag<'_, '_>) -> &mut Self {
         let selects_by_pool = head.selects_by_pool();
         self.put("for ")
@@ -69,7 +71,8 @@ impl Source {
         self.put(if head.is_recursive { " recursive" } else { "" })
     }
 
-    /// Only assignments can build a value step by step, so each is charged for all that the value holds.
+    /// Only assignments can build a value step by step, so each is charged for all that the value
+    /// holds.
     fn set_tag(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
         let Some(at) = tokens
             .iter()
@@ -118,7 +121,8 @@ impl Source {
         self
     }
 
-    /// A side of a comparison is missing if it calculates with something missing, or takes an item of it.
+    /// A side of a comparison is missing if it calculates with something missing, or takes an item
+    /// of it.
     fn side(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
         self.operand(tokens);
         let is_index = |token: &TagToken<'_>| {

@@ -1,6 +1,7 @@
 //! Leaves out the lines of a template that have only tags and comments.
 //!
-//! Jinja's `trim_blocks` is no substitute: it also joins a line that merely ends in `{% endif %}` with the next one.
+//! Jinja's `trim_blocks` is no substitute: it also joins a line that merely ends in `{% endif %}`
+//! with the next one.
 
 use std::ops::Range;
 
@@ -70,7 +71,8 @@ fn trimmed(
 }
 
 impl Line {
-    /// Ends the line at an offset in the last of these gaps, and cuts it out of them unless it is kept or has no tag.
+    /// Ends the line at an offset in the last of these gaps, and cuts it out of them unless it is
+    /// kept or has no tag.
     fn end(&self, gaps: &mut [Range<usize>], end: usize) {
         if !self.is_kept
             && let [first, between @ .., last] = &mut gaps[self.first_gap..]

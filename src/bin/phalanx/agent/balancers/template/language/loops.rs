@@ -1,10 +1,12 @@
-//! Reads from a loop's own tags how it treats pools: which it selects, and whether its body looks at them.
+//! Reads from a loop's own tags how it treats pools: which it selects, and whether its body looks
+//! at them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::tokens::{self, CHAIN_MAX, Compared, NESTING_MAX, Tag, TagToken};
 
-/// The most rounds in search of macros that call others. Deeper calls exceed the limit of recursion.
+/// The most rounds in search of macros that call others. Deeper calls exceed the limit of
+/// recursion.
 const CALLS_MAX: usize = 32;
 
 /// A `for` tag, in its parts.
@@ -71,7 +73,8 @@ impl<'t, 'a> ForTag<'t, 'a> {
         })
     }
 
-    /// The one pool that the condition demands, if it is a string or a variable's field, known before the loop begins.
+    /// The one pool that the condition demands, if it is a string or a variable's field, known
+    /// before the loop begins.
     pub(super) fn required_pool(&self) -> Option<&'t [TagToken<'a>]> {
         let item = self.variable()?;
         let field = if self.selects_by_pool() {
@@ -95,7 +98,8 @@ impl<'t, 'a> ForTag<'t, 'a> {
         pools.find(|pool| is_known(pool))
     }
 
-    /// The pools of which a backend must have one to pass the condition; `None` unless that is plain.
+    /// The pools of which a backend must have one to pass the condition; `None` unless that is
+    /// plain.
     pub(super) fn possible_pools(&self) -> Option<BTreeSet<String>> {
         possible_pools(self.condition, self.variable()?)
     }

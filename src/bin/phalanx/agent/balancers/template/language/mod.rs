@@ -1,5 +1,5 @@
-//! Compiles and renders templates with minijinja. Every value is escaped, so none can end a line, a word or a string of the
-//! generated file.
+//! Compiles and renders templates with minijinja. Every value is escaped, so none can end a line, a
+//! word or a string of the generated file.
 //!
 //! - `classic` translates a text that has only the syntax of 0.1.0.
 //! - `tokens` finds the tags. `loops`, `backend_usage` and `unknown_names` read them, and
@@ -44,7 +44,8 @@ use self::{
 /// The beginning of the value of `revision`.
 pub(super) const REVISION_MARK: &str = "rev";
 const NAME: &str = "template";
-/// minijinja's compiler recurses once for each operator of a chain and for each `elif`, up to the bounds in `tokens`.
+/// minijinja's compiler recurses once for each operator of a chain and for each `elif`, up to the
+/// bounds in `tokens`.
 const COMPILER_STACK: usize = 256 << 20;
 
 pub(super) struct Template {
@@ -114,7 +115,8 @@ impl Template {
         Ok(template)
     }
 
-    /// Renders no backend and a sample one. That finds endless work, and the pools and names that the template computes.
+    /// Renders no backend and a sample one. That finds endless work, and the pools and names that
+    /// the template computes.
     fn try_out(&mut self) -> Result<(), String> {
         for rows in [Vec::new(), vec![TemplateRow::sample()]] {
             let backends = Arc::new(TemplateBackends::new(rows, self.optional.clone()));

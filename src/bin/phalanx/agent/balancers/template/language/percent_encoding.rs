@@ -1,14 +1,17 @@
-//! Marks the bytes of a value that must be percent-encoded, and encodes them only when the file is complete.
+//! Marks the bytes of a value that must be percent-encoded, and encodes them only when the file is
+//! complete.
 //!
-//! Jinja escapes a value as soon as it is joined with one of the template's strings. Marks can be undone, so the result still
-//! serves for comparisons and for JSON. A mark is a private-use character that stands for one byte.
+//! Jinja escapes a value as soon as it is joined with one of the template's strings. Marks can be
+//! undone, so the result still serves for comparisons and for JSON. A mark is a private-use
+//! character that stands for one byte.
 
 use std::{borrow::Cow, fmt::Write as _};
 
 /// The mark of the byte 0.
 const FIRST: u32 = 0x0010_fe00;
 
-/// Marks all that could keep a value from being a single word, inert in a configuration file, shell command or path.
+/// Marks all that could keep a value from being a single word, inert in a configuration file, shell
+/// command or path.
 pub(super) fn marked(value: &str) -> String {
     let mut word = String::with_capacity(value.len());
     for byte in value.bytes() {
@@ -49,7 +52,8 @@ pub(super) fn split_at_plain(text: &str, mut len: usize) -> (&str, &str) {
     (text, "")
 }
 
-/// A text with its marks percent-encoded. A dot or a dash that continues a word needs no encoding after all.
+/// A text with its marks percent-encoded. A dot or a dash that continues a word needs no encoding
+/// after all.
 pub(super) fn encoded(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {

@@ -1,7 +1,8 @@
 //! Splits backends into their pools where a filter or a loop looks at pools.
 //!
-//! A list has two views: its backends, and their *parts*, one for each pool. `rejectattr('down')` filters both, so that a backend
-//! that is drained in one pool leaves the list, and is still found by whatever selects another pool afterwards.
+//! A list has two views: its backends, and their *parts*, one for each pool. `rejectattr('down')`
+//! filters both, so that a backend that is drained in one pool leaves the list, and is still found
+//! by whatever selects another pool afterwards.
 
 use std::{
     collections::BTreeMap,
@@ -186,7 +187,8 @@ pub(super) fn in_pool(list: &Value, pool: &str) -> Result<Value, Error> {
     Ok(merge(parts(list)?.into_iter().filter_map(narrowed).collect()).into())
 }
 
-/// Lists each backend once for each of its pools, for a loop. The parts of one backend share a mark for `BackendItem::take_once`.
+/// Lists each backend once for each of its pools, for a loop. The parts of one backend share a mark
+/// for `BackendItem::take_once`.
 pub(super) fn by_pool(list: &Value) -> Result<Vec<Value>, Error> {
     let mut marks = BTreeMap::<usize, SplitMark>::new();
     let mut parts = parts(list)?;

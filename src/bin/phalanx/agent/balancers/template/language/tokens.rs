@@ -1,8 +1,10 @@
-//! Finds a template's tags, and splits each into tokens. It knows brackets and strings, and leaves the grammar to minijinja.
+//! Finds a template's tags, and splits each into tokens. It knows brackets and strings, and leaves
+//! the grammar to minijinja.
 
 use std::ops::Range;
 
-/// The most tokens of a tag, and the most branches of the open conditions. minijinja's compiler recurses on both.
+/// The most tokens of a tag, and the most branches of the open conditions. minijinja's compiler
+/// recurses on both.
 pub(super) const CHAIN_MAX: usize = 10_000;
 /// The most open brackets or blocks. minijinja refuses more anyway.
 pub(super) const NESTING_MAX: usize = 150;
@@ -83,8 +85,8 @@ pub(super) fn runs<'t, 'a>(tokens: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]
     runs
 }
 
-/// Splits an expression at each `and`, `or`, `not`, `if`, `else`, comma, colon and `=`, which bind less tightly than a
-/// comparison. Each part comes with the token that ends it.
+/// Splits an expression at each `and`, `or`, `not`, `if`, `else`, comma, colon and `=`, which bind
+/// less tightly than a comparison. Each part comes with the token that ends it.
 pub(super) fn clauses<'t, 'a>(
     tokens: &'t [TagToken<'a>],
 ) -> Vec<(&'t [TagToken<'a>], Option<&'t TagToken<'a>>)> {
@@ -242,7 +244,8 @@ impl<'a> Scanner<'a> {
         Ok(self.take(control + 2))
     }
 
-    /// Reads up to the end of a tag or a bracket. Returns the tokens, and that end as it is written.
+    /// Reads up to the end of a tag or a bracket. Returns the tokens, and that end as it is
+    /// written.
     fn tokens_up_to(
         &mut self,
         close: &str,

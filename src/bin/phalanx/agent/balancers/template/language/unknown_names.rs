@@ -1,4 +1,5 @@
-//! Finds misspelt names also in branches that do not run, or a drain would be the first to reach them.
+//! Finds misspelt names also in branches that do not run, or a drain would be the first to reach
+//! them.
 //!
 //! It knows no types. A field is wrong only if nothing in the template could have it.
 
@@ -177,7 +178,8 @@ impl<'a> OwnWords<'a> {
         (!is_built_in && !is_own).then(|| unknown_field(name))
     }
 
-    /// Fails at the first use of a name that minijinja finds undeclared, unless it is ours or the template's.
+    /// Fails at the first use of a name that minijinja finds undeclared, unless it is ours or the
+    /// template's.
     pub(super) fn check_names(
         &self,
         tags: &[Tag<'_>],

@@ -1,4 +1,5 @@
-//! Runs the steps against a model of the agent and the backends, and interrupts them after every action.
+//! Runs the steps against a model of the agent and the backends, and interrupts them after every
+//! action.
 
 mod model;
 
@@ -26,7 +27,8 @@ fn has_succeeded(roll: &Roll) -> bool {
         .all(|turn| matches!(turn.stage, Stage::Done | Stage::Skipped))
 }
 
-/// Asserts that success means that every rolled backend was last seen ready and in use, unless another order keeps it out.
+/// Asserts that success means that every rolled backend was last seen ready and in use, unless
+/// another order keeps it out.
 fn check_success(model: &Model, roll: &Roll, case: &str) {
     if !has_succeeded(roll) {
         return;

@@ -17,7 +17,8 @@ pub(super) const NAMES: [&str; 4] = ["web-1", "web-2", "web-3", "web-4"];
 pub(super) const TICK: Duration = Duration::from_millis(250);
 pub(super) const STEADY: Duration = Duration::from_secs(2);
 pub(super) const LIMIT: Duration = Duration::from_secs(20);
-/// The time of a drain, of `--run`, of a backend's start after that, and of its return to the last balancer.
+/// The time of a drain, of `--run`, of a backend's start after that, and of its return to the last
+/// balancer.
 pub(super) const TAKES: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +106,8 @@ impl Model {
         }
     }
 
-    /// Rolls the backends, those with a drain first, with an interruption before the action of that number.
+    /// Rolls the backends, those with a drain first, with an interruption before the action of that
+    /// number.
     pub(super) fn roll(
         &mut self,
         names: &[String],
@@ -338,7 +340,8 @@ impl Model {
                 );
                 backend.drained_since = None;
                 backend.used_from = now + TAKES;
-                backend.dies_at = self.lifetime.map(|lifetime| now + lifetime); // the first balancer is at once
+                // The first balancer is at once.
+                backend.dies_at = self.lifetime.map(|lifetime| now + lifetime);
                 true
             }
             RollStep::InUse | RollStep::Review => {
@@ -356,7 +359,8 @@ impl Model {
         }
     }
 
-    /// The answer by which the agent stops a roll whose drain has ended, or whose earlier backends are down.
+    /// The answer by which the agent stops a roll whose drain has ended, or whose earlier backends
+    /// are down.
     fn stop(&mut self, step: RollStep, name: &str) -> Option<RollAnswer> {
         let now = self.now;
         let mut answer = RollAnswer::new(RollVerdict::Stopped, "stopped");

@@ -30,7 +30,8 @@ fn listed(backends: &[(&str, u16)]) -> Vec<DesiredBackend> {
 }
 
 impl Model {
-    /// Plans once, after the checks of all open slots have passed. Returns the port that each slot serves, or 0.
+    /// Plans once, after the checks of all open slots have passed. Returns the port that each slot
+    /// serves, or 0.
     fn step(&mut self, targets: &[DesiredBackend]) -> Vec<u16> {
         for row in self.report.rows.clone() {
             self.traffic(row.name()).is_open = row.order() == AdminState::Ready;
@@ -70,7 +71,8 @@ fn a_backend_gets_a_free_slot_through_drain_and_gives_it_back_once_nothing_is_op
     };
     assert_eq!(haproxy.settle(&listed(&[("a", 1)])), opening(1));
     let next = listed(&[("b\n", 2)]);
-    // The report shows no request, but one may have begun since it was read. So the slot is closed before it is used again.
+    // The report shows no request, but one may have begun since it was read. So the slot is closed
+    // before it is used again.
     let (closing, differences) = haproxy.settle(&next);
     assert_eq!(closing, commands(&["slot1 state maint"]).0);
     assert_eq!(differences, ["b\n: web has no free slot for it"]);
