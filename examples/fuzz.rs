@@ -61,7 +61,7 @@ fn run(options: &[&str]) -> Result<(), String> {
     for option in options.chunks(2) {
         match option {
             ["--seconds", value] => {
-                seconds = value.parse().map_err(|_| format!("no seconds: {value}"))?
+                seconds = value.parse().map_err(|_| format!("no seconds: {value}"))?;
             }
             ["--seed", value] => seed = value.parse().map_err(|_| format!("no seed: {value}"))?,
             ["--target", value] if target(value).is_some() => only = Some(*value),

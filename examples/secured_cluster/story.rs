@@ -131,7 +131,7 @@ impl Story {
             });
             match address {
                 Some((at, address)) => {
-                    report.tell(&format!("{name} serves at {address}"), &span(first, at))
+                    report.tell(&format!("{name} serves at {address}"), &span(first, at));
                 }
                 None => self.quote_failure(mark, name),
             }

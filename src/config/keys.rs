@@ -290,7 +290,7 @@ impl ConfigField {
                 ));
             }
             (Self::File(field), Given::Text(text)) => {
-                *field(config) = Some(located(&text, directory))
+                *field(config) = Some(located(&text, directory));
             }
             (Self::Profile, Given::Text(text)) => match text.as_str() {
                 "local" => Profile::Local.put_into(config),

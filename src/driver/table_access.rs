@@ -87,7 +87,7 @@ impl Driver {
             retain(&|it| {
                 core.as_store()
                     .is_live(&it.state_type, &it.key, &it.source_node)
-            })
+            });
         });
         if read.is_none() {
             retain(&|_| false);

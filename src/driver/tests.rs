@@ -206,7 +206,7 @@ fn fold(stream: &mut StateStream, seen: &mut BTreeMap<String, SyncableState>, mo
                 );
             }
             StateChange::Removed { old } | StateChange::Expired { old } => {
-                _ = seen.remove(&old.key)
+                _ = seen.remove(&old.key);
             }
             lagged @ StateChange::Lagged { .. } => panic!("{lagged:?}"),
         }

@@ -64,7 +64,7 @@ impl RunHost {
             return 0;
         }
         let taken = run.take(way, |protocol, now| {
-            verified.lend(protocol, |protocol| input(protocol, now))
+            verified.lend(protocol, |protocol| input(protocol, now));
         });
         run.turn.yield_if_over().await;
         taken
@@ -235,7 +235,7 @@ impl TransportHost for RunHost {
         if let Some(run) = self.run() {
             run.give_way(); // each frame that is sent has the core build the next
             run.take("exchange", |protocol, now| {
-                protocol.handle_stream(peer, stream, event, now)
+                protocol.handle_stream(peer, stream, event, now);
             });
         }
     }

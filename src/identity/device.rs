@@ -273,7 +273,7 @@ fn serve(key: &SignFn, queue: &Mutex<Queue>, woken: &Receiver<()>) {
                 queue.is_busy = false;
             }
             guarded("a log subscriber", || {
-                answer(signed.unwrap_or_else(|_| Err("it panicked".into())))
+                answer(signed.unwrap_or_else(|_| Err("it panicked".into())));
             });
         }
     }

@@ -116,7 +116,7 @@ impl Signer {
         let (device, leaf) = self.device.clone().ok_or("it is not in a device")?;
         let scheme = device.scheme();
         device.submit(usage, message.clone(), move |signed| {
-            answer(checked(&leaf, &message, scheme, signed))
+            answer(checked(&leaf, &message, scheme, signed));
         })?;
         Ok(())
     }

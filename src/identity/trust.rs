@@ -371,7 +371,7 @@ impl Trust {
                 Err(webpki::Error::CertExpired { not_after, .. }) => time = *not_after,
                 Err(webpki::Error::CertNotValidYet { not_before, .. }) => time = *not_before,
                 Err(webpki::Error::RequiredEkuNotFoundContext(_)) => {
-                    usage = KeyUsage::client_auth()
+                    usage = KeyUsage::client_auth();
                 }
                 _ => break,
             }

@@ -44,7 +44,7 @@ impl Reporter {
         self.measure_levels(stats, levels);
         for (name, unit, about) in HISTOGRAMS {
             with_recorder(|recorder| {
-                recorder.describe_histogram(name.into(), Some(unit), about.into())
+                recorder.describe_histogram(name.into(), Some(unit), about.into());
             });
         }
         self.drop_gone();

@@ -236,7 +236,7 @@ impl Protocol {
             Part::AskHeld(ask) => {
                 self.spreader
                     .kept_polls
-                    .on_poll(&mut self.cx, &self.store, from, ask)
+                    .on_poll(&mut self.cx, &self.store, from, ask);
             }
             Part::Held(held) => self.on_poll_answer(from, held, true),
             Part::Lacked(lacked) => self.on_poll_answer(from, lacked, false),
@@ -298,7 +298,7 @@ impl Protocol {
             }
             Part::Conflict(conflict) => {
                 self.cx
-                    .on_conflict(&mut self.swim.report_limit, from, &conflict)
+                    .on_conflict(&mut self.swim.report_limit, from, &conflict);
             }
             Part::PortClosed(report) => self.on_port_closed(from, &report),
             Part::InTransit(span) => {

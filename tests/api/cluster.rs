@@ -497,7 +497,7 @@ async fn a_subscriber_that_panics_or_blocks_harms_no_other() {
     let authority = authority();
     let cluster = started(node(&authority, "a", &[])).await;
     cluster.subscribe(|event: &ClusterEvent| {
-        assert_ne!(event.kind, EventKind::StateChanged, "on purpose")
+        assert_ne!(event.kind, EventKind::StateChanged, "on purpose");
     });
     let (open, gate) = mpsc::channel::<()>();
     let gate = Mutex::new(gate);

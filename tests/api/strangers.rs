@@ -95,7 +95,7 @@ fn faults(mint: &Mint, other: &Mint) -> Vec<(&'static str, Certificate, u64, &'s
             "two names",
             with(|leaf| {
                 leaf.subject_alt_names
-                    .push(uri("spiffe://test/node/second"))
+                    .push(uri("spiffe://test/node/second"));
             }),
             0x131,
             "access_denied",

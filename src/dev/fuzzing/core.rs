@@ -170,7 +170,7 @@ pub(super) fn settled() -> CheckedCore {
 
 fn settle_one() -> CheckedCore {
     let mut node = CheckedCore::new("a", |config| {
-        config.push_pull_interval = Duration::from_secs(1)
+        config.push_pull_interval = Duration::from_secs(1);
     });
     for name in ["b", "c", "d"] {
         node.connect(&id(name), &introduction(name, 0), at(0));

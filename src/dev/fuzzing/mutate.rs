@@ -84,7 +84,7 @@ fn mutated(rng: &mut fastrand::Rng, corpus: &[Vec<u8>]) -> Vec<u8> {
             0 if at < input.len() => input[at] = rng.u8(..),
             1 if at < input.len() => input[at] ^= 1 << rng.u8(..8),
             2 if at < input.len() => {
-                input[at] = input[at].wrapping_add(rng.u8(..3)).wrapping_sub(1)
+                input[at] = input[at].wrapping_add(rng.u8(..3)).wrapping_sub(1);
             }
             3 => input.truncate(at.max(input.len() / 2)),
             4 => {

@@ -253,7 +253,7 @@ impl CheckedCore {
                 );
             }
             Output::Synced { .. } => {
-                assert!(!std::mem::replace(&mut self.synced, true), "synced twice")
+                assert!(!std::mem::replace(&mut self.synced, true), "synced twice");
             }
             Output::LeaveSpread => assert!(!std::mem::replace(&mut self.left, true), "left twice"),
             Output::Close { .. }

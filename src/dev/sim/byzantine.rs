@@ -113,7 +113,7 @@ impl World {
         };
         match input {
             CoreInput::Datagram { bytes, .. } | CoreInput::Message { bytes, .. } => {
-                liar.memory.learn(bytes)
+                liar.memory.learn(bytes);
             }
             CoreInput::Stream {
                 input: StreamEvent::Frame(bytes),

@@ -118,7 +118,7 @@ impl World {
         };
         match trouble {
             Trouble::Crashes | Trouble::LostEpochs | Trouble::Leaves if many => {
-                self.strike_down(trouble, a)
+                self.strike_down(trouble, a);
             }
             Trouble::Pauses | Trouble::Lags | Trouble::ClockDrift | Trouble::ClockJumps => {
                 self.strike_slow(trouble, a);
@@ -311,7 +311,7 @@ impl World {
             1 => link.delay = Duration::from_millis(self.rng.u64(1..400)),
             2 => {
                 (link.delay, link.jitter_percent) =
-                    (Duration::from_millis(self.rng.u64(1..100)), 100)
+                    (Duration::from_millis(self.rng.u64(1..100)), 100);
             }
             _ => (link.duplicate, link.reorder) = (percent, percent),
         }

@@ -108,9 +108,9 @@ impl World {
     pub(super) fn send(&mut self, pid: Pid, to: &NodeId, bytes: Bytes) {
         let bytes = self.altered(pid, bytes);
         if self.is_liar(pid) {
-            self.send_corrupted(to, bytes)
+            self.send_corrupted(to, bytes);
         } else {
-            self.transmit(pid, to, bytes)
+            self.transmit(pid, to, bytes);
         }
     }
 

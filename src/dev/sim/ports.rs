@@ -20,9 +20,9 @@ impl World {
     /// Ends a process by `kill` or by `crash`, at random.
     pub(crate) fn kill_or_crash(&mut self, node: &NodeId) {
         if self.rng.bool() {
-            self.kill(node)
+            self.kill(node);
         } else {
-            self.crash(node)
+            self.crash(node);
         }
     }
 

@@ -220,7 +220,7 @@ fn merged(earlier: &StateChange, mut later: StateChange) -> StateChange {
     match (&mut later, replaced) {
         (StateChange::Put { old, .. }, replaced) => *old = replaced,
         (StateChange::Removed { old } | StateChange::Expired { old }, Some(replaced)) => {
-            *old = replaced
+            *old = replaced;
         }
         _ => {}
     }

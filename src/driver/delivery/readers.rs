@@ -88,7 +88,7 @@ impl Driver {
                     .notify_tables_of(&TableInput::Reset, |of| of.as_str() == state_type);
             }
             _ if event.kind == EventKind::ClusterStopped => {
-                self.watchers.notify_tables(&TableInput::Reset)
+                self.watchers.notify_tables(&TableInput::Reset);
             }
             _ => {}
         }

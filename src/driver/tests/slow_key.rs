@@ -233,7 +233,7 @@ mod slow {
     async fn a_persisted_record_that_was_not_signed_before_a_stop_is_signed_after_the_start() {
         let dir = tempfile::tempdir().unwrap();
         let persist = |config: &mut Config| {
-            (config.state_dir, config.persist_state) = (Some(dir.path().into()), true)
+            (config.state_dir, config.persist_state) = (Some(dir.path().into()), true);
         };
         let Pair {
             slow, key, peer, ..

@@ -330,9 +330,9 @@ fn plain(text: &str) -> String {
     let mut shown = String::new();
     for c in text.chars().take(SHOWN_MAX) {
         if c == ' ' || c.is_ascii_graphic() {
-            shown.push(c)
+            shown.push(c);
         } else {
-            shown.extend(c.escape_default())
+            shown.extend(c.escape_default());
         }
     }
     shown

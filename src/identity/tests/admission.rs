@@ -397,7 +397,7 @@ fn what_an_authority_may_not_certify_is_refused_with_the_true_reason() {
     assert!(judged(&trust(&node), node.chain()).is_ok());
     let named = limited(PERMITTED, &[(DNS, b"example.com")]).identity(|leaf| {
         leaf.subject_alt_names
-            .push(SanType::DnsName("example.org".try_into().unwrap()))
+            .push(SanType::DnsName("example.org".try_into().unwrap()));
     });
     refused(
         judged(&trust(&named), named.chain()),

@@ -19,7 +19,7 @@ fn with_unit(unit: impl Into<DnValue>) -> impl FnOnce(&mut CertificateParams) {
     |params| {
         params
             .distinguished_name
-            .push(DnType::OrganizationalUnitName, unit)
+            .push(DnType::OrganizationalUnitName, unit);
     }
 }
 

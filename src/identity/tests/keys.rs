@@ -144,7 +144,7 @@ fn submitted(signer: &Signer, message: &[u8]) -> mpsc::Receiver<Result<bytes::By
     let (answer, answered) = mpsc::channel();
     signer
         .submit(KeyUse::Claim, message.into(), move |signed| {
-            answer.send(signed).unwrap()
+            answer.send(signed).unwrap();
         })
         .unwrap();
     answered

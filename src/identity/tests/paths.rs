@@ -81,7 +81,7 @@ fn nobody_is_let_in_below_a_root_outside_its_time_unless_that_was_renewed() {
     let key = KeyPair::generate().unwrap();
     let old = edition(&key, "root", until(2026));
     let early = edition(&key, "root", |root| {
-        root.not_before = date_time_ymd(3000, 1, 1)
+        root.not_before = date_time_ymd(3000, 1, 1);
     });
     let renewed = edition(&key, "root", until(3000));
     let other = Anything::new("other");
@@ -148,7 +148,7 @@ fn two_authorities_that_certified_each_other_both_count() {
 #[test]
 fn an_authority_issues_no_more_than_those_above_it_allow() {
     let strict = |authority: &mut CertificateParams| {
-        authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0))
+        authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     };
     let root = Anything(
         CertifiedIssuer::self_signed(authority_named("r", strict), KeyPair::generate().unwrap())
@@ -166,7 +166,7 @@ fn an_authority_issues_no_more_than_those_above_it_allow() {
     );
     let root = Anything::new("root");
     let signer = below(&root, "signer", |signer| {
-        signer.key_usages = vec![KeyUsagePurpose::DigitalSignature]
+        signer.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     });
     let chain = [signer.leaf(|_| {}), signer.0.der().clone()];
     refused(

@@ -107,7 +107,7 @@ impl ProgramLoad {
     /// backend is listed.
     pub(in crate::lb) fn counter(&self, target: &str) -> Arc<Count> {
         self.counts.get_or(target, Count::new, |count| {
-            count.is_removed.store(false, SeqCst)
+            count.is_removed.store(false, SeqCst);
         })
     }
 

@@ -62,7 +62,7 @@ impl Fleet {
         self.0.step(|state, now| {
             state
                 .steering
-                .learn(name, Fact::of_pool_check(pool, found), now)
+                .learn(name, Fact::of_pool_check(pool, found), now);
         });
     }
 
@@ -150,7 +150,7 @@ impl Inner {
         Arc::new(move |count, ending| match (fleet.upgrade(), ending) {
             (Some(fleet), RequestEnd::Last) => fleet.note_count(count),
             (Some(fleet), RequestEnd::Unreachable(address)) => {
-                Fleet(fleet).note_unreachable(count, address)
+                Fleet(fleet).note_unreachable(count, address);
             }
             (None, _) => {}
         })

@@ -93,7 +93,7 @@ impl Inner {
             socket: None,
         };
         let started = self.threads.run("phalanx-upgrade", move || {
-            keep_asking(&fleet, sockets, &alive)
+            keep_asking(&fleet, sockets, &alive);
         });
         if let Err(error) = started {
             self.note_earlier(None);
@@ -228,7 +228,7 @@ impl Inner {
         listener.set_nonblocking(false)?;
         let fleet = Arc::downgrade(self);
         self.threads.run("phalanx-upgrade", move || {
-            keep_answering(&fleet, &listener, &alive)
+            keep_answering(&fleet, &listener, &alive);
         })?;
         Ok(succession)
     }

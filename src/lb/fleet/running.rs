@@ -135,7 +135,7 @@ impl RunningFleet {
 impl HostedState for RunningFleet {
     fn handle(&mut self, input: &FeedInput<'_>, now: Moment, lines: &mut DeferredLogs<'static>) {
         self.step(now, lines, |state, effects| {
-            state.handle(input, now, effects)
+            state.handle(input, now, effects);
         });
         if let Some(rule) = &self.custom_rule
             && !self.is_settled()

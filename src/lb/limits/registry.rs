@@ -192,7 +192,7 @@ impl SeatRegistry {
                 }
                 Some(record) => silent.push((record, candidate)),
                 None => {
-                    self.roster.unseated += usize::from(is_live && balancers.contains_key(&node))
+                    self.roster.unseated += usize::from(is_live && balancers.contains_key(&node));
                 }
             }
             self.roster.members += 1;

@@ -473,7 +473,8 @@ impl Worker {
         match self.grant_loans(&message) {
             Some(answer) => message.answer(answer),
             None => {
-                message.refuse("the message is not a loan request of a node that shares the limits")
+                message
+                    .refuse("the message is not a loan request of a node that shares the limits");
             }
         }
         self.state.progress.notify_waiters();

@@ -202,7 +202,7 @@ impl Weighted {
 
     pub(super) fn remove(&mut self, place: usize, slot: &Arc<Slot>) {
         self.change(place, |slots| {
-            slots.retain(|other| !Arc::ptr_eq(other, slot))
+            slots.retain(|other| !Arc::ptr_eq(other, slot));
         });
     }
 

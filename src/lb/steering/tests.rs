@@ -234,7 +234,7 @@ fn a_backend_that_does_not_work_gives_no_room_and_needs_none() {
                     fleet: Unhealthy,
                     ..Results::default()
                 }),
-            )
+            );
         },
     ];
     for cause in causes {

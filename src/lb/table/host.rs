@@ -147,7 +147,7 @@ impl<H: TableLogic> HasTable<H> for LoneTable<H> {
 impl<H: TableLogic> HostedState for LoneTable<H> {
     fn handle(&mut self, input: &FeedInput<'_>, now: Moment, lines: &mut DeferredLogs<'static>) {
         self.act(now, lines, &mut |logic, changes| {
-            logic.handle(input, now, changes)
+            logic.handle(input, now, changes);
         });
     }
 

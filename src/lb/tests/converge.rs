@@ -155,7 +155,7 @@ fn every_flow_ends_with_one_owner(steps: &[Step]) -> Result<(), TestCaseError> {
             2 => {
                 _ = node
                     .logic
-                    .update(&key, now, &mut quiet(), |flow| flow.packets += 1)
+                    .update(&key, now, &mut quiet(), |flow| flow.packets += 1);
             }
             _ => _ = node.logic.remove(&key, now, &mut quiet()),
         }

@@ -113,7 +113,7 @@ fn a_node_that_does_not_have_a_target_says_so_after_a_minute() {
     let ask = |table: &DrainLogic| {
         table
             .asked()
-            .look("b", |asked| asked.unwrap().store(true, SeqCst))
+            .look("b", |asked| asked.unwrap().store(true, SeqCst));
     };
     assert!(!answer(&|_, _| ()), "its program has never asked for it");
     assert!(

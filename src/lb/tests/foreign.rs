@@ -356,7 +356,7 @@ fn unknown_fields_of_a_flow_survive_a_takeover() {
             held.replace(Flow {
                 packets: 99,
                 ..Flow::new(None)
-            })
+            });
         };
         assert!(table.update(&key(number), secs(40), &mut quiet(), replace));
     }

@@ -661,7 +661,7 @@ fn checking(checkers: usize, nodes: usize) -> (HealthLogic, Arc<Mutex<Vec<String
     let sink = move |targets: Vec<Arc<str>>| {
         sink.lock()
             .unwrap()
-            .extend(targets.iter().map(ToString::to_string))
+            .extend(targets.iter().map(ToString::to_string));
     };
     let rules = HealthRules {
         checkers,

@@ -130,7 +130,7 @@ impl Replica {
             }
             MapInput::NewStore if self.of.is_per_node() => self.entries.drop_rows_below(number),
             MapInput::NewStore => {
-                progress.earlier_run = Some((number, Some(self.link.now() + PATIENCE)))
+                progress.earlier_run = Some((number, Some(self.link.now() + PATIENCE)));
             }
             MapInput::Synced => self.end_earlier_run(progress),
             MapInput::Members => self.entries.follow_members(),

@@ -29,7 +29,7 @@ impl HelpRequests {
     pub(in crate::proto) fn note(&mut self, cx: &mut Context, from: &NodeId) {
         self.until = cx.now.time + NEEDS_HELP_FOR;
         cx.members.note(from, |member| {
-            member.notes_mut().needs_help_until = self.until
+            member.notes_mut().needs_help_until = self.until;
         });
     }
 

@@ -217,7 +217,7 @@ impl Protocol {
         self.check_port(&silent, PortCue::MissedHandoff);
         match self.spreader.time_out(number, &mut handoff) {
             Ok(()) if self.cx.members.is_linked(&silent) => {
-                self.retry(number, handoff, "the ack is overdue")
+                self.retry(number, handoff, "the ack is overdue");
             }
             Ok(()) => self.retry(number, handoff, "the relay is not connected"),
             Err(why) => {

@@ -326,7 +326,7 @@ impl Protocol {
         // Limited when it is used, by the interval of that time.
         let next_wait = backoff::doubled(wait, Duration::MAX);
         self.cx.members.note(peer, |member| {
-            member.notes_mut().early_sync = (now.time + wait, next_wait)
+            member.notes_mut().early_sync = (now.time + wait, next_wait);
         });
         self.cx.io.counters.early_syncs += 1;
         if !self.cx.is_meshed() && self.cx.members.is_live(peer) && !self.cx.members.is_linked(peer)

@@ -175,7 +175,7 @@ fn calls_to_absent_members_are_bounded_and_end_at_a_refusal() {
 #[test]
 fn the_last_node_keeps_nothing_of_forgotten_members() {
     let mut a = core_with("a", |config| {
-        config.dead_node_reclaim = Duration::from_secs(100)
+        config.dead_node_reclaim = Duration::from_secs(100);
     });
     a.sync_state.set_synced();
     for name in ["pod-1", "pod-2"] {

@@ -506,17 +506,17 @@ fn a_pause_is_noticed_by_whichever_input_comes_first() {
     type Input = fn(&mut Protocol, Now);
     let inputs: [(&str, Input); 7] = [
         ("confirm", |a, now| {
-            a.confirm(&StateType::DRAIN, "x", Duration::ZERO, 1, now)
+            a.confirm(&StateType::DRAIN, "x", Duration::ZERO, 1, now);
         }),
         ("set_tags", |a, now| {
-            a.set_tags([("rack".into(), "7".into())].into(), now)
+            a.set_tags([("rack".into(), "7".into())].into(), now);
         }),
         ("forget", |a, now| drop(a.forget(&id("c"), now))),
         ("survey_roles", |a, now| drop(a.survey_roles(now))),
         ("record_to_sign", |a, now| drop(a.record_to_sign(now))),
         ("take_lists", |a, now| a.take_lists(Vec::new(), now)),
         ("list_judged", |a, now| {
-            a.list_judged(&id("c"), ListVerdict::Known, now)
+            a.list_judged(&id("c"), ListVerdict::Known, now);
         }),
     ];
     let mut unnoticed = Vec::new();
@@ -822,7 +822,7 @@ fn a_peer_is_judged_by_its_introduction() {
             CloseCode::PROTOCOL_VIOLATION,
             "a day ahead",
             Box::new(|i: &mut Introduction| {
-                i.core = core_of(claim(|body| body.epoch = u64::MAX, "b"))
+                i.core = core_of(claim(|body| body.epoch = u64::MAX, "b"));
             }),
         ),
     ] {

@@ -21,7 +21,7 @@ fn precheck(core: &mut Protocol, batch: &RecordBatch) -> (VerifiedSignatures, us
 
 fn deliver(core: &mut Protocol, batch: &RecordBatch, mut verified: VerifiedSignatures) {
     verified.lend(core, |core| {
-        core.handle_message(&id("a"), &message(kind::RECORDS, batch), at(20))
+        core.handle_message(&id("a"), &message(kind::RECORDS, batch), at(20));
     });
 }
 

@@ -156,7 +156,7 @@ fn invented_types_cause_no_violation_between_honest_peers() {
 fn a_joiner_learns_of_dead_members_from_a_busy_seed() {
     let mut a = a_knowing_b(0);
     a.cx.members.update(&id("b"), at(0).time, |member| {
-        member.status = NodeStatus::Dead
+        member.status = NodeStatus::Dead;
     });
     // It has just asked another, and asks the joiner later.
     let asked = *a

@@ -28,13 +28,13 @@ fn reconfigured(a: &mut Protocol, ms: u64, change: impl FnOnce(&mut crate::proto
 #[test]
 fn a_shorter_interval_begins_at_once_and_a_longer_one_with_the_next_tick() {
     let slow = |config: &mut crate::proto::ProtocolConfig| {
-        config.ping_interval = Duration::from_secs(3_600)
+        config.ping_interval = Duration::from_secs(3_600);
     };
     let (mut a, mut b) = (core_with("a", slow), core("b"));
     connect(&mut a, &mut b, at(0));
     run(&mut a, 100);
     reconfigured(&mut a, 100, |new| {
-        new.ping_interval = Duration::from_millis(200)
+        new.ping_interval = Duration::from_millis(200);
     });
     b.handle_timeout(at(100));
     let quick = pings(&run(&mut a, 300));
@@ -104,7 +104,7 @@ fn reconfiguration_keeps_the_nodes_identity() {
     a.set_sync(&crate::StateType::HEALTH, false, at(0));
     let before = a.local_node();
     reconfigured(&mut a, 1, |new| {
-        (new.epoch, new.cluster) = (7, "other".into())
+        (new.epoch, new.cluster) = (7, "other".into());
     });
     assert_eq!(a.local_node(), before);
     assert_eq!(

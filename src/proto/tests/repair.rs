@@ -794,7 +794,7 @@ mod slow {
     fn a_long_removed_register_stays_removed_when_its_owner_restarts_with_a_stale_peer() {
         let of = StateType::per_node("routes");
         let set = |config: &mut crate::proto::ProtocolConfig| {
-            config.tombstone_ttl = Duration::from_secs(5)
+            config.tombstone_ttl = Duration::from_secs(5);
         };
         let (mut a, mut b, mut c) = (
             core_with("a", set),

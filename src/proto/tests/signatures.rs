@@ -225,11 +225,11 @@ fn a_signed_record_is_accepted_from_any_peer_and_an_altered_one_from_none() {
         ("version", |batch| batch.records[0].version += 1),
         ("timestamp", |batch| batch.records[0].timestamp_ms += 1),
         ("deleted", |batch| {
-            (batch.records[0].deleted, batch.records[0].value) = (true, Bytes::new())
+            (batch.records[0].deleted, batch.records[0].value) = (true, Bytes::new());
         }),
         ("ttl", |batch| batch.records[0].ttl_ms = Some(1)),
         ("value", |batch| {
-            batch.records[0].value = Value::encode(&6).unwrap().into_bytes()
+            batch.records[0].value = Value::encode(&6).unwrap().into_bytes();
         }),
         ("signature", |batch| {
             let mut proof: Proof = codec::decode(&batch.records[0].proof).unwrap();

@@ -221,10 +221,10 @@ impl World {
         let now = self.now();
         match self.streams.get(&(from, stream)) {
             Some((to, there)) => {
-                self.cores[*to].handle_stream(&id(NAMES[from]), *there, input, now)
+                self.cores[*to].handle_stream(&id(NAMES[from]), *there, input, now);
             }
             None => {
-                self.cores[from].handle_stream(&id(NAMES[from]), stream, StreamEvent::Lost, now)
+                self.cores[from].handle_stream(&id(NAMES[from]), stream, StreamEvent::Lost, now);
             }
         }
     }

@@ -58,7 +58,7 @@ fn a_tombstone_keeps_its_remaining_time_in_an_exchange_and_in_the_state_file() {
 fn a_signed_tombstone_goes_to_wire_version_1_without_its_remaining_time() {
     let mut cluster = with_old_tombstone(Signed::All);
     cluster.cores[1] = core_with("old", |config| {
-        (config.versions, config.signed) = ((1, 1), Signed::All)
+        (config.versions, config.signed) = ((1, 1), Signed::All);
     });
     cluster.exchange(1, 0);
     cluster.pass(HOUR * 2);
@@ -174,7 +174,7 @@ fn with_equal_vectors_an_old_unsigned_record_counts_as_deleted_and_a_young_or_si
         (Signed::None, HOUR / 60, true),
     ] {
         let mut cluster = Lockstep::new(2, |config| {
-            (config.signed, config.tombstone_ttl) = (signed.clone(), HOUR / 2)
+            (config.signed, config.tombstone_ttl) = (signed.clone(), HOUR / 2);
         });
         cluster.write(0, &of, "other", Some(1));
         cluster.write(0, &of, "other", None);

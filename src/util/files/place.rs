@@ -269,7 +269,7 @@ impl Walk {
         if self.creates_folders && matches!(opened, Err(Errno::NOENT)) {
             match fs::mkdirat(&self.folder, name, mode_of(0o775)) {
                 Ok(()) | Err(Errno::EXIST) => {
-                    opened = fs::openat(&self.folder, name, flags, Mode::empty())
+                    opened = fs::openat(&self.folder, name, flags, Mode::empty());
                 }
                 Err(error) => return Err(error.into()),
             }

@@ -160,7 +160,7 @@ async fn an_empty_pool_says_why() -> Result<(), Error> {
     list(&fleet, 6);
     fleet.drains().start("web-1", order())?;
     set(&fleet, 2, |entry| {
-        entry.disabled = Some("wrong release".into())
+        entry.disabled = Some("wrong release".into());
     });
     set(&fleet, 3, |entry| entry.weight = Some(0));
     fleet
@@ -342,7 +342,7 @@ async fn a_host_name_is_used_only_within_the_allowed_networks() -> Result<(), Er
         let fleet = Fleet::attach_with(&nodes[0], rules)?;
         let pool = fleet.pool("web");
         set(&fleet, 1, |entry| {
-            entry.address = Some("localhost:1".into())
+            entry.address = Some("localhost:1".into());
         });
         pool.wait_ready(secs(60)).await?;
         assert_eq!(used(&pool), expected);

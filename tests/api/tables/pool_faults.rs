@@ -127,7 +127,7 @@ async fn each_pool_follows_its_own_check_at_every_node() {
     let (_nodes, fleets) = fleets(3).await;
     for number in 1..=2 {
         set(&fleets[0], number, |entry| {
-            entry.set_pools(["primary", "replica"])
+            entry.set_pools(["primary", "replica"]);
         });
     }
     let primary = Arc::new(AtomicU16::new(1));
@@ -165,7 +165,7 @@ async fn a_refused_check_keeps_a_backend_out_below_the_floor_even_if_its_error_i
     let listening = listener.local_addr().unwrap();
     for (number, address) in [(1, listening), (2, reserved_port()), (3, reserved_port())] {
         set(&fleet, number, |entry| {
-            entry.address = Some(address.to_string())
+            entry.address = Some(address.to_string());
         });
     }
     let pool = fleet.pool("web");

@@ -38,7 +38,7 @@ fn keys_follow_the_weights() {
     let (_cluster, fleet) = alone(FleetRules::default(), None);
     for (number, weight) in [(1, 2), (2, 18), (3, 30), (4, 50)] {
         set(&fleet, number, |entry| {
-            entry.weight = Some(weight * 10_000_000)
+            entry.weight = Some(weight * 10_000_000);
         });
     }
     let (pool, mut users) = (fleet.pool("web"), 0_u32..);

@@ -220,7 +220,7 @@ async fn b15_who_names_no_protocol_is_refused() {
 async fn b17_whom_a_new_list_names_is_closed_and_nobody_else() {
     let world = World::new().await;
     let shown = world.mint.certificate(&name("a-lost"), |leaf| {
-        leaf.serial_number = Some(vec![1].into())
+        leaf.serial_number = Some(vec![1].into());
     });
     let lost = Mask::new("a-lost", shown).join(world.door()).await;
     let stays = world.peer("a-kept").await;

@@ -395,7 +395,7 @@ async fn hold_at(fleet: &Fleet, step: Step) -> (Rolling<'_>, Option<OwnedMutexGu
         Step::Room => {
             _ = fleet
                 .desk
-                .ok(&fleet.agents[0], &["drain", "web-2", "--wait", "60"])
+                .ok(&fleet.agents[0], &["drain", "web-2", "--wait", "60"]);
         }
         Step::Drain => request = Some(fleet.open_request().await),
         Step::Run | Step::Use => fleet.desk.write("web-1.hold", ""),

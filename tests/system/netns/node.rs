@@ -230,7 +230,7 @@ pub(crate) async fn serve(config: &Path) {
         let mut words = line.split(' ');
         match (words.next().unwrap(), words.next(), words.next()) {
             ("look", ..) => {
-                say(&serde_json::to_string(&look(&cluster, &told.lock().unwrap())).unwrap())
+                say(&serde_json::to_string(&look(&cluster, &told.lock().unwrap())).unwrap());
             }
             ("stats", ..) => say(&serde_json::to_string::<Stats>(&cluster.stats()).unwrap()),
             ("explain", Some(node), _) => {

@@ -89,7 +89,7 @@ async fn run(mut listener: TcpListener, mut told: watch::Receiver<Fault>, arriva
         match fault {
             Fault::Refused => return,
             Fault::AcceptsAndCloses | Fault::GoAwayAtOnce | Fault::GoAwayTooLate => {
-                connections.abort_all()
+                connections.abort_all();
             }
             Fault::Restarts => {
                 connections.abort_all();

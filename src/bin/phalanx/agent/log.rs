@@ -165,9 +165,9 @@ fn one_line(text: &[u8]) -> Vec<u8> {
     let mut line = String::with_capacity(text.len());
     for c in text.trim_end_matches('\n').chars() {
         if is_break(c) {
-            line.extend(c.escape_default())
+            line.extend(c.escape_default());
         } else {
-            line.push(c)
+            line.push(c);
         }
     }
     line.push('\n');

@@ -134,7 +134,7 @@ async fn planned(
     match floor_check::outlook(service, &turns, terms).await? {
         RoomOutlook::Enough => {}
         RoomOutlook::Lacking(why) => {
-            warnings.push(format!("the roll cannot finish as things stand: {why}"))
+            warnings.push(format!("the roll cannot finish as things stand: {why}"));
         }
         RoomOutlook::TooSmall(why) => return Ok((RollAnswer::stopped(why), BTreeSet::new())),
     }

@@ -426,7 +426,7 @@ impl Forger<'_> {
             }
             Lie::Probes => self.probe(packet),
             Lie::OwnRecords | Lie::TwoContents => {
-                packet.push(kind::RECORDS, &self.own_records(lie))
+                packet.push(kind::RECORDS, &self.own_records(lie));
             }
             Lie::OthersRecords => packet.push(kind::RECORDS, &self.others_records()),
             Lie::Coverage => packet.push(kind::RECORDS, &self.carried()),

@@ -330,7 +330,7 @@ impl SimBalancer {
                 health.is_unreachable =
                     status == HealthStatus::Unhealthy && backends[backend] == Condition::Refuses;
                 self.tables.step(moment, |fleet, effects| {
-                    fleet.health.report(name, health, 1, &mut effects.health)
+                    fleet.health.report(name, health, 1, &mut effects.health);
                 });
             }
         }
@@ -367,7 +367,7 @@ impl SimBalancer {
         if self.tables.is(backend, |it| it.is_drained) {
             let asked = self.tables.fleet.drains.asked();
             asked.look(BACKENDS[backend], |asked| {
-                _ = asked.map(|asked| asked.store(true, SeqCst))
+                _ = asked.map(|asked| asked.store(true, SeqCst));
             });
         } else if self.uses(backend) {
             let lasts = if rng.u32(..10) == 0 {

@@ -153,7 +153,7 @@ impl SimFleet {
         };
         let written = world.broadcast_with(&host.id, &StateType::DRAIN, &key, drain, urgent);
         balancer.tables.step(now, |fleet, effects| {
-            fleet.drains.put_order(&written, now, &mut effects.drains)
+            fleet.drains.put_order(&written, now, &mut effects.drains);
         });
         self.ordered[backend] = world.now;
         true
@@ -172,7 +172,7 @@ impl SimFleet {
         for key in balancer.tables.fleet.drains.keys(BACKENDS[backend]) {
             if world.remove(&host.id, &StateType::DRAIN, &key).is_some() {
                 balancer.tables.step(now, |fleet, effects| {
-                    fleet.drains.take_back(&key, &mut effects.drains)
+                    fleet.drains.take_back(&key, &mut effects.drains);
                 });
             }
         }

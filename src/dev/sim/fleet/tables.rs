@@ -68,7 +68,7 @@ impl Tables {
             turns
                 .lock()
                 .expect("no thread panics with it")
-                .extend(targets)
+                .extend(targets);
         };
         let taken = move |flows: Vec<(FlowKey, Handover)>| {
             let flows = flows
@@ -139,7 +139,7 @@ impl Tables {
                 .insert(BACKENDS[*backend].into(), member);
         }
         self.step(now, |fleet, _| {
-            fleet.steering.configure("proxy", pools, now)
+            fleet.steering.configure("proxy", pools, now);
         });
     }
 

@@ -103,7 +103,7 @@ fn confirmed_write(world: &mut World, writer: &NodeId) -> Holders {
     let (of, ticket) = (StateType::shared("routes"), world.now);
     world.broadcast(writer, &of, "confirmed", &ticket.to_string());
     world.command(world.pid_of(writer), |core, now| {
-        core.confirm(&of, "confirmed", secs(5), ticket, now)
+        core.confirm(&of, "confirmed", secs(5), ticket, now);
     });
     world.run_until(secs(6), |world| {
         world.process(writer).record.holders.contains_key(&ticket)

@@ -126,7 +126,7 @@ mod slow {
                         world.run(secs(20));
                     }
                     1 if ledger.of == StateType::DRAIN => {
-                        ledger.write_while_switched_off(world, &nodes)
+                        ledger.write_while_switched_off(world, &nodes);
                     }
                     _ => ledger.write_in_partition(world, &nodes),
                 }

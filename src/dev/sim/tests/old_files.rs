@@ -239,7 +239,7 @@ fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfwa
             .core
             .packet_of(&of, world.now_of(world.pid_of(&nodes[1])));
         world.command(world.pid_of(&joiner), |core, now| {
-            core.handle_message(&nodes[1], &bytes, now)
+            core.handle_message(&nodes[1], &bytes, now);
         });
         assert!(world.text(&joiner, &of, "deleted").is_some());
         world.run_until(secs(30), |world| {
@@ -257,7 +257,7 @@ mod slow {
     #[test]
     fn no_key_is_lost_and_none_returns_through_old_files_wrong_clocks_and_bad_links() {
         seeds(1..7, |world| {
-            assert!(!keys::keep_keys(world, 4, secs(300)).deleted.is_empty())
+            assert!(!keys::keep_keys(world, 4, secs(300)).deleted.is_empty());
         });
     }
 }

@@ -149,7 +149,7 @@ mod slow {
             world.broadcast(&nodes[5], &StateType::DRAIN, "b1", "on");
             let pid = world.pid_of(&nodes[5]);
             world.command(pid, |core, now| {
-                core.confirm(&StateType::DRAIN, "b1", secs(5), 1, now)
+                core.confirm(&StateType::DRAIN, "b1", secs(5), 1, now);
             });
             world.run_until(ms(50), |world| {
                 world.procs[pid].record.confirmed.contains_key(&1)

@@ -133,7 +133,7 @@ impl Client {
         self.write(world);
         let of = RollClaim::state_type();
         world.command(self.pid, |core, now| {
-            core.confirm(&of, &self.claim.id, secs(3), ticket, now)
+            core.confirm(&of, &self.claim.id, secs(3), ticket, now);
         });
         Phase::Confirming { ticket }
     }

@@ -179,7 +179,7 @@ fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
         let pid = world.pid_of(&nodes[0]);
         // Before anyone is suspected: a suspect is neither among the reached nor among the missing.
         world.command(pid, |core, now| {
-            core.confirm(&StateType::DRAIN, "b1", ms(400), 7, now)
+            core.confirm(&StateType::DRAIN, "b1", ms(400), 7, now);
         });
         world.run_until(secs(1), |world| {
             world.process(&nodes[0]).record.confirmed.contains_key(&7)
@@ -190,7 +190,7 @@ fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
         world.heal();
         world.run(secs(20));
         world.command(pid, |core, now| {
-            core.confirm(&StateType::DRAIN, "b1", secs(1), 8, now)
+            core.confirm(&StateType::DRAIN, "b1", secs(1), 8, now);
         });
         world.run_until(secs(1), |world| {
             world.process(&nodes[0]).record.confirmed.contains_key(&8)

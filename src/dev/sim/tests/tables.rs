@@ -111,13 +111,13 @@ impl Fleet {
                     health.status = HealthStatus::Healthy;
                 }
                 tables.step(now, |fleet, effects| {
-                    fleet.health.report(&target, health, 1, &mut effects.health)
+                    fleet.health.report(&target, health, 1, &mut effects.health);
                 });
             }
             2 => {
                 _ = tables.step(now, |fleet, effects| {
                     fleet.health.withdraw(&target, &mut effects.health)
-                })
+                });
             }
             3 | 4 => {
                 let period = if what == 3 { secs(2) } else { secs(10_000) };
@@ -150,14 +150,14 @@ impl Fleet {
                 };
                 let written = world.broadcast_with(&id, &StateType::DRAIN, &key, drain, urgent);
                 tables.step(now, |fleet, effects| {
-                    fleet.drains.put_order(&written, now, &mut effects.drains)
+                    fleet.drains.put_order(&written, now, &mut effects.drains);
                 });
             }
             7 => {
                 for key in tables.fleet.drains.keys(&target) {
                     if world.remove(&id, &StateType::DRAIN, &key).is_some() {
                         tables.step(now, |fleet, effects| {
-                            fleet.drains.take_back(&key, &mut effects.drains)
+                            fleet.drains.take_back(&key, &mut effects.drains);
                         });
                     }
                 }
@@ -173,12 +173,12 @@ impl Fleet {
             10 => {
                 _ = tables
                     .flows
-                    .insert(flow_key(key.into()), flow(), now, &mut Changes::new(true))
+                    .insert(flow_key(key.into()), flow(), now, &mut Changes::new(true));
             }
             _ => {
                 _ = tables
                     .flows
-                    .remove(&flow_key(key.into()), now, &mut Changes::new(true))
+                    .remove(&flow_key(key.into()), now, &mut Changes::new(true));
             }
         }
     }

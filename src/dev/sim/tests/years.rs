@@ -24,7 +24,7 @@ mod slow {
         // must cost no key.
         let days = if cases::all() { 60 } else { 14 };
         seeds(0..1, |world| {
-            assert_eq!(years::stays_flat(&years::live(world, 6, days)), Ok(()))
+            assert_eq!(years::stays_flat(&years::live(world, 6, days)), Ok(()));
         });
     }
 

@@ -38,7 +38,7 @@ fn events_before_the_first_start_are_delivered_at_it() {
     let subscribers = Arc::new(Subscribers::new(Arc::clone(&threads)));
     let (sender, heard) = mpsc::channel();
     let _kept = subscribers.subscribe(Box::new(move |event: &ClusterEvent| {
-        sender.send(event.kind).unwrap()
+        sender.send(event.kind).unwrap();
     }));
     subscribers.publish(event(EventKind::SyncSwitched));
     assert!(heard.try_recv().is_err());
@@ -208,7 +208,7 @@ fn a_subscriber_without_records_is_not_called_for_them() {
     subscribers
         .stream_without_records()
         .follow(Box::new(move |event: &ClusterEvent| {
-            sender.send(event.kind).unwrap()
+            sender.send(event.kind).unwrap();
         }));
     assert!(!subscribers.has_readers());
     subscribers.publish(event(EventKind::StateChanged));

@@ -160,7 +160,7 @@ impl Buckets {
 
     pub(crate) fn abandon(&self, fingerprint: u64, cost: u64, now: Moment) {
         self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| {
-            slot.key.abandon(cost)
+            slot.key.abandon(cost);
         });
     }
 
@@ -294,7 +294,7 @@ impl Buckets {
             shard.now = shard.now.max(now);
             for fingerprint in shard.hot.keys().copied().collect::<Vec<_>>() {
                 self.change(&mut shard, fingerprint, |slot| {
-                    slot.key.set_division(division)
+                    slot.key.set_division(division);
                 });
             }
         }

@@ -65,7 +65,7 @@ fn normalised(
         match pairs.as_mut_slice() {
             // In `path=/find?q=1`, `find?q` is no name.
             [_, .., (_, last)] if name.contains(['?', '&', ';']) => {
-                last.extend(["/", name, "=", value])
+                last.extend(["/", name, "=", value]);
             }
             _ => pairs.push((name, value.into())),
         }

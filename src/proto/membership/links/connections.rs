@@ -223,7 +223,7 @@ impl Protocol {
         if code == CloseCode::RATE_LIMITED {
             // The peer is alive, and would refuse an immediate dial.
             self.cx.members.note(peer, |member| {
-                member.failed_dials = member.failed_dials.saturating_add(1)
+                member.failed_dials = member.failed_dials.saturating_add(1);
             });
         } else {
             self.probe_now(peer);
@@ -241,7 +241,7 @@ impl Protocol {
         self.enter(now);
         rejoin::stop_if_refused(&mut self.cx, peer, refused);
         self.cx.members.note(peer, |member| {
-            member.failed_dials = member.failed_dials.saturating_add(1)
+            member.failed_dials = member.failed_dials.saturating_add(1);
         });
         self.swim.end_dial(&mut self.cx, peer);
         self.swim.plan_dial(&mut self.cx, peer);

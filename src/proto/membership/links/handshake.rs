@@ -216,7 +216,7 @@ impl Context {
             return;
         }
         self.members.note(from, |member| {
-            member.notes_mut().seen_at = Some(seen.address)
+            member.notes_mut().seen_at = Some(seen.address);
         });
         if self.members.seen_elsewhere_by(from).is_some() {
             self.io.outputs.push_back(Output::SeenAt {

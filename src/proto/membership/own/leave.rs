@@ -59,7 +59,7 @@ impl Protocol {
         self.cx
             .members
             .update(&self.me.clone(), now.time, |member| {
-                member.status = NodeStatus::Left
+                member.status = NodeStatus::Left;
             });
         self.cx.io.timers.set(Timer::Leave, now.time + LEAVE_MAX);
         self.end_leave_if_spread();

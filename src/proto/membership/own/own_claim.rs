@@ -66,7 +66,7 @@ impl Protocol {
         self.cx
             .members
             .update(&self.me.clone(), self.cx.now.time, |member| {
-                change(&mut member.body)
+                change(&mut member.body);
             });
         self.publish_claim();
     }
@@ -138,7 +138,7 @@ impl Protocol {
         self.cx
             .members
             .update(&self.me, self.cx.now.time, |member| {
-                member.signed = StoredClaim::of(&signed)
+                member.signed = StoredClaim::of(&signed);
             });
         self.swim
             .piggyback

@@ -241,7 +241,7 @@ impl Protocol {
     pub(in crate::proto) fn set_alive(&mut self, id: &NodeId, cause: &str) {
         let now = self.cx.now.time;
         self.cx.members.update(id, now, |member| {
-            member.set_status(NodeStatus::Alive, cause, now)
+            member.set_status(NodeStatus::Alive, cause, now);
         });
         self.swim
             .checks

@@ -32,7 +32,7 @@ impl Context {
             .is_some_and(|member| member.may_report_equivocation(self.now))
         {
             self.members.note(id, |member| {
-                member.notes_mut().doubled = Some(self.now.time)
+                member.notes_mut().doubled = Some(self.now.time);
             });
             self.io.counters.signed_twice += 1;
             let data = EventData::Reason(format!("it signed {what}: its key is used twice"));
@@ -67,7 +67,7 @@ impl Context {
             .is_some_and(|member| may_report(member.notes().conflict, self.now));
         if is_due {
             self.members.note(node, |member| {
-                member.notes_mut().conflict = Some(self.now.time)
+                member.notes_mut().conflict = Some(self.now.time);
             });
             self.event_data(
                 EventKind::NodeConflict,

@@ -157,7 +157,7 @@ impl Members {
 
     pub(crate) fn note_rtt(&mut self, peer: &NodeId, sample: Duration) {
         self.note(peer, |member| {
-            member.notes_mut().rtt = Some(Rtt::sampled(member.rtt(), sample))
+            member.notes_mut().rtt = Some(Rtt::sampled(member.rtt(), sample));
         });
     }
 

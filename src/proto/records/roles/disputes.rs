@@ -225,10 +225,10 @@ impl Disputes {
             match self.ballots.get(voter) {
                 Some(ballot) if ballot.held.contains(hash) => count.hold += 1,
                 Some(ballot) if ballot.asked < dispute.since || !ballot.is_whole => {
-                    count.silent += 1
+                    count.silent += 1;
                 }
                 Some(ballot) if ballot.is_synced && !ballot.skipped.contains(&dispute.of) => {
-                    count.lack += 1
+                    count.lack += 1;
                 }
                 Some(_) => count.abstain += 1,
                 None => count.silent += 1,

@@ -172,17 +172,17 @@ mod tests {
             ("index has one more", |table| table.index.insert(0, 99)),
             ("expiries lack one", |table| table.expiries.clear()),
             ("expiries have one more", |table| {
-                _ = table.expiries.insert((Time::ZERO, 0))
+                _ = table.expiries.insert((Time::ZERO, 0));
             }),
             ("tombstones lack one", |table| table.tombstones.clear()),
             ("dots lack one", |table| {
-                table.entries[0].dots.remove(1, 0, 0)
+                table.entries[0].dots.remove(1, 0, 0);
             }),
             ("dots have one more", |table| {
-                table.entries[0].dots.insert(9, 0, 0)
+                table.entries[0].dots.insert(9, 0, 0);
             }),
             ("the vector lacks one", |table| {
-                table.entries[0].known.remove(3)
+                table.entries[0].known.remove(3);
             }),
             ("sums", |table| {
                 table.entries[0].dots.remove(1, 0, 0);

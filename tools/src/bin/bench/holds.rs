@@ -58,7 +58,7 @@ fn replicate(authority: &Authority, sign: Sign, records: usize) -> Fallible<Node
     let writer = Node::new(authority, "writer", None, |config| config.sign = sign)?;
     writer.start()?;
     let peer = Node::new(authority, "peer", Some(&writer), |config| {
-        config.sign = sign
+        config.sign = sign;
     })?;
     peer.start()?;
     let batch = (0..records)
@@ -71,7 +71,7 @@ fn replicate(authority: &Authority, sign: Sign, records: usize) -> Fallible<Node
     peer.stop()?;
     for (case, is_watched) in [("sync", false), ("sync, watched", true)] {
         let joiner = Node::new(authority, "joiner", Some(&writer), |config| {
-            config.sign = sign
+            config.sign = sign;
         })?;
         if is_watched {
             joiner.watch();
@@ -109,7 +109,7 @@ fn persist(authority: &Authority, writer: Node, records: usize) -> Fallible<()> 
 fn expire(authority: &Authority, records: usize) -> Fallible<()> {
     let kept = Duration::from_secs(2);
     let node = Node::new(authority, "node", None, |config| {
-        config.tombstone_ttl = kept
+        config.tombstone_ttl = kept;
     })?;
     node.start()?;
     let end = Instant::now() + Duration::from_secs(3);

@@ -116,7 +116,7 @@ fn give_up(reason: &dyn std::fmt::Display) -> ! {
 async fn answer(cluster: &Cluster, tables: &Tables, request: &Request) -> Result<String> {
     match *request {
         Request::Write(key, Some(value)) => {
-            _ = cluster.broadcast(ROUTES, key.to_string(), &value)?
+            _ = cluster.broadcast(ROUTES, key.to_string(), &value)?;
         }
         Request::Write(key, None) => _ = cluster.remove(ROUTES, key.to_string())?,
         Request::Lease(key) => {

@@ -72,7 +72,7 @@ impl Tables {
                 _ = self
                     .fleet
                     .drains()
-                    .start(name, Drain::new("web", "soak", "maintenance"))?
+                    .start(name, Drain::new("web", "soak", "maintenance"))?;
             }
             3 | 4 => _ = self.fleet.drains().cancel(name)?,
             5 => self.fleet.circuits().open(name, 0.6, PERIOD)?,

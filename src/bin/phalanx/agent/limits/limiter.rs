@@ -225,7 +225,7 @@ impl Limiter {
         {
             match decision {
                 Decision::Denied { .. } if *is_dry_run => {
-                    self.meter.count(rule, CheckOutcome::WouldDeny)
+                    self.meter.count(rule, CheckOutcome::WouldDeny);
                 }
                 Decision::Denied { .. } => self.meter.count(rule, CheckOutcome::Denied),
                 Decision::Allowed { remaining } if is_allowed => {

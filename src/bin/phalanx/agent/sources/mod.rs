@@ -170,7 +170,7 @@ async fn follow(
             match (claim, &found) {
                 // An answer from before the claim may be older than the previous writer's.
                 (Some(at), Ok(found)) if is_due && fetched.began >= at => {
-                    is_due = follower.step(found).await
+                    is_due = follower.step(found).await;
                 }
                 (None, _) => follower.stand_by(),
                 _ => {}
@@ -219,10 +219,10 @@ impl SourceLog<'_> {
         }
         match (self.claim, claim) {
             (None, Some(_)) => {
-                tracing::info!(source, "this agent now writes the source's backends")
+                tracing::info!(source, "this agent now writes the source's backends");
             }
             (Some(_), None) => {
-                tracing::info!(source, "this agent no longer writes the source's backends")
+                tracing::info!(source, "this agent no longer writes the source's backends");
             }
             _ => {}
         }

@@ -329,10 +329,10 @@ impl Roll {
             |what: &str| Failure::no(format!("{} {what} within {limit}{obstacle}", turn.backend));
         match turn.stage {
             Stage::Asking(step @ RollStep::Room) => {
-                self.fail_step(at, step, late("has no room"), now)
+                self.fail_step(at, step, late("has no room"), now);
             }
             Stage::Asking(step @ RollStep::Drained) => {
-                self.fail_step(at, step, late("is not drained"), now)
+                self.fail_step(at, step, late("is not drained"), now);
             }
             Stage::Run => {
                 self.leave(

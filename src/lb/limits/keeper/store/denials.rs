@@ -133,7 +133,7 @@ mod tests {
                     !store
                         .decide("key", &name, 1, now.as_secs_f64())
                         .is_allowed()
-                )
+                );
             });
             total += denials;
             assert_eq!(store.limited(now)[0].0, total);

@@ -19,7 +19,7 @@ pub(in crate::agent::balancers) async fn examine(settings: &EnvoySettings) -> Ex
     let mut warnings = Vec::new();
     match admin::cluster_configs(admin).await {
         _ if admin.contains('/') => {
-            warnings.push(format!("admin = {admin:?} is a URL; write HOST:PORT"))
+            warnings.push(format!("admin = {admin:?} is a URL; write HOST:PORT"));
         }
         Err(error) => {
             warnings.push(format!(

@@ -354,7 +354,7 @@ mod tests {
                     &notes.iter().collect(),
                     &ConfigFiles::of("backend web"),
                 )
-                .unwrap()
+                .unwrap();
         };
         save();
         fs::write(&state, "1\n").unwrap();

@@ -187,7 +187,7 @@ impl HaProxy {
         }
         match runtime_state(&self.settings.socket, &self.last.rows).await {
             Ok(report) if self.is_plan_current() && report.repeats(&self.last) => {
-                self.last = report
+                self.last = report;
             }
             Ok(report) if report.process.is_some() => self.answered(report).await,
             Ok(_) => self.on_unreachable("the reply is not from a stats socket"),

@@ -227,7 +227,7 @@ impl SimHost {
             while let Some(message) = decode(&mut input, Some(&table)).unwrap() {
                 match message {
                     PeerMessage::Update(update) => {
-                        _ = self.sums.insert(update.key.clone(), (now, update))
+                        _ = self.sums.insert(update.key.clone(), (now, update));
                     }
                     PeerMessage::Signal(PeerSignal::ResyncRequest) => self.resync_requests += 1,
                     _ => {}

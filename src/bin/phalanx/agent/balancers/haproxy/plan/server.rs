@@ -152,7 +152,7 @@ impl ManagedServer {
                 differences.push(by_hand(row.order()).into());
             }
             StateOwner::LaxOperator | StateOwner::Agent => {
-                self.give_state(row, wish.order, is_restored, out)
+                self.give_state(row, wish.order, is_restored, out);
             }
         }
         self.note_for_next_start(row, wish);

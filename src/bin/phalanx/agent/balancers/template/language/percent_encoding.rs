@@ -17,7 +17,7 @@ pub(super) fn marked(value: &str) -> String {
     for byte in value.bytes() {
         match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b':' | b'[' | b']' => {
-                word.push(byte.into())
+                word.push(byte.into());
             }
             b'.' | b'-' if !word.is_empty() => word.push(byte.into()),
             _ => word.extend(char::from_u32(FIRST + u32::from(byte))),

@@ -178,7 +178,7 @@ impl Model {
                 }
             }
             Interruption::Maintenance => {
-                self.backends.get_mut("web-2").unwrap().has_foreign_drain = true
+                self.backends.get_mut("web-2").unwrap().has_foreign_drain = true;
             }
             _ => {}
         }
@@ -195,7 +195,7 @@ impl Model {
         self.commands.retain(|at, _| roll.turns[*at].is_busy);
         match action {
             Action::Ask(at, step) => {
-                roll.on_answer(at, step, self.ask(step, &roll.turns[at].backend), now)
+                roll.on_answer(at, step, self.ask(step, &roll.turns[at].backend), now);
             }
             Action::Renew => roll.on_renewal(self.ask(RollStep::Renew, NAMES[0]), now),
             Action::Run(at, endpoint) => self.run(at, &endpoint.name),
