@@ -102,50 +102,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         })
         .await?;
 
-    one.health
-        .report("web-1", Health::unhealthy("connection refused"))?;
-    two.health.report("web-1", Health::healthy())?;
-    let status = |of| all.iter().all(|lb| lb.health.status("web-1").status == of);
-    story
-        .tell(
-            "lb-1 cannot reach web-1, lb-2 can: for all of them it is up",
-            || {
-                all.iter()
-                    .all(|lb| lb.health.status("web-1").opinions.len() == 2)
-                    && status(HealthStatus::Healthy)
-            },
-        )
-        .await?;
-    three.health.report("web-1", Health::unhealthy("timeout"))?;
-    story
-        .tell("lb-3 cannot either: for all it is down", || {
-            status(HealthStatus::Unhealthy)
-        })
-        .await?;
-    println!("            because {}", two.health.status("web-1").reason);
-
-    two.circuits.open("web-2", 0.7, Duration::from_secs(60))?;
-    story
-        .tell(
-            "lb-2 sees 70 % of errors from web-2 and opens the circuit: open for all",
-            || {
-                all.iter()
-                    .all(|lb| lb.circuits.state("web-2") == CircuitState::Open)
-            },
-        )
-        .await?;
-    two.circuits.half_open("web-2")?;
-    story
-        .tell(
-            "it half-opens: one of the three may try, and all agree which",
-            || {
-                all.iter()
-                    .filter(|lb| lb.circuits.may_pass("web-2"))
-                    .count()
-                    == 1
-            },
-        )
-        .await?;
+    share_health(&story, all).await?;
+    share_a_circuit_breaker(&story, all).await?;
 
     for (lb, connections) in all.iter().zip([40, 35, 30]) {
         lb.counters.set("web-3/connections", connections)?;
@@ -239,6 +197,63 @@ async fn main() -> Result<(), Box<dyn Error>> {
     for lb in rest {
         lb.cluster.stop().await?;
     }
+    Ok(())
+}
+
+/// The majority decides whether a backend is up.
+async fn share_health(story: &Story, all: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
+    let [one, two, three] = all;
+    one.health
+        .report("web-1", Health::unhealthy("connection refused"))?;
+    two.health.report("web-1", Health::healthy())?;
+    let status = |of| all.iter().all(|lb| lb.health.status("web-1").status == of);
+    story
+        .tell(
+            "lb-1 cannot reach web-1, lb-2 can: for all of them it is up",
+            || {
+                all.iter()
+                    .all(|lb| lb.health.status("web-1").opinions.len() == 2)
+                    && status(HealthStatus::Healthy)
+            },
+        )
+        .await?;
+
+    three.health.report("web-1", Health::unhealthy("timeout"))?;
+    story
+        .tell("lb-3 cannot either: for all it is down", || {
+            status(HealthStatus::Unhealthy)
+        })
+        .await?;
+    println!("            because {}", two.health.status("web-1").reason);
+    Ok(())
+}
+
+/// One balancer opens a circuit for all, and only one gets the trial.
+async fn share_a_circuit_breaker(story: &Story, all: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
+    let [_, two, _] = all;
+    two.circuits.open("web-2", 0.7, Duration::from_secs(60))?;
+    story
+        .tell(
+            "lb-2 sees 70 % of errors from web-2 and opens the circuit: open for all",
+            || {
+                all.iter()
+                    .all(|lb| lb.circuits.state("web-2") == CircuitState::Open)
+            },
+        )
+        .await?;
+
+    two.circuits.half_open("web-2")?;
+    story
+        .tell(
+            "it half-opens: one of the three may try, and all agree which",
+            || {
+                all.iter()
+                    .filter(|lb| lb.circuits.may_pass("web-2"))
+                    .count()
+                    == 1
+            },
+        )
+        .await?;
     Ok(())
 }
 

@@ -151,19 +151,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let first = &nodes[0];
     let near = |node: &&Node| node.zone == first.zone;
     let route = |key: &str, value: &str| first.cluster.broadcast("routes", key, value).map(drop);
-    for node in &nodes[1..] {
-        let rtt = first
-            .cluster
-            .all_nodes()
-            .get(&node.cluster.node_id())
-            .and_then(|info| info.rtt);
-        story.note(&format!(
-            "{} to {} and back: {:.1?}",
-            first.name,
-            node.name,
-            rtt.unwrap_or_default()
-        ));
-    }
+    show_round_trips(&story, first, &nodes[1..]);
     route("/api", "v1")?;
     let has = |node: &Node, key: &str, value: &str| node.reads(key).as_deref() == Some(value);
     story
@@ -230,4 +218,20 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let stops = nodes.iter().map(|node| node.cluster.stop());
     futures_util::future::try_join_all(stops).await?;
     Ok(())
+}
+
+fn show_round_trips(story: &Story, first: &Node, others: &[Node]) {
+    for node in others {
+        let rtt = first
+            .cluster
+            .all_nodes()
+            .get(&node.cluster.node_id())
+            .and_then(|info| info.rtt);
+        story.note(&format!(
+            "{} to {} and back: {:.1?}",
+            first.name,
+            node.name,
+            rtt.unwrap_or_default()
+        ));
+    }
 }

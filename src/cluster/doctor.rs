@@ -118,38 +118,7 @@ impl Diagnosis {
             add_faults_in_files(&config, &mut faults);
         }
         if let Some(identity) = &identity {
-            let cert = config
-                .tls
-                .cert
-                .as_deref()
-                .unwrap_or(Path::new("none"))
-                .display()
-                .to_string();
-            // An enrolled node renews an expired certificate when it starts.
-            let now = if identity.is_enrolled() {
-                clock::wall_now().min(identity.not_after())
-            } else {
-                clock::wall_now()
-            };
-            let refusal = identity.check_usable(config.tls.policy(), now).err();
-            // A revoked node enrols again when it starts.
-            #[cfg(feature = "authority")]
-            let refusal = if identity.is_revoked(now) && config.has_valid_token() {
-                None
-            } else {
-                refusal
-            };
-            faults.extend(refusal.map(|error| as_fault("tls.cert", &cert, &error)));
-            warnings.extend(expiry_warnings(identity));
-            if identity.is_enrolled()
-                && let Some(file) = &config.tls.cert
-            {
-                warnings.extend(unrenewable(file));
-            }
-            #[cfg(feature = "authority")]
-            if identity.is_enrolled() {
-                add_findings_of_issuers(&config, identity, &mut faults, &mut warnings);
-            }
+            add_findings_of_identity(&config, identity, &mut faults, &mut warnings);
         }
         if config.enabled {
             faults.extend(unbindable(SocketAddr::new(
@@ -188,6 +157,49 @@ impl Diagnosis {
             cluster: None,
             not_after: None,
         }
+    }
+}
+
+/// Checks that the node can start with its certificate, and that it can renew it in time.
+fn add_findings_of_identity(
+    config: &Config,
+    identity: &Identity,
+    faults: &mut Vec<ConfigFault>,
+    warnings: &mut Vec<String>,
+) {
+    let cert = config
+        .tls
+        .cert
+        .as_deref()
+        .unwrap_or(Path::new("none"))
+        .display()
+        .to_string();
+
+    // An enrolled node renews an expired certificate when it starts.
+    let now = if identity.is_enrolled() {
+        clock::wall_now().min(identity.not_after())
+    } else {
+        clock::wall_now()
+    };
+    let refusal = identity.check_usable(config.tls.policy(), now).err();
+    // A revoked node enrols again when it starts.
+    #[cfg(feature = "authority")]
+    let refusal = if identity.is_revoked(now) && config.has_valid_token() {
+        None
+    } else {
+        refusal
+    };
+    faults.extend(refusal.map(|error| as_fault("tls.cert", &cert, &error)));
+
+    warnings.extend(expiry_warnings(identity));
+    if identity.is_enrolled()
+        && let Some(file) = &config.tls.cert
+    {
+        warnings.extend(unrenewable(file));
+    }
+    #[cfg(feature = "authority")]
+    if identity.is_enrolled() {
+        add_findings_of_issuers(config, identity, faults, warnings);
     }
 }
 

@@ -37,6 +37,7 @@ where
 }
 
 /// A sample of each essential message of version 1.
+#[expect(clippy::too_many_lines, reason = "a table")]
 fn all() -> Vec<(&'static str, Vec<u8>)> {
     let digests = Digests {
         state: 0x0102_0304_0506_0708,
@@ -233,6 +234,7 @@ fn all() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 /// A sample of each message that `all` lacks, and of the other forms of claims and records.
+#[expect(clippy::too_many_lines, reason = "a table")]
 fn others() -> Vec<(&'static str, Vec<u8>)> {
     let of = TypeName {
         name: "routes".into(),

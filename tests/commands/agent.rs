@@ -19,7 +19,7 @@ use phalanx::control::Control;
 use serde_json::json;
 
 use crate::support::{
-    agents::Desk,
+    agents::{Agent, Desk},
     nodes::{id, node, started},
     process::{Outcome, Process, outcome},
     skip::require_script,
@@ -667,173 +667,9 @@ mod slow {
         assert_eq!(known, wanted);
         assert!(desk.ok(&one, &["info"]).starts_with("lb-1: running\n"));
 
-        assert_eq!(
-            desk.ok(&one, &["set", "orders", "backend-3", "draining"]),
-            "orders/backend-3 = draining\n"
-        );
-        until("it spreads", || {
-            desk.run(&two, &["get", "orders", "backend-3"], "").out == "draining\n"
-        })
-        .await;
-        desk.ok(
-            &one,
-            &[
-                "set",
-                "weights",
-                "pool",
-                r#"{"a": [1, -2.5, null]}"#,
-                "--json",
-            ],
-        );
-        let output = desk.json(&one, &["get", "weights", "pool"]);
-        assert_eq!(
-            output["records"][0]["value"],
-            json!({ "a": [1, -2.5, null] })
-        );
-        assert_eq!(output["records"][0]["source_node"], "lb-1");
-        assert_eq!(
-            desk.run(&one, &["set", "notes", "long", "-"], "two\nlines\n")
-                .code,
-            Some(0)
-        );
-        assert_eq!(
-            desk.json(&one, &["get", "notes", "long"])["records"][0]["value"],
-            "two\nlines"
-        );
-        assert!(
-            desk.fails(&one, &["set", "weights", "pool", "up", "--json"], 3)
-                .contains("not valid JSON")
-        );
-        desk.ok(
-            &one,
-            &[
-                "set",
-                "health",
-                "web-1",
-                r#"{"status": "healthy"}"#,
-                "--json",
-            ],
-        );
-        desk.ok(
-            &two,
-            &[
-                "set",
-                "health",
-                "web-1",
-                r#"{"status": "unhealthy"}"#,
-                "--json",
-                "--urgent",
-            ],
-        );
-        until("each node has its own word", || {
-            desk.json(&one, &["get", "health", "web-1"])["records"]
-                .as_array()
-                .unwrap()
-                .len()
-                == 2
-        })
-        .await;
-        let output = desk.ok(&one, &["set", "leases", "job", "lb-1", "--wait", "30"]);
-        assert!(output.ends_with("known to 3 nodes\n"), "{output}");
-        desk.ok(&one, &["set", "leases", "short", "x", "--ttl", "0.1"]);
-        until("it ends", || {
-            desk.run(&one, &["get", "leases", "short"], "").code == Some(1)
-        })
-        .await;
-        let output = desk.ok(&one, &["keys"]);
-        assert!(
-            output.starts_with("5 types of state\n") && output.contains("each node"),
-            "{output}"
-        );
-        assert_eq!(
-            desk.ok(&one, &["keys", "orders"]),
-            "1 key of orders\nbackend-3\n"
-        );
-        assert_eq!(
-            desk.ok(&one, &["keys", "orders", "--prefix", "x"]),
-            "0 keys of orders\n"
-        );
-        assert!(
-            desk.fails(&one, &["get", "health", "--limit", "1"], 0)
-                .starts_with("1 record of health, and more")
-        );
-        assert_eq!(
-            desk.ok(&one, &["remove", "orders", "backend-3"]),
-            "removed orders/backend-3\n"
-        );
-        assert!(
-            desk.fails(&one, &["remove", "orders", "backend-3"], 1)
-                .contains("no such record")
-        );
-        assert!(
-            desk.fails(&one, &["get", "orders", "backend-3"], 1)
-                .contains("no such record")
-        );
-        assert!(
-            desk.fails(&one, &["set", "", "k", "v"], 3)
-                .contains("state type")
-        );
-        assert!(
-            desk.fails(&one, &["set", "drain", "web-1", "yes"], 3)
-                .contains("give one with --json")
-        );
-
-        assert_eq!(
-            desk.json(&one, &["stats"])["stats"]["membership"]["alive_count"],
-            3
-        );
-        assert!(desk.ok(&one, &["stats"]).contains("membership.alive_count"));
-        assert!(desk.ok(&one, &["explain", "lb-2"]).starts_with("lb-2 at "));
-        assert!(
-            desk.fails(&one, &["explain", "lb-9"], 1)
-                .contains("no node of that name")
-        );
-        assert!(
-            desk.fails(&one, &["forget", "lb-2"], 3)
-                .contains("only dead and left nodes")
-        );
-        assert!(
-            desk.fails(&one, &["forget", "lb-9"], 1)
-                .contains("no node of that name")
-        );
-        assert_eq!(desk.ok(&one, &["join", &two.address]), "1 of 1 answered\n");
-        assert!(
-            desk.fails(&one, &["join", "nowhere"], 3)
-                .contains("nowhere")
-        );
-        let output = desk.ok(&one, &["top"]);
-        assert!(
-            output.contains("lb-1 of cluster edge: 3 alive")
-                && output.contains("zone fra: 3 alive"),
-            "{output}"
-        );
-        assert!(
-            !output.contains('\x1b'),
-            "no colours and no cursor where there is no terminal: {output:?}"
-        );
-        for part in [
-            "health: 2 records",
-            "web-1  lb-2",
-            "Replication latency:\n",
-            "  lb-2 ",
-        ] {
-            assert!(output.contains(part), "{part}: {output}");
-        }
-        let output = desk.json(&one, &["top"]);
-        assert_eq!(output["members"].as_array().unwrap().len(), 3);
-        assert!(
-            output["summary"]["text"].is_string() && output["backends"].is_array(),
-            "{output}"
-        );
-        let health = output["state"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .find(|of| of["state_type"] == "health")
-            .unwrap();
-        assert_eq!(health["items"][1]["source_node"], "lb-2");
-        assert_eq!(output["latencies"][0]["node_id"], "lb-2");
-        assert!(output["latencies"][0]["p99"].is_number(), "{output}");
+        write_records(&desk, &one, &two).await;
+        list_and_remove_records(&desk, &one);
+        inspect_the_cluster(&desk, &one, &two);
 
         let leave = || {
             desk.command(&["leave", "--socket", "lb-3.sock"])
@@ -865,6 +701,178 @@ mod slow {
             output.contains("no agent answers") && output.contains("there is no socket"),
             "{output}"
         );
+    }
+
+    async fn write_records(desk: &Desk, one: &Agent, two: &Agent) {
+        assert_eq!(
+            desk.ok(one, &["set", "orders", "backend-3", "draining"]),
+            "orders/backend-3 = draining\n"
+        );
+        until("it spreads", || {
+            desk.run(two, &["get", "orders", "backend-3"], "").out == "draining\n"
+        })
+        .await;
+        desk.ok(
+            one,
+            &[
+                "set",
+                "weights",
+                "pool",
+                r#"{"a": [1, -2.5, null]}"#,
+                "--json",
+            ],
+        );
+        let output = desk.json(one, &["get", "weights", "pool"]);
+        assert_eq!(
+            output["records"][0]["value"],
+            json!({ "a": [1, -2.5, null] })
+        );
+        assert_eq!(output["records"][0]["source_node"], "lb-1");
+        assert_eq!(
+            desk.run(one, &["set", "notes", "long", "-"], "two\nlines\n")
+                .code,
+            Some(0)
+        );
+        assert_eq!(
+            desk.json(one, &["get", "notes", "long"])["records"][0]["value"],
+            "two\nlines"
+        );
+        assert!(
+            desk.fails(one, &["set", "weights", "pool", "up", "--json"], 3)
+                .contains("not valid JSON")
+        );
+        desk.ok(
+            one,
+            &[
+                "set",
+                "health",
+                "web-1",
+                r#"{"status": "healthy"}"#,
+                "--json",
+            ],
+        );
+        desk.ok(
+            two,
+            &[
+                "set",
+                "health",
+                "web-1",
+                r#"{"status": "unhealthy"}"#,
+                "--json",
+                "--urgent",
+            ],
+        );
+        until("each node has its own word", || {
+            desk.json(one, &["get", "health", "web-1"])["records"]
+                .as_array()
+                .unwrap()
+                .len()
+                == 2
+        })
+        .await;
+        let output = desk.ok(one, &["set", "leases", "job", "lb-1", "--wait", "30"]);
+        assert!(output.ends_with("known to 3 nodes\n"), "{output}");
+        desk.ok(one, &["set", "leases", "short", "x", "--ttl", "0.1"]);
+        until("it ends", || {
+            desk.run(one, &["get", "leases", "short"], "").code == Some(1)
+        })
+        .await;
+    }
+
+    fn list_and_remove_records(desk: &Desk, one: &Agent) {
+        let output = desk.ok(one, &["keys"]);
+        assert!(
+            output.starts_with("5 types of state\n") && output.contains("each node"),
+            "{output}"
+        );
+        assert_eq!(
+            desk.ok(one, &["keys", "orders"]),
+            "1 key of orders\nbackend-3\n"
+        );
+        assert_eq!(
+            desk.ok(one, &["keys", "orders", "--prefix", "x"]),
+            "0 keys of orders\n"
+        );
+        assert!(
+            desk.fails(one, &["get", "health", "--limit", "1"], 0)
+                .starts_with("1 record of health, and more")
+        );
+        assert_eq!(
+            desk.ok(one, &["remove", "orders", "backend-3"]),
+            "removed orders/backend-3\n"
+        );
+        assert!(
+            desk.fails(one, &["remove", "orders", "backend-3"], 1)
+                .contains("no such record")
+        );
+        assert!(
+            desk.fails(one, &["get", "orders", "backend-3"], 1)
+                .contains("no such record")
+        );
+        assert!(
+            desk.fails(one, &["set", "", "k", "v"], 3)
+                .contains("state type")
+        );
+        assert!(
+            desk.fails(one, &["set", "drain", "web-1", "yes"], 3)
+                .contains("give one with --json")
+        );
+    }
+
+    fn inspect_the_cluster(desk: &Desk, one: &Agent, two: &Agent) {
+        assert_eq!(
+            desk.json(one, &["stats"])["stats"]["membership"]["alive_count"],
+            3
+        );
+        assert!(desk.ok(one, &["stats"]).contains("membership.alive_count"));
+        assert!(desk.ok(one, &["explain", "lb-2"]).starts_with("lb-2 at "));
+        assert!(
+            desk.fails(one, &["explain", "lb-9"], 1)
+                .contains("no node of that name")
+        );
+        assert!(
+            desk.fails(one, &["forget", "lb-2"], 3)
+                .contains("only dead and left nodes")
+        );
+        assert!(
+            desk.fails(one, &["forget", "lb-9"], 1)
+                .contains("no node of that name")
+        );
+        assert_eq!(desk.ok(one, &["join", &two.address]), "1 of 1 answered\n");
+        assert!(desk.fails(one, &["join", "nowhere"], 3).contains("nowhere"));
+        let output = desk.ok(one, &["top"]);
+        assert!(
+            output.contains("lb-1 of cluster edge: 3 alive")
+                && output.contains("zone fra: 3 alive"),
+            "{output}"
+        );
+        assert!(
+            !output.contains('\x1b'),
+            "no colours and no cursor where there is no terminal: {output:?}"
+        );
+        for part in [
+            "health: 2 records",
+            "web-1  lb-2",
+            "Replication latency:\n",
+            "  lb-2 ",
+        ] {
+            assert!(output.contains(part), "{part}: {output}");
+        }
+        let output = desk.json(one, &["top"]);
+        assert_eq!(output["members"].as_array().unwrap().len(), 3);
+        assert!(
+            output["summary"]["text"].is_string() && output["backends"].is_array(),
+            "{output}"
+        );
+        let health = output["state"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|of| of["state_type"] == "health")
+            .unwrap();
+        assert_eq!(health["items"][1]["source_node"], "lb-2");
+        assert_eq!(output["latencies"][0]["node_id"], "lb-2");
+        assert!(output["latencies"][0]["p99"].is_number(), "{output}");
     }
 
     #[tokio::test]

@@ -15,7 +15,7 @@ use phalanx::{
 use serde_json::{Value, json};
 
 use crate::support::{
-    agents::Desk,
+    agents::{Agent, Desk},
     nodes::{authority, node, started},
     process::{Outcome, outcome},
     wait::until,
@@ -404,38 +404,7 @@ mod slow {
                 .contains("ip:port")
         );
 
-        let mut command = desk.command(&["watch", "--backends", "--json", "--socket", "lb-1.sock"]);
-        let mut watch = command.stdout(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
-        let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
-        let first = next();
-        assert_eq!(
-            (&first["kind"], &first["backend"]["name"]),
-            (&json!("backend"), &json!("web-1")),
-            "{first}"
-        );
-        let complete = next();
-        assert_eq!(
-            (&complete["kind"], &complete["backends"]),
-            (&json!("complete"), &json!(1))
-        );
-        desk.ok(&two, &["disable", "web-1", "--why", "wrong release"]);
-        let off = next();
-        assert_eq!(
-            (&off["was"], &off["backend"]["state"]),
-            (&json!("ready"), &json!("disabled")),
-            "{off}"
-        );
-        assert!(
-            off["backend"]["why"]
-                .as_str()
-                .unwrap()
-                .starts_with("wrong release"),
-            "{off}"
-        );
-        watch.kill().unwrap();
-        watch.wait().unwrap();
-
+        disable_under_watch(&desk, &two);
         assert!(desk.ok(&one, &["backends"]).contains("1 disabled"));
         desk.ok(&one, &["enable", "web-1"]);
         desk.ok(&one, &["weight", "web-1", "default"]);
@@ -468,5 +437,40 @@ mod slow {
             desk.fails(&one, &["backends", "remove", "web-1"], 1)
                 .contains("no backend web-1")
         );
+    }
+
+    /// Disables web-1 at an agent, and checks what a watch at lb-1 shows.
+    fn disable_under_watch(desk: &Desk, agent: &Agent) {
+        let mut command = desk.command(&["watch", "--backends", "--json", "--socket", "lb-1.sock"]);
+        let mut watch = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+        let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap();
+        let first = next();
+        assert_eq!(
+            (&first["kind"], &first["backend"]["name"]),
+            (&json!("backend"), &json!("web-1")),
+            "{first}"
+        );
+        let complete = next();
+        assert_eq!(
+            (&complete["kind"], &complete["backends"]),
+            (&json!("complete"), &json!(1))
+        );
+        desk.ok(agent, &["disable", "web-1", "--why", "wrong release"]);
+        let off = next();
+        assert_eq!(
+            (&off["was"], &off["backend"]["state"]),
+            (&json!("ready"), &json!("disabled")),
+            "{off}"
+        );
+        assert!(
+            off["backend"]["why"]
+                .as_str()
+                .unwrap()
+                .starts_with("wrong release"),
+            "{off}"
+        );
+        watch.kill().unwrap();
+        watch.wait().unwrap();
     }
 }

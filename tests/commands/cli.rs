@@ -805,39 +805,7 @@ mod slow {
             desk.succeeds(&format!("node issue {node} --out {node}"));
         }
         let (one, two) = (desk.node("lb-1", &[]).await, desk.node("lb-2", &[]).await);
-        let told = desk.answer("ca rotate status");
-        assert_eq!(
-            (&told["rotating"], &told["message"]),
-            (&false.into(), &"no rotation is under way".into())
-        );
-
-        let told = desk.succeeds("ca rotate begin");
-        assert!(
-            told.contains("both roots") && told.contains("next: copy ca/ca.pem to tls.ca"),
-            "{told}"
-        );
-        assert_eq!(
-            desk.answer("inspect ca/ca.pem")["items"]
-                .as_array()
-                .unwrap()
-                .len(),
-            2
-        );
-        assert!(
-            desk.is_refused("ca rotate begin")
-                .contains("rotation: one is under way already; finish it before")
-        );
-        let refused = desk.run_line("ca rotate finish --json");
-        assert_eq!((refused.code, refused.err.as_str()), (Some(1), ""));
-        let object = one_object(&refused.out);
-        assert_eq!(
-            (&object["ok"], object["waiting"].as_array().unwrap().len()),
-            (&false.into(), 2)
-        );
-        assert_eq!(
-            object["next"][0],
-            "phalanx node renew lb-1 --out certs/lb-1"
-        );
+        begin_rotation(&desk);
 
         // Both roots to both nodes; their certificates are still of the old one.
         let both = desk.read("ca/ca.pem");
@@ -925,6 +893,43 @@ mod slow {
         for node in [one, two, three, four] {
             node.stop().await.unwrap();
         }
+    }
+
+    /// Begins a rotation, which cannot finish while two nodes have certificates of the old root.
+    fn begin_rotation(desk: &Desk) {
+        let told = desk.answer("ca rotate status");
+        assert_eq!(
+            (&told["rotating"], &told["message"]),
+            (&false.into(), &"no rotation is under way".into())
+        );
+
+        let told = desk.succeeds("ca rotate begin");
+        assert!(
+            told.contains("both roots") && told.contains("next: copy ca/ca.pem to tls.ca"),
+            "{told}"
+        );
+        assert_eq!(
+            desk.answer("inspect ca/ca.pem")["items"]
+                .as_array()
+                .unwrap()
+                .len(),
+            2
+        );
+        assert!(
+            desk.is_refused("ca rotate begin")
+                .contains("rotation: one is under way already; finish it before")
+        );
+        let refused = desk.run_line("ca rotate finish --json");
+        assert_eq!((refused.code, refused.err.as_str()), (Some(1), ""));
+        let object = one_object(&refused.out);
+        assert_eq!(
+            (&object["ok"], object["waiting"].as_array().unwrap().len()),
+            (&false.into(), 2)
+        );
+        assert_eq!(
+            object["next"][0],
+            "phalanx node renew lb-1 --out certs/lb-1"
+        );
     }
 
     #[tokio::test]

@@ -229,6 +229,7 @@ enum Right {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table")]
 fn each_file_is_taken_as_it_was_meant_or_its_fault_is_named() {
     use Right::{Refused, Starts, Warned};
 

@@ -175,6 +175,7 @@ fn a_profile_goes_before_every_other_key_wherever_it_is_named() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table")]
 fn what_a_file_holds_wrongly_is_told_with_its_line() {
     for (line, expected) in [
         (

@@ -45,6 +45,7 @@ struct SentBackend {
 }
 
 /// Answers a request about backends. Returns `None` if the client has disconnected.
+#[expect(clippy::too_many_lines, reason = "one arm for each request")]
 pub(super) async fn answer(
     request: Request,
     service: &Service,

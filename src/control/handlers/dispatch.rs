@@ -52,6 +52,7 @@ pub(in crate::control) struct ClientState {
 }
 
 /// Answers one request. Fails if writing to the client fails.
+#[expect(clippy::too_many_lines, reason = "one arm for each request")]
 pub(in crate::control) async fn answer(
     request: Request,
     access: ClientAccess,

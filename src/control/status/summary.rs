@@ -234,52 +234,7 @@ impl Seen {
             "with roles off, which others enforce",
             unguarded,
         );
-        let in_state = |state| {
-            self.backends
-                .iter()
-                .filter(move |(_, is)| *is == state)
-                .map(|(name, _)| name)
-        };
-        line.add_named(Level::Bad, "backend", "down", in_state(BackendState::Down));
-        line.add_named(
-            Level::Bad,
-            "backend",
-            "broken",
-            in_state(BackendState::Broken),
-        );
-        let mut failing = self.reported.failing.clone();
-        for name in in_state(BackendState::Down).chain(in_state(BackendState::Broken)) {
-            failing.remove(name);
-        }
-        let more = if self.reported.is_partial {
-            "or more "
-        } else {
-            ""
-        };
-        line.add_named(
-            Level::Bad,
-            "backend",
-            &format!("{more}down at a balancer"),
-            failing.values(),
-        );
-        // The records lag behind a list, and have no room for the names of a mass failure.
-        if self.census.failing() > 0 && !self.names_a_failure() {
-            line.add(
-                Level::Bad,
-                format!("{} failing", plural(self.census.failing(), "backend")),
-            );
-        }
-        if !self.backends.is_empty() && in_state(BackendState::Ready).next().is_none() {
-            line.add(Level::Bad, "no backend takes requests".into());
-        } else if !self.local.empty_pools.is_empty() {
-            line.add(Level::Bad, self.empty_pools());
-        }
-        line.add_named(
-            Level::Warn,
-            "backend",
-            "left drained by a stopped roll",
-            self.left_by_rolls.iter(),
-        );
+        self.report_backends(&mut line);
         self.report_balancers(&mut line);
         line.add_named(
             Level::Warn,
@@ -323,6 +278,60 @@ impl Seen {
                 .or(partition)
                 .or_else(|| self.census.widespread_failure()),
         )
+    }
+
+    fn report_backends(&self, line: &mut SummaryLine) {
+        let in_state = |state| {
+            self.backends
+                .iter()
+                .filter(move |(_, is)| *is == state)
+                .map(|(name, _)| name)
+        };
+
+        line.add_named(Level::Bad, "backend", "down", in_state(BackendState::Down));
+        line.add_named(
+            Level::Bad,
+            "backend",
+            "broken",
+            in_state(BackendState::Broken),
+        );
+
+        let mut failing = self.reported.failing.clone();
+        for name in in_state(BackendState::Down).chain(in_state(BackendState::Broken)) {
+            failing.remove(name);
+        }
+        let more = if self.reported.is_partial {
+            "or more "
+        } else {
+            ""
+        };
+        line.add_named(
+            Level::Bad,
+            "backend",
+            &format!("{more}down at a balancer"),
+            failing.values(),
+        );
+
+        // The records lag behind a list, and have no room for the names of a mass failure.
+        if self.census.failing() > 0 && !self.names_a_failure() {
+            line.add(
+                Level::Bad,
+                format!("{} failing", plural(self.census.failing(), "backend")),
+            );
+        }
+
+        if !self.backends.is_empty() && in_state(BackendState::Ready).next().is_none() {
+            line.add(Level::Bad, "no backend takes requests".into());
+        } else if !self.local.empty_pools.is_empty() {
+            line.add(Level::Bad, self.empty_pools());
+        }
+
+        line.add_named(
+            Level::Warn,
+            "backend",
+            "left drained by a stopped roll",
+            self.left_by_rolls.iter(),
+        );
     }
 
     fn names_a_failure(&self) -> bool {
@@ -792,6 +801,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(clippy::too_many_lines, reason = "a table")]
     fn one_line_says_what_is_wrong_and_how_much_is_well() {
         use NodeStatus::{Alive, Dead, Suspect};
 

@@ -372,45 +372,55 @@ impl Checker {
         if !self.applied.insert(applied_key(observer, record)) && !may_be_again {
             return Err(format!("{what} was applied twice"));
         }
-        let last_epoch = write.map(|write| self.last_epoch(write));
-        let now = Applied {
+
+        let applied = Applied {
             version: *version,
             source: source_node.clone(),
             deleted: record.deleted,
             write,
         };
-        match self.registers.insert(register, now) {
-            // A restarted writer's versions may be lower although its writes are later. Records of
-            // a greater epoch still win, until the writer learns of that epoch and moves beyond it.
-            Some(Applied {
-                version,
-                write: Some(late),
-                deleted: false,
-                ..
-            }) if per_node
-                && !back
-                && !relearns
-                && !record.deleted
-                && write.is_some_and(|write| write.number < late.number)
-                && last_epoch <= Some(late.epoch) =>
-            {
-                Err(format!(
-                    "{what} was applied after a later write, version {version}"
-                ))
-            }
-            Some(before)
-                if !per_node
-                    && !back
-                    && !before.write.is_some_and(|write| write.expires)
-                    && (before.version, &before.source) > (*version, source_node) =>
-            {
-                Err(format!(
-                    "{what} was applied after version {} of {}",
-                    before.version, before.source
-                ))
-            }
-            _ => Ok(()),
+        let Some(before) = self.registers.insert(register, applied) else {
+            return Ok(());
+        };
+        if back || (per_node && relearns) {
+            return Ok(());
         }
+        self.check_order(&before, record, write)
+            .map_err(|reason| format!("{what} {reason}"))
+    }
+
+    /// Checks that a record may follow the one that its register had before.
+    fn check_order(
+        &self,
+        before: &Applied,
+        record: &SyncableState,
+        write: Option<Write>,
+    ) -> Result<(), String> {
+        let Applied {
+            version, source, ..
+        } = before;
+
+        if !record.state_type.is_per_node() {
+            let has_expiry = before.write.is_some_and(|write| write.expires);
+            if !has_expiry && (*version, source) > (record.version, &record.source_node) {
+                return Err(format!("was applied after version {version} of {source}"));
+            }
+            return Ok(());
+        }
+
+        // A restarted writer's versions may be lower although its writes are later. Records of a
+        // greater epoch still win, until the writer learns of that epoch and moves beyond it.
+        if let Some((late, write)) = before.write.zip(write)
+            && !before.deleted
+            && !record.deleted
+            && write.number < late.number
+            && self.last_epoch(write) <= late.epoch
+        {
+            return Err(format!(
+                "was applied after a later write, version {version}"
+            ));
+        }
+        Ok(())
     }
 
     fn write_of(&self, record: &SyncableState, writer: &NodeId, version: u64) -> Option<Write> {

@@ -324,6 +324,7 @@ impl World {
         self.require(name.as_str(), checked);
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each output")]
     fn perform(&mut self, pid: Pid, output: Output) {
         let now = self.now;
         let name = self.procs[pid].id.clone();
@@ -336,13 +337,13 @@ impl World {
             Output::SendOnStream { to, bytes } => self.send_on_stream(pid, &to, bytes),
             Output::Dial { to, address } => self.dial(pid, to, address),
             Output::DialMissing { to, address } => {
-                self.begin_dial(pid, DialReason::Missing(to), address)
+                self.begin_dial(pid, DialReason::Missing(to), address);
             }
             Output::ProbePort { of, address, probe } => self.probe_port(pid, of, address, probe),
             Output::AskSeed { number } => self.at(Duration::ZERO, Step::AskSeed(pid, number)),
             Output::Redial { to, address } => self.redial(pid, to, address),
             Output::SeenAt { by, address } => {
-                self.note(&name, &format!("is seen at {address} by {by}"))
+                self.note(&name, &format!("is seen at {address} by {by}"));
             }
             Output::ClockDiffers { node, .. } => record.wrong_clocks.push(node),
             Output::OldState(_) => record.has_old_state = true,

@@ -71,6 +71,7 @@ impl Driver {
             port,
             ..
         } = tokio::select! {
+            biased;
             () = self.lifecycle.stopping(run_id) => return Err(Error::StoppedWhileStarting),
             initial = initial => initial?,
         };
@@ -91,12 +92,7 @@ impl Driver {
             }
             (run, epoch)
         };
-        let address = run.bound;
-        let node_id = self.node_id();
-        let cluster = run.cluster.as_str();
-        let zone = self.setup().config.zone.clone();
-        tracing::info!(target: "phalanx::node", node = %node_id, zone, %address, cluster, epoch, "the node serves");
-        self.publish_own(EventKind::ClusterStarted, EventData::Started { address });
+        self.report_start(&run, epoch);
         run.spawn(certificate_expiry::watch(Arc::downgrade(&run)));
         #[cfg(feature = "authority")]
         self.watch_enrolment(&run, saved.summary.epoch == 0);
@@ -125,8 +121,18 @@ impl Driver {
         self.report_metrics(); // shows the new status
         Ok(Some(Started {
             node_id: self.node_id(),
-            address,
+            address: run.bound,
         }))
+    }
+
+    /// Logs that the node serves, and publishes the event.
+    fn report_start(&self, run: &Running, epoch: u64) {
+        let address = run.bound;
+        let node_id = self.node_id();
+        let cluster = run.cluster.as_str();
+        let zone = self.setup().config.zone.clone();
+        tracing::info!(target: "phalanx::node", node = %node_id, zone, %address, cluster, epoch, "the node serves");
+        self.publish_own(EventKind::ClusterStarted, EventData::Started { address });
     }
 
     /// Returns the identity to start with, and an epoch greater than every earlier one.

@@ -76,6 +76,7 @@ impl Running {
         lines
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each output")]
     fn perform<'a>(
         &'a self,
         core: &mut Core,
@@ -149,9 +150,9 @@ impl Running {
                 for map in driver.map_queues().publish(&core.protocol, batch) {
                     lines.push_first(move || {
                         if is_receiving {
-                            map.catch_up()
+                            map.catch_up();
                         } else {
-                            map.wake()
+                            map.wake();
                         }
                     });
                 }

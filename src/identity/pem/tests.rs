@@ -38,6 +38,7 @@ fn what_is_encoded_decodes_to_itself() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table")]
 fn a_block_is_read_however_it_was_saved() {
     let (one, two) = (armour("CERTIFICATE", 1), armour("CERTIFICATE", 2));
     let each_line = |change: &dyn Fn(&str) -> String| two.lines().map(change).collect::<String>();

@@ -172,17 +172,7 @@ impl Protocol {
                     self.on_slice(peer, stream, &batch, || packed::decode(&body))?;
                 }
                 kind::ANEW => self.on_resent(peer, stream, codec::decode_records(&body)?),
-                kind::BYGONE => {
-                    for dots in &codec::decode::<Bygone>(&body)?.dots {
-                        if let Some((of, ranges)) = self.store.kept_dots(dots)
-                            && !self.cx.config.roles.enforces(of.as_str())
-                            && let Some(exchange) = self.sync.exchanges.get_mut(&stream)
-                        {
-                            let place = (of, dots.source.clone(), dots.epoch);
-                            exchange.bygone.add(&self.store, place, &ranges)?;
-                        }
-                    }
-                }
+                kind::BYGONE => self.on_bygone(stream, &codec::decode(&body)?)?,
                 kind::SPENT => spent = codec::decode(&body)?,
                 kind::COVERS => {
                     self.on_covers(
@@ -194,7 +184,7 @@ impl Protocol {
                 }
                 kind::ABSENCE => {
                     self.retirement
-                        .on_absence(&mut self.store, codec::decode(&body)?, now)
+                        .on_absence(&mut self.store, codec::decode(&body)?, now);
                 }
                 kind::LISTS => {
                     let heads = codec::decode(&body)?;
@@ -236,6 +226,19 @@ impl Protocol {
                 }
                 kind if kind >= codec::OPTIONAL_FROM => self.cx.io.counters.parts_skipped += 1,
                 _ => return Err(Malformed("a part that does not belong on a sync stream")),
+            }
+        }
+        Ok(())
+    }
+
+    fn on_bygone(&mut self, stream: StreamId, bygone: &Bygone) -> Result<(), Malformed> {
+        for dots in &bygone.dots {
+            if let Some((state_type, ranges)) = self.store.kept_dots(dots)
+                && !self.cx.config.roles.enforces(state_type.as_str())
+                && let Some(exchange) = self.sync.exchanges.get_mut(&stream)
+            {
+                let entry = (state_type, dots.source.clone(), dots.epoch);
+                exchange.bygone.add(&self.store, entry, &ranges)?;
             }
         }
         Ok(())

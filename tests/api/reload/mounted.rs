@@ -56,6 +56,7 @@ impl Mount {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table")]
 async fn watched_files_that_are_swapped_are_taken_over_and_bad_ones_are_told_once() {
     let ours = authority();
     let peer = started(calm(node(&ours, "peer", &[]))).await;

@@ -160,12 +160,7 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     let Start {
         options, settings, ..
     } = start;
-    for warning in settings.warnings() {
-        tracing::warn!(
-            advice = "give the duration its unit, or correct the address",
-            "check the configuration: {warning}"
-        );
-    }
+    log_warnings(settings);
     let mut signals =
         Signals::new().map_err(|error| format!("cannot install signal handlers: {error}"))?;
     let config = read_config(&options.config, settings)?;
@@ -215,28 +210,12 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     let serving = control.with_watches_on(node.runtime()).serve_at(socket);
     let service = Service {
         cluster: cluster.clone(),
-        fleet: fleet.clone(),
+        fleet,
         control: serving.service().clone(),
         ended,
     };
-    let mut services = JoinSet::new();
     let last_look = balancers.last_look();
-    services.spawn(boxed(checks::run(
-        fleet,
-        names,
-        settings.checks.clone(),
-        service.ended.clone(),
-    )));
-    services.spawn(boxed(balancers.run()));
-    if let Some(stick_tables) = stick_tables {
-        services.spawn(boxed(stick_tables.run(service.ended.clone())));
-    }
-    for source in &settings.sources {
-        services.spawn(boxed(sources::run(service.clone(), source.clone())));
-    }
-    for site in sites {
-        services.spawn(boxed(site.serve(service.clone())));
-    }
+    let mut services = spawn_services(&service, settings, names, balancers, stick_tables, sites);
 
     // Outlasts the ports, so that the stop hands buckets over.
     let _keeper = limit_ports.as_ref().map(LimitPorts::limits);
@@ -277,6 +256,44 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     };
     let _ = timeout(LAST_ANSWERS, all_ended).await; // remaining tasks end with the runtime
     result
+}
+
+fn log_warnings(settings: &AgentSettings) {
+    for warning in settings.warnings() {
+        tracing::warn!(
+            advice = "give the duration its unit, or correct the address",
+            "check the configuration: {warning}"
+        );
+    }
+}
+
+/// Starts the tasks that run beside the node: checks, balancers, sources and web sites.
+fn spawn_services(
+    service: &Service,
+    settings: &AgentSettings,
+    names: Names,
+    balancers: Balancers,
+    stick_tables: Option<StickTables>,
+    sites: Vec<web::Site>,
+) -> JoinSet<()> {
+    let mut services = JoinSet::new();
+    services.spawn(boxed(checks::run(
+        service.fleet.clone(),
+        names,
+        settings.checks.clone(),
+        service.ended.clone(),
+    )));
+    services.spawn(boxed(balancers.run()));
+    if let Some(stick_tables) = stick_tables {
+        services.spawn(boxed(stick_tables.run(service.ended.clone())));
+    }
+    for source in &settings.sources {
+        services.spawn(boxed(sources::run(service.clone(), source.clone())));
+    }
+    for site in sites {
+        services.spawn(boxed(site.serve(service.clone())));
+    }
+    services
 }
 
 /// Loads the issuer and binds its port, if the agent has one.

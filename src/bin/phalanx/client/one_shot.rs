@@ -127,6 +127,7 @@ async fn lacking_json_flag(agent: &mut Agent, request: &Request) -> Option<Strin
     (old.is_object() || old.is_array()).then(|| warning.into())
 }
 
+#[expect(clippy::too_many_lines, reason = "one arm for each command")]
 pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
     let millis = |span: &Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
     let who = orders::who();

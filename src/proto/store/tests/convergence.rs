@@ -242,6 +242,7 @@ impl World {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each step")]
     fn step(&mut self, step: &Step) {
         let now = self.now();
         let of = |per_node| if per_node { owned() } else { shared() };
