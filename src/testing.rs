@@ -49,7 +49,7 @@ use tokio::{
 
 use crate::{
     Authority, Cluster, Config, Error, NodeId,
-    driver::test_versions::TestVersions,
+    driver::test_clocks::TestClocks,
     net::memory::{self, Bottleneck, Network, Weather},
     util::sync::lock,
 };
@@ -67,8 +67,8 @@ const SYNC_LIMIT: Duration = Duration::from_secs(15);
 /// Needs the feature `testing`.
 ///
 /// It needs a current-thread runtime, which is the default of `#[tokio::test]`. It is fast only
-/// with paused time. Network faults come from a fixed seed, so tests repeat, apart from the
-/// randomness of QUIC and TLS.
+/// with paused time. Network faults come from a fixed seed, but the nodes, QUIC and TLS draw their
+/// own random numbers, so two runs can differ in their timing.
 ///
 /// Until it is dropped, every node that starts on its thread is on its network, and has no real
 /// socket.
@@ -78,7 +78,8 @@ const SYNC_LIMIT: Duration = Duration::from_secs(15);
 ///
 /// The wall clock is the machine's and barely advances during a test. All nodes therefore look
 /// freshly started, and compare their state more often than they later would. They share one
-/// version clock, so the later write always wins.
+/// version clock, so the later write always wins. Probes follow paused time, so a crash is found
+/// as quickly as in a real cluster.
 pub struct TestCluster {
     network: Arc<Network>,
     nodes: Vec<Cluster>,
@@ -120,7 +121,7 @@ impl TestCluster {
         let authority = Authority::generate("test")?;
         let network = Network::new(7, Weather::default());
         memory::enter(&network);
-        let _versions = TestVersions::enter(); // the nodes keep it
+        let _clocks = TestClocks::enter(); // the nodes keep them
         let mut cluster = Self {
             network,
             nodes: Vec::new(),
@@ -334,6 +335,27 @@ mod tests {
             near.as_millis() < 200 && (2..10).contains(&far.as_secs()),
             "{near:?}, {far:?}"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_member_is_probed_in_every_period_so_a_crash_is_found_as_on_real_time() {
+        let mut cluster = TestCluster::start(5).await.unwrap();
+        for victim in [0, 1, 2, 3, 4, 0, 1, 2] {
+            // A restarted node must be in step with the others too.
+            sleep(Duration::from_millis(10_300)).await;
+            let id = cluster[victim].node_id();
+            cluster.crash(victim);
+
+            let is_suspected = |nodes: &[Cluster]| nodes.iter().any(|node| node.is_suspected(&id));
+            let elapsed = cluster.until("it is suspected", is_suspected).await;
+            assert!(elapsed < Duration::from_secs(2), "{elapsed:?}");
+
+            let is_dead =
+                |nodes: &[Cluster]| nodes.iter().filter(|node| node.is_dead(&id)).count() == 4;
+            let elapsed = elapsed + cluster.until("it is dead", is_dead).await;
+            assert!(elapsed < Duration::from_secs(6), "{elapsed:?}");
+            cluster.restart(victim).await.unwrap();
+        }
     }
 
     #[tokio::test(start_paused = true)]

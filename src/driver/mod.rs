@@ -31,7 +31,7 @@ mod running;
 mod table_access;
 mod table_types;
 #[cfg(feature = "testing")]
-pub(crate) mod test_versions;
+pub(crate) mod test_clocks;
 #[cfg(test)]
 mod tests;
 mod transport_host;
@@ -137,7 +137,7 @@ pub(crate) struct Driver {
     /// The version clock, which also ticks while the node is stopped.
     versions: Lamport,
     #[cfg(feature = "testing")]
-    test_versions: Option<Arc<test_versions::TestVersions>>,
+    test_clocks: Option<Arc<test_clocks::TestClocks>>,
     made: SystemTime,
     #[cfg(feature = "authority")]
     enrolment: identity::enrolment::EnrolmentState,
@@ -179,11 +179,11 @@ impl Driver {
         lifecycle.note_enabled(config.enabled);
         let versions = Lamport::default();
         #[cfg(feature = "testing")]
-        let test_versions = test_versions::TestVersions::current();
+        let test_clocks = test_clocks::TestClocks::current();
         #[cfg(feature = "testing")]
-        let versions = test_versions
+        let versions = test_clocks
             .as_ref()
-            .map_or(versions, |shared| shared.clock());
+            .map_or(versions, |shared| shared.versions());
         Ok(Arc::new(Self {
             off: RwLock::new(lifecycle::reconfigure::switched_off(&config)),
             sources: Mutex::default(),
@@ -208,7 +208,7 @@ impl Driver {
             lifecycle,
             versions,
             #[cfg(feature = "testing")]
-            test_versions,
+            test_clocks,
             made: clock::wall_now(),
             #[cfg(feature = "authority")]
             enrolment: identity::enrolment::EnrolmentState::default(),
@@ -302,8 +302,8 @@ impl Driver {
     /// Gives the core a command; `None` if the node does not run.
     pub(crate) fn command<R>(&self, command: impl FnOnce(&mut Protocol, Now) -> R) -> Option<R> {
         #[cfg(feature = "testing")]
-        if let Some(versions) = &self.test_versions {
-            versions.advance();
+        if let Some(clocks) = &self.test_clocks {
+            clocks.advance();
         }
         self.run()?.command(command)
     }

@@ -148,6 +148,7 @@ impl Protocol {
         let members = Members::new(me.clone(), hash_key);
         let mut core = Self {
             cx: Context {
+                schedule_origin_ms: None,
                 io,
                 members,
                 config,

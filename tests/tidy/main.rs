@@ -89,7 +89,7 @@ const MAY_USE: [(&str, &[&str]); 21] = [
         &[
             "cluster",
             "config",
-            "driver::test_versions",
+            "driver::test_clocks",
             "identity",
             "net",
         ],

@@ -36,7 +36,7 @@ use crate::{
     },
     identity::InForce,
     net::{NetConfig, Transport, TransportHost},
-    proto::{CoreCrypto, Protocol, Time},
+    proto::{CoreCrypto, Now, Protocol, Time},
     util::{clock, step_lock::StepLock},
 };
 
@@ -94,11 +94,8 @@ impl Running {
             clock::entropy(),
             clock.now(),
         );
-        driver.map_queues().note_new_store();
-        protocol.set_listeners(driver.audience());
-        protocol.set_clock(driver.versions.share());
-        protocol.take_lists(reload::lists_of(identity), clock.now());
-        protocol.note_own_term(term_of(identity));
+        prepare_core(&mut protocol, driver, identity, clock.now());
+
         let (lists, lists_of_peers) = mpsc::channel(LISTS_WAITING_MAX);
         let core = Core {
             protocol,
@@ -156,4 +153,20 @@ impl Running {
         ));
         Ok(run)
     }
+}
+
+/// Gives a new core what outlasts a run: the listeners, the clocks, and the identity's lists and
+/// validity.
+fn prepare_core(protocol: &mut Protocol, driver: &Driver, identity: &Identity, now: Now) {
+    driver.map_queues().note_new_store();
+    protocol.set_listeners(driver.audience());
+
+    protocol.set_clock(driver.versions.share());
+    #[cfg(feature = "testing")]
+    if let Some(clocks) = &driver.test_clocks {
+        protocol.schedule_probes_from(clocks.age_ms());
+    }
+
+    protocol.take_lists(reload::lists_of(identity), now);
+    protocol.note_own_term(term_of(identity));
 }

@@ -20,6 +20,9 @@ pub(in crate::proto) struct Context {
     /// The clocks at the input that is being handled. Each entry point sets it through
     /// `Protocol::enter`.
     pub(in crate::proto) now: Now,
+    /// In a `TestCluster`, the reading at `Time::ZERO` of the clock that schedules probes in place
+    /// of the wall clock.
+    pub(in crate::proto) schedule_origin_ms: Option<u64>,
 }
 
 impl Context {

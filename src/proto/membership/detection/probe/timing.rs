@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use crate::proto::membership::detection::schedule::{self, Schedule};
 use crate::proto::membership::timeouts::Timeouts;
+use crate::proto::time::millis;
 use crate::proto::{Context, Now, Protocol, ProtocolConfig, RingPlace, Time, Timer};
 use crate::{NodeId, NodeStatus};
 
@@ -50,10 +51,10 @@ impl Turns {
 
     /// Sets the timer of the next period, which local health may postpone by whole periods.
     pub(super) fn plan_next_period(&mut self, cx: &mut Context, timeouts: &Timeouts) {
-        self.is_in_step = self
-            .begun
-            .is_some_and(|before| has_kept_pace(before, cx.now));
-        self.begun = Some(cx.now);
+        let now = schedule_clocks(cx);
+        self.is_in_step = self.begun.is_some_and(|before| has_kept_pace(before, now));
+        self.begun = Some(now);
+
         let periods = timeouts.awareness.period_factor();
         let period = period(cx) + u64::from(periods);
         let next = match self.timed_turn(cx, period) {
@@ -134,6 +135,13 @@ impl Turns {
 }
 
 impl Protocol {
+    /// Schedules probes by the monotonic clock, which read `origin_ms` at the start. The wall clock
+    /// stands nearly still on paused time, so each node would keep probing one target.
+    #[cfg(feature = "testing")]
+    pub(crate) fn schedule_probes_from(&mut self, origin_ms: u64) {
+        self.cx.schedule_origin_ms = Some(origin_ms);
+    }
+
     /// Probes the scheduled prober if its ping has not come, and goes on to the next period.
     pub(in crate::proto) fn check_expected_ping(&mut self) {
         if let Some(prober) = self.swim.turns.missing_prober(&self.cx)
@@ -148,9 +156,19 @@ impl Protocol {
     }
 }
 
+/// The clocks by which probes are scheduled.
+fn schedule_clocks(cx: &Context) -> Now {
+    let time = cx.now.time;
+    let wall_ms = match cx.schedule_origin_ms {
+        Some(origin_ms) => origin_ms + millis(time.since(Time::ZERO)),
+        None => cx.now.wall_ms,
+    };
+    Now { time, wall_ms }
+}
+
 /// The number of the current period, which is equal on all nodes.
 pub(super) fn period(cx: &Context) -> u64 {
-    cx.now.wall_ms / period_ms(&cx.config)
+    schedule_clocks(cx).wall_ms / period_ms(&cx.config)
 }
 
 /// Whether the wall clock has advanced as much as the monotonic one, give or take an eighth.
@@ -168,8 +186,9 @@ fn period_ms(config: &ProtocolConfig) -> u64 {
 
 fn start_of(cx: &Context, period: u64) -> Time {
     let start_ms = period.saturating_mul(period_ms(&cx.config));
-    cx.now.time + Duration::from_millis(start_ms.saturating_sub(cx.now.wall_ms))
-        - Duration::from_millis(cx.now.wall_ms.saturating_sub(start_ms))
+    let now = schedule_clocks(cx);
+    now.time + Duration::from_millis(start_ms.saturating_sub(now.wall_ms))
+        - Duration::from_millis(now.wall_ms.saturating_sub(start_ms))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! One version clock for all nodes of a `TestCluster`. The wall clock barely moves on paused time,
-//! so it cannot order writes.
+//! The clocks that all nodes of a `TestCluster` share. The wall clock barely moves on paused time,
+//! so it can neither order writes nor schedule probes.
 
 use std::cell::RefCell;
 use std::sync::{Arc, Mutex, Weak};
@@ -15,37 +15,44 @@ use crate::util::{clock, sync::lock};
 const PAUSE_MAX_MS: u64 = 100;
 
 thread_local! {
-    static CURRENT: RefCell<Weak<TestVersions>> = const { RefCell::new(Weak::new()) };
+    static CURRENT: RefCell<Weak<TestClocks>> = const { RefCell::new(Weak::new()) };
 }
 
-pub(crate) struct TestVersions {
-    clock: Lamport,
+pub(crate) struct TestClocks {
+    versions: Lamport,
     runtime: Handle,
+    created_at: Instant,
     advanced: Mutex<Instant>,
 }
 
-impl TestVersions {
-    /// Makes the clock for the nodes that this thread creates while it is on a network in memory.
+impl TestClocks {
+    /// Makes the clocks for the nodes that this thread creates while it is on a network in memory.
     pub(crate) fn enter() -> Arc<Self> {
         let advanced = Mutex::new(clock::monotonic());
-        let versions = Arc::new(Self {
-            clock: Lamport::default(),
+        let clocks = Arc::new(Self {
+            versions: Lamport::default(),
             runtime: Handle::current(),
+            created_at: clock::monotonic(),
             advanced,
         });
-        CURRENT.set(Arc::downgrade(&versions));
-        versions
+        CURRENT.set(Arc::downgrade(&clocks));
+        clocks
     }
 
     pub(super) fn current() -> Option<Arc<Self>> {
         crate::net::memory::current().and(CURRENT.with_borrow(Weak::upgrade))
     }
 
-    pub(super) fn clock(&self) -> Lamport {
-        self.clock.share()
+    /// The paused time since the cluster was created.
+    pub(super) fn age_ms(&self) -> u64 {
+        millis(self.created_at.elapsed())
     }
 
-    /// Lets the clock follow paused time, so that a later value also wins over the prolonging of an
+    pub(super) fn versions(&self) -> Lamport {
+        self.versions.share()
+    }
+
+    /// Lets versions follow paused time, so that a later value also wins over the prolonging of an
     /// earlier one.
     pub(super) fn advance(&self) {
         let _paused = self.runtime.enter(); // a provider's thread would read the real clock
@@ -53,8 +60,8 @@ impl TestVersions {
         let pause_ms = millis(advanced.elapsed()).min(PAUSE_MAX_MS);
         if pause_ms > 0 {
             *advanced = clock::monotonic();
-            let later = self.clock.last() + pause_ms * lamport::COUNTED_PER_MS;
-            self.clock.witness(later, wall_ms(clock::wall_now()));
+            let later = self.versions.last() + pause_ms * lamport::COUNTED_PER_MS;
+            self.versions.witness(later, wall_ms(clock::wall_now()));
         }
     }
 }
