@@ -293,6 +293,50 @@ fn orders_that_a_revoked_operator_gave_a_minority_are_overruled() {
 }
 
 #[test]
+fn holders_of_one_order_under_different_dots_vote_together() {
+    seeds(0..3, |world| {
+        let (plain, operator) = cluster(world, Roles::Enforce);
+        let revoked = world.start_granted(Grants::operator());
+        world.run(secs(3));
+
+        // A writer that raises its epoch repeats its orders under new dots.
+        let repeated = world.forged_order(&revoked, "web-2", Some("second"));
+        let mut original = repeated.clone();
+        original.epoch -= 1;
+        original.records[0].seq += 1;
+        world.command(world.pid_of(&revoked), |core, now| {
+            core.forge_records(&mut original, now);
+        });
+        world.crash(&revoked);
+
+        // Each half of the members gets one copy. Neither is a majority, and the operator has none.
+        let (left, right) = plain.split_at(2);
+        world.partition(&[left, right, std::slice::from_ref(&operator)]);
+        for (half, copy) in [(left, &original), (right, &repeated)] {
+            for node in half {
+                world.push_orders(node, copy);
+            }
+        }
+        world.run(secs(1));
+
+        // Once all know of the revocation, no member accepts the other copy.
+        for node in [&left[0], &right[0], &operator] {
+            world.revoke_at(&revoked, node);
+        }
+        world.run(secs(1));
+        all_have(world, &plain, &[("web-1", "first"), ("web-2", "second")]);
+        all_have(
+            world,
+            std::slice::from_ref(&operator),
+            &[("web-1", "first")],
+        );
+
+        world.heal();
+        all_agree_on(world, &[("web-1", "first"), ("web-2", "second")]);
+    });
+}
+
+#[test]
 fn not_even_an_operator_overrules_an_order_that_counts() {
     seeds(0..1, |world| {
         let (plain, operator) = cluster(world, Roles::Enforce);
@@ -414,14 +458,7 @@ mod slow {
     #[test]
     fn replicas_converge_with_a_liar_partitions_and_revoked_operators() {
         seeds(0..4, |world| {
-            assert!(give_orders(world, secs(400)).orders > 0)
-        });
-    }
-
-    #[test]
-    fn holders_of_one_order_under_different_dots_vote_together() {
-        seeds(1_150..1_151, |world| {
-            assert!(give_orders(world, secs(200)).revocations > 0)
+            assert!(give_orders(world, secs(400)).orders > 0);
         });
     }
 
