@@ -576,34 +576,85 @@ async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
         "limits set quota api/remote_address=* 30/d --strict",
         0,
     );
+    until_keepers_settle(&desk, &agents).await;
+
+    // While a keeper changes, it may grant its last tokens again (docs/limit-bounds.md). No request
+    // is sent at such a time, so the limit is exact.
     let mut client = 0;
     for (step, name) in NODES.iter().enumerate() {
+        client += 1;
+        let old_client = client;
+        let mut used = count_allowed(&ports, old_client, 10);
+        let has_keepers = seats(&desk, &agents[0]).iter().all(has_candidacy);
+
         agents[step].signal("TERM");
         assert_eq!(agents[step].ended().await, Some(0));
         agents[step] = start_with(&desk, &new, name, Some(&agents[step]), &settings[step]).await;
-        let has_rule = |agent| desk.json(agent, &["limits"])["rules"][0]["name"] == "quota";
-        let is_whole = |agent| desk.status(agent, &NODES) == ["alive"; 3] && has_rule(agent);
-        until("all have the rule", || agents.iter().all(is_whole)).await;
-        // The new process gets its share after some seconds. Until then keepers change, and each
-        // may grant the last two tokens again (docs/limit-bounds.md).
-        let most = 30 + 2 * NODES.len();
-        until("a client gets nearly all of its quota, and no more", || {
+        until_keepers_settle(&desk, &agents).await;
+
+        // Before there were keepers, a restart refilled the node's share.
+        if has_keepers {
+            until("an old client gets the rest of its quota", || {
+                used += count_allowed(&ports, old_client, 60);
+                assert!(used <= 30, "{used} passed across the upgrade of {name}");
+                used >= 28
+            })
+            .await;
+        }
+
+        until("a new client gets nearly all of its quota", || {
             client += 1;
-            let passed = ports
-                .iter()
-                .cycle()
-                .take(60)
-                .filter(|port| is_allowed(**port, client))
-                .count();
-            assert!(
-                passed <= most,
-                "{passed} passed with {} new nodes",
-                step + 1
-            );
-            (28..=30).contains(&passed)
+            let passed = count_allowed(&ports, client, 60);
+            assert!(passed <= 30, "{passed} passed after the upgrade of {name}");
+            passed >= 28
         })
         .await;
     }
+}
+
+/// Sends requests of one client to the agents in turn, and returns how many pass.
+fn count_allowed(ports: &[SocketAddr], client: u32, requests: usize) -> usize {
+    let in_turn = ports.iter().cycle().take(requests);
+    in_turn.filter(|port| is_allowed(**port, client)).count()
+}
+
+/// The records by which nodes announce that they serve limits.
+fn seats(desk: &Desk, agent: &Agent) -> Vec<Value> {
+    let records = desk.json(agent, &["get", "lb-limit-seat"])["records"].take();
+    serde_json::from_value(records).unwrap()
+}
+
+/// Whether a seat is that of a version with keepers.
+fn has_candidacy(seat: &Value) -> bool {
+    seat["value"]["candidacy"].is_object()
+}
+
+/// Waits until each agent has the rule, and knows that every running process has its buckets.
+async fn until_keepers_settle(desk: &Desk, agents: &[Agent]) {
+    until("all have the rule, and agree on the keepers", || {
+        agents.iter().all(|agent| {
+            let has_rule = desk.json(agent, &["limits"])["rules"][0]["name"] == "quota";
+            has_rule && knows_all_keepers(desk, agent)
+        })
+    })
+    .await;
+}
+
+fn knows_all_keepers(desk: &Desk, agent: &Agent) -> bool {
+    let members = desk.json(agent, &["members"])["members"].take();
+    let seats = seats(desk, agent);
+    let is_seated = |member: &&Value| seats.iter().any(|seat| is_ready_seat_of(seat, member));
+
+    members.as_array().unwrap().iter().filter(is_seated).count() == NODES.len()
+}
+
+fn is_ready_seat_of(seat: &Value, member: &Value) -> bool {
+    let is_current =
+        seat["source_node"] == member["node_id"] && seat["value"]["epoch"] == member["epoch"];
+    let candidacy = &seat["value"]["candidacy"];
+    let is_seeded = candidacy["is_seeded"] == true && candidacy["nodes"] == NODES.len();
+
+    member["status"] == "alive" && is_current && (is_seeded || !has_candidacy(seat))
 }
 
 #[tokio::test]

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use phalanx::lb::Rate;
+use futures_util::future::join_all;
+use phalanx::lb::{Limits, Rate};
+use tokio::task::JoinSet;
 
 use super::fleet::{Balancers, pause};
 
@@ -33,6 +35,67 @@ mod slow {
         for rate in rates {
             assert_eq!(fleet.clients(20, 1, rate).await, [12; 12], "{rate}");
         }
+    }
+
+    /// A joiner decides its keys once it has their buckets, and the old keeper goes on until it
+    /// hears of that. Their two counts then merge to the higher one, and not to their sum.
+    #[tokio::test(start_paused = true)]
+    async fn a_change_of_keeper_grants_again_only_the_tokens_of_two_round_trips() {
+        const ONE_WAY_MS: u64 = 20;
+        const INTERVAL_MS: u64 = 20;
+        const TOKENS: usize = 100;
+        let rate = Rate::per_day(TOKENS as u64).strict();
+
+        let mut fleet = Balancers::apart(3, 3, ONE_WAY_MS).await;
+        fleet.stop(2).await;
+        pause(1_000).await;
+
+        let joiner = fleet.newcomer(2, "n2", Some("zone-2".into()));
+        let mut limits: Vec<_> = fleet.all().into_iter().cloned().collect();
+        limits.push(Limits::attach(&joiner).unwrap());
+        let clients = (0..12).map(|client| {
+            count_allowed(
+                &limits,
+                format!("client-{client}"),
+                rate,
+                TOKENS * 2,
+                INTERVAL_MS,
+            )
+        });
+        let (started, passed) = tokio::join!(joiner.start(), join_all(clients));
+        started.unwrap();
+
+        let repeated_max = usize::try_from(2 * 2 * ONE_WAY_MS / INTERVAL_MS).unwrap();
+        let allowed = TOKENS..=TOKENS + repeated_max;
+        println!("of {TOKENS} tokens, the clients got {passed:?}");
+        assert!(passed.iter().all(|count| allowed.contains(count)));
+    }
+
+    /// Sends requests to the nodes in turn, each without waiting for the one before.
+    async fn count_allowed(
+        nodes: &[Limits],
+        key: String,
+        rate: Rate,
+        requests: usize,
+        interval_ms: u64,
+    ) -> usize {
+        let mut checks = JoinSet::new();
+        for limits in nodes.iter().cycle().take(requests) {
+            let limits = limits.clone();
+            let key = key.clone();
+            checks.spawn(async move {
+                limits
+                    .check_within(key, rate, 1, Duration::from_secs(1))
+                    .await
+            });
+            pause(interval_ms).await;
+        }
+
+        let decisions = checks.join_all().await;
+        decisions
+            .iter()
+            .filter(|decision| decision.is_allowed())
+            .count()
     }
 
     #[tokio::test(start_paused = true)]
