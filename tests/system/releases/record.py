@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-RELEASES = ["a471d00", "4dc66b9", "3d93a36e", "3cd97aba", "040b6225"]
+RELEASES = ["a471d00", "4dc66b9", "3d93a36e", "3cd97aba", "040b6225", "61e34498"]
 HERE = Path(__file__).resolve().parent
 CLONE_NEWNET = 0x40000000
 # The seconds in which agents that share a loopback agree, save their files and reach their HAProxy.

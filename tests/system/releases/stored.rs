@@ -52,6 +52,11 @@ async fn the_files_answers_and_flags_of_0_1_3_hold() {
     replay(include_str!("040b6225.json")).await;
 }
 
+#[tokio::test]
+async fn the_files_answers_and_flags_of_0_1_4_hold() {
+    replay(include_str!("61e34498.json")).await;
+}
+
 #[test]
 fn an_answer_may_gain_fields_but_neither_lose_nor_change_one() {
     let recorded = json!({ "name": "web-1", "pools": ["web"], "age": { "@like": 0 } });

@@ -64,6 +64,24 @@ fn a_forgotten_node_that_was_only_cut_off_returns_with_its_registers() {
 }
 
 #[test]
+fn the_order_to_drop_records_has_the_key_and_the_bytes_of_0_1_4() {
+    let (mut world, nodes) = with_notes();
+    let epoch = world.process(&nodes[3]).epoch;
+    world.leave(&nodes[3]);
+    world.run(secs(3));
+    forget(&mut world, &nodes[0], &nodes[3]).unwrap();
+
+    let core = &world.process(&nodes[0]).core;
+    let order = core
+        .get(&StateType::shared("lb-forget"), "records/n03")
+        .unwrap();
+
+    // A list of one pair: the type's name, and the epoch.
+    let released = [&b"\x91\x92\xa5notes\xcf"[..], &epoch.to_be_bytes()].concat();
+    assert_eq!(order.value.into_bytes(), released);
+}
+
+#[test]
 fn registers_outlast_their_member_until_an_operator_forgets_it() {
     let (mut world, nodes) = with_notes();
     world.leave(&nodes[3]);
