@@ -104,16 +104,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     share_health(&story, all).await?;
     share_a_circuit_breaker(&story, all).await?;
-
-    for (lb, connections) in all.iter().zip([40, 35, 30]) {
-        lb.counters.set("web-3/connections", connections)?;
-    }
-    story
-        .tell("together they have 105 connections to web-3", || {
-            all.iter()
-                .all(|lb| lb.counters.sum("web-3/connections") == 105)
-        })
-        .await?;
+    sum_counters(&story, all).await?;
 
     let promoted = Arc::new(AtomicUsize::new(0));
     for lb in [&one, &two] {
@@ -253,6 +244,20 @@ async fn share_a_circuit_breaker(story: &Story, all: [&Balancer; 3]) -> Result<(
                     == 1
             },
         )
+        .await?;
+    Ok(())
+}
+
+/// Each balancer sets its own count, and all read the sum.
+async fn sum_counters(story: &Story, all: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
+    for (lb, connections) in all.iter().zip([40, 35, 30]) {
+        lb.counters.set("web-3/connections", connections)?;
+    }
+    story
+        .tell("together they have 105 connections to web-3", || {
+            all.iter()
+                .all(|lb| lb.counters.sum("web-3/connections") == 105)
+        })
         .await?;
     Ok(())
 }
