@@ -2,15 +2,17 @@
 //!
 //! A dial whose answer is late sends 10 kB and more, and so does its peer. A few such dials fill
 //! the link's queue, until no handshake ends in time. All are then repeated, so that state would
-//! last. Two rules end it:
+//! last. Three rules end it:
 //!
 //! - A handshake with a host that may be far repeats its packets seldom.
 //! - A link is full if two far hosts have *stalled*: their handshakes fail in both directions.
 //!   Dials to far hosts then pause, and take turns afterwards. Neither dead hosts nor one slow host
 //!   cause that.
+//! - Dials to an address that has been silent for a minute are spaced, however many parts of the
+//!   node ask for them. A host behind a full link looks dead to its peers, whose dials keep the
+//!   link full.
 
 use std::{
-    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     sync::Mutex,
     time::Duration,
@@ -39,6 +41,9 @@ const PAUSE: Duration = Duration::from_secs(8);
 const PAUSE_MAX: Duration = PAUSE.saturating_mul(3);
 /// Dials take turns for this long after a pause, or they would fill the link again at once.
 const TURNS_FOR: Duration = Duration::from_secs(60);
+/// An address is *silent* once its dials have had no answer for this long. Restarts and short cuts
+/// end sooner, so their dials stay quick.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct FarDials {
@@ -47,12 +52,25 @@ pub(super) struct FarDials {
     /// Whether each host was far when it was last connected.
     hosts: Mutex<SmallMap<IpAddr, bool>>,
     /// The addresses whose latest dial has had no answer, or none yet.
-    unanswered: Mutex<BTreeSet<SocketAddr>>,
+    unanswered: Mutex<SmallMap<SocketAddr, UnansweredDials>>,
     /// The host that was last too slow for a handshake, and the time of that.
     stalled: Mutex<Option<(SocketAddr, Instant)>>,
     /// When a link was last found full.
     full_at: Mutex<Option<Instant>>,
     turn: tokio::sync::Mutex<()>,
+}
+
+/// The dials to one address since its last answer.
+struct UnansweredDials {
+    since: Instant,
+    /// The earliest start of the next dial, once the address is silent.
+    next_at: Instant,
+}
+
+impl UnansweredDials {
+    fn is_silent(&self) -> bool {
+        self.since.elapsed() >= SILENCE_TIMEOUT
+    }
 }
 
 impl FarDials {
@@ -83,7 +101,18 @@ impl FarDials {
         if unanswered.len() >= KNOWN_MAX {
             unanswered.clear();
         }
-        unanswered.insert(canonical(address));
+
+        let address = canonical(address);
+        if !unanswered.contains_key(&address) {
+            let now = clock::monotonic();
+            unanswered.insert(
+                address,
+                UnansweredDials {
+                    since: now,
+                    next_at: now,
+                },
+            );
+        }
     }
 
     pub(super) fn note_answer(&self, address: SocketAddr) {
@@ -94,7 +123,7 @@ impl FarDials {
     /// too, the link is full rather than cut.
     pub(super) fn note_failed_accept(&self, address: SocketAddr, took: Duration) {
         // The dialler may give up first, after its second call.
-        let is_mutual = lock(&self.unanswered).contains(&canonical(address));
+        let is_mutual = lock(&self.unanswered).contains_key(&canonical(address));
         if took > ANSWER_FAR / 2 && is_mutual {
             self.note_stalled(address);
         }
@@ -122,11 +151,34 @@ impl FarDials {
 
     /// Whether a handshake must allow for a long round trip.
     pub(super) fn is_slow(&self, address: SocketAddr, patience: Duration) -> bool {
+        let is_silent = lock(&self.unanswered)
+            .get(&canonical(address))
+            .is_some_and(UnansweredDials::is_silent);
+        if is_silent {
+            return true;
+        }
+
         // Zones may be close together, so a zone alone does not slow the search for a node that is
         // starting.
         self.is_far(address).unwrap_or_else(|| {
             self.has_zone && !is_brief(patience) || self.end_of_pause(address).is_some()
         })
+    }
+
+    /// Reserves the start of a dial to a silent address. Returns `None` if the dial need not wait.
+    ///
+    /// Each dial repeats its first packets after a second, so a series still calls once a second.
+    pub(super) fn reserve_start(&self, address: SocketAddr) -> Option<Instant> {
+        let mut unanswered = lock(&self.unanswered);
+        let dials = unanswered.get_mut(&canonical(address))?;
+        if !dials.is_silent() {
+            return None;
+        }
+
+        let now = clock::monotonic();
+        let start = dials.next_at.max(now);
+        dials.next_at = start + ANSWER_FAR;
+        (start > now).then_some(start)
     }
 
     /// Waits until a dial may begin. Keep the result until the dial has ended.
@@ -220,6 +272,28 @@ mod tests {
             _ = dials.turn(at(3)) => {}
         }
         assert_eq!(begun.elapsed(), PAUSE_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dials_to_a_silent_address_are_slow_and_spaced_until_it_answers() {
+        let dials = after_a_cut();
+        let starts = || [(); 3].map(|()| dials.reserve_start(at(1)));
+        tokio::time::sleep(SILENCE_TIMEOUT / 2).await;
+        dials.note_dial(at(1));
+        assert!(!dials.is_slow(at(1), ANSWER));
+        assert_eq!(starts(), [None; 3]);
+
+        tokio::time::sleep(SILENCE_TIMEOUT / 2).await;
+        let now = clock::monotonic();
+        assert!(dials.is_slow(at(1), ANSWER));
+        assert_eq!(
+            starts(),
+            [None, Some(now + ANSWER_FAR), Some(now + ANSWER_FAR * 2)]
+        );
+
+        dials.note_answer(at(1));
+        assert!(!dials.is_slow(at(1), ANSWER));
+        assert_eq!(starts(), [None; 3]);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use quinn::{Connection, Incoming, RecvStream, SendStream};
 use tokio::{
     sync::OwnedSemaphorePermit,
-    time::{error::Elapsed, sleep, timeout},
+    time::{error::Elapsed, sleep, sleep_until, timeout},
 };
 use tracing::{
     Span,
@@ -415,9 +415,16 @@ pub(crate) async fn dial(
     patience: Duration,
 ) -> Result<NodeId, Error> {
     let asked = clock::monotonic();
+    let start = shared.far_dials.reserve_start(address);
+    if let Some(start) = start {
+        sleep_until(start).await;
+    }
     let turn = shared.far_dials.turn(address).await;
-    if let Some(peer) =
-        expected.filter(|peer| turn.is_some() && shared.has_acknowledged(peer, asked.elapsed()))
+
+    let has_waited = start.is_some() || turn.is_some();
+    if has_waited
+        && let Some(peer) = expected
+        && shared.has_acknowledged(peer, asked.elapsed())
     {
         return Ok(peer.clone()); // it has answered during the wait
     }
