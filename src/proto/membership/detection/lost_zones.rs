@@ -1,6 +1,8 @@
 //! Tells a cut between zones from deaths. A wholly silent remote zone is *lost*: its members stay
 //! suspect.
 
+use std::collections::BTreeSet;
+
 use super::suspicion::{self, Suspicion};
 use super::zones::Zone;
 use crate::proto::{Context, Member, MemberChange, Members, Protocol, Time, Timer};
@@ -58,6 +60,21 @@ impl LostZones {
             return None;
         }
         Some(lost[cx.io.rng.usize(..lost.len())].clone())
+    }
+
+    /// Picks an alive member to probe beside a scheduled target in a lost zone.
+    ///
+    /// A node that is alone in its zone probes all members in turn, and up to nine periods apart if
+    /// it hears nobody. The turns of a lost zone would hide a further death for minutes.
+    pub(super) fn substitute_for(&self, cx: &mut Context, target: &NodeId) -> Option<NodeId> {
+        // Outside a mesh, most members are watched by others and would need a handshake.
+        if !self.contains_member(&cx.members, target) || !cx.is_meshed() {
+            return None;
+        }
+
+        cx.members
+            .some_alive(&mut cx.io.rng, 1, &BTreeSet::new())
+            .pop()
     }
 
     /// Forgets lost zones without members.

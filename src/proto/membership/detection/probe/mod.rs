@@ -151,7 +151,7 @@ impl Probe {
             ProbeOutcome::Failed => cx.io.counters.probes_failed += 1,
         }
         cx.members.note(&self.target, |member| {
-            member.notes_mut().probed = Some((outcome, cx.now.wall_ms))
+            member.notes_mut().probed = Some((outcome, cx.now.wall_ms));
         });
         let peer = self.target.clone();
         let took = cx.now.time.since(self.since);
@@ -178,7 +178,11 @@ impl Protocol {
             Some(turn) => turn.target_among(self.cx.remote_partners()),
             None => None,
         };
-        for target in [local, remote].into_iter().flatten() {
+        let substitute = local
+            .as_ref()
+            .and_then(|target| self.swim.lost.substitute_for(&mut self.cx, target));
+
+        for target in [local, substitute, remote].into_iter().flatten() {
             if !self.swim.is_awaited(&self.cx, &self.sync_state, &target) {
                 self.begin_probe(&target);
             }
