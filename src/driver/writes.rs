@@ -104,6 +104,7 @@ impl Driver {
         let run_id = run.run_id;
         drop(run); // do not keep it alive while waiting
         tokio::select! {
+            biased;
             holders = holders => Ok((holders.map_err(|_| Error::NotRunning)?, is_removal)),
             () = self.lifecycle.stopping(run_id) => Err(Error::NotRunning),
         }

@@ -122,6 +122,7 @@ async fn ask_once(
         Ok::<(), FrameFault>(())
     };
     tokio::select! {
+        biased;
         reply = read_reply(&mut recv) => {
             if reply == Err(DirectFault::Unsupported) {
                 directs.unsupported.store(true, Relaxed);
@@ -246,6 +247,7 @@ async fn take(
         Ok(taker) => {
             let reply = taker(read_slow(recv, size).await?);
             tokio::select! {
+                biased;
                 reply = reply => reply.map_err(|_| FrameFault::Lost)?,
                 _ = send.stopped() => return Err(FrameFault::Lost), // nobody waits for it any more
             }
@@ -259,6 +261,7 @@ async fn take(
     };
     // Bounds the replies buffered for a peer that does not read them.
     let _room = tokio::select! {
+        biased;
         room = timeout(ROOM_WITHIN, conn.directs.room(bytes.len())) => room.map_err(|_| FrameFault::TooSlow)?,
         _ = send.stopped() => return Err(FrameFault::Lost),
     };

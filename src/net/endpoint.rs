@@ -2,11 +2,12 @@
 
 use std::{
     sync::{Arc, OnceLock},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use quinn::{
-    ClientConfig, Connection, EndpointConfig, IdleTimeout, ServerConfig, TransportConfig, VarInt,
+    ClientConfig, Connection, EndpointConfig, IdleTimeout, ServerConfig, TimeSource,
+    TransportConfig, VarInt,
     crypto::{CryptoError, HmacKey},
 };
 use quinn_proto::HashedConnectionIdGenerator;
@@ -126,8 +127,18 @@ pub(crate) fn server_config(tls: &Arc<Tls>) -> Result<ServerConfig, Error> {
         .migration(true)
         .max_incoming(UNWELCOMED_MAX)
         .incoming_buffer_size(INCOMING_BYTES)
-        .incoming_buffer_size_total(INCOMING_BYTES_ALL);
+        .incoming_buffer_size_total(INCOMING_BYTES_ALL)
+        .time_source(Arc::new(WallClock));
     Ok(config)
+}
+
+/// The clock by which address tokens expire. quinn's own would ignore a test's paused time.
+struct WallClock;
+
+impl TimeSource for WallClock {
+    fn now(&self) -> SystemTime {
+        clock::wall_now()
+    }
 }
 
 pub(crate) fn for_far_clients(server: &ServerConfig) -> ServerConfig {
@@ -149,6 +160,15 @@ pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(key)));
     // 20 ms, the default, would leave the last of 100 peers waiting for its time-out.
     config.min_reset_interval(Duration::from_millis(1));
+
+    // quinn draws the length of a transport parameter, and the packet numbers that it skips.
+    #[cfg(test)]
+    if clock::is_replaying() {
+        let mut seed = [0; 32];
+        fastrand::Rng::with_seed(clock::entropy()).fill(&mut seed);
+        config.rng_seed(Some(seed));
+    }
+
     config
 }
 
@@ -236,7 +256,9 @@ mod tests {
         };
         const { assert!(STREAM_WINDOW < WINDOW && DATAGRAMS_UNSENT < DATAGRAMS_UNREAD) };
         const {
-            assert!(DIRECT_BYTES_SENT <= WINDOW as usize / 2 && DIRECT_LEN_MAX <= DIRECT_BYTES_SENT)
+            assert!(
+                DIRECT_BYTES_SENT <= WINDOW as usize / 2 && DIRECT_LEN_MAX <= DIRECT_BYTES_SENT
+            );
         };
         const { assert!(STREAMS - STREAMS / 8 > STREAMS_OPEN_MAX) };
         const {
@@ -248,7 +270,7 @@ mod tests {
             assert!(
                 DIRECT_SENT.per_second < STREAMS_ALL.per_second
                     && DIRECT_SENT.burst < STREAMS_ALL.burst
-            )
+            );
         };
         const { assert!(UNVALIDATED_MAX < UNWELCOMED_MAX) };
     }

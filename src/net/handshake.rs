@@ -60,6 +60,7 @@ pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> Ended {
     let handshake = async move {
         let connecting = connecting?;
         tokio::select! {
+            biased;
             connected = connecting => connected,
             Some(error) = refusals.recv() => Err(error.into()),
         }
@@ -119,6 +120,7 @@ async fn complete(
     let (mut report, ended) = oneshot::channel();
     let handshake = Box::pin(async move {
         tokio::select! {
+            biased;
             ended = handshake => {
                 let _ = report.send(ended); // the caller may be gone
             }

@@ -32,6 +32,10 @@ const HEADERS: usize = 28;
 #[cfg(test)]
 type NameAnswer = Vec<std::collections::BTreeSet<SocketAddr>>;
 
+/// The wall time, source, destination and length of a packet.
+#[cfg(test)]
+pub(crate) type TracedPacket = (std::time::SystemTime, SocketAddr, SocketAddr, usize);
+
 thread_local! {
     /// The networks that this thread has entered. Its transports bind to the last one, instead of
     /// the machine's.
@@ -49,7 +53,7 @@ pub(crate) fn leave(network: &Arc<Network>) {
     let _ = ENTERED.try_with(|entered| {
         entered
             .borrow_mut()
-            .retain(|other| !Arc::ptr_eq(other, network))
+            .retain(|other| !Arc::ptr_eq(other, network));
     });
 }
 
@@ -72,6 +76,9 @@ struct State {
     bottlenecks: Vec<Bottleneck>,
     #[cfg(test)]
     names: BTreeMap<String, NameAnswer>,
+    /// The packets that were sent since `begin_trace`, lost ones included.
+    #[cfg(test)]
+    trace: Option<Vec<TracedPacket>>,
     weather: Weather,
     sent: u64,
     lost: u64,
@@ -120,6 +127,8 @@ impl Network {
             bottlenecks: Vec::new(),
             #[cfg(test)]
             names: BTreeMap::new(),
+            #[cfg(test)]
+            trace: None,
             weather,
             sent: 0,
             lost: 0,
@@ -189,6 +198,16 @@ impl Network {
         lock(&self.0).lost
     }
 
+    #[cfg(test)]
+    pub(crate) fn begin_trace(&self) {
+        lock(&self.0).trace = Some(Vec::new());
+    }
+
+    #[cfg(test)]
+    pub(crate) fn take_trace(&self) -> Vec<TracedPacket> {
+        lock(&self.0).trace.take().unwrap_or_default()
+    }
+
     /// Disconnects the socket bound at `address` in both directions.
     pub(crate) fn unplug(&self, address: SocketAddr) {
         lock(&self.0).sockets.remove(&address);
@@ -206,6 +225,11 @@ impl Network {
             return; // unplugged or replaced
         }
         state.sent += 1;
+        #[cfg(test)]
+        if let Some(trace) = &mut state.trace {
+            trace.push((clock::wall_now(), from, to, bytes.len()));
+        }
+
         let weather = &state.weather;
         let group = |address| state.groups.get(&address).copied().unwrap_or(0);
         let cut = group(from) != group(to) || bytes.len() + HEADERS > weather.mtu;

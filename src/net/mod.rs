@@ -783,6 +783,7 @@ async fn expire(shared: Arc<Shared>) {
             }
         }
         tokio::select! {
+            biased;
             () = tokio::time::sleep(next) => {}
             () = shared.admitted.notified() => {}
         }

@@ -4,20 +4,21 @@
 use std::{
     collections::VecDeque,
     net::SocketAddr,
+    pin::Pin,
     sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
 use bytes::Bytes;
-use quinn::ConnectionError;
-use tokio::time::Instant;
+use quinn::{AcceptBi, ConnectionError, RecvStream, SendStream};
+use tokio::time::{Instant, sleep_until};
 
 use crate::{
     Error, NodeId,
     net::{
         Closed, Shared, Way, budget::Spent, conn::Conn, datagram, endpoint, pool::Inserted, stream,
     },
-    util::{clock, sync::lock},
+    util::{clock, sync::lock, task::race},
     wire::{CloseCode, hello::Introduction, limits},
 };
 
@@ -220,7 +221,7 @@ impl Shared {
                 HostEvent::Serve(conn) => self.begin(&conn),
                 HostEvent::Disconnected(peer, closed) => self.host.disconnected(&peer, &closed),
                 HostEvent::DialFailed(peer, address, error) => {
-                    self.host.dial_failed(&peer, address, &error)
+                    self.host.dial_failed(&peer, address, &error);
                 }
             }
         }
@@ -273,12 +274,12 @@ impl Shared {
     }
 }
 
-/// Sleeps until `then`, or forever.
-async fn until(then: Option<Instant>) {
-    match then {
-        Some(then) => tokio::time::sleep_until(then).await,
-        None => std::future::pending().await,
-    }
+/// The next event of a connection.
+enum ConnectionInput {
+    Datagram(Result<Bytes, ConnectionError>),
+    Stream(Result<(SendStream, RecvStream), ConnectionError>),
+    DatagramsResumed,
+    StreamsResumed,
 }
 
 /// Reads a connection to its end.
@@ -288,35 +289,41 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
     let mut paused = None;
     let mut read = 0;
     let mut was_over = false;
+    let mut rng = fastrand::Rng::with_seed(clock::entropy());
+    // Kept across iterations, so that each datagram does not register the waiter again.
     let mut accepting = std::pin::pin!(conn.connection.accept_bi());
+
     let error = loop {
-        tokio::select! {
-            () = until(unread), if unread.is_some() => unread = None,
-            datagram = conn.connection.read_datagram(), if unread.is_none() => match datagram {
-                Ok(bytes) => {
-                    read += 1;
-                    unread = take_datagram(&shared, &conn, bytes).await;
-                    was_over |= unread.is_some();
+        let datagram = next_datagram(&conn, unread);
+        let stream = next_stream(accepting.as_mut(), paused);
+        match race(&mut rng, datagram, stream).await {
+            ConnectionInput::DatagramsResumed => unread = None,
+            ConnectionInput::StreamsResumed => paused = pause(),
+            ConnectionInput::Datagram(Ok(bytes)) => {
+                read += 1;
+                unread = take_datagram(&shared, &conn, bytes).await;
+                was_over |= unread.is_some();
+            }
+            ConnectionInput::Stream(Ok((send, recv))) => {
+                accepting.set(conn.connection.accept_bi());
+                shared.counters.streams_accepted.one();
+                shared.spawn(stream::serve(
+                    Arc::clone(&shared),
+                    Arc::clone(&conn),
+                    send,
+                    recv,
+                ));
+                paused = pause();
+                if paused.is_some() {
+                    shared.counters.streams_paused.one();
                 }
-                Err(error) => break error,
-            },
-            // Over budget, new streams wait. quinn limits how many the peer can open meanwhile.
-            () = until(paused), if paused.is_some() => paused = pause(),
-            // Kept across iterations, so that each datagram does not register the waiter again.
-            stream = &mut accepting, if paused.is_none() => match stream {
-                Ok((send, recv)) => {
-                    accepting.set(conn.connection.accept_bi());
-                    shared.counters.streams_accepted.one();
-                    shared.spawn(stream::serve(Arc::clone(&shared), Arc::clone(&conn), send, recv));
-                    paused = pause();
-                    if paused.is_some() {
-                        shared.counters.streams_paused.one();
-                    }
-                }
-                Err(error) => break error,
-            },
+            }
+            ConnectionInput::Datagram(Err(error)) | ConnectionInput::Stream(Err(error)) => {
+                break error;
+            }
         }
     };
+
     // quinn silently drops the oldest unread datagrams.
     let came = usize::try_from(conn.connection.stats().frame_rx.datagram).unwrap_or(usize::MAX);
     if was_over {
@@ -326,6 +333,30 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
             .add(came.saturating_sub(read));
     }
     shared.gone(&conn, &error);
+}
+
+/// Waits for a datagram, or for the end of the pause of a peer that is over budget.
+async fn next_datagram(conn: &Conn, paused_until: Option<Instant>) -> ConnectionInput {
+    if let Some(end) = paused_until {
+        sleep_until(end).await;
+        return ConnectionInput::DatagramsResumed;
+    }
+
+    ConnectionInput::Datagram(conn.connection.read_datagram().await)
+}
+
+/// Waits for a stream, or for the end of a pause. quinn limits how many streams the peer can open
+/// meanwhile.
+async fn next_stream(
+    accepting: Pin<&mut AcceptBi<'_>>,
+    paused_until: Option<Instant>,
+) -> ConnectionInput {
+    if let Some(end) = paused_until {
+        sleep_until(end).await;
+        return ConnectionInput::StreamsResumed;
+    }
+
+    ConnectionInput::Stream(accepting.await)
 }
 
 /// Passes a datagram to the host. Returns when to read the next, if the peer is over budget.

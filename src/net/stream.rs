@@ -126,6 +126,9 @@ async fn write_messages(shared: Arc<Shared>, conn: Arc<Conn>, mut messages: mpsc
         Ok::<(), FrameFault>(())
     };
     tokio::select! {
+        biased;
+        // `Conn` owns the sender, so the queue itself never closes.
+        _ = conn.connection.closed() => {}
         result = write => match result {
             Ok(()) => {}
             Err(FrameFault::TooSlow) => {
@@ -133,8 +136,6 @@ async fn write_messages(shared: Arc<Shared>, conn: Arc<Conn>, mut messages: mpsc
             }
             Err(_) => conn.close(Closed::ours(CloseCode::PROTOCOL_VIOLATION, "the message stream was cut")),
         },
-        // `Conn` owns the sender, so the queue itself never closes.
-        _ = conn.connection.closed() => {}
     }
     messages.close(); // later senders count their own drops
     let waiting = std::iter::from_fn(|| messages.try_recv().ok()).count();

@@ -14,6 +14,8 @@ use tokio::time::{Instant, Sleep};
 thread_local! {
     /// Both clocks at the moment from which this thread's wall clock follows tokio's.
     static WALL_ORIGIN: std::cell::Cell<Option<(SystemTime, Instant)>> = const { std::cell::Cell::new(None) };
+    /// The generator that replaces this thread's entropy during a replay.
+    static SEEDED: std::cell::RefCell<Option<fastrand::Rng>> = const { std::cell::RefCell::new(None) };
 }
 
 pub(crate) fn wall_now() -> SystemTime {
@@ -29,6 +31,27 @@ pub(crate) fn wall_now() -> SystemTime {
 #[cfg(test)]
 pub(crate) fn let_wall_follow_tokio() {
     WALL_ORIGIN.set(Some((SystemTime::now(), monotonic())));
+}
+
+/// Makes this thread's entropy and wall clock follow from a seed, so that its nodes repeat a run.
+#[cfg(test)]
+pub(crate) fn replay(seed: u64) {
+    const YEAR_2026: Duration = Duration::from_secs(1_767_225_600);
+    const DAY_MS: u64 = 86_400_000;
+
+    // The wall clock decides the order of probes, so each seed starts at another time.
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let time_of_day = Duration::from_millis(rng.u64(..DAY_MS));
+    let wall = SystemTime::UNIX_EPOCH + YEAR_2026 + time_of_day;
+
+    WALL_ORIGIN.set(Some((wall, monotonic())));
+    SEEDED.set(Some(rng));
+}
+
+/// Whether this thread has called [`replay`].
+#[cfg(test)]
+pub(crate) fn is_replaying() -> bool {
+    SEEDED.with_borrow(Option::is_some)
 }
 
 /// The monotonic clock, which follows tokio's paused time in tests.
@@ -50,6 +73,11 @@ pub(crate) fn move_timer(mut timer: Pin<&mut Sleep>, to: Instant) {
 
 /// An unpredictable number, for seeding random generators.
 pub(crate) fn entropy() -> u64 {
+    #[cfg(test)]
+    if let Some(number) = SEEDED.with_borrow_mut(|seeded| Some(seeded.as_mut()?.u64(..))) {
+        return number;
+    }
+
     let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
     // A version 4 UUID has six fixed bits, at different places of its halves.
     high ^ low.rotate_left(32)

@@ -1,6 +1,9 @@
-//! Erases the types of futures, so that less code is compiled.
+//! Helpers for tasks: erased types, so that less code is compiled, and counterparts of tokio's
+//! functions that a seeded test can replay.
 
 use std::pin::Pin;
+
+use tokio::task::JoinHandle;
 
 /// The one type of all tasks. tokio compiles a task's whole harness twice for each type that is
 /// spawned.
@@ -16,3 +19,39 @@ pub fn boxed(task: impl Future<Output = ()> + Send + 'static) -> BoxedTask {
 /// The body of an `async fn` is compiled in each crate that awaits it, and so again after every
 /// change to a program. Public functions put their large, rarely run bodies behind this type.
 pub(crate) type BoxedCall<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Runs blocking work on tokio's pool. A replay runs it as a task instead, since the moment at
+/// which another thread finishes differs between runs.
+pub(crate) fn spawn_blocking<R: Send + 'static>(
+    work: impl FnOnce() -> R + Send + 'static,
+) -> JoinHandle<R> {
+    #[cfg(test)]
+    if super::clock::is_replaying() {
+        return tokio::spawn(async move { work() });
+    }
+
+    tokio::task::spawn_blocking(work)
+}
+
+/// Returns the output of the future that is ready first. If both are, `rng` chooses.
+///
+/// An unbiased `select!` is as fair, but its generator cannot be seeded.
+pub(crate) async fn race<T>(
+    rng: &mut fastrand::Rng,
+    one: impl Future<Output = T>,
+    other: impl Future<Output = T>,
+) -> T {
+    if rng.bool() {
+        tokio::select! {
+            biased;
+            output = one => output,
+            output = other => output,
+        }
+    } else {
+        tokio::select! {
+            biased;
+            output = other => output,
+            output = one => output,
+        }
+    }
+}

@@ -9,6 +9,7 @@
 
 mod core_access;
 mod docs;
+mod known_faults;
 mod log_targets;
 #[path = "../support/skip.rs"]
 mod skip;

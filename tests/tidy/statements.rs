@@ -45,6 +45,28 @@ fn the_product_assigns_to_no_tuple_and_has_one_way_for_each_job() {
     );
 }
 
+/// The test bed of links replays whole nodes, and tokio's choice among ready branches has no seed.
+#[test]
+fn the_driver_and_the_transport_leave_no_choice_to_select() {
+    let mut found = Vec::new();
+    for source in sources() {
+        if !matches!(source.part(), Some("driver" | "net")) {
+            continue;
+        }
+        for (offset, opening) in source.product.match_indices("select! {") {
+            let branches = source.product[offset + opening.len()..].trim_start();
+            if !branches.starts_with("biased;") {
+                let line = line_of(&source.product, offset);
+                found.push(format!(
+                    "{}:{line}: add `biased;`, or use util::task::race",
+                    source.path
+                ));
+            }
+        }
+    }
+    none(&found);
+}
+
 /// Our types' names begin with `lb-`. One that is spelt outside the table has not said who may
 /// write it.
 #[test]

@@ -74,6 +74,7 @@ impl Driver {
             }
         };
         tokio::select! {
+            biased;
             _ = timeout(FIRST_ROUND, round) => {}
             () = run.met() => {}
         }

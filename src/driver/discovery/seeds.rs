@@ -17,7 +17,7 @@ use std::{
 
 use tokio::{
     sync::{Notify, mpsc},
-    task::{JoinSet, spawn_blocking},
+    task::JoinSet,
     time::{Instant, timeout},
 };
 
@@ -36,6 +36,7 @@ use crate::{
         log_backoff::Faults,
         shown,
         sync::{guarded, lock},
+        task::spawn_blocking,
     },
     wire::{CloseCode, limits},
 };

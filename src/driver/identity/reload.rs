@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
-use tokio::{sync::mpsc, task::spawn_blocking};
+use tokio::sync::mpsc;
 
 use crate::{
     ConfigChange, Error, EventData, EventKind, Identity, IdentityStats, ListStats, NodeId,
@@ -19,6 +19,7 @@ use crate::{
     util::{
         clock,
         sync::{DeferredLogs, lock},
+        task::spawn_blocking,
     },
 };
 

@@ -92,7 +92,7 @@ async fn await_readers(fed: mpsc::Receiver<()>, providers: &Providers) {
 }
 
 async fn await_marks(mut marks: mpsc::Receiver<()>) {
-    if core_clock::paused().is_some() {
+    if core_clock::paused().is_some() && !marks.is_closed() {
         // A blocking task keeps paused time from advancing while a thread works.
         let _ = spawn_blocking(move || marks.blocking_recv()).await;
     } else {

@@ -297,6 +297,7 @@ impl Driver {
         let Some(run_id) = self.run_id() else { return };
         let mut needs_restart = self.enrolment.needs_restart.subscribe();
         tokio::select! {
+            biased;
             () = self.lifecycle.stopping(run_id) => {}
             _ = needs_restart.wait_for(|is_so| *is_so) => {}
         }
@@ -463,6 +464,7 @@ async fn apart<T: Send + 'static, F: Future<Output = Result<T, Error>>>(
         })?;
         let result = own.block_on(async {
             tokio::select! {
+                biased;
                 result = work() => result,
                 _ = abandoned => Err(Error::NotRunning),
             }

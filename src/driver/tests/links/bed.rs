@@ -16,13 +16,14 @@ use tokio::{
 };
 
 use super::{
+    authority::SeededAuthority,
     case::{LinkCase, SeedForm},
     ms, routes,
 };
 use crate::{
-    Cluster, EventKind, EventStream, Options, SeedSource, StateType,
-    driver::tests::{PORT, World, address, world},
-    net::memory::{Bottleneck, Weather},
+    Cluster, Config, EventKind, EventStream, Options, SeedSource, StateType,
+    driver::tests::{PORT, address},
+    net::memory::{self, Bottleneck, Network, Weather},
     util::clock,
 };
 
@@ -33,7 +34,7 @@ const TICK: Duration = Duration::from_millis(10);
 pub(super) struct Bed {
     pub(super) case: LinkCase,
     pub(super) rng: Rng,
-    pub(super) world: World,
+    pub(super) network: Arc<Network>,
     pub(super) nodes: Vec<Cluster>,
     /// The zone of each node.
     pub(super) zones: Vec<usize>,
@@ -71,8 +72,13 @@ impl SeedSource for Registry {
 
 impl Bed {
     pub(super) fn new(case: LinkCase) -> Self {
-        clock::let_wall_follow_tokio();
-        let world = world(Weather::default());
+        // The case itself is drawn from the sim seed, so the other generators get its inverse.
+        let mut rng = Rng::with_seed(!case.sim_seed);
+        clock::replay(rng.u64(..));
+        let network = Network::new(rng.u64(..), Weather::default());
+        memory::enter(&network);
+
+        let authority = SeededAuthority::new();
         let zones: Vec<_> = case
             .zones
             .iter()
@@ -82,12 +88,14 @@ impl Bed {
         let seeds_file = NamedTempFile::new().unwrap();
         std::fs::write(&seeds_file, seed_name()).unwrap();
         let mut nodes = Vec::new();
-        for (host, zone) in (1..).zip(&zones) {
-            let mut config = world.config(&format!("n{}", host - 1), host, &[]);
+        for (node, zone) in zones.iter().enumerate() {
+            let mut config = Config::with_identity(authority.issue(&format!("n{node}")));
+            config.bind_address = at(node).ip();
+            config.bind_port = PORT;
             config.zone = Some(format!("z{zone}"));
             match case.seeds {
                 SeedForm::Addresses => {
-                    config.seeds = (0..zones.len()).map(|n| at(n).to_string()).collect()
+                    config.seeds = (0..zones.len()).map(|n| at(n).to_string()).collect();
                 }
                 SeedForm::Name | SeedForm::GrowingName => config.seeds = vec![seed_name()],
                 #[cfg(feature = "srv")]
@@ -98,9 +106,9 @@ impl Bed {
             nodes.push(Cluster::new(config).unwrap());
         }
         let mut bed = Self {
-            rng: Rng::with_seed(!case.sim_seed),
+            rng,
             case,
-            world,
+            network,
             events: nodes.iter().map(Cluster::events).collect(),
             nodes,
             zones,
@@ -115,7 +123,7 @@ impl Bed {
             _seeds_file: seeds_file,
         };
         bed.lay_routes();
-        bed.world.network.set_bottleneck(bed.zone_links());
+        bed.network.set_bottleneck(bed.zone_links());
         bed.publish_names();
         bed
     }
@@ -138,7 +146,7 @@ impl Bed {
                 latencies.insert((at(from), at(to)), self.case.round_trip * percent / 200);
             }
         }
-        self.world.network.set_latencies(latencies);
+        self.network.set_latencies(latencies);
     }
 
     pub(super) fn zone_links(&self) -> Bottleneck {
@@ -154,12 +162,11 @@ impl Bed {
     fn publish_names(&self) {
         let by_zone = (0..self.case.zones.len())
             .map(|zone| self.nodes_in(zone).into_iter().map(at).collect());
-        self.world.network.set_name(
+        self.network.set_name(
             &format!("dns+srv://_phalanx._udp.{NAME}"),
             by_zone.collect(),
         );
-        self.world
-            .network
+        self.network
             .set_name(&seed_name(), vec![(0..self.nodes.len()).map(at).collect()]);
     }
 
@@ -177,7 +184,6 @@ impl Bed {
         self.excused.remove(&number);
         match form {
             SeedForm::GrowingName => self
-                .world
                 .network
                 .set_name(&seed_name(), vec![self.started.clone()]),
             SeedForm::Source => node.add_seed_source(Arc::new(Registry)),
@@ -193,7 +199,7 @@ impl Bed {
 
     /// Stops a node as if its host had lost power.
     pub(super) fn crash(&mut self, node: usize) {
-        self.world.network.unplug(at(node));
+        self.network.unplug(at(node));
         self.nodes[node].driver().crash();
         self.synced.remove(&node);
         self.excused.insert(node);
@@ -216,8 +222,7 @@ impl Bed {
     /// Cuts one zone off from the others, or with `None` ends the cut.
     pub(super) fn cut_off(&self, zone: Option<usize>) {
         for (node, its_zone) in self.zones.iter().enumerate() {
-            self.world
-                .network
+            self.network
                 .group(at(node), u8::from(Some(*its_zone) == zone));
         }
     }
@@ -303,7 +308,7 @@ impl Bed {
     /// The bytes that all other zones have sent towards each zone, with their headers.
     pub(super) fn bytes_into_zones(&self) -> Vec<usize> {
         (0..self.case.zones.len())
-            .map(|zone| self.world.network.bytes_into(zone))
+            .map(|zone| self.network.bytes_into(zone))
             .collect()
     }
 

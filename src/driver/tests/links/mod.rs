@@ -4,11 +4,17 @@
 //! A `case` is drawn from a sim seed, `bed` builds it, and `story` runs and judges it by the
 //! promises that hold on every link. A `scene` is an ordinary network, on which speed counts too:
 //! `score` measures it, `ordinary` judges the figures by what the path allows, and `scorecard` by
-//! the recorded ones. The other files have named cases.
+//! the recorded ones. `known_faults` has the failures that both judges expect, and the other files
+//! have named cases.
+//!
+//! A run follows from its sim seed alone, as `replay` checks.
 
+mod authority;
 mod bed;
 mod case;
+mod known_faults;
 mod ordinary;
+mod replay;
 mod scene;
 mod score;
 mod scorecard;
@@ -57,27 +63,40 @@ mod slow {
         bed.cut_off(Some(0));
         bed.run(secs(40)).await;
         bed.case.kbit = 256;
-        bed.world.network.set_bottleneck(bed.zone_links());
+        bed.network.set_bottleneck(bed.zone_links());
         bed.cut_off(None);
         assert!(bed.run_until(secs(300), bed::Bed::is_one_cluster).await);
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_near_node_behind_a_full_thin_link_returns_after_a_cut() {
-        let mut bed = scene::Scene::of(&[8, 1], ms(2)).bed();
+    #[test]
+    fn a_near_node_behind_a_full_thin_link_returns_after_a_cut() {
+        // With sim seed 4, the peers' dials fill the link before the node's own get through.
+        for sim_seed in band_asked_for().unwrap_or(4..5) {
+            assert!(
+                on_paused_time(returns_after_cut(sim_seed)),
+                "repeat it with PHALANX_SIM_SEED={sim_seed}"
+            );
+        }
+    }
+
+    /// Cuts a node off from eight near peers while a transfer fills its link of 256 kbit/s.
+    async fn returns_after_cut(sim_seed: u64) -> bool {
+        let mut scene = scene::Scene::of(&[8, 1], ms(2));
+        scene.links.sim_seed = sim_seed;
+        let mut bed = scene.bed();
         assert!(story::start(&mut bed).await.is_empty());
+
         bed.case.kbit = 256;
-        bed.world.network.set_bottleneck(bed.zone_links());
+        bed.network.set_bottleneck(bed.zone_links());
         bed.write(0, (2, 250_000));
         bed.run(secs(10)).await;
+
         bed.cut_off(Some(1));
         bed.run(secs(30)).await;
         bed.cut_off(None);
-        assert!(
-            bed.run_until(secs(300), |bed| bed.has_all_writes()
-                && bed.is_one_cluster())
-                .await
-        );
+
+        let is_back = |bed: &bed::Bed| bed.has_all_writes() && bed.is_one_cluster();
+        bed.run_until(secs(300), is_back).await
     }
 
     #[test]
@@ -85,7 +104,8 @@ mod slow {
         let mut failed = Vec::new();
         for sim_seed in band_asked_for().unwrap_or(0..4) {
             let case = LinkCase::drawn(sim_seed);
-            let breaches = on_paused_time(story::run(case.clone()));
+            let mut breaches = story::breaches_of(&case);
+            breaches.retain(|breach| !known_faults::explain_breach(&case, breach));
             if !breaches.is_empty() {
                 println!("{case:?}\n    {breaches:?}");
                 failed.push(sim_seed);

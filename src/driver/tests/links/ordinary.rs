@@ -3,43 +3,81 @@
 use std::time::Duration;
 
 use super::{
-    ms,
+    known_faults, ms, on_paused_time,
     scene::{OddHost, Scene},
-    score::{PAUSE, Score},
-    scorecard, secs, story,
+    score::{PAUSE, Score, time_to_death},
+    scorecard, secs,
 };
 use crate::dev::sim::band_asked_for;
 
 /// The bytes of values in a full packet.
-const PACKET: usize = 1_200;
+pub(super) const PACKET: usize = 1_200;
 const MTU: usize = 1_500;
+/// A node that hears none of several members doubts itself, and probes slowly. It still detects a
+/// death within the minute of docs/multi-datacenter.md.
+const SOLE_SURVIVOR_TIMEOUT: Duration = secs(60);
 
-/// Returns the figures that are worse than the path explains.
-fn excesses(scene: &Scene, score: &Score) -> Vec<String> {
+/// A figure that is worse than the path explains.
+#[derive(Debug)]
+#[expect(dead_code, reason = "a failed test prints the times")]
+pub(super) enum Excess {
+    Time {
+        figure: Figure,
+        elapsed: Duration,
+        allowed: Duration,
+    },
+    FalseDeath {
+        by: usize,
+        of: usize,
+    },
+}
+
+/// The times in a `Score`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Figure {
+    Median,
+    P99,
+    Load,
+    WriteBesideLoad,
+    Heal,
+    Death,
+}
+
+pub(super) fn excesses(scene: &Scene, score: &Score) -> Vec<Excess> {
     let round_trip = scene.round_trip();
     let times = [
-        ("median", score.median, crossing(scene)),
-        ("99th percentile", score.p99, slowest_update(scene)),
-        ("load", score.load, load_time(scene)),
+        (Figure::Median, score.median, crossing(scene)),
+        (Figure::P99, score.p99, slowest_update(scene)),
+        (Figure::Load, score.load, load_time(scene)),
         (
-            "write beside the load",
+            Figure::WriteBesideLoad,
             score.aside,
             crossing(scene) + round_trip * 3 + ms(150) + own_queue(scene),
         ),
         // A dial, its handshake, the hello and a push-pull. A lost packet of a handshake costs a
         // second.
         (
-            "heal",
+            Figure::Heal,
             score.heal,
             secs(2 + u64::from(scene.loss)) + round_trip * 6,
         ),
-        ("death", score.death, detection_time(scene)),
+        (Figure::Death, score.death, detection_time(scene)),
     ];
-    let late = times
-        .into_iter()
-        .filter(|(_, took, allowed)| took > allowed);
-    late.map(|(what, took, allowed)| format!("{what}: {took:?} of {allowed:?}"))
-        .collect()
+
+    let mut excesses = Vec::new();
+    for (figure, elapsed, allowed) in times {
+        if elapsed > allowed {
+            excesses.push(Excess::Time {
+                figure,
+                elapsed,
+                allowed,
+            });
+        }
+    }
+    for &(by, of) in &score.false_deaths {
+        excesses.push(Excess::FalseDeath { by, of });
+    }
+    excesses
 }
 
 /// The way to another zone, and on to its other nodes.
@@ -113,25 +151,15 @@ fn detection_time(scene: &Scene) -> Duration {
     let dying = 1 + usize::from(scene.odd_host == Some(OddHost::Dies));
     let survivors = scene.links.zones.iter().sum::<usize>() - dying;
     if survivors == 1 && scene.dead_zone > 0 {
-        // A node that hears none of several members doubts itself, and its probes are void.
-        return Duration::MAX;
+        return SOLE_SURVIVOR_TIMEOUT;
     }
+
     // Probes visit the dead hosts too, and each of those takes a turn.
     let dead_hosts = 2 * scene.dead_zone as u64;
     // A lone writer is probed only by other zones, whose turns are 4 s apart. The first turn may
     // miss it.
     let missed_turn = if scene.links.zones[0] == 1 { 4 } else { 0 };
     secs(10 + dead_hosts + missed_turn) + scene.round_trip() * 6
-}
-
-/// The excesses of two runs in three, since the sim seed does not fix the nodes' own chances. A
-/// clean first run suffices.
-fn usual_excesses(scene: &Scene) -> Vec<String> {
-    let mut runs = (0..3).map(|_| excesses(scene, &Score::of(scene)));
-    if runs.next().is_some_and(|first| first.is_empty()) {
-        return Vec::new();
-    }
-    runs.find(|later| !later.is_empty()).unwrap_or_default()
 }
 
 /// Runs a scene of the scorecard, which must be as fast as its path allows.
@@ -142,7 +170,8 @@ fn judged(name: &str) -> Score {
         .find(|(other, _)| *other == name)
         .unwrap();
     let score = Score::of(&scene);
-    assert_eq!(excesses(&scene, &score), [""; 0]);
+    let excesses = excesses(&scene, &score);
+    assert!(excesses.is_empty(), "{excesses:?}");
     score
 }
 
@@ -154,7 +183,8 @@ mod slow {
         let mut failed = Vec::new();
         for sim_seed in band_asked_for().unwrap_or(0..2) {
             let scene = Scene::drawn(sim_seed);
-            let excesses = usual_excesses(&scene);
+            let mut excesses = excesses(&scene, &Score::of(&scene));
+            excesses.retain(|excess| !known_faults::explain_excess(&scene, excess));
             if !excesses.is_empty() {
                 println!("{scene:?}\n    {excesses:?}");
                 failed.push(sim_seed);
@@ -164,6 +194,25 @@ mod slow {
             failed.is_empty(),
             "repeat a scene with PHALANX_SIM_SEED, one of {failed:?}"
         );
+    }
+
+    #[test]
+    fn a_sole_survivor_beside_a_lost_zone_detects_a_death_within_a_minute() {
+        for sim_seed in band_asked_for().unwrap_or(0..3) {
+            let mut scene = Scene::of(&[1, 1], ms(50));
+            scene.dead_zone = 8;
+            scene.links.sim_seed = sim_seed;
+
+            let elapsed = on_paused_time(async {
+                let mut bed = scene.bed();
+                scene.start(&mut bed).await;
+                time_to_death(&mut bed).await
+            });
+            assert!(
+                elapsed <= SOLE_SURVIVOR_TIMEOUT,
+                "{elapsed:?} with sim seed {sim_seed}"
+            );
+        }
     }
 
     #[test]
@@ -215,8 +264,7 @@ mod slow {
             ..Scene::of(&[1, 1], ms(100))
         };
         let mut bed = scene.bed();
-        assert!(story::start(&mut bed).await.is_empty());
-        scene.begin_troubles(&mut bed).await;
+        scene.start(&mut bed).await;
         let write = bed.write(0, (1, 8_000));
         bed.run(secs(2)).await;
         assert!(

@@ -7,9 +7,9 @@ use fastrand::Rng;
 use super::{
     bed::{Bed, at},
     case::{LinkCase, one_of},
-    ms, secs,
+    ms, secs, story,
 };
-use crate::{net::memory::Bottleneck, wire::path::FAR};
+use crate::net::memory::Bottleneck;
 
 /// Links, and the troubles that begin once the cluster has formed.
 #[derive(Clone, Debug)]
@@ -97,12 +97,6 @@ impl Scene {
         if scene.loss > 0 && scene.round_trip() > ms(50) {
             scene.links.value_len = 32; // Cubic would not carry larger updates at their pace
         }
-        if let Some(OddHost::Slow(kbit)) = &mut scene.odd_host
-            && scene.dead_zone > 0
-            && scene.links.round_trip < FAR
-        {
-            *kbit = 4_000; // a known limit: its dials to the dead hosts would fill a thin link
-        }
         scene.links.zones[1] += usize::from(scene.odd_host.is_some());
         scene
     }
@@ -138,9 +132,12 @@ impl Scene {
         Bed::new(links)
     }
 
-    /// Begins the lasting troubles, and lets the nodes meet them.
-    pub(super) async fn begin_troubles(&self, bed: &mut Bed) {
-        let network = Arc::clone(&bed.world.network);
+    /// Forms the cluster, begins the lasting troubles, and lets the nodes meet them.
+    pub(super) async fn start(&self, bed: &mut Bed) {
+        let breaches = story::start(bed).await;
+        assert!(breaches.is_empty(), "{self:?}: {breaches:?}");
+
+        let network = Arc::clone(&bed.network);
         network.set_loss(0.02);
         tokio::time::sleep(self.age).await;
         network.set_loss(f64::from(self.loss) / 100.0);

@@ -8,7 +8,7 @@ use super::{
     ms, on_paused_time, routes,
     scene::{OddHost, Scene},
     secs,
-    story::{self, percentile},
+    story::percentile,
 };
 use crate::util::clock;
 
@@ -17,7 +17,6 @@ const UPDATES: usize = 400;
 pub(super) const PAUSE: Duration = ms(37);
 /// The time for anything that only has to happen in the end.
 const EVENTUALLY: Duration = secs(400);
-const DEATH_MAX: Duration = secs(60);
 
 /// The figures of one run. Each time ends when the last healthy node has the news.
 #[derive(Debug, Default)]
@@ -33,29 +32,39 @@ pub(super) struct Score {
     pub(super) load_percent: usize,
     /// From the end of a cut until both sides have the writes of that time.
     pub(super) heal: Duration,
-    /// From a loss of power until the node is declared dead; `DEATH_MAX` if it is not.
+    /// From a loss of power until the node is declared dead.
     pub(super) death: Duration,
+    /// Each node that declared a running node dead before the cut, with that node.
+    pub(super) false_deaths: Vec<(usize, usize)>,
 }
 
 impl Score {
-    /// Runs a scene. Panics if a write is lost, or a running node is declared dead.
+    /// Runs a scene on a runtime of its own.
     pub(super) fn of(scene: &Scene) -> Self {
-        on_paused_time(async {
-            let mut bed = scene.bed();
-            let breaches = story::start(&mut bed).await;
-            assert!(breaches.is_empty(), "{scene:?}: {breaches:?}");
-            scene.begin_troubles(&mut bed).await;
-            let mut score = Self::default();
-            score.measure_updates(&mut bed, scene).await;
-            for _ in 0..scene.loads() {
-                score.measure_load(&mut bed).await;
-            }
-            bed.deaths.retain(|(_, dead)| bed.nodes[*dead].is_running());
-            assert_eq!(bed.deaths, [], "{scene:?}");
-            score.heal = time_to_heal(&mut bed).await;
-            score.death = time_to_death(&mut bed).await;
-            score
-        })
+        on_paused_time(async { Self::measure(&mut scene.bed(), scene).await })
+    }
+
+    /// Runs a scene. Panics if a write is lost, or a death is never detected.
+    pub(super) async fn measure(bed: &mut Bed, scene: &Scene) -> Self {
+        let mut score = Self::measure_writes(bed, scene, scene.loads()).await;
+        score.heal = time_to_heal(bed).await;
+        score.death = time_to_death(bed).await;
+        score
+    }
+
+    /// Runs the first phases of a scene: the updates, and a number of loads.
+    pub(super) async fn measure_writes(bed: &mut Bed, scene: &Scene, loads: usize) -> Self {
+        scene.start(bed).await;
+
+        let mut score = Self::default();
+        score.measure_updates(bed, scene).await;
+        for _ in 0..loads {
+            score.measure_load(bed).await;
+        }
+
+        bed.deaths.retain(|(_, dead)| bed.nodes[*dead].is_running());
+        score.false_deaths = bed.deaths.clone();
+        score
     }
 
     async fn measure_updates(&mut self, bed: &mut Bed, scene: &Scene) {
@@ -117,15 +126,13 @@ async fn time_to_heal(bed: &mut Bed) -> Duration {
     took
 }
 
-async fn time_to_death(bed: &mut Bed) -> Duration {
+pub(super) async fn time_to_death(bed: &mut Bed) -> Duration {
     let dead = bed.nodes[0].node_id();
     bed.crash(0);
-    let begun = clock::monotonic();
-    bed.run_until(DEATH_MAX, |bed| {
+    time_until(bed, |bed| {
         bed.healthy().all(|node| bed.nodes[node].is_dead(&dead))
     })
-    .await;
-    begun.elapsed()
+    .await
 }
 
 async fn time_until(bed: &mut Bed, is_so: impl FnMut(&Bed) -> bool) -> Duration {

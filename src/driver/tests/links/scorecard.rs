@@ -10,7 +10,7 @@ use super::{
 };
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/scorecard.md");
-/// Each figure is the median of this many runs, since no seed fixes the nodes' own randomness.
+/// Each figure is the median of this many sim seeds, so that no single run's luck decides.
 const RUNS: u64 = 3;
 /// The columns, each with the noise that a figure may have beyond a quarter of the recorded one.
 const COLUMNS: [(&str, usize); 8] = [
@@ -154,6 +154,7 @@ fn medians(scene: &Scene) -> Figures {
 }
 
 fn figures(score: &Score) -> Figures {
+    assert_eq!(score.false_deaths, []);
     [
         millis(score.median),
         millis(score.p99),

@@ -25,8 +25,8 @@ async fn join_returns_at_the_first_admission_among_silent_addresses() {
         seeds: SeedForm::Name,
         ..LinkCase::plain()
     });
-    bed.world.network.set_name(&seed_name(), Vec::new());
-    bed.world.network.set_name(
+    bed.network.set_name(&seed_name(), Vec::new());
+    bed.network.set_name(
         "other.example:1",
         vec![&silent_addresses(5) | &[at(0)].into()],
     );
@@ -44,7 +44,7 @@ mod slow {
     #[test]
     fn the_handshakes_of_new_sites_do_not_keep_a_thin_link_full() {
         for sim_seed in [132, 190] {
-            let breaches = on_paused_time(story::run(LinkCase::drawn(sim_seed)));
+            let breaches = story::breaches_of(&LinkCase::drawn(sim_seed));
             assert!(breaches.is_empty(), "sim seed {sim_seed}: {breaches:?}");
         }
     }
@@ -64,7 +64,7 @@ mod slow {
             silent_addresses(1_000),
             [at(0)].into(),
         ];
-        bed.world.network.set_name(&seed_name(), answer);
+        bed.network.set_name(&seed_name(), answer);
         for node in &bed.nodes[1..] {
             node.update_config(crate::Config {
                 seeds: vec![seed_name()],
@@ -92,9 +92,7 @@ mod slow {
             seeds: SeedForm::Name,
             ..LinkCase::plain()
         });
-        bed.world
-            .network
-            .set_name(&seed_name(), vec![[at(0)].into()]);
+        bed.network.set_name(&seed_name(), vec![[at(0)].into()]);
         bed.start(0);
         bed.run(secs(10)).await;
         bed.write(0, (6, 250_000));
@@ -113,8 +111,7 @@ mod slow {
             seeds: SeedForm::Name,
             ..LinkCase::plain()
         });
-        bed.world
-            .network
+        bed.network
             .set_name(&seed_name(), vec![[at(0), at(1)].into()]);
         assert!(story::start(&mut bed).await.is_empty());
         bed.nodes[6].broadcast(routes(), "old", "site").unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{
     bed::Bed,
     case::{LinkCase, StartOrder},
-    ms, routes, secs,
+    ms, on_paused_time, routes, secs,
 };
 use crate::util::clock;
 
@@ -46,13 +46,17 @@ pub(super) enum Breach {
     LateOrder(Duration),
 }
 
+/// Runs a case on a runtime of its own.
+pub(super) fn breaches_of(case: &LinkCase) -> Vec<Breach> {
+    on_paused_time(async { run(&mut Bed::new(case.clone())).await })
+}
+
 /// Runs all phases of a case.
-pub(super) async fn run(case: LinkCase) -> Vec<Breach> {
-    let mut bed = Bed::new(case);
-    let mut breaches = start(&mut bed).await;
+pub(super) async fn run(bed: &mut Bed) -> Vec<Breach> {
+    let mut breaches = start(bed).await;
     if breaches.is_empty() {
-        breaches.extend(burst(&mut bed).await);
-        breaches.extend(cut(&mut bed).await);
+        breaches.extend(burst(bed).await);
+        breaches.extend(cut(bed).await);
     }
     breaches
 }

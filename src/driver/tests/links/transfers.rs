@@ -76,7 +76,7 @@ async fn a_backlog_goes_to_another_relay_when_its_relay_falls_silent() {
         .into_iter()
         .max_by_key(|node| bed.nodes[*node].stats().net.stream_messages_sent)
         .unwrap();
-    bed.world.network.group(at(relay), 1);
+    bed.network.group(at(relay), 1);
     assert!(
         bed.run_until(secs(15), |bed| bed.nodes[5 - relay]
             .states(&super::routes())

@@ -1,0 +1,57 @@
+//! Issues certificates that follow from the sim seed.
+//!
+//! `Authority` draws P-256 keys from the system, and their signatures vary in length. An Ed25519
+//! signature follows from the key and the message.
+
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
+    KeyPair, KeyUsagePurpose, SanType,
+};
+
+use crate::{Identity, util::clock};
+
+/// PKCS #8 of an Ed25519 key, up to its 32 secret bytes.
+const KEY_HEAD: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+
+pub(super) struct SeededAuthority(CertifiedIssuer<'static, KeyPair>);
+
+impl SeededAuthority {
+    pub(super) fn new() -> Self {
+        let mut params = named("spiffe://edge");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+
+        Self(CertifiedIssuer::self_signed(params, seeded_key()).unwrap())
+    }
+
+    pub(super) fn issue(&self, node: &str) -> Identity {
+        let mut params = named(&format!("spiffe://edge/node/{node}"));
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
+
+        let key = seeded_key();
+        let certificate = params.signed_by(&key, &self.0).unwrap();
+
+        let pems = [self.0.pem(), certificate.pem(), key.serialize_pem()];
+        let [ca, certificate, key] = pems.each_ref().map(String::as_bytes);
+        Identity::from_pem(ca, certificate, key).unwrap()
+    }
+}
+
+/// Keeps rcgen's validity of two thousand years: rustls checks it by the machine's clock, and the
+/// nodes by that of the replay.
+fn named(uri: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, uri);
+    params.subject_alt_names = vec![SanType::URI(uri.try_into().unwrap())];
+    params
+}
+
+fn seeded_key() -> KeyPair {
+    let mut secret = [0; 32];
+    fastrand::Rng::with_seed(clock::entropy()).fill(&mut secret);
+    KeyPair::try_from([KEY_HEAD, &secret].concat()).unwrap()
+}

@@ -1,0 +1,127 @@
+//! The known faults of links, which docs/internals/known-faults.md lists with their reasons.
+//!
+//! Each has a test that expects to fail, and a clause that excuses it in drawn cases and scenes.
+//! Once a fault is fixed, its test fails: delete its `should_panic`, its clause and its row.
+
+use super::{
+    bed::Bed,
+    case::{LinkCase, StartOrder},
+    ms, on_paused_time,
+    ordinary::{Excess, Figure, PACKET, excesses},
+    scene::{OddHost, Scene},
+    score::Score,
+    story::{self, Breach},
+};
+use crate::wire::path::FAR;
+
+/// The sim seeds that a test tries. It ends at the first failure, so a change that only shifts the
+/// timing of a run does not look like a fix.
+const TRIES: u64 = 20;
+
+/// Whether a known fault explains a broken promise of a drawn case.
+pub(super) fn explain_breach(case: &LinkCase, breach: &Breach) -> bool {
+    matches!(breach, Breach::SyncedWithoutState { .. }) && case.kbit <= 512
+}
+
+/// Whether a known fault explains an excess of a drawn scene. All need a host below 2 Mbit/s.
+pub(super) fn explain_excess(scene: &Scene, excess: &Excess) -> bool {
+    let Some(OddHost::Slow(kbit @ ..2_000)) = scene.odd_host else {
+        return false;
+    };
+    let has_large_load = scene.links.burst.0 * scene.links.burst.1 >= 1_000_000;
+
+    match excess {
+        Excess::FalseDeath { of, .. } => {
+            let has_dead_near_hosts = scene.dead_zone > 0 && scene.links.round_trip < FAR;
+            *of == scene.odd_node() && kbit <= 256 && (has_dead_near_hosts || has_large_load)
+        }
+        Excess::Time {
+            figure: Figure::P99,
+            ..
+        } => scene.loss > 0 && scene.links.value_len > PACKET,
+        Excess::Time {
+            figure: Figure::WriteBesideLoad,
+            ..
+        } => has_large_load,
+        Excess::Time { .. } => false,
+    }
+}
+
+/// A scene whose second zone has a host at 256 kbit/s, and whose load is eight values of 250 kB.
+fn with_thin_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -> Scene {
+    let mut scene = Scene::of(zones, ms(round_trip_ms));
+    scene.odd_host = Some(OddHost::Slow(256));
+    scene.links.burst = (8, 250_000);
+    scene.links.sim_seed = sim_seed;
+    scene
+}
+
+/// Runs the updates of a scene and some loads, and panics with the excesses of the first bad run.
+fn assert_no_excess(mut scene: Scene, loads: usize) {
+    for _ in 0..TRIES {
+        let score =
+            on_paused_time(async { Score::measure_writes(&mut scene.bed(), &scene, loads).await });
+        let excesses = excesses(&scene, &score);
+        assert!(excesses.is_empty(), "{excesses:?}");
+
+        scene.links.sim_seed += 1;
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "SyncedWithoutState")]
+    fn a_new_site_behind_a_thin_link_is_not_synced_without_the_state() {
+        for sim_seed in 16_733_746..16_733_746 + TRIES {
+            let case = LinkCase {
+                sim_seed,
+                zones: vec![3, 3],
+                round_trip: ms(80),
+                kbit: 256,
+                order: StartOrder::NewSites,
+                ..LinkCase::plain()
+            };
+            let breaches = on_paused_time(async { story::start(&mut Bed::new(case)).await });
+            assert!(breaches.is_empty(), "{breaches:?}");
+        }
+    }
+
+    #[test]
+    #[should_panic(expected = "FalseDeath")]
+    fn dials_to_dead_near_hosts_get_no_thin_host_declared_dead() {
+        let mut scene = with_thin_host(&[2, 3, 3], 4, 113);
+        scene.links.kbit = 10_000_000;
+        scene.links.value_len = 700;
+        scene.dead_zone = 6;
+        assert_no_excess(scene, 0);
+    }
+
+    #[test]
+    #[should_panic(expected = "FalseDeath")]
+    fn large_values_get_no_thin_host_declared_dead() {
+        let mut scene = with_thin_host(&[2, 4, 2], 50, 4_181);
+        scene.jitter = ms(25);
+        assert_no_excess(scene, 4);
+    }
+
+    #[test]
+    #[should_panic(expected = "P99")]
+    fn a_thin_host_on_a_lossy_network_delays_no_update_of_its_neighbours() {
+        let mut scene = with_thin_host(&[1, 4], 50, 2_378);
+        scene.links.kbit = 10_000;
+        scene.links.value_len = 2_000;
+        scene.loss = 2;
+        assert_no_excess(scene, 0);
+    }
+
+    #[test]
+    #[should_panic(expected = "WriteBesideLoad")]
+    fn a_thin_host_delays_no_small_write_beside_a_load() {
+        let mut scene = with_thin_host(&[2, 2], 20, 8_330);
+        scene.links.kbit = 100_000;
+        scene.loss = 2;
+        assert_no_excess(scene, 4);
+    }
+}

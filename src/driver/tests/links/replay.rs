@@ -1,0 +1,85 @@
+//! Two runs of one sim seed send the same packets, by time, peer and length.
+
+use std::thread;
+
+use super::{
+    bed::Bed,
+    case::{LinkCase, SEED_FORMS},
+    ms, on_paused_time,
+    scene::{OddHost, Scene},
+    score::Score,
+    story,
+};
+use crate::{dev::sim::band_asked_for, net::memory::TracedPacket};
+
+fn packets_of_case(case: &LinkCase) -> Vec<TracedPacket> {
+    on_paused_time(async {
+        let mut bed = Bed::new(case.clone());
+        bed.network.begin_trace();
+        story::run(&mut bed).await;
+        bed.network.take_trace()
+    })
+}
+
+fn packets_of_scene(scene: &Scene) -> Vec<TracedPacket> {
+    on_paused_time(async {
+        let mut bed = scene.bed();
+        bed.network.begin_trace();
+        Score::measure(&mut bed, scene).await;
+        bed.network.take_trace()
+    })
+}
+
+/// Compares two runs that compete for the processor, and returns their packets.
+#[track_caller]
+fn assert_replays(run: impl Fn() -> Vec<TracedPacket> + Sync) -> Vec<TracedPacket> {
+    let (first, second) = thread::scope(|scope| {
+        let second = scope.spawn(&run);
+        (run(), second.join().unwrap())
+    });
+
+    for (index, (one, other)) in first.iter().zip(&second).enumerate() {
+        assert_eq!(one, other, "packet {index} differs");
+    }
+    assert_eq!(first.len(), second.len());
+    first
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_case_replays_with_every_form_of_seed() {
+        for &seeds in SEED_FORMS {
+            let case = LinkCase {
+                seeds,
+                zones: vec![2, 1],
+                ..LinkCase::plain()
+            };
+            assert_replays(|| packets_of_case(&case));
+        }
+    }
+
+    #[test]
+    fn a_scene_with_loss_jitter_and_deaths_replays_and_another_sim_seed_differs() {
+        let mut scene = Scene {
+            loss: 2,
+            jitter: ms(10),
+            odd_host: Some(OddHost::Dies),
+            ..Scene::of(&[2, 2], ms(50))
+        };
+        let packets = assert_replays(|| packets_of_scene(&scene));
+
+        scene.links.sim_seed += 1;
+        let others = packets_of_scene(&scene);
+        assert_ne!(packets.len(), others.len());
+    }
+
+    #[test]
+    fn drawn_cases_replay() {
+        for sim_seed in band_asked_for().unwrap_or(0..1) {
+            let packets = assert_replays(|| packets_of_case(&LinkCase::drawn(sim_seed)));
+            println!("sim seed {sim_seed}: {} packets", packets.len());
+        }
+    }
+}
