@@ -60,16 +60,30 @@ pub(super) struct FarDials {
     turn: tokio::sync::Mutex<()>,
 }
 
-/// The dials to one address since its last answer.
+/// A series of dials to one address, none of which has had an answer.
 struct UnansweredDials {
-    since: Instant,
+    first_at: Instant,
+    last_at: Instant,
     /// The earliest start of the next dial, once the address is silent.
     next_at: Instant,
 }
 
 impl UnansweredDials {
+    fn new(now: Instant) -> Self {
+        Self {
+            first_at: now,
+            last_at: now,
+            next_at: now,
+        }
+    }
+
+    /// Whether the dials have stopped, for example because an old connection works again.
+    fn has_ended(&self) -> bool {
+        self.last_at.elapsed() >= SILENCE_TIMEOUT
+    }
+
     fn is_silent(&self) -> bool {
-        self.since.elapsed() >= SILENCE_TIMEOUT
+        self.first_at.elapsed() >= SILENCE_TIMEOUT && !self.has_ended()
     }
 }
 
@@ -103,15 +117,10 @@ impl FarDials {
         }
 
         let address = canonical(address);
-        if !unanswered.contains_key(&address) {
-            let now = clock::monotonic();
-            unanswered.insert(
-                address,
-                UnansweredDials {
-                    since: now,
-                    next_at: now,
-                },
-            );
+        let now = clock::monotonic();
+        match unanswered.get_mut(&address) {
+            Some(dials) if !dials.has_ended() => dials.last_at = now,
+            _ => _ = unanswered.insert(address, UnansweredDials::new(now)),
         }
     }
 
@@ -294,6 +303,16 @@ mod tests {
         dials.note_answer(at(1));
         assert!(!dials.is_slow(at(1), ANSWER));
         assert_eq!(starts(), [None; 3]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unanswered_dial_of_an_earlier_outage_slows_no_dial_of_the_next() {
+        let dials = after_a_cut();
+        tokio::time::sleep(SILENCE_TIMEOUT).await;
+        assert!(!dials.is_slow(at(1), ANSWER));
+
+        dials.note_dial(at(1));
+        assert!(!dials.is_slow(at(1), ANSWER));
     }
 
     #[test]
