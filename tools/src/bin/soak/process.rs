@@ -114,9 +114,10 @@ impl Process {
     pub(crate) fn usage(&mut self) -> Result<Usage> {
         // The figure in `status` is approximate, by more than the slope that is looked for.
         let memory = fs::read_to_string(format!("/proc/{}/smaps_rollup", self.id()))?;
+        // Code pages are left out: a path that runs for the first time loads them, and is no leak.
         let resident = memory
             .split_whitespace()
-            .skip_while(|word| *word != "Rss:")
+            .skip_while(|word| *word != "Anonymous:")
             .nth(1);
         Ok(Usage {
             resident_kib: resident

@@ -11,7 +11,7 @@ use std::{
 
 use crate::{
     Result,
-    checks::{HEAP_SLOPE_MAX, SLOPE_MAX, Trend, Usage, time_of_day},
+    checks::{EARLY_GROWTH_MAX, HEAP_SLOPE_MAX, SLOPE_MAX, Trend, Usage, time_of_day},
     sandbox::HOSTS,
 };
 
@@ -143,6 +143,11 @@ impl Report {
         if let Some((slope, error)) = self.trend.heap_slope() {
             println!(
                 "slope of the heap in use: {slope:+.3} ± {error:.3} % an hour (limit {HEAP_SLOPE_MAX})"
+            );
+        }
+        if let Some(growth) = self.trend.early_growth() {
+            println!(
+                "growth of the heap in use: {growth:+.2} % a minute (limit {EARLY_GROWTH_MAX})"
             );
         }
         self.fail(&self.trend.leaks());

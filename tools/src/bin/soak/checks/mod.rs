@@ -20,6 +20,9 @@ pub(crate) const SLOPE_MAX: f64 = 0.1;
 /// The limit for the heap in use. It follows the traffic, so only a slope beyond two standard
 /// errors fails.
 pub(crate) const HEAP_SLOPE_MAX: f64 = 0.2;
+/// The limit for the heap in use in a run that is too short for a slope, in percent a minute. The
+/// nodes are still filling their tables, which takes under half of it.
+pub(crate) const EARLY_GROWTH_MAX: f64 = 1.0;
 
 pub(crate) type Records = BTreeMap<u16, u64>;
 
@@ -186,6 +189,7 @@ pub(crate) fn time_of_day(time: SystemTime) -> String {
 /// The resources of one or more processes.
 #[derive(Clone, Copy)]
 pub(crate) struct Usage {
+    /// Resident memory without the pages of the program and its libraries.
     pub(crate) resident_kib: u32,
     /// Allocated and not freed. It shows a leak that is still below the high-water mark of resident
     /// memory.
@@ -219,6 +223,21 @@ impl Trend {
 
     pub(crate) fn heap_slope(&self) -> Option<(f64, f64)> {
         self.slope(|usage| usage.heap_kib)
+    }
+
+    /// The growth of the heap in use from the second round on, in percent a minute. `None` once the
+    /// run is long enough for a slope.
+    pub(crate) fn early_growth(&self) -> Option<f64> {
+        let [_, (start, first), .., (end, last)] = &self.0[..] else {
+            return None;
+        };
+        if *end >= WARM_UP * 2 {
+            return None;
+        }
+
+        let percent = (f64::from(last.heap_kib) / f64::from(first.heap_kib) - 1.0) * 100.0;
+        let minutes = end.saturating_sub(*start).as_secs_f64() / 60.0;
+        Some(percent / minutes)
     }
 
     /// The least-squares slope of a size after the warm-up and its standard error, in percent of
@@ -257,6 +276,12 @@ impl Trend {
         {
             leaks.push(format!("the heap in use grows by {slope:.3} % an hour"));
         }
+        if let Some(growth) = self.early_growth()
+            && growth >= EARLY_GROWTH_MAX
+        {
+            leaks.push(format!("the heap in use grows by {growth:.2} % a minute"));
+        }
+
         // The least of three samples, since one may catch a file that is open for a moment.
         let mut least = self
             .0

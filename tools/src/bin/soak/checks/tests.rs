@@ -192,3 +192,19 @@ fn a_descriptor_that_stays_open_is_a_leak() {
             .is_empty()
     );
 }
+
+#[test]
+fn a_short_run_fails_if_the_heap_grows_by_a_percent_a_minute() {
+    for (kib_per_minute, leaks) in [(50, 0), (120, 1)] {
+        let mut trend = Trend::default();
+        for minute in [2, 4, 6, 8, 10] {
+            let usage = Usage {
+                resident_kib: 1,
+                heap_kib: 10_000 + kib_per_minute * minute,
+                descriptors: 9,
+            };
+            trend.add(Duration::from_secs(60) * minute, usage);
+        }
+        assert_eq!(trend.leaks().len(), leaks);
+    }
+}
