@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [format lint, test slow simulations, system]
+        stages: [format lint, test slow simulations, system mixed]
     runs-on: ubuntu-latest
     timeout-minutes: 60
     # `.ci/run` needs root, Debian's packages, and the right to make namespaces.
@@ -23,6 +23,8 @@ jobs:
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the stage `mixed` builds the newest release
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -261,7 +261,7 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
                     .unwrap();
             }
             Step::WriteUnreadable => {
-                _ = node.broadcast("prices", first.to_string(), "text").unwrap()
+                _ = node.broadcast("prices", first.to_string(), "text").unwrap();
             }
             Step::Read { items } => programs[at].read(items),
             Step::Reopen => {
@@ -317,7 +317,8 @@ mod slow {
         let nodes = real_nodes(NODES).await;
         let mut programs: Vec<_> = nodes.iter().map(Program::open).collect();
         let runs = nodes.iter().map(|node| (node.node_id(), 0)).collect();
-        for round in 0..10 {
+        let rounds = if crate::dev::cases::all() { 10 } else { 3 };
+        for round in 0..rounds {
             std::thread::scope(|scope| {
                 for (seed, node) in (round * 10..).zip(nodes.iter().chain(&nodes)) {
                     scope.spawn(move || write_at_random(node, seed));
