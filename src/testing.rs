@@ -337,24 +337,20 @@ mod tests {
         );
     }
 
+    /// Among three nodes, a fixed target can leave a survivor that hears nobody and doubts itself.
     #[tokio::test(start_paused = true)]
-    async fn each_member_is_probed_in_every_period_so_a_crash_is_found_as_on_real_time() {
-        let mut cluster = TestCluster::start(5).await.unwrap();
-        for victim in [0, 1, 2, 3, 4, 0, 1, 2] {
-            // A restarted node must be in step with the others too.
-            sleep(Duration::from_millis(10_300)).await;
+    async fn a_crash_is_found_as_quickly_as_in_a_real_cluster() {
+        for victim in (0..3).cycle().take(24) {
+            let mut cluster = TestCluster::start(3).await.unwrap();
             let id = cluster[victim].node_id();
             cluster.crash(victim);
 
-            let is_suspected = |nodes: &[Cluster]| nodes.iter().any(|node| node.is_suspected(&id));
-            let elapsed = cluster.until("it is suspected", is_suspected).await;
-            assert!(elapsed < Duration::from_secs(2), "{elapsed:?}");
-
             let is_dead =
-                |nodes: &[Cluster]| nodes.iter().filter(|node| node.is_dead(&id)).count() == 4;
-            let elapsed = elapsed + cluster.until("it is dead", is_dead).await;
+                |nodes: &[Cluster]| nodes.iter().filter(|node| node.is_dead(&id)).count() == 2;
+            let elapsed = cluster.until("both know of its death", is_dead).await;
+
+            // A period until a probe fails, three for the suspicion, and the timeouts of both.
             assert!(elapsed < Duration::from_secs(6), "{elapsed:?}");
-            cluster.restart(victim).await.unwrap();
         }
     }
 

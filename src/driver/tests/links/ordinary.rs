@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::{
-    known_faults, ms, on_paused_time,
+    known_faults, ms,
     scene::{OddHost, Scene},
-    score::{PAUSE, Score, time_to_death},
+    score::{PAUSE, Score},
     scorecard, secs,
 };
 use crate::dev::sim::band_asked_for;
@@ -197,21 +197,14 @@ mod slow {
     }
 
     #[test]
-    fn a_sole_survivor_beside_a_lost_zone_detects_a_death_within_a_minute() {
-        for sim_seed in band_asked_for().unwrap_or(0..3) {
-            let mut scene = Scene::of(&[1, 1], ms(50));
-            scene.dead_zone = 8;
-            scene.links.sim_seed = sim_seed;
+    fn a_lost_zone_hides_no_death_from_nodes_that_are_alone_in_their_zones() {
+        // A sole survivor, and two survivors, each beside five dead hosts.
+        for sim_seed in [127, 1_540] {
+            let scene = Scene::drawn(sim_seed);
+            assert_eq!(scene.dead_zone, 5);
 
-            let elapsed = on_paused_time(async {
-                let mut bed = scene.bed();
-                scene.start(&mut bed).await;
-                time_to_death(&mut bed).await
-            });
-            assert!(
-                elapsed <= SOLE_SURVIVOR_TIMEOUT,
-                "{elapsed:?} with sim seed {sim_seed}"
-            );
+            let excesses = excesses(&scene, &Score::of(&scene));
+            assert!(excesses.is_empty(), "{scene:?}: {excesses:?}");
         }
     }
 

@@ -126,7 +126,7 @@ async fn time_to_heal(bed: &mut Bed) -> Duration {
     took
 }
 
-pub(super) async fn time_to_death(bed: &mut Bed) -> Duration {
+async fn time_to_death(bed: &mut Bed) -> Duration {
     let dead = bed.nodes[0].node_id();
     bed.crash(0);
     time_until(bed, |bed| {

@@ -65,7 +65,7 @@ impl LostZones {
     /// Picks an alive member to probe beside a scheduled target in a lost zone.
     ///
     /// A node that is alone in its zone probes all members in turn, and up to nine periods apart if
-    /// it hears nobody. The turns of a lost zone would hide a further death for minutes.
+    /// it hears nobody. The turns of a lost zone would hide a further death for over a minute.
     pub(super) fn substitute_for(&self, cx: &mut Context, target: &NodeId) -> Option<NodeId> {
         // Outside a mesh, most members are watched by others and would need a handshake.
         if !self.contains_member(&cx.members, target) || !cx.is_meshed() {
