@@ -383,6 +383,7 @@ async fn ask_incumbent(
     };
     let at_address = async { is_it(ask_at(shared, node, address).await).then_some(address) };
     tokio::select! {
+        biased;
         Some(at) = on_connection => Some(at),
         Some(at) = at_address, if !is_sure => Some(at),
         else => None,

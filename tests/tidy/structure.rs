@@ -40,7 +40,7 @@ const MEASURES: [(&str, Measure, usize); 9] = [
     (
         "methods of `Protocol` that other files can call",
         shared_methods,
-        266,
+        267,
     ),
     (
         "direct calls upwards among the core's rooms",
