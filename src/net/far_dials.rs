@@ -62,7 +62,7 @@ pub(super) struct FarDials {
 
 /// A series of dials to one address, none of which has had an answer.
 struct UnansweredDials {
-    first_at: Instant,
+    since: Instant,
     last_at: Instant,
     /// The earliest start of the next dial, once the address is silent.
     next_at: Instant,
@@ -71,7 +71,7 @@ struct UnansweredDials {
 impl UnansweredDials {
     fn new(now: Instant) -> Self {
         Self {
-            first_at: now,
+            since: now,
             last_at: now,
             next_at: now,
         }
@@ -83,7 +83,7 @@ impl UnansweredDials {
     }
 
     fn is_silent(&self) -> bool {
-        self.first_at.elapsed() >= SILENCE_TIMEOUT && !self.has_ended()
+        self.since.elapsed() >= SILENCE_TIMEOUT && !self.has_ended()
     }
 }
 
