@@ -123,6 +123,7 @@ fn nginx(desk: &Desk, servers: &[(u16, &str, &str)]) -> Option<Process> {
 }
 
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "a table")]
 async fn nginx_is_checked_over_tls_through_a_renewal_and_a_restart() {
     let Some(desk) = certified() else { return };
     let [new, old, mutual, own, expired] = [(); 5].map(|()| reserved_port().port());

@@ -580,10 +580,9 @@ async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
 
     // While a keeper changes, it may grant its last tokens again (docs/limit-bounds.md). No request
     // is sent at such a time, so the limit is exact.
-    let mut client = 0;
+    let mut clients = 1..;
     for (step, name) in NODES.iter().enumerate() {
-        client += 1;
-        let old_client = client;
+        let old_client = clients.next().unwrap();
         let mut used = count_allowed(&ports, old_client, 10);
         let has_keepers = seats(&desk, &agents[0]).iter().all(has_candidacy);
 
@@ -603,8 +602,7 @@ async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
         }
 
         until("a new client gets nearly all of its quota", || {
-            client += 1;
-            let passed = count_allowed(&ports, client, 60);
+            let passed = count_allowed(&ports, clients.next().unwrap(), 60);
             assert!(passed <= 30, "{passed} passed after the upgrade of {name}");
             passed >= 28
         })
