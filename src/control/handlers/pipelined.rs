@@ -57,48 +57,64 @@ impl<'a> PlainWrite<'a> {
     }
 }
 
-/// Writes the first requests of `input` that are for one type of a program's. Returns the bytes
-/// that they had.
-pub(in crate::control) fn answer_sets(
-    cluster: &Cluster,
-    input: &[u8],
-    answers: &mut LineBuffer,
-) -> usize {
-    let text = str::from_utf8(input).or_else(|fault| str::from_utf8(&input[..fault.valid_up_to()]));
-    let mut writes = text
-        .unwrap_or_default()
-        .split_inclusive('\n')
-        .map_while(PlainWrite::of)
-        .peekable();
-    let Some(of) = writes.peek().and_then(|first| plain_type(cluster, first)) else {
-        return 0;
-    };
-    let writes: Vec<_> = writes
-        .take(BATCH_MAX)
-        .take_while(|write| write.state_type == of.as_str())
-        .collect();
-    let mut records = Vec::with_capacity(writes.len());
-    let mut taken = 0;
-    cluster.driver().edit_records(|editor| {
-        for PlainWrite {
-            key,
-            value,
-            options,
-            len,
-            ..
-        } in writes
-        {
-            let Ok(record) = editor.write(&of, key, value, None, options) else {
-                break;
-            };
-            records.extend(record);
-            taken += len;
+/// The pipelined writes of one connection.
+#[derive(Default)]
+pub(in crate::control) struct Pipeline {
+    /// The core has refused the last write. Until it accepts one, a batch has a single request, or
+    /// each refusal would cost the decoding of all requests behind it.
+    is_refused: bool,
+}
+
+impl Pipeline {
+    /// Writes the first requests of `input` that are for one type of a program's. Returns the bytes
+    /// that they had.
+    pub(in crate::control) fn answer_sets(
+        &mut self,
+        cluster: &Cluster,
+        input: &[u8],
+        answers: &mut LineBuffer,
+    ) -> usize {
+        let batch_len = if self.is_refused { 1 } else { BATCH_MAX };
+        let Some((state_type, writes)) = decode_batch(cluster, input, batch_len) else {
+            return 0;
+        };
+
+        let requested = writes.len();
+        let mut records = Vec::with_capacity(requested);
+        let mut taken = 0;
+        cluster.driver().edit_records(|editor| {
+            for write in writes {
+                let written =
+                    editor.write(&state_type, write.key, write.value, None, write.options);
+                let Ok(record) = written else { break };
+                records.extend(record);
+                taken += write.len;
+            }
+        });
+        self.is_refused = records.len() < requested;
+
+        for record in &records {
+            answers.push_written(record);
         }
-    });
-    for record in &records {
-        answers.push_written(record);
+        taken
     }
-    taken
+}
+
+/// Decodes up to `max` requests at the start of `input`, as long as they have the same type.
+fn decode_batch<'a>(
+    cluster: &Cluster,
+    input: &'a [u8],
+    max: usize,
+) -> Option<(StateType, Vec<PlainWrite<'a>>)> {
+    let text = str::from_utf8(input).or_else(|fault| str::from_utf8(&input[..fault.valid_up_to()]));
+    let lines = text.ok()?.split_inclusive('\n').take(max);
+    let mut writes = lines.map_while(PlainWrite::of).peekable();
+
+    let state_type = plain_type(cluster, writes.peek()?)?;
+    let writes = writes
+        .take_while(|write| write.state_type == state_type.as_str())
+        .collect();
+    Some((state_type, writes))
 }
 
 fn plain_type(cluster: &Cluster, first: &PlainWrite<'_>) -> Option<StateType> {
@@ -106,4 +122,29 @@ fn plain_type(cluster: &Cluster, first: &PlainWrite<'_>) -> Option<StateType> {
         .checked(named(cluster, first.state_type), first.key.into(), &())
         .ok()?;
     (!of.is_reserved()).then_some(of)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Config;
+
+    #[test]
+    fn a_refused_write_costs_no_decoding_of_the_requests_behind_it() {
+        let stopped = Cluster::new(Config::default()).unwrap();
+        let request = "{\"command\":\"set\",\"state_type\":\"t\",\"key\":\"k\",\"value\":1}\n";
+        let mut pipeline = Pipeline::default();
+        let mut allocations = |count: usize| {
+            let input = request.repeat(count);
+            let mut answers = LineBuffer::default();
+            let memory = allocation_counter::measure(|| {
+                let taken = pipeline.answer_sets(&stopped, input.as_bytes(), &mut answers);
+                assert_eq!(taken, 0);
+            });
+            memory.count_total
+        };
+
+        let alone = allocations(1);
+        assert!(allocations(BATCH_MAX) <= alone);
+    }
 }

@@ -39,7 +39,7 @@ use crate::{
     types::error::OneLine,
     util::{files, task::boxed},
 };
-use crate::{control::handlers::pipelined::answer_sets, util::clock};
+use crate::{control::handlers::pipelined::Pipeline, util::clock};
 
 const CLIENTS_MAX: usize = 64;
 /// Readers are counted apart, so that they cannot lock the owner out.
@@ -351,6 +351,7 @@ async fn serve_client(
     service: &Service,
 ) -> io::Result<()> {
     let mut state = ClientState::default();
+    let mut pipeline = Pipeline::default();
     let mut stopped = std::pin::pin!(service.stopped());
     loop {
         let end = clock::monotonic() + REQUEST_WITHIN;
@@ -359,11 +360,9 @@ async fn serve_client(
             () = &mut stopped => return Ok(()),
         }
         if access == ClientAccess::Full
-            && for_operator(
-                client.answer_arrived(|input, answers| {
-                    answer_sets(service.cluster(), input, answers)
-                }),
-            )
+            && for_operator(client.answer_arrived(|input, answers| {
+                pipeline.answer_sets(service.cluster(), input, answers)
+            }))
             .await?
         {
             yield_now().await; // a flood must not keep other clients waiting
