@@ -14,11 +14,12 @@ impl Cluster {
     /// spread too.
     ///
     /// The first call decodes the stored entries before it returns, so open a large map before the
-    /// start. The map stays open for as long as the cluster exists, so further calls are cheap. It
+    /// start. A map with entries stays open for as long as the cluster exists, so further calls are
+    /// cheap. One without entries and handles is closed once 16 newer maps are in that state. A map
     /// does not keep the node alive.
     ///
-    /// The values of all maps are decoded on one background thread, or on the runtime as long as
-    /// decoding is quick. So `T` must not block in its `Deserialize` or `Drop`.
+    /// The values of all maps are decoded on one background thread. So a `T` that blocks in its
+    /// `Deserialize` or `Drop` delays the other maps.
     ///
     /// # Errors
     /// - [`Error::InvalidStateType`] unless the name has 1 to 64 bytes without control characters.

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use serde::Serialize;
 
 use super::{Cluster, check_type};
+use crate::driver::Confirmation;
 use crate::{
     Error, Holders, Options, Spread, StateProvider, StateStream, StateType, SyncableState, Value,
     WriteOptions, driver::Core, types::drain_key, wire::limits,
@@ -138,7 +139,9 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails like [`broadcast`](Self::broadcast). Returns [`Error::NotRunning`] if the node is not
-    /// running or stops during the wait. In the second case, the record has been written.
+    /// running or stops during the wait. In the second case, the record has been written. It has
+    /// also been written after [`Error::TooManyConfirmations`], which is returned immediately while
+    /// 1,024 confirmations are running.
     ///
     /// # Examples
     /// ```
@@ -166,23 +169,39 @@ impl Cluster {
         limit: Duration,
     ) -> Result<Spread, Error> {
         let (state_type, key, value) = self.checked(state_type.into(), key.into(), value)?;
-        self.write_checked(&state_type, &key, value, Options::default())?
-            .ok_or(Error::NotRunning)?;
-        self.driver()
-            .holders(&state_type, &key, limit)
-            .await
-            .map(Spread::from)
+        let (_, confirmation) = self.write_confirmed(&state_type, &key, value, limit)?;
+        confirmation.holders_of_record().await.map(Spread::from)
+    }
+
+    /// Writes a record as `write_checked` does, and starts its confirmation.
+    pub(crate) fn write_confirmed(
+        &self,
+        state_type: &StateType,
+        key: &str,
+        value: Value,
+        limit: Duration,
+    ) -> Result<(SyncableState, Confirmation<'_>), Error> {
+        let mut missed = None;
+        let written = self
+            .driver()
+            .write_and_confirm(state_type, key, limit, |protocol, now| {
+                missed = protocol.other_kind(state_type);
+                protocol.broadcast(state_type, key, value, Options::default(), now)
+            });
+        self.warn_of_kind(missed);
+        written
     }
 
     /// Asks every alive node that shares the type whether it stores the record under `key`, until
     /// all do or `limit` is over. For a per-node type this means the local node's record.
     ///
     /// If the record was removed, the nodes that confirm the removal lack it, and the others count
-    /// as silent. If this node knows nothing of the key, it asks nobody, and reports that all lack
-    /// it.
+    /// as silent. If this node knows nothing of the key, it cannot ask. It then reports
+    /// immediately that it lacks the record itself, and that the others are silent.
     ///
     /// # Errors
     /// - [`Error::NotRunning`] if the node is not running or stops during the wait.
+    /// - [`Error::TooManyConfirmations`] while 1,024 confirmations are running.
     /// - The errors of [`remove`](Self::remove), except `Forbidden`.
     ///
     /// # Examples
@@ -214,7 +233,9 @@ impl Cluster {
         let key = key.as_ref();
         self.check_key(&state_type, key)?;
         self.check_kind_of_record(&state_type, key)?;
-        self.driver().holders(&state_type, key, limit).await
+
+        let confirmation = self.driver().confirm(&state_type, key, limit)?;
+        confirmation.holders_of_record().await
     }
 
     /// Writes a batch of records with the versions that they carry. Returns how many were accepted,

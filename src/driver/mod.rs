@@ -41,7 +41,10 @@ mod yielding;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, RwLock, atomic::AtomicUsize},
+    sync::{
+        Arc, Mutex, RwLock,
+        atomic::{AtomicBool, AtomicUsize},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -67,14 +70,14 @@ pub(crate) use self::{
     delivery::{
         change_queue::TableInput,
         events::{Listening, Publishable, Subscribers},
-        map_queue::{MapInput, MapQueue, MapReader},
+        map_queue::{MapInput, MapQueue, MapReader, QueuedBatch},
         threads::Threads,
     },
     lifecycle::{
         participant::{DutyReply, ParticipantDuties, ParticipantDuty},
         transitions::Transition,
     },
-    running::Fallback,
+    running::{Fallback, confirmations::Confirmation},
     table_access::{MemberValues, RecordEditor},
     table_types::{ANY_RECORD, RecordCheck},
     yielding::StreamTurn,
@@ -90,7 +93,7 @@ pub use self::{
 /// The core's types, for `Cluster` and the maps. Tables use `table_access`.
 pub(crate) use crate::proto::{
     Presence, Protocol as Core,
-    store::{MapBatch, SendLane, is_worth_prolonging},
+    store::{SendLane, is_worth_prolonging},
 };
 use crate::{
     ClusterEvent, Config, Error, Identity, Membership, NodeId, NodeInfo, NodeStatus, StateType,
@@ -223,6 +226,11 @@ impl Driver {
         self.lifecycle.status()
     }
 
+    /// Returns a flag that says whether the status is `Running`, for callers that take no lock.
+    pub(crate) fn running_flag(&self) -> Arc<AtomicBool> {
+        self.lifecycle.running_flag()
+    }
+
     pub(crate) fn is_enabled(&self) -> bool {
         self.setup().config.enabled
     }
@@ -301,11 +309,16 @@ impl Driver {
 
     /// Gives the core a command; `None` if the node does not run.
     pub(crate) fn command<R>(&self, command: impl FnOnce(&mut Protocol, Now) -> R) -> Option<R> {
+        self.run_for_command()?.command(command)
+    }
+
+    /// Like `run`, for a command that may take a version.
+    fn run_for_command(&self) -> Option<Arc<Running>> {
         #[cfg(feature = "testing")]
         if let Some(clocks) = &self.test_clocks {
             clocks.advance();
         }
-        self.run()?.command(command)
+        self.run()
     }
 
     pub(crate) fn next_version(&self) -> u64 {

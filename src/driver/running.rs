@@ -6,6 +6,7 @@
 //! cluster.
 
 pub(super) mod admission;
+pub(super) mod confirmations;
 mod identity_change;
 mod open;
 mod outputs;
@@ -20,7 +21,6 @@ use std::{
         Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64},
     },
-    time::Duration,
 };
 
 use tokio::{
@@ -31,7 +31,7 @@ use tokio::{
 };
 
 use crate::{
-    Holders, NodeId, StateType,
+    Holders, NodeId,
     driver::{
         Driver, Presence,
         core_clock::CoreClock,
@@ -136,9 +136,6 @@ struct Core {
     last_ticket: u64,
     /// A hand-over is in progress, so commands would be lost.
     is_sealed: bool,
-    /// The present step takes a peer's message. Its task holds no other lock, so it may serve the
-    /// maps afterwards.
-    is_receiving: bool,
     /// The peak length of each protocol queue since the last report.
     #[cfg(feature = "metrics")]
     longest: [usize; crate::proto::QUEUES],
@@ -212,7 +209,6 @@ impl Running {
         let result = input(core, now);
         self.feed_key(&mut core.protocol, now);
         let lines = self.settle(core);
-        core.is_receiving = false;
         #[cfg(feature = "metrics")]
         core.note_queues();
         #[cfg(feature = "metrics")]
@@ -244,28 +240,6 @@ impl Running {
             (id, presence, since)
         };
         Some(presences.map(since).collect())
-    }
-
-    /// Asks which nodes store the last write to a key. The answer arrives within `limit`, unless
-    /// the run ends. Also returns whether that write is a tombstone.
-    pub(super) fn confirm(
-        &self,
-        state_type: &StateType,
-        key: &str,
-        limit: Duration,
-    ) -> Option<(oneshot::Receiver<Holders>, bool)> {
-        let (send, receive) = oneshot::channel();
-        let confirm = |core: &mut Core, now| {
-            core.last_ticket += 1;
-            core.tickets.insert(core.last_ticket, send);
-            core.protocol
-                .confirm(state_type, key, limit, core.last_ticket, now);
-            core.protocol
-                .last_write(state_type, key)
-                .is_some_and(|last| last.deleted)
-        };
-        let is_removal = self.step_if(|_| true, confirm)?;
-        Some((receive, is_removal))
     }
 
     pub(super) fn waiting(&self) -> watch::Receiver<u64> {
@@ -310,14 +284,8 @@ impl Running {
     )]
     pub(super) fn take(&self, way: &'static str, input: impl FnOnce(&mut Protocol, Now)) -> u64 {
         #[cfg(feature = "metrics")]
-        let mut took = Duration::ZERO;
-        let receive = |Core {
-                           protocol,
-                           is_receiving,
-                           ..
-                       }: &mut Core,
-                       now| {
-            *is_receiving = true;
+        let mut took = std::time::Duration::ZERO;
+        let receive = |Core { protocol, .. }: &mut Core, now| {
             #[cfg(feature = "metrics")]
             let begun = clock::monotonic();
             let before = protocol.records_taken();

@@ -102,18 +102,6 @@ impl Driver {
         }
     }
 
-    /// Runs a task to its end on the node's runtime, or here if the node is not running.
-    #[cfg(all(feature = "control", unix))]
-    pub(crate) async fn on_node_runtime<T: Send + 'static>(
-        &self,
-        task: impl Future<Output = T> + Send + 'static,
-    ) -> Result<T, Error> {
-        let Some(runtime) = self.run().map(|run| run.runtime.clone()) else {
-            return Ok(task.await);
-        };
-        runtime.spawn(task).await.map_err(|_| Error::NotRunning)
-    }
-
     pub(crate) async fn join(&self, seeds: Vec<Seed>) -> Result<usize, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
         let runtime = run.runtime.clone();

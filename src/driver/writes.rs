@@ -1,4 +1,4 @@
-//! Writes that take several steps of the core: large batches, flushed batches and confirmed writes.
+//! Writes that take several steps of the core: large batches and flushed batches.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,7 @@ use std::{
 use tokio::task::yield_now;
 
 use crate::{
-    Error, Holders, Spread, StateType, SyncableState,
+    Error, SyncableState,
     driver::Driver,
     proto::{Now, Protocol},
 };
@@ -67,47 +67,6 @@ impl Driver {
             return Some(Ok(0)); // the type is not shared
         }
         self.step_of_batch(|protocol, now| protocol.broadcast_many(records, now))
-    }
-
-    /// Asks which nodes store the record under `key`.
-    pub(crate) async fn holders(
-        &self,
-        state_type: &StateType,
-        key: &str,
-        limit: Duration,
-    ) -> Result<Holders, Error> {
-        let (holders, is_removal) = self.holders_of_last_write(state_type, key, limit).await?;
-        if !is_removal {
-            return Ok(holders);
-        }
-        // Only a node with the tombstone is known to lack the record.
-        let Spread { reached, missing } = holders.into();
-        Ok(Holders {
-            lacking: reached,
-            silent: missing,
-            ..Holders::default()
-        })
-    }
-
-    /// Asks which nodes store the record or the tombstone under `key`. Also returns whether it is a
-    /// tombstone.
-    pub(crate) async fn holders_of_last_write(
-        &self,
-        state_type: &StateType,
-        key: &str,
-        limit: Duration,
-    ) -> Result<(Holders, bool), Error> {
-        let run = self.run().ok_or(Error::NotRunning)?;
-        let (holders, is_removal) = run
-            .confirm(state_type, key, limit)
-            .ok_or(Error::NotRunning)?;
-        let run_id = run.run_id;
-        drop(run); // do not keep it alive while waiting
-        tokio::select! {
-            biased;
-            holders = holders => Ok((holders.map_err(|_| Error::NotRunning)?, is_removal)),
-            () = self.lifecycle.stopping(run_id) => Err(Error::NotRunning),
-        }
     }
 
     /// Writes records as the outbox has room for them, and waits until they have left it.

@@ -5,7 +5,7 @@ use std::{fmt, pin::Pin, sync::Arc};
 
 use futures_core::Stream;
 
-use super::{entries::MapEntries, replica::Replica};
+use super::{entries::MapEntries, replica::ReplicaHandle};
 use crate::driver::StreamTurn;
 
 /// A stream of a map's present entries, followed by its changes.
@@ -16,17 +16,17 @@ use crate::driver::StreamTurn;
 /// dropped.
 #[must_use = "streams do nothing unless polled"]
 pub struct MapChanges<V> {
-    replica: Arc<Replica>,
+    replica: ReplicaHandle,
     entries: Arc<MapEntries<V>>,
     id: u64,
     turn: StreamTurn,
 }
 
 impl<V> MapChanges<V> {
-    pub(super) fn new(replica: &Arc<Replica>, entries: &Arc<MapEntries<V>>) -> Self {
+    pub(super) fn new(replica: &ReplicaHandle, entries: &Arc<MapEntries<V>>) -> Self {
         replica.expire_local();
         Self {
-            replica: Arc::clone(replica),
+            replica: replica.clone(),
             entries: Arc::clone(entries),
             id: entries.add_stream(),
             turn: StreamTurn::default(),

@@ -43,6 +43,8 @@ pub(super) trait TypedEntries: Any + Send + Sync {
     /// Shows and hides entries by the present members.
     fn follow_members(&self) {}
     fn unreadable(&self) -> usize;
+    /// Whether there is no entry, not even a hidden or unreadable one.
+    fn is_empty(&self) -> bool;
     /// Ends each stream once it is drained.
     fn close(&self);
 }
@@ -58,6 +60,8 @@ pub(super) struct MapEntries<V> {
 #[derive(Default)]
 struct Streams {
     by_id: SmallMap<u64, Unreported>,
+    /// The number of rows that have a value, which `Rows` can only tell by locking every shard.
+    entries: usize,
     last_id: u64,
     is_closed: bool,
 }
@@ -102,6 +106,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for MapEntries<T>
 
     fn unreadable(&self) -> usize {
         self.unreadable_count()
+    }
+
+    fn is_empty(&self) -> bool {
+        lock(&self.streams).entries == 0 && self.unreadable_count() == 0
     }
 
     fn close(&self) {
@@ -149,7 +157,10 @@ impl<V> MapEntries<V> {
         if !self.rows.swap_if_later(key, &mut row, source) {
             return row.value;
         }
+
         let was_present = row.value.is_some();
+        streams.entries += usize::from(is_present);
+        streams.entries -= usize::from(was_present);
         self.count_unreadable(row.is_unreadable(), is_unreadable);
         for stream in streams.by_id.values_mut() {
             let is_listed =

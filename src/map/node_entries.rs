@@ -201,6 +201,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
         self.shown.unreadable_count()
     }
 
+    fn is_empty(&self) -> bool {
+        lock(&self.writers).rows.is_empty()
+    }
+
     fn close(&self) {
         self.shown.end_streams();
     }

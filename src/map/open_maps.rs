@@ -1,25 +1,36 @@
-//! The maps of one node, and their common thread. A map stays open, so opening its name again
-//! decodes nothing.
+//! The maps of one node, and their common thread. A map with entries stays open, so opening its
+//! name again decodes nothing. An *idle* map, which has neither entries nor handles, is closed.
 
 use std::any::{Any, TypeId};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, RwLock};
 
 use super::link::{FeedLink, FeedThread, NextTurn};
 use super::{
     entries::TypedEntries,
-    replica::{Replica, check_kind},
+    replica::{Replica, ReplicaHandle, check_kind},
 };
 use crate::driver::Driver;
 use crate::util::sync::{lock, read, write};
 use crate::{Error, StateType, util::small_map::SmallMap};
 
+/// The idle maps that stay open, for a program that opens an empty map for each request. Each has
+/// about 25 kB, and costs every write a comparison.
+const IDLE_MAX: usize = 16;
+
 /// The maps by name and by the program's type.
-type Replicas = RwLock<SmallMap<(StateType, TypeId), Arc<Replica>>>;
+type Replicas = SmallMap<(StateType, TypeId), OpenMap>;
+
+struct OpenMap {
+    replica: Arc<Replica>,
+    /// Higher than the numbers of the maps that were opened earlier.
+    number: u64,
+}
 
 #[derive(Default)]
 pub(crate) struct OpenMaps {
-    replicas: Arc<Replicas>,
+    replicas: Arc<RwLock<Replicas>>,
     /// The link to the thread, which the first map starts.
     link: Mutex<Option<Arc<FeedLink>>>,
 }
@@ -30,7 +41,7 @@ impl OpenMaps {
         driver: &Arc<Driver>,
         of: StateType,
         empty: impl Fn() -> E,
-    ) -> Result<(Arc<Replica>, Arc<E>), Error> {
+    ) -> Result<(ReplicaHandle, Arc<E>), Error> {
         let replica = self.find_or_add(driver, (of, TypeId::of::<E>()), &|| Arc::new(empty()))?;
         replica.fill(driver);
         let entries: Arc<dyn Any + Send + Sync> = replica.entries().clone();
@@ -47,7 +58,7 @@ impl OpenMaps {
         let maps = read(&self.replicas);
         let found = maps
             .iter()
-            .find(|((of, _), map)| of.as_str() == name && map.is_in_use());
+            .find(|((of, _), map)| of.as_str() == name && map.replica.is_in_use());
         found.map(|((of, _), _)| of.clone())
     }
 
@@ -56,17 +67,27 @@ impl OpenMaps {
         driver: &Arc<Driver>,
         id: (StateType, TypeId),
         empty: &dyn Fn() -> Arc<dyn TypedEntries>,
-    ) -> Result<Arc<Replica>, Error> {
+    ) -> Result<ReplicaHandle, Error> {
+        // A handle is made under the lock, so that its map is not closed meanwhile.
         if let Some(open) = read(&self.replicas).get(&id) {
-            return Ok(Arc::clone(open));
+            return Ok(ReplicaHandle::new(&open.replica));
         }
+
         let of = id.0.clone();
         driver.read_core(|core| check_kind(core, &of)).transpose()?;
         let link = self.start_thread(driver)?;
+
         let mut replicas = write(&self.replicas);
-        Ok(Arc::clone(replicas.entry(id).or_insert_with(|| {
-            Replica::new(driver, link, of, empty())
-        })))
+        let last = replicas.values().map(|open| open.number).max();
+        let open = replicas.entry(id).or_insert_with(|| OpenMap {
+            replica: Replica::new(driver, link, of, empty()),
+            number: last.map_or(0, |last| last + 1),
+        });
+        let handle = ReplicaHandle::new(&open.replica);
+
+        // The thread does this too, but a node that was never started has none.
+        close_idle(driver, &mut replicas);
+        Ok(handle)
     }
 
     fn start_thread(&self, driver: &Arc<Driver>) -> Result<Arc<FeedLink>, Error> {
@@ -91,24 +112,52 @@ impl Drop for OpenMaps {
             link.close();
         }
         let replicas = std::mem::take(&mut *write(&self.replicas));
-        for replica in replicas.values() {
-            replica.entries().close();
+        for open in replicas.values() {
+            open.replica.entries().close();
         }
     }
 }
 
+/// Closes the idle maps, except for the newest `IDLE_MAX`.
+fn close_idle(driver: &Driver, replicas: &mut Replicas) {
+    let idle: BTreeSet<_> = replicas
+        .values()
+        .filter(|open| open.replica.is_idle())
+        .map(|open| open.number)
+        .collect();
+    let Some(&last_closed) = idle.iter().nth_back(IDLE_MAX) else {
+        return;
+    };
+
+    replicas.retain(|_, open| {
+        let stays = open.number > last_closed || !idle.contains(&open.number);
+        if !stays {
+            open.replica.close(driver);
+        }
+        stays
+    });
+}
+
 /// Serves the maps in turn, until none has work.
-fn work(link: &FeedLink, replicas: &Replicas, cx: &std::task::Context<'_>) -> NextTurn {
+fn work(link: &FeedLink, open: &RwLock<Replicas>, cx: &std::task::Context<'_>) -> NextTurn {
     link.set_waker(cx);
     while !link.is_closed()
         && let Some(driver) = link.driver()
     {
         // A decoder runs without this lock.
-        let replicas: Vec<_> = read(replicas).values().cloned().collect();
+        let replicas: Vec<_> = read(open)
+            .values()
+            .map(|open| Arc::clone(&open.replica))
+            .collect();
         let due = replicas
             .iter()
             .filter_map(|replica| replica.work(&driver))
             .min();
+
+        if replicas.iter().filter(|replica| replica.is_idle()).count() > IDLE_MAX {
+            close_idle(&driver, &mut write(open));
+        }
+
         let rest = due.map(|due| due.saturating_sub(link.now()));
         if rest.is_none_or(|rest| !rest.is_zero()) {
             return ControlFlow::Continue(rest);

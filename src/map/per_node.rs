@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::node_entries::{ByNode, NodeEntries};
-use super::{MapChanges, OpenMaps, replica::Replica, rows::Rows};
+use super::{MapChanges, OpenMaps, replica::ReplicaHandle, rows::Rows};
 use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 
 /// A map in which each node has its own value under a key.
@@ -38,7 +38,7 @@ use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 /// # Ok::<(), phalanx::Error>(())
 /// ```
 pub struct NodeMap<T> {
-    replica: Arc<Replica>,
+    replica: ReplicaHandle,
     typed: Arc<NodeEntries<T>>,
 }
 
@@ -159,7 +159,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
 impl<T> Clone for NodeMap<T> {
     fn clone(&self) -> Self {
         Self {
-            replica: Arc::clone(&self.replica),
+            replica: self.replica.clone(),
             typed: Arc::clone(&self.typed),
         }
     }

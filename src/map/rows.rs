@@ -7,6 +7,7 @@ use std::{any::Any, collections::BTreeMap, num::NonZeroU64};
 use hashbrown::HashTable;
 use smol_str::SmolStr;
 
+use super::link::Moment;
 use super::sharded::{Sharded, shard_number};
 use crate::util::sync::{read, write};
 
@@ -18,6 +19,25 @@ pub(super) struct MapRow<V: ?Sized> {
     pub(super) hash: Option<NonZeroU64>,
     /// `None` also if the value does not decode.
     pub(super) value: Option<Arc<V>>,
+    /// The time at which the store will end the record.
+    pub(super) expiry: Expiry,
+}
+
+/// A `Moment` or none, in eight bytes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Expiry(u64);
+
+impl Expiry {
+    pub(super) const NEVER: Self = Self(u64::MAX);
+
+    pub(super) fn at(moment: Moment) -> Self {
+        u64::try_from(moment.as_micros()).map_or(Self::NEVER, Self)
+    }
+
+    #[inline]
+    pub(super) fn moment(self) -> Option<Moment> {
+        (self != Self::NEVER).then(|| Moment::from_micros(self.0))
+    }
 }
 
 /// The way by which a change has reached a map.
@@ -35,6 +55,7 @@ impl<V: ?Sized> MapRow<V> {
             number,
             hash: None,
             value: None,
+            expiry: Expiry::NEVER,
         }
     }
 
@@ -53,6 +74,7 @@ impl<V: ?Sized> MapRow<V> {
             && source == RowSource::Queue;
         if is_repeated {
             self.number = other.number;
+            self.expiry = other.expiry;
         } else {
             std::mem::swap(self, other);
         }
@@ -74,6 +96,7 @@ impl MapRow<dyn Any + Send + Sync> {
             number: self.number,
             hash: self.hash,
             value,
+            expiry: self.expiry,
         }
     }
 }
@@ -85,6 +108,7 @@ pub(super) struct Rows<V>(Sharded<RwLock<RowShard<V>>>);
 struct RowShard<V> {
     index: HashTable<IndexedValue<V>>,
     heads: Vec<RowHead>,
+    expiries: Expiries,
     /// Invariant: the number of rows that have a value.
     shown: usize,
 }
@@ -103,6 +127,34 @@ struct RowHead {
     hash: Option<NonZeroU64>,
 }
 
+/// The expiries of a shard's rows, by the places of their heads. The rows beyond its end have none,
+/// so a map of permanent entries needs no memory for them.
+#[derive(Default)]
+struct Expiries(Vec<Expiry>);
+
+impl Expiries {
+    #[inline]
+    fn get(&self, place: usize) -> Expiry {
+        self.0.get(place).copied().unwrap_or(Expiry::NEVER)
+    }
+
+    #[inline]
+    fn set(&mut self, place: usize, expiry: Expiry) {
+        if let Some(stored) = self.0.get_mut(place) {
+            *stored = expiry;
+        } else if expiry != Expiry::NEVER {
+            self.0.resize(place, Expiry::NEVER);
+            self.0.push(expiry);
+        }
+    }
+
+    /// Moves the expiry of the last row into the place of a removed one.
+    fn swap_remove(&mut self, place: usize, last: usize) {
+        self.set(place, self.get(last));
+        self.0.truncate(last);
+    }
+}
+
 impl<V> Default for Rows<V> {
     fn default() -> Self {
         Self(Sharded::default())
@@ -114,6 +166,7 @@ impl<V> Default for RowShard<V> {
         Self {
             index: HashTable::new(),
             heads: Vec::new(),
+            expiries: Expiries::default(),
             shown: 0,
         }
     }
@@ -131,26 +184,40 @@ impl<V> Rows<V> {
         read(shard).value(hash, key).is_some()
     }
 
+    /// Whether a key has a value, and the expiry of its record.
+    #[inline]
+    pub(super) fn presence(&self, key: &str) -> (bool, Expiry) {
+        let (hash, shard) = self.0.place(key);
+        let shard = read(shard);
+        shard.find(hash, key).map_or((false, Expiry::NEVER), |row| {
+            (row.value.is_some(), shard.expiries.get(row.place as usize))
+        })
+    }
+
     /// Like `MapRow::swap_if_later`, for the row of a key.
     pub(super) fn swap_if_later(&self, key: &str, row: &mut MapRow<V>, source: RowSource) -> bool {
         let (hash, shard) = self.0.place(key);
         let shard = &mut *write(shard);
         let stays = row.stays(source);
-        let (head, indexed) = shard.find_or_add(hash, key);
+        let (head, indexed, expiries) = shard.find_or_add(hash, key);
         let place = indexed.place as usize;
         let mut stored = MapRow {
             number: head.number,
             hash: head.hash,
             value: indexed.value.take(),
+            expiry: expiries.get(place),
         };
+
         let is_swapped = stored.swap_if_later(row, source);
         let is_shown = stored.value.is_some();
         head.number = stored.number;
         head.hash = stored.hash;
         indexed.value = stored.value;
+        expiries.set(place, stored.expiry);
         if !is_swapped {
             return false;
         }
+
         shard.shown += usize::from(is_shown);
         shard.shown -= usize::from(row.value.is_some());
         if !stays {
@@ -196,15 +263,17 @@ impl<V> Rows<V> {
 impl<V> RowShard<V> {
     #[inline]
     fn value(&self, hash: u64, key: &str) -> Option<&Arc<V>> {
+        self.find(hash, key)?.value.as_ref()
+    }
+
+    #[inline]
+    fn find(&self, hash: u64, key: &str) -> Option<&IndexedValue<V>> {
         let has_key = |indexed: &IndexedValue<V>| {
             // Fetches the value beside the key, so that the two misses of the cache overlap.
             std::hint::black_box(indexed.value.as_ref().map(Arc::strong_count));
             self.heads[indexed.place as usize].key.as_str() == key
         };
-        self.index
-            .find(doubled(hash as u32), has_key)?
-            .value
-            .as_ref()
+        self.index.find(doubled(hash as u32), has_key)
     }
 
     fn copy(&self) -> Vec<(SmolStr, Arc<V>)> {
@@ -216,7 +285,11 @@ impl<V> RowShard<V> {
     }
 
     /// The parts of a key's row, which is empty if it is new.
-    fn find_or_add(&mut self, hash: u64, key: &str) -> (&mut RowHead, &mut IndexedValue<V>) {
+    fn find_or_add(
+        &mut self,
+        hash: u64,
+        key: &str,
+    ) -> (&mut RowHead, &mut IndexedValue<V>, &mut Expiries) {
         let half = hash as u32;
         let has_key = |it: &IndexedValue<V>| {
             it.half == half && self.heads[it.place as usize].key.as_str() == key
@@ -238,7 +311,8 @@ impl<V> RowShard<V> {
                 hash: None,
             });
         }
-        (&mut self.heads[indexed.place as usize], indexed)
+        let head = &mut self.heads[indexed.place as usize];
+        (head, indexed, &mut self.expiries)
     }
 
     /// Removes a row, and moves the last head into its place.
@@ -246,6 +320,7 @@ impl<V> RowShard<V> {
         let hash_of = |head: &RowHead| doubled(hash_of(&head.key) as u32);
         let removed = self.heads.swap_remove(place);
         let len = self.heads.len();
+        self.expiries.swap_remove(place, len);
         if let Ok(entry) = self
             .index
             .find_entry(hash_of(&removed), |it| it.place as usize == place)
@@ -261,6 +336,7 @@ impl<V> RowShard<V> {
         }
         if len < self.heads.capacity() / 8 {
             self.heads.shrink_to(2 * len);
+            self.expiries.0.shrink_to(2 * len);
             self.index.shrink_to(2 * len, |it| doubled(it.half));
         }
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{MapChanges, OpenMaps, entries::MapEntries, replica::Replica, rows::Rows};
+use super::{MapChanges, OpenMaps, entries::MapEntries, replica::ReplicaHandle, rows::Rows};
 use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 
 /// A map from strings to `T` that all nodes share.
@@ -38,7 +38,7 @@ use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Map<T> {
-    replica: Arc<Replica>,
+    replica: ReplicaHandle,
     entries: Arc<MapEntries<T>>,
 }
 
@@ -164,8 +164,10 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// after the write.
     ///
     /// # Errors
-    /// Fails like [`insert`](Self::insert). It also returns [`Error::NotRunning`] if the node stops
-    /// during the wait, in which case the entry has been written.
+    /// Fails like [`insert`](Self::insert). After two further errors, the entry has been written:
+    ///
+    /// - [`Error::TooManyConfirmations`], immediately, while 1,024 confirmations are running.
+    /// - [`Error::NotRunning`] if the node stops during the wait.
     pub async fn insert_confirmed(
         &self,
         key: &str,
@@ -179,16 +181,16 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// Gives an entry `ttl` to live from now, for a sliding expiry. Returns whether this node has
     /// the entry.
     ///
-    /// It writes nothing while over half of `ttl` is left, so every request may call it. An entry
-    /// thus expires between half and all of `ttl` after the last call. An entry without a time to
-    /// live stays permanent.
+    /// While over half of `ttl` is left, it writes nothing and does not wait for the protocol, so
+    /// every request may call it. An entry thus expires between half and all of `ttl` after the
+    /// last call. An entry without a time to live stays permanent.
     ///
     /// Unlike an insert, this loses to a removal or a newer value that has not arrived here yet. A
     /// removal is remembered until ten minutes after the entry would have expired. A node that is
     /// cut off for longer, and goes on prolonging the entry, brings it back.
     ///
     /// # Errors
-    /// Fails like [`remove`](Self::remove).
+    /// Returns the errors of [`insert`](Self::insert) that are not about the value.
     ///
     /// # Examples
     /// ```
@@ -204,8 +206,9 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn touch(&self, key: &str, ttl: Duration) -> Result<bool, Error> {
-        self.replica.touch(key, ttl)?;
-        Ok(self.contains_key(key))
+        let (is_present, expiry) = self.rows().presence(key);
+        self.replica.touch(key, expiry, ttl)?;
+        Ok(is_present)
     }
 
     /// Removes a key on all nodes. The removal also wins over an earlier write that has not arrived
@@ -214,10 +217,12 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// For that, each call writes a tombstone, which costs every node a record without a value. If
     /// the entry had a time to live, the tombstone is dropped ten minutes after the entry would
     /// have expired. The tombstone of a permanent or absent key lasts for `tombstone-ttl-ms`, a day
-    /// by default. So do not call this for every key that a visitor names.
+    /// by default. So do not call this for every key that a visitor names. A repeated removal keeps
+    /// the earlier tombstone's time, or ten minutes if that is longer.
     ///
     /// # Errors
-    /// Returns the errors of [`insert`](Self::insert) that are not about the value.
+    /// Returns the errors of [`insert`](Self::insert) that are not about the value. It returns
+    /// [`Error::Overloaded`] only for a key of which this node has neither entry nor tombstone.
     pub fn remove(&self, key: &str) -> Result<(), Error> {
         self.replica.remove(key)
     }
@@ -227,8 +232,10 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// still have the entry. A timeout is not an error.
     ///
     /// # Errors
-    /// Fails like [`remove`](Self::remove). It also returns [`Error::NotRunning`] if the node stops
-    /// during the wait, in which case the removal has been written.
+    /// Fails like [`remove`](Self::remove). After two further errors, the removal has been written:
+    ///
+    /// - [`Error::TooManyConfirmations`], immediately, while 1,024 confirmations are running.
+    /// - [`Error::NotRunning`] if the node stops during the wait.
     pub async fn remove_confirmed(&self, key: &str, limit: Duration) -> Result<Spread, Error> {
         self.remove(key)?;
         self.replica.confirm(key, limit).await
@@ -247,7 +254,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
 impl<T> Clone for Map<T> {
     fn clone(&self) -> Self {
         Self {
-            replica: Arc::clone(&self.replica),
+            replica: self.replica.clone(),
             entries: Arc::clone(&self.entries),
         }
     }

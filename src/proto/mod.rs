@@ -273,7 +273,7 @@ impl Protocol {
         self.store
             .poll_journal()
             .map(Output::Mapped)
-            .or_else(|| self.cx.io.outputs.pop_front())
+            .or_else(|| self.cx.next_output())
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {

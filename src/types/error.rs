@@ -284,6 +284,16 @@ pub enum Error {
         /// The most bytes that may be queued.
         limit: usize,
     },
+    /// The node runs as many confirmations as it may. The call's write, if it has one, is stored
+    /// and spreads like any other.
+    #[error(
+        "{limit} confirmations are running, which is the limit; any write of this call is stored and spreads, but is not confirmed; wait for earlier calls to return, and try again"
+    )]
+    #[non_exhaustive]
+    TooManyConfirmations {
+        /// The maximum number of concurrent confirmations.
+        limit: usize,
+    },
     /// A [table](crate::lb) that is attached to this node cannot read the value. Nothing was
     /// written.
     #[error(

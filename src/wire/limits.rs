@@ -48,6 +48,9 @@ pub(crate) const PROOF_LEN_MAX: usize = 1_200;
 /// 16-byte serial numbers). A longer one does not fit a frame, and is sent in pieces.
 pub(crate) const LIST_LEN_MAX: usize = FRAME_LEN_MAX - 1024;
 
+/// The maximum number of confirmations that a node runs concurrently.
+pub(crate) const CONFIRMS_MAX: usize = 1_024;
+
 /// The terms of a token bucket. Reading pauses while a peer is over a budget. Datagrams have no
 /// flow control, so a lasting excess of them closes the connection.
 #[derive(Clone, Copy, Debug)]

@@ -148,6 +148,11 @@ async fn a_provider_gets_what_an_operator_writes_at_its_own_node() {
         weights.all() == [("web-1".into(), 5)].into()
     })
     .await;
+    ask(r#"{"command":"set","state_type":"weights","key":"web-1","value":6,"wait":5000}"#).await;
+    until("the confirmed write arrives", || {
+        weights.all() == [("web-1".into(), 6)].into()
+    })
+    .await;
     ask(r#"{"command":"remove","state_type":"weights","key":"web-1"}"#).await;
     until("the removal arrives", || weights.all().is_empty()).await;
     ask(r#"{"command":"drain","backend":"web-1"}"#).await;

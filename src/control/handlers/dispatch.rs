@@ -6,12 +6,13 @@ use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
 use super::{
-    apply, backends, limits, list_edits,
+    apply, backends, limits,
     roll::{self, ClaimedRoll},
+    set::set,
     watching::ClientWatch,
 };
 use crate::{
-    Cluster, Error, NodeId, NodeInfo, NodeStatus, Options, Spread, StateType, SyncableState,
+    Cluster, Error, NodeId, NodeInfo, NodeStatus, Options, StateType, SyncableState,
     control::{
         Reloaded, Service,
         messages::{
@@ -20,10 +21,10 @@ use crate::{
             json::{millis, moment, of_record, plain, readable_as},
             node_answers::{
                 EmptyAnswer, ExplainAnswer, InfoAnswer, JoinAnswer, LatencyList, MemberList,
-                MemberPart, NodeDescription, RecordRemoval, RecordRow, RecordWritten, ReloadAnswer,
-                ScanEnd, StatsAnswer, TypeList, TypeRow,
+                MemberPart, NodeDescription, RecordRemoval, RecordRow, ReloadAnswer, ScanEnd,
+                StatsAnswer, TypeList, TypeRow,
             },
-            protocol::{ApplyRequest, BACKENDS, Request},
+            protocol::{ApplyRequest, Request},
             refusal::{Refusal, failure, sent},
         },
         server::{
@@ -34,7 +35,6 @@ use crate::{
         sources,
         status::journal::OrderLine,
     },
-    types::built_in::BuiltIn,
 };
 
 /// Records buffered for a slow client before the table scan blocks. As JSON, a record can grow
@@ -345,98 +345,6 @@ fn adopt_orders(cluster: &Cluster, from: &str) -> Result<AdoptedOrders, Refusal>
     Ok(AdoptedOrders {
         count: cluster.adopt_orders(&NodeId::new(from)?)?,
     })
-}
-
-async fn set(
-    service: &Service,
-    state_type: &str,
-    key: String,
-    value: Value,
-    options: Options,
-    wait: Option<Duration>,
-) -> Result<RecordWritten, Refusal> {
-    if state_type == BACKENDS {
-        list_edits::check_room_for_record(service, &key, &value)?;
-    }
-    let cluster = service.cluster();
-    let state_type = named(cluster, state_type);
-    if wait.is_some() && options != Options::default() {
-        return Err(Refusal::Fault(
-            "wait cannot be combined with ttl or urgent".into(),
-        ));
-    }
-    // On the node's thread, the record and its poll leave in one packet. A table's own work stays
-    // off that thread.
-    let is_for_node = wait.is_some() && !state_type.is_reserved();
-    let writing = write_and_confirm(cluster.clone(), state_type, key, value, options, wait);
-    if is_for_node {
-        cluster.driver().on_node_runtime(writing).await?
-    } else {
-        writing.await
-    }
-}
-
-async fn write_and_confirm(
-    cluster: Cluster,
-    state_type: StateType,
-    key: String,
-    value: Value,
-    options: Options,
-    wait: Option<Duration>,
-) -> Result<RecordWritten, Refusal> {
-    let (record, warning) = write(&cluster, &state_type, &key, &value, options)?;
-    let mut answer = RecordWritten {
-        record: Some(of_record(&record)),
-        warning,
-        ..RecordWritten::default()
-    };
-    let Some(limit) = wait else { return Ok(answer) };
-    let holders = cluster.holders(&state_type, &key, limit).await.map_err(|error| {
-        format!("{state_type}/{key} was written, but its replication could not be confirmed: {error}")
-    })?;
-    answer.silent = Some(holders.silent.clone());
-    answer.second_hand = Some(holders.second_hand.clone());
-    let Spread { reached, missing } = holders.into();
-    answer.reached = Some(reached);
-    answer.missing = Some(missing);
-    Ok(answer)
-}
-
-/// Writes a record, and returns a warning with it if its table cannot read it.
-///
-/// The agent attaches tables unasked, so they must not refuse the records of scripts that use these
-/// types in their own way. Only an unreadable drain is refused: it would put a drained backend back
-/// to work.
-fn write(
-    cluster: &Cluster,
-    state_type: &StateType,
-    key: &str,
-    value: &Value,
-    options: Options,
-) -> Result<(SyncableState, Option<String>), Refusal> {
-    let mut warning = None;
-    let written = match cluster.broadcast_with(state_type, key, value, options) {
-        Err(Error::Unreadable {
-            fault, expected, ..
-        }) if *state_type != StateType::DRAIN => {
-            let reader = if state_type.as_str() == BuiltIn::Backend.name() {
-                "the shared list of backends"
-            } else {
-                "its table"
-            };
-            warning = Some(format!(
-                "the record is stored, but {reader} cannot read it ({fault}), so balancers treat it as removed; \
-                 if it is meant for them, write {expected}"
-            ));
-            crate::Value::encode(value)
-                .and_then(|value| cluster.write_checked(state_type, key, value, options))
-        }
-        Err(error @ Error::Unreadable { .. }) if !value.is_object() => {
-            return Err(format!("{error}; give one with --json").into());
-        }
-        written => written,
-    };
-    Ok((written?.ok_or(Error::NotRunning)?, warning))
 }
 
 /// Streams at most `limit` records; the last line says whether there are more.

@@ -11,5 +11,6 @@ mod list_edits;
 pub(super) mod list_plan;
 pub(super) mod pipelined;
 pub(super) mod roll;
+mod set;
 pub(super) mod targets;
 mod watching;

@@ -7,10 +7,10 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, RwLock, Weak};
 
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::Instant};
 
 use crate::StateType;
-use crate::driver::{Core, Driver, TableInput};
+use crate::driver::{Core, Driver, TableInput, core_clock::CoreClock};
 use crate::proto::store::{MapBatch, TypeSize};
 use crate::util::sync::{lock, read, write};
 
@@ -23,16 +23,13 @@ const RECORD_OVERHEAD: usize = 64;
 pub(crate) trait MapReader: Send + Sync {
     /// Wakes the map's thread. May be called under any lock.
     fn wake(&self);
-    /// Applies a few waiting changes on this thread, or else wakes the map's own. The caller holds
-    /// no lock.
-    fn catch_up(&self);
     /// The number of stored entries that do not decode. Takes no lock.
     #[cfg(feature = "metrics")]
     fn unreadable(&self) -> usize;
 }
 
 pub(crate) enum MapInput {
-    Changes(Arc<MapBatch>),
+    Changes(Arc<QueuedBatch>),
     /// Changes were dropped, or the map is new. No further ones come before `MapQueue::resume`.
     Lagged,
     /// The end of a page of the store, with the start of the next.
@@ -44,6 +41,19 @@ pub(crate) enum MapInput {
     Members,
     /// A barrier: the map drops it once it has all earlier changes.
     Mark(mpsc::Sender<()>),
+}
+
+/// A batch with the clock of its run.
+pub(crate) struct QueuedBatch {
+    pub(crate) batch: MapBatch,
+    clock: CoreClock,
+}
+
+impl QueuedBatch {
+    /// The expiry of a record; `None` if it has none, or one beyond the clock's range.
+    pub(crate) fn expiry(&self, index: usize) -> Option<Instant> {
+        self.clock.instant(self.batch.expiry(index)?)
+    }
 }
 
 pub(crate) struct MapQueue {
@@ -72,8 +82,11 @@ pub(crate) struct MapQueues(RwLock<Vec<Arc<MapQueue>>>);
 
 impl MapInput {
     fn size(&self) -> usize {
-        let Self::Changes(batch) = self else { return 0 };
-        batch.records.bytes() + batch.records.len() * RECORD_OVERHEAD
+        let Self::Changes(queued) = self else {
+            return 0;
+        };
+        let records = &queued.batch.records;
+        records.bytes() + records.len() * RECORD_OVERHEAD
     }
 }
 
@@ -93,24 +106,12 @@ impl WaitingInputs {
 }
 
 impl MapQueue {
-    /// Takes the next input with its number, if `is_wanted`.
-    pub(crate) fn pop_if(
-        &self,
-        is_wanted: impl FnOnce(&MapInput) -> bool,
-    ) -> Option<(u64, MapInput)> {
+    /// Takes the next input with its number.
+    pub(crate) fn pop(&self) -> Option<(u64, MapInput)> {
         let mut waiting = lock(&self.waiting);
-        let size = waiting
-            .inputs
-            .front()
-            .filter(|(_, input)| is_wanted(input))?
-            .1
-            .size();
-        waiting.size -= size;
-        waiting.inputs.pop_front()
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        lock(&self.waiting).inputs.is_empty()
+        let (number, input) = waiting.inputs.pop_front()?;
+        waiting.size -= input.size();
+        Some((number, input))
     }
 
     pub(crate) fn note_applied(&self) {
@@ -149,19 +150,20 @@ impl MapQueue {
             return false;
         };
         run.give_way();
-        run.read_core(|core| self.push_page(core, first)).is_some()
+        run.read_core(|core| self.push_page(core, run.clock, first))
+            .is_some()
     }
 
-    fn push_page(&self, core: &Core, first: u32) {
+    fn push_page(&self, core: &Core, clock: CoreClock, first: u32) {
         let (page, next) = core.as_store().packed_page(&self.of, first);
         let mut waiting = lock(&self.waiting);
         for batch in page {
-            waiting.push(MapInput::Changes(Arc::new(batch)));
+            waiting.push(MapInput::Changes(Arc::new(QueuedBatch { batch, clock })));
         }
         waiting.push(MapInput::PageEnd(next));
     }
 
-    fn push_changes(&self, batch: &Arc<MapBatch>, stored: TypeSize) {
+    fn push_changes(&self, batch: &Arc<QueuedBatch>, stored: TypeSize) {
         let stored = stored.bytes + (stored.records + stored.tombstones) * RECORD_OVERHEAD;
         let mut waiting = lock(&self.waiting);
         if waiting.has_lagged {
@@ -189,6 +191,10 @@ impl MapQueues {
         queue
     }
 
+    pub(crate) fn remove(&self, queue: &Arc<MapQueue>) {
+        write(&self.0).retain(|other| !Arc::ptr_eq(other, queue));
+    }
+
     #[cfg(feature = "metrics")]
     pub(in crate::driver) fn unreadable(&self) -> Vec<(StateType, usize)> {
         let count =
@@ -202,19 +208,20 @@ impl MapQueues {
             .any(|queue| queue.of == *of && !lock(&queue.waiting).is_muted)
     }
 
-    /// Queues a batch, and returns the maps that must be told once the core is unlocked.
+    /// Queues a batch, and returns the maps that must be woken once the core is unlocked.
     pub(in crate::driver) fn publish(
         &self,
         core: &Core,
+        clock: CoreClock,
         batch: MapBatch,
     ) -> Vec<Arc<dyn MapReader>> {
-        let batch = Arc::new(batch);
+        let queued = Arc::new(QueuedBatch { batch, clock });
         let mut readers = Vec::new();
         for queue in read(&self.0)
             .iter()
-            .filter(|queue| queue.of == *batch.records.state_type())
+            .filter(|queue| queue.of == *queued.batch.records.state_type())
         {
-            queue.push_changes(&batch, core.as_store().size_of(&queue.of));
+            queue.push_changes(&queued, core.as_store().size_of(&queue.of));
             readers.extend(queue.reader.upgrade());
         }
         readers

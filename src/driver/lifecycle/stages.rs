@@ -4,6 +4,7 @@
 //! `Stopped → Starting → Running → Stopping → Stopped`; a failed or cancelled run skips stages.
 //! Transitions name their run, so that a late caller cannot affect the next one.
 
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
@@ -20,6 +21,8 @@ pub(in crate::driver) struct Lifecycle {
     stage: Mutex<Stage>,
     /// Mirrors the run id and status, for waiters.
     progress: watch::Sender<(u64, Status)>,
+    /// Mirrors whether the status is `Running`.
+    is_running: Arc<AtomicBool>,
     /// True from a completed hand-over until the next start.
     is_handed_over: watch::Sender<bool>,
     /// The members of the run that answers reads, or none.
@@ -171,6 +174,7 @@ impl Lifecycle {
         };
         debug_assert!(is_allowed, "{:?} to {next:?}", stage.status);
         stage.status = next;
+        self.is_running.store(next == Status::Running, SeqCst);
         self.publish_members(stage);
         self.progress.send_replace((stage.run_id, next));
     }
@@ -227,6 +231,10 @@ impl Lifecycle {
 
     pub(in crate::driver) fn status(&self) -> Status {
         lock(&self.stage).status
+    }
+
+    pub(in crate::driver) fn running_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.is_running)
     }
 
     pub(in crate::driver) fn run_id(&self) -> u64 {

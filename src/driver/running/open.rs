@@ -107,7 +107,6 @@ impl Running {
             tickets: HashMap::new(),
             last_ticket: 0,
             is_sealed: false,
-            is_receiving: false,
             #[cfg(feature = "metrics")]
             longest: [0; crate::proto::QUEUES],
         };

@@ -146,15 +146,9 @@ impl Running {
             }
             Output::Mapped(batch) => {
                 self.turn.note_changes(batch.records.len());
-                let is_receiving = core.is_receiving;
-                for map in driver.map_queues().publish(&core.protocol, batch) {
-                    lines.push_first(move || {
-                        if is_receiving {
-                            map.catch_up();
-                        } else {
-                            map.wake();
-                        }
-                    });
+                let queues = driver.map_queues();
+                for map in queues.publish(&core.protocol, self.clock, batch) {
+                    lines.push_first(move || map.wake());
                 }
             }
             Output::Change(change) => {

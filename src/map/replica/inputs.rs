@@ -1,33 +1,35 @@
 //! Applies a map's queue, one input after the other.
 //!
-//! The task that has received a small batch applies it, which saves waking a thread. That task also
-//! answers pings, so it does this only with a decoder that has proved quick on the maps' thread.
+//! Only the maps' thread and the opening of a map do this. It runs the program's decoder, which
+//! must never delay the task that answers pings.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 
 use super::Replica;
-use crate::driver::{Driver, MapBatch, MapInput, MapReader};
+use crate::driver::{Driver, MapInput, MapReader, QueuedBatch};
 use crate::map::entries::{RowChange, discard};
 use crate::map::link::Moment;
-use crate::map::rows::{MapRow, RowSource};
+use crate::map::rows::{Expiry, MapRow, RowSource};
 use crate::util::sync::{guarded, lock, try_lock};
 use crate::util::{clock, log_backoff::Repeats};
 
 /// How long a restarted node shows the entries of its last run while it waits for the sync. Tables
 /// wait as long.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The most records of a small batch.
-const SMALL_LEN: usize = 16;
-/// The most bytes of a small batch.
-const SMALL_BYTES: usize = 2_048;
-/// A quick decoder needs less than this for a small batch.
-const QUICK: Duration = Duration::from_micros(500);
+/// The records that a map applies in one turn, whether they came in one batch or in many. Each
+/// other map waits for the decoding of these.
+const TURN_LEN: usize = 256;
+/// A record counts once more for each of these bytes, since it takes longer to decode.
+const RECORD_BYTES: usize = 1_024;
 
 #[derive(Default)]
 pub(super) struct QueueProgress {
+    /// The batch that an earlier turn has left unfinished.
+    unfinished: Option<PartialBatch>,
     /// The number at which the running read of the store has begun.
     reading_since: Option<u64>,
     /// Changes were dropped since then, so another read must follow.
@@ -39,32 +41,27 @@ pub(super) struct QueueProgress {
     marks: Vec<mpsc::Sender<()>>,
     /// The barriers that wait for the next read.
     later_marks: Vec<mpsc::Sender<()>>,
-    /// The quick batches that must follow the last slow one; `None` before the first batch.
-    probation: Option<u128>,
     warnings: Repeats,
+}
+
+struct PartialBatch {
+    number: u64,
+    queued: Arc<QueuedBatch>,
+    /// The number of its records that the map has applied.
+    applied: usize,
+}
+
+impl PartialBatch {
+    /// The part of a turn that an average record takes. No batch is empty.
+    fn record_weight(&self) -> usize {
+        let records = &self.queued.batch.records;
+        1 + records.bytes() / records.len() / RECORD_BYTES
+    }
 }
 
 impl MapReader for Replica {
     fn wake(&self) {
         self.link.wake();
-    }
-
-    fn catch_up(&self) {
-        let is_small =
-            |input: &MapInput| matches!(input, MapInput::Changes(batch) if weight(batch) == 1);
-        let mut has_other_work = false;
-        if let Some(mut progress) = try_lock(&self.progress) {
-            if progress.probation == Some(0)
-                && let Some((number, MapInput::Changes(batch))) = self.queue.pop_if(is_small)
-            {
-                self.apply(&mut progress, number, &batch);
-            }
-            // The thread may have skipped its turn because of this lock.
-            has_other_work = progress.earlier_run.is_some();
-        }
-        if has_other_work || !self.queue.is_empty() {
-            self.link.wake();
-        }
     }
 
     #[cfg(feature = "metrics")]
@@ -81,7 +78,7 @@ impl Replica {
         }
         let mut progress = lock(&self.progress);
         while !self.is_filled.load(SeqCst) {
-            self.take_input(driver, &mut progress); // a read always has its next page in the queue
+            self.take_turn(driver, &mut progress); // a read always has its next page in the queue
         }
         drop(progress);
         self.link.wake();
@@ -93,7 +90,7 @@ impl Replica {
         let Some(mut progress) = try_lock(&self.progress) else {
             return own_work;
         };
-        if self.take_input(driver, &mut progress) {
+        if self.take_turn(driver, &mut progress) {
             return Some(Moment::ZERO);
         }
         let Some((number, Some(end))) = progress.earlier_run else {
@@ -109,13 +106,43 @@ impl Replica {
         own_work
     }
 
-    /// Returns whether there was an input.
-    fn take_input(&self, driver: &Driver, progress: &mut QueueProgress) -> bool {
-        let Some((number, input)) = self.queue.pop_if(|_| true) else {
-            return false;
-        };
+    /// Applies up to `TURN_LEN` records and other inputs. Returns whether more may be queued.
+    fn take_turn(&self, driver: &Driver, progress: &mut QueueProgress) -> bool {
+        let mut budget = TURN_LEN;
+        while budget > 0 {
+            if let Some(batch) = progress.unfinished.take() {
+                let weight = batch.record_weight();
+                let applied = self.apply(progress, batch, budget.div_ceil(weight));
+                budget = budget.saturating_sub(applied * weight);
+                continue;
+            }
+
+            let Some((number, input)) = self.queue.pop() else {
+                return false;
+            };
+            if !matches!(input, MapInput::Changes(_)) {
+                budget -= 1;
+            }
+            self.take_input(driver, progress, number, input);
+        }
+        true
+    }
+
+    fn take_input(
+        &self,
+        driver: &Driver,
+        progress: &mut QueueProgress,
+        number: u64,
+        input: MapInput,
+    ) {
         match input {
-            MapInput::Changes(batch) => self.apply(progress, number, &batch),
+            MapInput::Changes(queued) => {
+                progress.unfinished = Some(PartialBatch {
+                    number,
+                    queued,
+                    applied: 0,
+                });
+            }
             MapInput::Lagged => progress.has_lagged = true,
             MapInput::PageEnd(Some(next)) => self.read_page(driver, progress, next),
             MapInput::PageEnd(None) => {
@@ -144,7 +171,6 @@ impl Replica {
             progress.reading_since = Some(self.queue.resume());
             self.read_page(driver, progress, 0);
         }
-        true
     }
 
     fn read_page(&self, driver: &Driver, progress: &mut QueueProgress, first: u32) {
@@ -172,46 +198,66 @@ impl Replica {
         }
     }
 
-    fn apply(&self, progress: &mut QueueProgress, number: u64, batch: &MapBatch) {
-        let begun = clock::monotonic();
-        let decode = |value| {
-            guarded("the decoder of a map's values", || {
-                self.entries.decode(value).ok()
-            })?
-        };
-        let changes = batch.records.borrowed().map(|(key, version, value)| {
-            let hash = value.map(|value| self.hash_of(version, value));
-            let row = MapRow {
-                number,
-                hash,
-                value: value.and_then(decode),
-            };
-            RowChange {
-                key,
-                node: batch.records.source(),
-                epoch: batch.epoch,
-                source: RowSource::Queue,
-                row,
-            }
-        });
-        let changes: Vec<_> = changes.collect();
+    /// Applies the next records of a batch, `max` at most, and returns their number. The rest of the
+    /// batch is left in `progress`.
+    fn apply(&self, progress: &mut QueueProgress, batch: PartialBatch, max: usize) -> usize {
+        let len = batch.queued.batch.records.len();
+        let end = len.min(batch.applied + max);
+        let changes: Vec<_> = (batch.applied..end)
+            .map(|index| self.decode(&batch, index))
+            .collect();
+        let count = changes.len();
         let unreadable = changes
             .iter()
             .find(|change| change.row.is_unreadable())
             .map(|change| change.key);
+
         let mut replaced = Vec::new();
         let mut own = lock(&self.own);
         for change in changes {
             replaced.extend(self.entries.apply(change));
         }
-        self.queue.note_applied();
-        self.drop_empty_rows(&mut own, number);
+        if end == len {
+            self.queue.note_applied();
+            self.drop_empty_rows(&mut own, batch.number);
+        }
         drop(own);
         discard(replaced);
-        let slowness = begun.elapsed().as_micros() / QUICK.as_micros() / weight(batch);
-        progress.probation = Some(slowness.max(progress.probation.unwrap_or(0).saturating_sub(1)));
+
         if let Some(key) = unreadable {
             self.warn_unreadable(progress, key);
+        }
+        if end < len {
+            progress.unfinished = Some(PartialBatch {
+                applied: end,
+                ..batch
+            });
+        }
+        count
+    }
+
+    fn decode<'a>(&self, partial: &'a PartialBatch, index: usize) -> RowChange<'a> {
+        let batch = &partial.queued.batch;
+        let (key, version, value) = batch.records.borrowed(index);
+        let decode = |value| {
+            guarded("the decoder of a map's values", || {
+                self.entries.decode(value).ok()
+            })?
+        };
+
+        let expiry = partial.queued.expiry(index);
+        let row = MapRow {
+            number: partial.number,
+            hash: value.map(|value| self.hash_of(version, value)),
+            value: value.and_then(decode),
+            expiry: expiry.map_or(Expiry::NEVER, |end| Expiry::at(self.link.moment_of(end))),
+        };
+        RowChange {
+            key,
+            node: batch.records.source(),
+            epoch: batch.epoch,
+            source: RowSource::Queue,
+            row,
         }
     }
 
@@ -228,13 +274,4 @@ impl Replica {
             );
         }
     }
-}
-
-/// The size of a batch, in small batches. No batch is empty.
-fn weight(batch: &MapBatch) -> u128 {
-    batch
-        .records
-        .len()
-        .div_ceil(SMALL_LEN)
-        .max(batch.records.bytes().div_ceil(SMALL_BYTES)) as u128
 }

@@ -5,6 +5,7 @@
 //! `Serialize`, `Deserialize` and `Drop` run under none of them but `progress`, for which only the
 //! opening of the map waits.
 
+mod handle;
 mod inputs;
 mod writes;
 
@@ -13,6 +14,8 @@ use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, Weak};
 
+use self::handle::HandleCount;
+pub(super) use self::handle::ReplicaHandle;
 use self::inputs::QueueProgress;
 use self::writes::{NEVER, OwnWrites};
 use super::{entries::TypedEntries, link::FeedLink};
@@ -29,10 +32,13 @@ pub(super) struct Replica {
     hasher: RandomState,
     /// The first expiry of a local entry in microseconds, or `NEVER`. Every read loads it.
     next_expiry: AtomicU64,
+    /// The node's status is `Running`.
+    is_running: Arc<AtomicBool>,
     /// The map has read the store once.
     is_filled: AtomicBool,
-    /// Locked by the thread that applies the queue. Both are boxed, to keep them off the cache line
-    /// of `next_expiry`.
+    /// This and the fields below are boxed, to keep them off the cache line of `next_expiry`.
+    handles: Box<HandleCount>,
+    /// Locked by the thread that applies the queue.
     progress: Box<Mutex<QueueProgress>>,
     /// Locked while a write passes from the store to the entries, so that no later change overtakes
     /// it.
@@ -55,7 +61,9 @@ impl Replica {
             entries,
             hasher: RandomState::new(),
             next_expiry: AtomicU64::new(NEVER),
+            is_running: driver.running_flag(),
             is_filled: AtomicBool::new(false),
+            handles: Box::default(),
             progress: Box::default(),
             own: Box::default(),
         })
@@ -72,12 +80,22 @@ impl Replica {
     /// Whether the program has a handle, or the entries depend on the map: it renews them, or has
     /// their only copy.
     pub(super) fn is_in_use(&self) -> bool {
-        Arc::strong_count(&self.entries) > 1
+        self.handles.any()
             || self.of.is_per_node()
             || self
                 .link
                 .driver()
                 .is_some_and(|driver| !driver.is_enabled())
+    }
+
+    /// Whether closing the map would lose nothing.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.handles.any() && self.entries.is_empty()
+    }
+
+    /// Ends the changes that the map gets.
+    pub(super) fn close(&self, driver: &Driver) {
+        driver.map_queues().remove(&self.queue);
     }
 
     fn hash_of(&self, version: u64, value: &[u8]) -> NonZeroU64 {

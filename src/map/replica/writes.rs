@@ -12,7 +12,7 @@ use smol_str::SmolStr;
 use super::{Replica, check_kind};
 use crate::driver::{Driver, SendLane, is_worth_prolonging};
 use crate::map::entries::{AnyEntry, RowChange, discard};
-use crate::map::rows::{MapRow, RowSource};
+use crate::map::rows::{Expiry, MapRow, RowSource};
 use crate::map::{deadlines::Deadlines, link::Moment, node_entries::LOCAL_EPOCH};
 use crate::util::sync::lock;
 use crate::wire::limits;
@@ -82,6 +82,9 @@ impl Replica {
             number,
             hash: Some(self.hash_of(write.version, write.value.as_bytes())),
             value: Some(entry),
+            expiry: options.ttl.map_or(Expiry::NEVER, |ttl| {
+                Expiry::at(self.link.now().saturating_add(ttl))
+            }),
         };
         let replaced = self.entries.apply(RowChange {
             key,
@@ -127,10 +130,29 @@ impl Replica {
         Ok(())
     }
 
-    /// Prolongs an entry. The write reaches the map through the queue, since the store may have a
-    /// later value than the map.
-    pub(in crate::map) fn touch(&self, key: &str, ttl: Duration) -> Result<(), Error> {
+    /// Prolongs an entry, given the expiry in its row. Takes no lock unless a write is due.
+    #[inline]
+    pub(in crate::map) fn touch(
+        &self,
+        key: &str,
+        expiry: Expiry,
+        ttl: Duration,
+    ) -> Result<(), Error> {
         limits::check_key(key)?;
+
+        let left = expiry
+            .moment()
+            .map(|end| end.saturating_sub(self.link.now()));
+        let is_due = left.is_some_and(|left| is_worth_prolonging(left, ttl));
+        if !is_due && self.is_running.load(Relaxed) {
+            return Ok(());
+        }
+        self.prolong(key, ttl)
+    }
+
+    /// The write reaches the map through the queue, since the store may have a later value than the
+    /// map.
+    fn prolong(&self, key: &str, ttl: Duration) -> Result<(), Error> {
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
         if !driver.is_enabled() {
             self.touch_locally(key, ttl);
@@ -168,8 +190,9 @@ impl Replica {
                 ..Spread::default()
             });
         }
-        let (holders, _) = driver.holders_of_last_write(&self.of, key, limit).await?;
-        Ok(holders.into())
+
+        let confirmation = driver.confirm(&self.of, key, limit)?;
+        confirmation.holders_of_last_write().await.map(Spread::from)
     }
 
     /// Writes a record to the store, and returns it with the number of that change.

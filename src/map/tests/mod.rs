@@ -1,5 +1,6 @@
 //! Tests of maps that need the node's inner parts. `tests/api/state` has those of the public calls.
 
+mod closing;
 mod model;
 mod queue;
 
@@ -11,7 +12,7 @@ use tokio::time::sleep;
 
 use super::{OpenMaps, entries::MapEntries};
 use crate::testing::TestCluster;
-use crate::{Authority, Cluster, Config, NodeId, Options, StateType, Value};
+use crate::{Authority, Cluster, Config, NodeId, Options, StateType, Value, WriteOptions};
 
 fn on_paused_time() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread()
@@ -76,6 +77,31 @@ async fn maps_and_members_are_read_while_the_core_is_locked() {
             answers.recv_timeout(Duration::from_secs(60))
         });
         assert_eq!(answer, Some(Ok(([1; 3], 1, true))));
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_entry_with_nothing_to_prolong_is_touched_while_the_core_is_locked() {
+    const IDLE: Duration = Duration::from_secs(1_800);
+    let nodes = TestCluster::start(2).await.unwrap();
+    let [sessions, remote] = [0, 1].map(|number| nodes[number].map("sessions").unwrap());
+    let options = WriteOptions::new().with_ttl(IDLE);
+    sessions.insert_with("own", &1, options.clone()).unwrap();
+    sessions.insert("permanent", &1).unwrap();
+    remote.insert_with("remote", &1, options).unwrap();
+    nodes.until("it arrives", |_| sessions.len() == 3).await;
+
+    let (sender, answers) = mpsc::channel();
+    std::thread::scope(|scope| {
+        let answer = nodes[0].driver().read_core(|_| {
+            scope.spawn(|| {
+                let keys = ["own", "remote", "permanent", "absent"];
+                let found = keys.map(|key| sessions.touch(key, IDLE).unwrap());
+                sender.send(found).unwrap();
+            });
+            answers.recv_timeout(Duration::from_secs(60))
+        });
+        assert_eq!(answer, Some(Ok([true, true, true, false])));
     });
 }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::{on_paused_time, real_nodes};
+use super::{MapEntries, OpenMaps, on_paused_time, real_nodes};
 use crate::testing::TestCluster;
-use crate::{Map, WriteOptions};
+use crate::{Map, SyncableState, Value, WriteOptions};
 
 /// So many that a handshake more or less does not count.
 const KEYS: u32 = 15_000;
@@ -87,7 +87,7 @@ async fn only_the_tombstones_of_permanent_and_absent_keys_last_for_a_day() {
         .unwrap();
     sessions.insert("permanent", &1).unwrap();
     let keys = ["brief", "permanent", "absent"];
-    for key in keys {
+    for key in keys.repeat(2) {
         sessions.remove(key).unwrap();
     }
     sleep(LIMIT * 13).await;
@@ -102,40 +102,85 @@ async fn only_the_tombstones_of_permanent_and_absent_keys_last_for_a_day() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_turn_has_the_same_records_of_one_batch_as_of_many() {
+    let nodes = TestCluster::start(1).await.unwrap();
+    let node = &nodes[0];
+    let maps = OpenMaps::default();
+    let [(one, of_one), (many, of_many)] = ["one", "many"].map(|name| {
+        maps.open(node.driver(), name.into(), MapEntries::<u32>::default)
+            .unwrap()
+    });
+
+    let record = |key: u32| {
+        let value = Value::encode(&key).unwrap();
+        SyncableState::new(
+            "one",
+            key.to_string(),
+            value,
+            node.next_version(),
+            node.node_id(),
+        )
+    };
+    node.broadcast_many((0..1_000).map(record).collect::<Vec<_>>())
+        .unwrap();
+    for key in 0..1_000 {
+        node.broadcast("many", key.to_string(), &key).unwrap();
+    }
+
+    for len in [256, 512, 768, 1_000] {
+        one.work(node.driver());
+        many.work(node.driver());
+        assert_eq!([of_one.rows().len(), of_many.rows().len()], [len; 2]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_turn_has_few_large_records() {
+    let nodes = TestCluster::start(1).await.unwrap();
+    let driver = nodes[0].driver();
+    let maps = OpenMaps::default();
+    let (replica, pages) = maps
+        .open(driver, "pages".into(), MapEntries::<String>::default)
+        .unwrap();
+
+    let page = "x".repeat(100_000);
+    for key in 0..10 {
+        nodes[0].broadcast("pages", key.to_string(), &page).unwrap();
+    }
+
+    replica.work(driver);
+    assert_eq!(pages.rows().len(), 3);
+}
+
 #[tokio::test]
-async fn the_task_that_answers_pings_decodes_only_small_values_with_a_quick_decoder() {
-    static ON_THREAD: Mutex<Vec<bool>> = Mutex::new(Vec::new());
+async fn the_task_that_answers_pings_decodes_no_value() {
+    static THREADS: Mutex<Vec<Option<String>>> = Mutex::new(Vec::new());
     #[derive(Serialize, Deserialize)]
-    #[serde(from = "String")]
-    struct Probe;
-    impl From<String> for Probe {
-        fn from(text: String) -> Self {
-            if text == "slow" {
-                let (_silent, answers) = std::sync::mpsc::channel::<()>();
-                answers.recv_timeout(Duration::from_millis(20)).unwrap_err();
-            }
-            ON_THREAD
-                .lock()
-                .unwrap()
-                .push(std::thread::current().name() == Some("phalanx-map"));
-            Self
+    #[serde(from = "u32")]
+    struct Probe(u32);
+    impl From<u32> for Probe {
+        fn from(number: u32) -> Self {
+            let thread = std::thread::current();
+            THREADS.lock().unwrap().push(thread.name().map(Into::into));
+            Self(number)
         }
     }
     let nodes = real_nodes(2).await;
-    nodes[1].map::<Probe>("probes").unwrap();
-    let is_on_thread = async |text: &str| {
-        nodes[0].broadcast("probes", "k", text).unwrap();
-        while ON_THREAD.lock().unwrap().is_empty() {
-            sleep(Duration::from_millis(1)).await;
-        }
-        ON_THREAD.lock().unwrap().remove(0)
-    };
+    let probes = nodes[1].map::<Probe>("probes").unwrap();
+
     let steps = async {
-        for text in ["slow", "slow", "quick", "slow"] {
-            assert!(is_on_thread(text).await);
+        for number in 0..20 {
+            nodes[0].broadcast("probes", "k", &number).unwrap();
+            while probes.get("k").is_none_or(|probe| probe.0 != number) {
+                sleep(Duration::from_millis(1)).await;
+            }
         }
-        while is_on_thread("quick").await {}
-        assert!(is_on_thread(&"large".repeat(1_000)).await);
     };
     tokio::time::timeout(LIMIT, steps).await.unwrap();
+
+    assert_eq!(
+        *THREADS.lock().unwrap(),
+        vec![Some("phalanx-map".into()); 20]
+    );
 }

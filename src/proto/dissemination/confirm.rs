@@ -5,6 +5,9 @@
 //!
 //! A member that this node cannot reach is polled through a helper, and its answer is marked as
 //! second-hand.
+//!
+//! In a burst, the writes share batches and their polls share datagrams. A packet for each would
+//! overrun the relays and the congestion window, and the burst would then wait for repairs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,19 +18,24 @@ use crate::util::backoff;
 use crate::wire::{AskHeld, AskHeldOf, Held, HeldBy, kind};
 use crate::{Holders, NodeId, NodeStatus, StateType, util::small_map::SmallMap};
 
-/// The first poll goes with the write. Half of the wait for the second, which repairs losses and
-/// serves older members.
+/// The wait for the first poll in a burst; otherwise that goes with the write. Twice this wait
+/// follows before the second poll, which repairs losses and serves older members.
 const FIRST_WAIT: Duration = Duration::from_millis(2);
 /// The longest interval between polls, which bounds how late a delivery is noticed.
 const ASK_MAX: Duration = Duration::from_millis(500);
 /// From this poll on, which comes after a second, a silent member may be out of reach.
 const LATE_POLL: u32 = 9;
-/// The most concurrent confirmations; a further one ends at once.
-const CONFIRMS_MAX: usize = 1_024;
+/// Up to this many running confirmations, a write and its poll do not wait for the next batch.
+const UNBATCHED_MAX: usize = 8;
+/// Up to this many running confirmations, a poll is repeated even while it is in flight, which
+/// hides a loss. Their polls fill about two datagrams, and more would hold up the records.
+const REDUNDANT_MAX: usize = 64;
 
-/// The running confirmations, by ticket. Invariant: each has a `Timer::Confirm`.
+/// The running confirmations, by ticket. The host limits their number.
+///
+/// Invariant: each has a `Timer::Confirm`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Confirms(SmallMap<u64, Confirm>);
+pub(crate) struct Confirms(BTreeMap<u64, Confirm>);
 
 #[derive(Clone, Debug)]
 struct Confirm {
@@ -59,12 +67,15 @@ impl Confirm {
         members: &'a Members,
         is_doubted: impl Fn(&Member) -> bool,
     ) -> impl Iterator<Item = &'a NodeId> {
-        let others = members.others().filter(move |(id, member)| {
-            (member.is_live() || is_doubted(member))
-                && !member.notes().disabled.contains(&self.of)
-                && !self.reached.contains(*id)
-        });
-        others.map(|(id, _)| id)
+        replicas(members, &self.of, is_doubted).filter(|id| !self.reached.contains(*id))
+    }
+
+    /// Whether the first poll of a member may still be in flight. The next wait is about as long as
+    /// all earlier ones together.
+    fn is_in_flight(&self, member: &Member) -> bool {
+        let is_repeated = self.asked > 1;
+        let round_trip = member.rtt().map_or(Duration::ZERO, |rtt| rtt.least);
+        is_repeated && self.wait < round_trip.min(ASK_MAX)
     }
 
     fn plan_poll(&self, cx: &mut Context) {
@@ -75,13 +86,26 @@ impl Confirm {
     }
 }
 
+/// The other members that may be alive and replicate a type.
+fn replicas<'a>(
+    members: &'a Members,
+    state_type: &StateType,
+    is_doubted: impl Fn(&Member) -> bool,
+) -> impl Iterator<Item = &'a NodeId> {
+    let others = members.others().filter(move |(_, member)| {
+        let may_live = member.is_live() || is_doubted(member);
+        may_live && !member.notes().disabled.contains(state_type)
+    });
+    others.map(|(id, _)| id)
+}
+
 impl Confirms {
     fn ask_through(&mut self, cx: &mut Context, helper: NodeId, target: NodeId, ask: &AskHeld) {
         let request = AskHeldOf {
             target,
             ask: ask.clone(),
         };
-        cx.send_part(&helper, kind::ASK_HELD_OF, &request);
+        cx.send_bundled(&helper, kind::ASK_HELD_OF, &request);
         if let Some(confirm) = self.0.get_mut(&ask.ticket) {
             confirm.forwarded.insert((request.target, helper));
         }
@@ -101,8 +125,12 @@ impl Protocol {
     ) {
         self.enter(now);
         let Some((source, epoch, seq)) = self.store.last_dot(state_type, key) else {
+            // A poll names a dot, so no member can be asked. Any of them may have the key.
+            let is_doubted = |member: &Member| self.swim.isolation.is_doubted(member);
+            let others = replicas(&self.cx.members, state_type, is_doubted);
             let holders = Holders {
-                lacking: self.alive(),
+                lacking: BTreeSet::from([self.me.clone()]),
+                silent: others.cloned().collect(),
                 ..Holders::default()
             };
             self.cx
@@ -111,6 +139,7 @@ impl Protocol {
                 .push_back(Output::Confirmed { ticket, holders });
             return;
         };
+
         let ask = AskHeld {
             ticket,
             state_type: state_type.into(),
@@ -131,10 +160,13 @@ impl Protocol {
         };
         self.confirms.0.insert(ticket, confirm);
         self.swim.overlay.hold_connections(now);
-        if self.confirms.0.len() > CONFIRMS_MAX {
-            self.end_confirm(ticket);
+
+        if self.confirms.0.len() > UNBATCHED_MAX {
+            self.confirms.0[&ticket].plan_poll(&mut self.cx);
+            self.end_confirm_if_all(ticket);
             return;
         }
+
         if !self.store.is_next_bulk() {
             self.flush(); // the write may be waiting for others to join its batch
         }
@@ -150,15 +182,14 @@ impl Protocol {
             self.end_confirm(ticket);
             return;
         }
+
         confirm.asked += 1;
         confirm.wait = backoff::doubled(confirm.wait, ASK_MAX);
         confirm.plan_poll(&mut self.cx);
+
         let ask = confirm.ask.clone();
         let poll = confirm.asked;
-        let unconfirmed = self.confirms.0[&ticket].unconfirmed(&self.cx.members, |member| {
-            self.swim.isolation.is_doubted(member)
-        });
-        for node in unconfirmed.cloned().collect::<Vec<_>>() {
+        for node in self.members_to_poll(ticket) {
             if !self.cx.is_meshed()
                 && self
                     .cx
@@ -168,14 +199,27 @@ impl Protocol {
             {
                 self.cx.dial(&node);
             }
-            self.cx.send_part(&node, kind::ASK_HELD, &ask);
+            self.cx.send_bundled(&node, kind::ASK_HELD, &ask);
             if let Some(helper) = self.helper_to_ask(&node, poll) {
                 self.confirms.ask_through(&mut self.cx, helper, node, &ask);
             } else if poll == LATE_POLL && self.swim.overlay.keeps(&self.cx, &node) {
                 self.probe_silent(&node); // finds a helper if one is needed
             }
         }
+
         self.end_confirm_if_all(ticket);
+    }
+
+    fn members_to_poll(&self, ticket: u64) -> Vec<NodeId> {
+        let members = &self.cx.members;
+        let confirm = &self.confirms.0[&ticket];
+        let is_burst = self.confirms.0.len() > REDUNDANT_MAX;
+
+        confirm
+            .unconfirmed(members, |member| self.swim.isolation.is_doubted(member))
+            .filter(|id| !is_burst || members.get(id).is_none_or(|to| !confirm.is_in_flight(to)))
+            .cloned()
+            .collect()
     }
 
     /// The helper for a member that is out of reach. Helpers take turns, so a lost one costs one

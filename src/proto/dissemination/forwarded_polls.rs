@@ -64,7 +64,7 @@ impl ForwardedPolls {
         else {
             return;
         };
-        cx.send_part(
+        cx.send_bundled(
             &poll.asker,
             kind::HELD_BY,
             &HeldBy {
@@ -114,12 +114,12 @@ impl Protocol {
         };
         if next_hop != target {
             let request = AskHeldOf { target, ask };
-            self.cx.send_part(&next_hop, kind::ASK_HELD_OF, &request);
+            self.cx.send_bundled(&next_hop, kind::ASK_HELD_OF, &request);
             return;
         }
         if !self.cx.members.is_linked(&target) {
             self.cx.dial(&target);
         }
-        self.cx.send_part(&target, kind::ASK_HELD, &ask);
+        self.cx.send_bundled(&target, kind::ASK_HELD, &ask);
     }
 }

@@ -5,11 +5,11 @@ use std::{collections::VecDeque, time::Duration};
 
 use crate::NodeId;
 use crate::proto::{Context, Store, Time};
-use crate::wire::{AskHeld, Held, kind};
+use crate::wire::{AskHeld, Held, kind, limits};
 
-/// The most kept polls, which bounds the work after each batch. The oldest is dropped, and its
-/// sender polls again.
-const KEPT_MAX: usize = 256;
+/// The maximum number of kept polls: those of one member's longest burst. It bounds the work after
+/// each batch. The oldest is dropped, and its sender polls again.
+const KEPT_MAX: usize = limits::CONFIRMS_MAX;
 /// Twice the asker's longest interval between polls.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
@@ -28,10 +28,10 @@ impl KeptPolls {
             .retain(|(asker, kept, _)| kept.ticket != ask.ticket || asker != from);
         let answer = Held { ticket: ask.ticket };
         if holds(store, &ask) {
-            cx.send_part(from, kind::HELD, &answer);
+            cx.send_bundled(from, kind::HELD, &answer);
             return;
         }
-        cx.send_part(from, kind::LACKED, &answer); // older versions skip it
+        cx.send_bundled(from, kind::LACKED, &answer); // older versions skip it
         if self.0.len() == KEPT_MAX {
             self.0.pop_front();
         }
@@ -40,21 +40,21 @@ impl KeptPolls {
 
     /// Answers the polls for the records of `source` that have arrived.
     pub(in crate::proto) fn answer(&mut self, cx: &mut Context, store: &Store, source: &NodeId) {
-        for (asker, ask, since) in std::mem::take(&mut self.0) {
+        self.0.retain(|(asker, ask, since)| {
+            if cx.now.time.since(*since) > AGE_MAX {
+                return false;
+            }
+            if ask.source != *source || !holds(store, ask) {
+                return true;
+            }
+
             // A later process of the asker uses the same tickets for other records.
-            let is_same_process = cx
-                .members
-                .get(&asker)
-                .is_some_and(|member| member.since <= since);
-            if cx.now.time.since(since) > AGE_MAX || !is_same_process {
-                continue;
+            let member = cx.members.get(asker);
+            if member.is_some_and(|member| member.since <= *since) {
+                cx.send_bundled(asker, kind::HELD, &Held { ticket: ask.ticket });
             }
-            if ask.source == *source && holds(store, &ask) {
-                cx.send_part(&asker, kind::HELD, &Held { ticket: ask.ticket });
-            } else {
-                self.0.push_back((asker, ask, since));
-            }
-        }
+            false
+        });
     }
 }
 

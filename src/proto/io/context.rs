@@ -11,6 +11,9 @@ use crate::proto::{Members, Now, Output, ProtocolConfig, Timer};
 use crate::wire::Packet;
 use crate::{ClusterEvent, EventData, EventKind, NodeId};
 
+/// The maximum length of a bundle of parts, which fits in any datagram.
+const BUNDLE_LEN: usize = 1_000;
+
 /// The state that all parts share. A rule that needs only one of the fields takes that field.
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct Context {
@@ -52,6 +55,32 @@ impl Context {
 
     pub(in crate::proto) fn send_part(&mut self, to: &NodeId, kind: u8, body: &impl Serialize) {
         self.send(to, Packet::of(kind, body));
+    }
+
+    /// Sends a small part in one packet with the others that this input has for the same peer.
+    pub(in crate::proto) fn send_bundled(&mut self, to: &NodeId, kind: u8, body: &impl Serialize) {
+        let packet = Packet::of(kind, body);
+        let Some(bundle) = self.io.bundles.get_mut(to) else {
+            self.io.bundles.insert(to.clone(), packet);
+            return;
+        };
+
+        if bundle.len() + packet.len() <= BUNDLE_LEN {
+            bundle.push_parts(&packet.into_parts());
+        } else {
+            let full = std::mem::replace(bundle, packet);
+            self.send(to, full);
+        }
+    }
+
+    /// Takes the next output. The bundles come last.
+    pub(in crate::proto) fn next_output(&mut self) -> Option<Output> {
+        if self.io.outputs.is_empty()
+            && let Some((to, bundle)) = self.io.bundles.pop_first()
+        {
+            self.send(&to, bundle);
+        }
+        self.io.outputs.pop_front()
     }
 
     /// Sets a packet to the newest wire version that its receiver speaks.

@@ -6,10 +6,12 @@ pub(super) mod counters;
 #[cfg(feature = "metrics")]
 pub(super) mod samples;
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
+use crate::NodeId;
 use crate::proto::{Output, ProtoCounters, Time, output::CoreDecision, timers::Timers};
-use crate::{NodeId, wire::path::PathReport};
+use crate::wire::{Packet, path::PathReport};
 
 /// The transport's report on the connection to each peer. It is an input of the timers, which read
 /// the few that they need.
@@ -18,6 +20,8 @@ pub(crate) type PathReports<'a> = &'a dyn Fn(&NodeId) -> Option<PathReport>;
 #[derive(Clone, Debug)]
 pub(super) struct Io {
     pub(super) outputs: VecDeque<Output>,
+    /// For each peer, the packet that further parts may join until the host takes the outputs.
+    bundles: BTreeMap<NodeId, Packet>,
     pub(super) timers: Timers,
     pub(super) rng: fastrand::Rng,
     pub(super) counters: ProtoCounters,
@@ -34,6 +38,7 @@ impl Io {
     pub(super) fn new(rng: fastrand::Rng, versions: (u16, u16), now: Time) -> Self {
         Self {
             outputs: VecDeque::new(),
+            bundles: BTreeMap::new(),
             timers: Timers::default(),
             rng,
             counters: ProtoCounters::default(),
@@ -41,6 +46,11 @@ impl Io {
             gossiped: now,
             versions,
         }
+    }
+
+    #[cfg(any(test, feature = "sim"))]
+    pub(super) fn has_output(&self) -> bool {
+        !self.outputs.is_empty() || !self.bundles.is_empty()
     }
 
     pub(super) fn explain(&mut self, decision: CoreDecision) {

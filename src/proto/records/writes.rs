@@ -198,11 +198,17 @@ impl Protocol {
             self.remove(of, key, now); // no other node writes this register
             return Ok(());
         }
-        self.store.check_backlog(SendLane::State)?;
-        self.signatures
-            .queue
-            .check_backlog(&self.cx.config, of, false)?;
-        self.store.check_types([of])?;
+
+        // The stored keys bound the backlog of their removals, so no flood needs to refuse one.
+        let is_stored = self.store.last_dot(of, key).is_some();
+        if !is_stored {
+            self.store.check_backlog(SendLane::State)?;
+            self.signatures
+                .queue
+                .check_backlog(&self.cx.config, of, false)?;
+            self.store.check_types([of])?;
+        }
+
         let mut effects = Vec::new();
         self.store.erase(of, key, now, &mut effects);
         self.note_own_write(of);

@@ -103,12 +103,11 @@ impl Delivery {
         self.keys.len() + self.values.len()
     }
 
-    /// The key and the version of each record, and its value unless it is deleted.
-    pub(crate) fn borrowed(&self) -> impl Iterator<Item = (&str, u64, Option<&[u8]>)> {
-        self.heads.iter().map(|head| {
-            let value = (!head.deleted).then(|| &self.values[head.value.clone()]);
-            (&self.keys[head.key.clone()], head.version, value)
-        })
+    /// The key and the version of a record, and its value unless it is deleted.
+    pub(crate) fn borrowed(&self, index: usize) -> (&str, u64, Option<&[u8]>) {
+        let head = &self.heads[index];
+        let value = (!head.deleted).then(|| &self.values[head.value.clone()]);
+        (&self.keys[head.key.clone()], head.version, value)
     }
 
     /// Unpacks the records. Each owns its bytes, so that a provider that keeps one does not pin the

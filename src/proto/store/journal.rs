@@ -2,7 +2,8 @@
 
 use std::{collections::VecDeque, time::UNIX_EPOCH};
 
-use super::{Delivery, PAGE, Store};
+use super::{Delivery, Fate, PAGE, Store};
+use crate::proto::Time;
 use crate::{NodeId, StateType};
 
 /// The bytes at which a batch or a page is full. The core's lock is held while a page is copied.
@@ -13,6 +14,14 @@ const FULL: usize = 256 * 1024;
 pub(crate) struct MapBatch {
     pub(crate) records: Delivery,
     pub(crate) epoch: u64,
+    /// The expiry of each record, up to the last that has one.
+    expiries: Vec<Option<Time>>,
+}
+
+impl MapBatch {
+    pub(crate) fn expiry(&self, index: usize) -> Option<Time> {
+        *self.expiries.get(index)?
+    }
 }
 
 /// The batches that the host has not taken yet.
@@ -20,14 +29,14 @@ pub(crate) struct MapBatch {
 pub(super) struct MapJournal(VecDeque<MapBatch>);
 
 impl MapJournal {
-    /// Notes the present value of a key, or with `None` that it has none.
+    /// Notes the present value of a key with its lifetime, or with `None` that it has none.
     pub(super) fn note(
         &mut self,
         of: &StateType,
         (source, epoch): (&NodeId, u64),
         key: &str,
         version: u64,
-        value: Option<&[u8]>,
+        live: Option<(&[u8], Fate)>,
     ) {
         let continues = self.0.back().is_some_and(|last| {
             let has_room = last.records.len() < PAGE as usize && last.records.bytes() < FULL;
@@ -38,9 +47,20 @@ impl MapJournal {
         });
         if !continues {
             let records = Delivery::with_capacity(of.clone(), source.clone(), 1);
-            self.0.push_back(MapBatch { records, epoch });
+            self.0.push_back(MapBatch {
+                records,
+                epoch,
+                expiries: Vec::new(),
+            });
         }
+
         let last = self.0.back_mut().expect("a batch was continued or added");
+        if let Some((_, Fate::Ends(expiry))) = live {
+            last.expiries.resize(last.records.len(), None);
+            last.expiries.push(Some(expiry));
+        }
+
+        let value = live.map(|(value, _)| value);
         last.records.add(
             key,
             value.unwrap_or_default(),
@@ -60,6 +80,19 @@ impl Store {
     pub(crate) fn note_dropped(&mut self, of: &StateType, writer: (&NodeId, u64), key: &str) {
         if self.listeners.interest_in(of).map {
             self.journal.note(of, writer, key, 0, None);
+        }
+    }
+
+    /// Notes a live record whose expiry has moved.
+    pub(super) fn note_expiry(&mut self, state_type: &StateType, slot: u32) {
+        let table = self.tables.get(state_type);
+        if self.listeners.interest_in(state_type).map
+            && let Some(stored) = table.and_then(|table| table.at_number(slot))
+        {
+            let writer = (stored.source(), stored.epoch());
+            let live = Some((stored.value(), stored.fate()));
+            self.journal
+                .note(state_type, writer, stored.key(), stored.version(), live);
         }
     }
 
@@ -87,7 +120,7 @@ impl Store {
                     (held.source(), held.epoch()),
                     held.key(),
                     held.version(),
-                    Some(held.value()),
+                    Some((held.value(), held.fate())),
                 );
             }
         }

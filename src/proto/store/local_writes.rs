@@ -156,12 +156,7 @@ impl Store {
 
     /// Writes a tombstone whatever is stored.
     pub(crate) fn erase(&mut self, of: &StateType, key: &str, now: Now, effects: &mut Vec<Effect>) {
-        let fate = if self.is_live(of, key, &self.config.me) {
-            self.tombstone(of, key, &self.config.me, now)
-        } else {
-            // The unknown write that it must beat may not expire.
-            Fate::Ended(now.time + self.config.tombstone_ttl)
-        };
+        let fate = self.tombstone(of, key, &self.config.me, now);
         let version = self
             .version_for(of, key, now)
             .max(self.version_beyond_prolonging(of, key));

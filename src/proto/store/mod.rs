@@ -272,13 +272,13 @@ impl Store {
             effects.extend(change_by(state_type, record, old).map(Effect::Change));
         }
         if interest.map {
-            let value = (!record.is_deleted()).then_some(record.value);
+            let live = (!record.is_deleted()).then_some((record.value, record.head.fate));
             self.journal.note(
                 state_type,
                 (record.source, record.epoch),
                 record.key,
                 record.head.version,
-                value,
+                live,
             );
         }
         Some(taken)
@@ -334,6 +334,12 @@ impl Store {
     /// The dot of the record or the tombstone under a key; for a per-node type, of this node's own.
     pub(crate) fn last_dot(&self, of: &StateType, key: &str) -> Option<(&NodeId, u64, u64)> {
         Some(self.stored(of, key, &self.config.me)?.dot())
+    }
+
+    /// Whether the last write to a key is a removal, or has expired.
+    pub(crate) fn has_tombstone(&self, state_type: &StateType, key: &str) -> bool {
+        self.stored(state_type, key, &self.config.me)
+            .is_some_and(|stored| stored.is_deleted())
     }
 
     pub(crate) fn size_of(&self, of: &StateType) -> TypeSize {

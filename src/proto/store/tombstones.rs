@@ -65,7 +65,9 @@ impl Store {
                 continue;
             };
             let was_live = table.move_expiry(number, ends);
-            if !was_live && ttl_ms > 0 {
+            if was_live {
+                self.note_expiry(&of, number);
+            } else if ttl_ms > 0 {
                 table.take_out(number);
                 let hash = table.key_hash(&record.key, &batch.source);
                 self.accept(&mut merge, record, hash, now, effects);
@@ -87,7 +89,7 @@ impl Store {
 
     /// Decides how long to keep the tombstone for a key. A record with a time to live expires
     /// everywhere anyway, so its tombstone is short-lived: tracked connections cost minutes of
-    /// churn rather than a day.
+    /// churn rather than a day. That of an unknown key must beat a write that may not expire.
     pub(super) fn tombstone(
         &self,
         state_type: &StateType,

@@ -117,5 +117,5 @@ pub(crate) fn made(name: &str, seed: u64, change: impl FnOnce(&mut ProtocolConfi
 }
 
 pub(crate) fn drain(core: &mut Protocol) -> Vec<Output> {
-    core.cx.io.outputs.drain(..).collect()
+    std::iter::from_fn(|| core.cx.next_output()).collect()
 }

@@ -106,7 +106,7 @@ impl Lockstep {
         }
         ends[0].begin_exchange(&ids[0]);
         let mut bytes = 0;
-        while ends.iter().any(|core| !core.cx.io.outputs.is_empty()) {
+        while ends.iter().any(|core| core.cx.io.has_output()) {
             let [one, other] = &mut ends;
             bytes += deliver(one, other, now) + deliver(other, one, now);
         }

@@ -83,7 +83,7 @@ impl Error {
             Self::Refused { .. } => ErrorKind::Refused,
             Self::Unreachable { .. } | Self::NoKeeper { .. } => ErrorKind::Unreachable,
             Self::Timeout { .. } => ErrorKind::TimedOut,
-            Self::Overloaded { .. } => ErrorKind::Overloaded,
+            Self::Overloaded { .. } | Self::TooManyConfirmations { .. } => ErrorKind::Overloaded,
             Self::Direct { fault, .. } => fault.kind(),
         }
     }

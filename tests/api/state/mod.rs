@@ -2,6 +2,7 @@
 //! memory, on paused time.
 
 mod channels;
+mod confirmations;
 mod map;
 mod members;
 mod node_map;

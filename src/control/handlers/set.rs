@@ -1,0 +1,103 @@
+//! Answers the request `set`, which writes one record and may wait for its confirmation.
+
+use std::time::Duration;
+
+use super::{dispatch::named, list_edits};
+use crate::control::Service;
+use crate::control::messages::{
+    json::of_record, node_answers::RecordWritten, protocol::BACKENDS, refusal::Refusal,
+};
+use crate::types::built_in::BuiltIn;
+use crate::{Cluster, Error, Options, Spread, StateType, Value};
+
+pub(super) async fn set(
+    service: &Service,
+    state_type: &str,
+    key: String,
+    value: serde_json::Value,
+    options: Options,
+    wait: Option<Duration>,
+) -> Result<RecordWritten, Refusal> {
+    if state_type == BACKENDS {
+        list_edits::check_room_for_record(service, &key, &value)?;
+    }
+    if wait.is_some() && options != Options::default() {
+        return Err(Refusal::Fault(
+            "wait cannot be combined with ttl or urgent".into(),
+        ));
+    }
+
+    let cluster = service.cluster();
+    let state_type = named(cluster, state_type);
+    let (value, warning) = encode(cluster, &state_type, &key, &value)?;
+
+    let answer = if let Some(limit) = wait {
+        write_confirmed(cluster, &state_type, &key, value, limit).await?
+    } else {
+        let record = cluster.write_checked(&state_type, &key, value, options)?;
+        RecordWritten {
+            record: Some(of_record(&record.ok_or(Error::NotRunning)?)),
+            ..RecordWritten::default()
+        }
+    };
+    Ok(RecordWritten { warning, ..answer })
+}
+
+/// Checks and encodes a value, and returns a warning with it if its table cannot read it.
+///
+/// The agent attaches tables unasked, so they must not refuse the records of scripts that use these
+/// types in their own way. Only an unreadable drain is refused: it would put a drained backend back
+/// to work.
+fn encode(
+    cluster: &Cluster,
+    state_type: &StateType,
+    key: &str,
+    value: &serde_json::Value,
+) -> Result<(Value, Option<String>), Refusal> {
+    match cluster.checked(state_type.clone(), key.into(), value) {
+        Ok((.., encoded)) => Ok((encoded, None)),
+        Err(Error::Unreadable {
+            fault, expected, ..
+        }) if *state_type != StateType::DRAIN => {
+            let reader = if state_type.as_str() == BuiltIn::Backend.name() {
+                "the shared list of backends"
+            } else {
+                "its table"
+            };
+            let warning = format!(
+                "the record is stored, but {reader} cannot read it ({fault}), so balancers treat it as removed; \
+                 if it is meant for them, write {expected}"
+            );
+            Ok((Value::encode(value)?, Some(warning)))
+        }
+        Err(error @ Error::Unreadable { .. }) if !value.is_object() => {
+            Err(format!("{error}; give one with --json").into())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn write_confirmed(
+    cluster: &Cluster,
+    state_type: &StateType,
+    key: &str,
+    value: Value,
+    limit: Duration,
+) -> Result<RecordWritten, Refusal> {
+    let (record, confirmation) = cluster.write_confirmed(state_type, key, value, limit)?;
+    let holders = confirmation.holders_of_record().await.map_err(|error| {
+        format!(
+            "{state_type}/{key} was written, but its replication could not be confirmed: {error}"
+        )
+    })?;
+
+    let Spread { reached, missing } = holders.clone().into();
+    Ok(RecordWritten {
+        record: Some(of_record(&record)),
+        reached: Some(reached),
+        missing: Some(missing),
+        silent: Some(holders.silent),
+        second_hand: Some(holders.second_hand),
+        ..RecordWritten::default()
+    })
+}

@@ -1,0 +1,110 @@
+//! Starts the core's confirmations, limits their number, and waits for their results.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::Core;
+use crate::driver::Driver;
+use crate::proto::{Now, Protocol};
+use crate::wire::limits::CONFIRMS_MAX;
+use crate::{Error, Holders, Spread, StateType};
+
+/// A confirmation that has started, or was refused.
+pub(crate) struct Confirmation<'a> {
+    driver: &'a Driver,
+    run_id: u64,
+    result: Result<oneshot::Receiver<Holders>, Error>,
+    /// The last write to the key is a tombstone.
+    is_removal: bool,
+}
+
+impl Driver {
+    /// Asks which nodes store the last write to a key.
+    pub(crate) fn confirm(
+        &self,
+        state_type: &StateType,
+        key: &str,
+        limit: Duration,
+    ) -> Result<Confirmation<'_>, Error> {
+        let ((), confirmation) = self.write_and_confirm(state_type, key, limit, |_, _| Ok(()))?;
+        Ok(confirmation)
+    }
+
+    /// Runs `write`, and then asks which nodes store the last write to a key. Both are one step of
+    /// the core, so the record and its poll can leave together.
+    pub(crate) fn write_and_confirm<R>(
+        &self,
+        state_type: &StateType,
+        key: &str,
+        limit: Duration,
+        write: impl FnOnce(&mut Protocol, Now) -> Result<R, Error>,
+    ) -> Result<(R, Confirmation<'_>), Error> {
+        let run = self.run_for_command().ok_or(Error::NotRunning)?;
+
+        let step = |core: &mut Core, now| {
+            let written = write(&mut core.protocol, now)?;
+            let is_removal = core.protocol.as_store().has_tombstone(state_type, key);
+            let confirmation = Confirmation {
+                driver: self,
+                run_id: run.run_id,
+                result: core.confirm(state_type, key, limit, now),
+                is_removal,
+            };
+            Ok((written, confirmation))
+        };
+        run.step_if(|core| !core.is_sealed, step)
+            .ok_or(Error::NotRunning)?
+    }
+}
+
+impl Core {
+    /// Starts a confirmation. Its result arrives within `limit`, unless the run ends.
+    fn confirm(
+        &mut self,
+        state_type: &StateType,
+        key: &str,
+        limit: Duration,
+        now: Now,
+    ) -> Result<oneshot::Receiver<Holders>, Error> {
+        if self.tickets.len() >= CONFIRMS_MAX {
+            return Err(Error::TooManyConfirmations {
+                limit: CONFIRMS_MAX,
+            });
+        }
+
+        let (sender, receiver) = oneshot::channel();
+        self.last_ticket += 1;
+        self.tickets.insert(self.last_ticket, sender);
+        self.protocol
+            .confirm(state_type, key, limit, self.last_ticket, now);
+        Ok(receiver)
+    }
+}
+
+impl Confirmation<'_> {
+    /// Waits for the nodes that store the record.
+    pub(crate) async fn holders_of_record(self) -> Result<Holders, Error> {
+        if !self.is_removal {
+            return self.holders_of_last_write().await;
+        }
+
+        // Only a node with the tombstone is known to lack the record.
+        let Spread { reached, missing } = self.holders_of_last_write().await?.into();
+        Ok(Holders {
+            lacking: reached,
+            silent: missing,
+            ..Holders::default()
+        })
+    }
+
+    /// Waits for the nodes that store the record or the tombstone.
+    pub(crate) async fn holders_of_last_write(self) -> Result<Holders, Error> {
+        let result = self.result?;
+        tokio::select! {
+            biased;
+            holders = result => holders.map_err(|_| Error::NotRunning),
+            () = self.driver.lifecycle.stopping(self.run_id) => Err(Error::NotRunning),
+        }
+    }
+}
