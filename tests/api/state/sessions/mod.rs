@@ -1,8 +1,11 @@
 //! Entries with a sliding expiry, and their removal.
 
+mod manual;
+mod recipe;
+
 use std::time::Duration;
 
-use phalanx::{Cluster, Config, Map, testing::TestCluster};
+use phalanx::{Cluster, Config, Error, Map, testing::TestCluster};
 use tokio::time::sleep;
 
 use super::{lasting, ready, secs};
@@ -127,4 +130,51 @@ async fn a_node_that_is_cut_off_neither_confirms_a_removal_nor_is_said_to_lack_t
         3
     );
     assert!(nodes[2].get(&"sessions".into(), "alice").is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_refuses_only_the_removal_of_an_unknown_key() {
+    let (nodes, maps) = logged_in().await;
+    let pages = nodes[0].map("pages").unwrap();
+    let page = "x".repeat(200_000);
+    let mut keys = (0..1_000).map(|number| number.to_string());
+    assert!(keys.any(|key| pages.insert(&key, &page).is_err()));
+
+    maps[0].remove("alice").unwrap();
+    maps[0].remove("alice").unwrap();
+    assert!(matches!(
+        maps[0].remove("bob"),
+        Err(Error::Overloaded { .. })
+    ));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stopped_node_refuses_to_prolong_even_a_fresh_session() {
+    let (nodes, maps) = logged_in().await;
+    nodes[1].stop().await.unwrap();
+
+    for key in ["alice", "absent"] {
+        assert!(matches!(
+            maps[1].touch(key, secs(IDLE)),
+            Err(Error::NotRunning)
+        ));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_session_keeps_its_own_expiry_while_others_come_and_go() {
+    let nodes = TestCluster::start(1).await.unwrap();
+    let keys: Vec<_> = (0..3_000).map(|number| number.to_string()).collect();
+    for (key, ttl) in keys.iter().zip([IDLE, 3_600, 1].iter().cycle()) {
+        nodes[0].write("sessions", key, &1, lasting(*ttl)).unwrap();
+    }
+    let sessions: Map<u32> = nodes[0].map("sessions").unwrap();
+
+    sleep(secs(IDLE - 1)).await;
+    for key in &keys {
+        sessions.touch(key, secs(IDLE)).unwrap();
+    }
+
+    sleep(secs(IDLE - 1)).await;
+    assert_eq!(sessions.len(), 2_000);
 }
