@@ -11,20 +11,19 @@ use std::{
         },
     },
     path::{Path, PathBuf},
-    sync::Arc,
     time::Duration,
 };
 
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::{
     net::{UnixListener, UnixStream},
-    sync::{OwnedSemaphorePermit, Semaphore},
     task::{JoinSet, yield_now},
     time::{sleep, timeout, timeout_at},
 };
 
 use super::{
     access::ClientAccess,
+    client_slots::ClientSlots,
     connection::{ControlClient, line},
     path_lock::PathLock,
 };
@@ -41,9 +40,6 @@ use crate::{
 };
 use crate::{control::handlers::pipelined::Pipeline, util::clock};
 
-const CLIENTS_MAX: usize = 64;
-/// Readers are counted apart, so that they cannot lock the owner out.
-const READERS_MAX: usize = 32;
 /// The system lowers this to its own maximum.
 const BACKLOG: i32 = i32::MAX;
 /// The id that Linux reports for every user whom a user namespace does not map.
@@ -118,7 +114,7 @@ impl ControlSocket {
 
     /// Accepts clients until the service stops, then finishes requests in progress.
     pub(in crate::control) async fn serve(self, service: &Service) {
-        let room = ClientSlots::new();
+        let mut room = ClientSlots::new();
         let mut clients = JoinSet::new();
         let mut failures = LogLimit::default();
         let mut refusals = LogLimit::default();
@@ -143,10 +139,11 @@ impl ControlSocket {
                 },
                 () = service.stopped() => break,
             };
-            let fault = match self
-                .access_of(&stream)
-                .and_then(|access| Ok((access, room.take(access)?)))
-            {
+            let admitted = match self.access_of(&stream) {
+                Ok(access) => room.take(access).await.map(|place| (access, place)),
+                Err(fault) => Err(fault),
+            };
+            let fault = match admitted {
                 Ok((access, place)) => {
                     let service = service.clone();
                     clients.spawn(boxed(async move {
@@ -195,30 +192,6 @@ impl Drop for ControlSocket {
         if fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode) {
             let _ = files::remove(&self.path); // the next agent replaces it
         }
-    }
-}
-
-/// The connections that each kind of client may still open.
-struct ClientSlots {
-    full: Arc<Semaphore>,
-    read_only: Arc<Semaphore>,
-}
-
-impl ClientSlots {
-    fn new() -> Self {
-        Self {
-            full: Semaphore::new(CLIENTS_MAX).into(),
-            read_only: Semaphore::new(READERS_MAX).into(),
-        }
-    }
-
-    fn take(&self, access: ClientAccess) -> Result<OwnedSemaphorePermit, String> {
-        let (slots, max, kind) = match access {
-            ClientAccess::Full => (&self.full, CLIENTS_MAX, "clients"),
-            ClientAccess::ReadOnly => (&self.read_only, READERS_MAX, "readers"),
-        };
-        let slot = Arc::clone(slots).try_acquire_owned();
-        slot.map_err(|_| format!("{max} {kind} are connected; end one, or try again"))
     }
 }
 

@@ -69,7 +69,7 @@ impl Sessions {
         Ok(true)
     }
 
-    /// Ends a session. Returns whether all nodes have confirmed that.
+    /// Ends a session. Returns whether all live nodes have confirmed that.
     pub(crate) async fn log_out(&self, cookie: &str) -> Result<bool, Error> {
         let Some(id) = self.verify(cookie) else {
             return Ok(true); // no node has such a session

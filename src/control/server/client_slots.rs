@@ -1,0 +1,98 @@
+//! Limits the connections that each kind of client has open.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+use super::access::ClientAccess;
+
+const CLIENTS_MAX: usize = 64;
+/// Readers are counted apart, so that they cannot lock the owner out.
+const READERS_MAX: usize = 32;
+/// The wait for a slot. A client may have closed its connection before its task has noticed.
+const SLOT_TIMEOUT: Duration = Duration::from_millis(100);
+
+pub(super) struct ClientSlots {
+    full: SlotPool,
+    read_only: SlotPool,
+}
+
+struct SlotPool {
+    free: Arc<Semaphore>,
+    /// The last client was refused. The next ones do not wait, or a flood would hold up all others.
+    is_exhausted: bool,
+}
+
+impl ClientSlots {
+    pub(super) fn new() -> Self {
+        Self {
+            full: SlotPool::new(CLIENTS_MAX),
+            read_only: SlotPool::new(READERS_MAX),
+        }
+    }
+
+    /// Returns a slot, or the reason to refuse the client.
+    pub(super) async fn take(
+        &mut self,
+        access: ClientAccess,
+    ) -> Result<OwnedSemaphorePermit, String> {
+        let (pool, max, kind) = match access {
+            ClientAccess::Full => (&mut self.full, CLIENTS_MAX, "clients"),
+            ClientAccess::ReadOnly => (&mut self.read_only, READERS_MAX, "readers"),
+        };
+
+        let slot = pool.take().await;
+        slot.ok_or_else(|| format!("{max} {kind} are connected; end one, or try again"))
+    }
+}
+
+impl SlotPool {
+    fn new(max: usize) -> Self {
+        Self {
+            free: Semaphore::new(max).into(),
+            is_exhausted: false,
+        }
+    }
+
+    async fn take(&mut self) -> Option<OwnedSemaphorePermit> {
+        let free = Arc::clone(&self.free);
+        let slot = if self.is_exhausted {
+            free.try_acquire_owned().ok()
+        } else {
+            let acquired = timeout(SLOT_TIMEOUT, free.acquire_owned()).await;
+            acquired.ok().and_then(Result::ok)
+        };
+
+        self.is_exhausted = slot.is_none();
+        slot
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_gets_the_slot_of_one_that_has_just_gone() {
+        let mut pool = SlotPool::new(1);
+        let gone = pool.take().await;
+        tokio::spawn(async move { drop(gone) });
+
+        assert!(pool.take().await.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_clients_waits_only_once() {
+        let mut pool = SlotPool::new(1);
+        let _open = pool.take().await;
+        let started_at = Instant::now();
+
+        for _ in 0..100 {
+            assert!(pool.take().await.is_none());
+        }
+        assert_eq!(started_at.elapsed(), SLOT_TIMEOUT);
+    }
+}
