@@ -7,6 +7,7 @@
 //! | `LISTEN` | the address for visitors, who speak HTTP/1.1 | 127.0.0.1:8080 |
 //! | `METRICS` | the address for Prometheus | none |
 //! | `ANSWER_SECONDS` | a backend's time for the head of its response | 60 |
+//! | `CHECK_PATH` | the path of the health check, which needs any status below 500 within 2 s | /health |
 //! | `HTTP2` | if set, the backends speak HTTP/2, and so get no `WebSocket` | |
 
 use std::net::{IpAddr, SocketAddr};
@@ -15,9 +16,10 @@ use std::task::{Context, Poll, ready};
 use std::{env, pin::Pin, pin::pin, sync::Arc, time::Duration};
 
 use hyper::body::{Body, Bytes, Frame, Incoming, SizeHint};
-use hyper::header::{CONNECTION, HOST, HeaderValue, UPGRADE};
+use hyper::header::{CONNECTION, EXPECT, HOST, HeaderValue, UPGRADE, USER_AGENT};
+use hyper::http::uri::{Authority, PathAndQuery};
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
-use hyper::{http::uri::Authority, server::conn::http1, upgrade::OnUpgrade};
+use hyper::{server::conn::http1, upgrade::OnUpgrade};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
@@ -117,7 +119,13 @@ pub(crate) async fn main() -> Result<(), BoxError> {
 
 async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxError> {
     let pool = fleet.pool(name);
-    tokio::spawn(pool.check_every(Duration::from_secs(2), TcpStream::connect));
+    let is_http2 = env::var_os("HTTP2").is_some();
+    let path: PathAndQuery = env::var("CHECK_PATH")
+        .as_deref()
+        .unwrap_or("/health")
+        .parse()?;
+    let check = move |address| check(address, path.clone(), is_http2);
+    tokio::spawn(pool.check_every(Duration::from_secs(2), check));
     pool.wait_ready(Duration::from_secs(30)).await?;
 
     let mut connector = HttpConnector::new();
@@ -126,7 +134,7 @@ async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxEr
     connector.set_nodelay(true);
     let limit =
         Duration::from_secs(env::var("ANSWER_SECONDS").map_or(Ok(60), |text| text.parse())?);
-    let upstreams = if env::var_os("HTTP2").is_some() {
+    let upstreams = if is_http2 {
         Upstreams::new(
             pool.client(move |_| Http2Client::new(connector.clone()))
                 .answer_within(limit),
@@ -144,6 +152,23 @@ async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxEr
         )
     };
     Ok((pool, upstreams))
+}
+
+/// Asks a backend for a page, on a new connection. A bad release or a frozen process would still
+/// pass a check that only connects.
+async fn check(address: SocketAddr, path: PathAndQuery, is_http2: bool) -> Result<(), BoxError> {
+    let client = Client::builder(TokioExecutor::new())
+        .http2_only(is_http2)
+        .build_http();
+    let request = Request::get(format!("http://{address}{path}"))
+        .header(USER_AGENT, "health-check")
+        .body(String::new())?;
+
+    let status = client.request(request).await?.status();
+    if status.is_server_error() {
+        return Err(status.to_string().into());
+    }
+    Ok(())
 }
 
 /// Accepts the next connection. An error, such as a lack of file descriptors, must not end the
@@ -214,6 +239,8 @@ impl Proxy {
             .filter(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
         let of_visitor = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
         remove_hop_by_hop(request.headers_mut());
+        // hyper sends the visitor `100 Continue` itself, and does not wait for the backend's.
+        request.headers_mut().remove(EXPECT);
         if of_visitor.is_some() {
             add_upgrade(request.headers_mut());
         }

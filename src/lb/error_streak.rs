@@ -3,17 +3,27 @@
 //!
 //! Nothing of this is shared, so a client that provokes errors cannot affect another balancer.
 
+#[cfg(feature = "tower")]
+mod broken_bodies;
+
 use std::sync::Mutex;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+#[cfg(feature = "tower")]
+use self::broken_bodies::BodyErrors;
 use crate::util::{clock, sync::lock};
 
 /// The errors in a row that set a backend aside. Envoy's outlier detection has the same default.
 const ERRORS_MAX: u32 = 5;
+/// The further errors, while the other backends succeed, that prove a fault of the backend.
+const LONE_ERRORS_MAX: u32 = 5;
+/// The minimum time for that proof if requests have keys. With keys, a visitor can send errors to
+/// one backend and successes to another, so other visitors need time to reach the first.
+const KEYED_PROOF_TIME: Duration = Duration::from_secs(1);
 /// Stands for the errors of a peer, which has opened the backend's circuit.
 const DOUBTED: u32 = u32::MAX;
 /// The pool's requests between two trials, which leaves a failing backend half a percent of them.
@@ -59,8 +69,19 @@ struct StreakDetails {
     rank: AtomicU64,
     /// The key of all requests that have failed, or else 0.
     sole_key: AtomicU64,
+    /// See [`Streak::is_proven`].
+    is_proven: AtomicBool,
+    lone_errors: Mutex<Option<LoneErrors>>,
     trial: Mutex<Option<NextTrial>>,
     warned: Mutex<Option<Instant>>,
+    #[cfg(feature = "tower")]
+    body_errors: Mutex<BodyErrors>,
+}
+
+/// The errors that a failing backend has made while the other backends succeeded.
+struct LoneErrors {
+    count: u32,
+    first_at: Instant,
 }
 
 struct NextTrial {
@@ -94,6 +115,30 @@ impl Streak {
     /// that.
     pub(super) fn rank(&self) -> u64 {
         self.details.rank.load(Relaxed)
+    }
+
+    /// Whether a failing backend has gone on failing while the others succeeded. A request that
+    /// provokes errors would have failed those too.
+    pub(super) fn is_proven(&self) -> bool {
+        self.details.is_proven.load(Relaxed)
+    }
+
+    /// Counts a further error of a failing backend, at a time when the others succeed.
+    pub(super) fn note_lone_error(&self, blame: Blame) {
+        let now = clock::monotonic();
+        let mut errors = lock(&self.details.lone_errors);
+        let errors = errors.get_or_insert(LoneErrors {
+            count: 0,
+            first_at: now,
+        });
+        errors.count = errors.count.saturating_add(1);
+
+        let has_key = matches!(blame, Blame::Request(Some(_)));
+        let has_waited = !has_key || now >= errors.first_at + KEYED_PROOF_TIME;
+        if errors.count >= LONE_ERRORS_MAX && has_waited && !self.is_proven() {
+            self.details.is_proven.store(true, Relaxed);
+            REVISION.fetch_add(1, Release);
+        }
     }
 
     /// Returns whether that ends the backend's time aside.
@@ -181,6 +226,12 @@ impl Streak {
     /// Counts a draw of the backend, which stands for that many of the pool's requests. Returns
     /// whether it is a trial.
     pub(super) fn take_trial(&self, requests: u64) -> bool {
+        #[cfg(feature = "tower")]
+        if self.has_lasting_response() {
+            self.note_success();
+            return true;
+        }
+
         let Ok(mut trial) = self.details.trial.try_lock() else {
             return false;
         };
@@ -230,7 +281,14 @@ impl Streak {
     /// Returns whether the backend was failing.
     fn lower_to(&self, errors: u32) -> bool {
         let was_failing = self.errors.fetch_min(errors, Relaxed) >= ERRORS_MAX;
+        #[cfg(feature = "tower")]
+        if errors == 0 {
+            lock(&self.details.body_errors).on_success();
+        }
+
         if was_failing {
+            lock(&self.details.lone_errors).take();
+            self.details.is_proven.store(false, Relaxed);
             REVISION.fetch_add(1, Release);
         }
         was_failing

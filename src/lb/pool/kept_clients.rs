@@ -2,22 +2,27 @@
 //! or a removal.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-use std::{any::Any, sync::Arc};
+use std::sync::{Arc, Mutex};
+use std::{any::Any, time::Duration};
 
 use arc_swap::ArcSwap;
+use tokio::time::Instant;
 
 use super::silence::AnswerCount;
-use crate::util::small_map::SmallMap;
+use crate::util::{clock, small_map::SmallMap, sync::lock};
 
 /// The requests that avoid kept connections after a reset. A time in place of this count could use
 /// up the host's ports.
 const WARY_REQUESTS: u32 = 200;
+/// The time that a connection of HTTP/2 has to come about, with its TLS. Envoy allows half of it.
+pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct KeptClients {
     /// One client for each `PoolClient`.
     by_id: ArcSwap<SmallMap<u64, Arc<dyn Any + Send + Sync>>>,
     wary_requests: AtomicU32,
+    replaced_at: Mutex<Option<Instant>>,
     pub(super) answers: AnswerCount,
 }
 
@@ -41,7 +46,16 @@ impl KeptClients {
         client
     }
 
-    pub(super) fn clear(&self) {
+    /// Drops the clients, whose connections may be dead without having ended. Their successors stay
+    /// for long enough to connect.
+    pub(super) fn replace(&self) {
+        let mut replaced_at = lock(&self.replaced_at);
+        if replaced_at.is_some_and(|time| time.elapsed() < DIAL_TIMEOUT) {
+            return;
+        }
+        *replaced_at = Some(clock::monotonic());
+        drop(replaced_at); // dropping a client runs the program's code
+
         self.by_id.store(Arc::default());
     }
 

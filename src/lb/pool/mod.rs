@@ -73,8 +73,8 @@ impl Fleet {
 /// gets less, and none gets over three times its share. There are no latency averages and no slow
 /// start.
 ///
-/// - Errors in a row set a backend aside at this node. `docs/balancer.md` has the rule, under "The
-///   pool".
+/// - Errors in a row set a backend aside at this node. `docs/balancer.md` has the rule, under
+///   "Failing backends".
 /// - A peer's open circuit sets a backend aside too, unless this node's own check passes.
 /// - A pick either avoids a draining backend, or the drain waits for its request.
 /// - A removed backend gets no further pick.
@@ -230,6 +230,8 @@ impl Pool {
     /// too. It still avoids those whose check timed out or could not connect, as long as others
     /// remain. If a check's error does not show whether it had connected, the node tries a TCP
     /// connection to find out.
+    ///
+    /// Let `check` send a request if it can. A bad release still accepts connections.
     ///
     /// Each pool follows its own check. If a backend is in several pools, every node therefore
     /// checks it once for each pool.

@@ -1,11 +1,37 @@
-//! Decides which failing backends a pool sets aside. Errors that a request can provoke set aside at
-//! most half of it.
+//! Decides which failing backends a pool sets aside.
+//!
+//! Errors that a request can provoke set aside at most half of a pool. That cap ends for a backend
+//! that goes on failing while the others succeed. A visitor's request would fail at all of them.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 
 use super::{slot::Slot, weighted::Weighted};
 use crate::lb::error_streak::{Streak, revision};
+
+/// The successes in a row that show that a pool's requests are harmless.
+const SUCCESSES_MIN: u32 = 5;
+
+/// A pool's successes since the last error of a backend that was not failing yet.
+#[derive(Default)]
+pub(super) struct SuccessRun(AtomicU32);
+
+impl SuccessRun {
+    pub(super) fn is_long(&self) -> bool {
+        self.0.load(Relaxed) >= SUCCESSES_MIN
+    }
+
+    pub(super) fn extend(&self) {
+        // Only a change writes, so that cores keep sharing the cache line.
+        if !self.is_long() {
+            self.0.fetch_add(1, Relaxed);
+        }
+    }
+
+    pub(super) fn end(&self) {
+        self.0.store(0, Relaxed);
+    }
+}
 
 /// A count of a pool's failing backends. A pick that needs it renews it after a change, and other
 /// picks use the old one meanwhile.
@@ -14,6 +40,8 @@ pub(super) struct Outliers {
     revision: AtomicU64,
     /// Failing backends from this rank on stay in use; 0 if none does.
     first_kept: AtomicU64,
+    /// Some backend is not failing.
+    has_working: AtomicBool,
     /// The weight of the backends that are set aside in this node's zone.
     near_weight: AtomicU64,
     counting: Mutex<()>,
@@ -40,7 +68,15 @@ impl Outliers {
         let Ok(_counting) = self.counting.try_lock() else {
             return;
         };
-        self.first_kept.store(first_kept(all).unwrap_or(0), Relaxed);
+
+        let streaks = all.slots().map(|slot| &slot.count.streak);
+        let working = streaks
+            .filter(|streak| !streak.is_failing_for(None))
+            .count();
+        self.has_working.store(working > 0, Relaxed);
+        self.first_kept
+            .store(first_kept(all, working).unwrap_or(0), Relaxed);
+
         let set_aside = near.slots().filter(|slot| self.is_set_aside(slot, None));
         self.near_weight
             .store(set_aside.map(|slot| slot.weight).sum(), Relaxed);
@@ -50,7 +86,9 @@ impl Outliers {
     pub(super) fn is_set_aside(&self, slot: &Slot, key: Option<u64>) -> bool {
         let streak = &slot.count.streak;
         let first_kept = self.first_kept.load(Relaxed);
-        streak.is_failing_for(key) && (first_kept == 0 || streak.rank() < first_kept)
+        let is_within_cap = first_kept == 0 || streak.rank() < first_kept;
+        let is_proven = streak.is_proven() && self.has_working.load(Relaxed);
+        streak.is_failing_for(key) && (is_within_cap || is_proven)
     }
 
     pub(super) fn near_weight(&self) -> u64 {
@@ -60,22 +98,23 @@ impl Outliers {
 
 /// The backends that failed first stay aside, so that a visitor cannot bring a broken one back. If
 /// all fail, none is an outlier.
-fn first_kept(all: &Weighted) -> Option<u64> {
-    let streaks = || all.slots().map(|slot| &slot.count.streak);
-    let ranks = || {
-        streaks()
-            .filter(|it| it.is_failing_for(None) && it.rank() > 0)
-            .map(Streak::rank)
+fn first_kept(all: &Weighted, working: usize) -> Option<u64> {
+    let is_capped = |streak: &&Streak| {
+        let is_proven = streak.is_proven() && working > 0;
+        streak.is_failing_for(None) && streak.rank() > 0 && !is_proven
     };
-    let working = streaks()
-        .filter(|streak| !streak.is_failing_for(None))
-        .count();
+    let ranks = || {
+        let streaks = all.slots().map(|slot| &slot.count.streak);
+        streaks.filter(is_capped).map(Streak::rank)
+    };
+
     if ranks().count() <= working {
         return None;
     }
     if working == 0 {
         return ranks().min();
     }
+
     let mut ranks: Vec<_> = ranks().collect();
     ranks.sort_unstable();
     ranks.get(working.midpoint(ranks.len())).copied()

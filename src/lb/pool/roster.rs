@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::{Notify, watch};
 
 use super::no_backend::{Headcount, NoBackend};
-use super::outliers::Outliers;
+use super::outliers::{Outliers, SuccessRun};
 use super::slot::{EndReporter, Picked, Slot, weight_of};
 use super::weighted::Weighted;
 use crate::lb::{Backend, drain::ProgramLoad, error_streak::Streak, steering::pools_of};
@@ -148,6 +148,7 @@ pub(in crate::lb) struct PoolRoster {
     /// Locked while the snapshot is replaced.
     members: Mutex<BTreeMap<Arc<str>, RosterMember>>,
     snapshot: ArcSwap<Snapshot>,
+    successes: Arc<SuccessRun>,
 }
 
 /// All that a roster knows of a backend.
@@ -193,6 +194,7 @@ impl PoolRoster {
             terms,
             members: Mutex::default(),
             snapshot: ArcSwap::default(),
+            successes: Arc::default(),
         }
     }
 
@@ -358,6 +360,7 @@ impl PoolRoster {
         facts.revise(&count.streak, old.map(|old| &old.facts));
         let mut slot = Slot::new(Arc::clone(&facts.entry), address, count, reporter);
         slot.is_spared = facts.standing == PoolStanding::Spared;
+        slot.pool_successes = Arc::clone(&self.successes);
         slot.is_ordered_out = is_ordered_out.clone();
         #[cfg(feature = "tower")]
         if let Some(old) = old.and_then(|old| old.slot.as_ref()) {

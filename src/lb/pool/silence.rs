@@ -22,7 +22,7 @@ pub(super) struct AnswerCount {
 
 #[derive(Clone, Copy)]
 pub(super) struct RequestStart {
-    time: Instant,
+    pub(super) time: Instant,
     answers: u64,
 }
 

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 #[cfg(feature = "tower")]
 use super::kept_clients::KeptClients;
-use super::upstream::Upstream;
+use super::{outliers::SuccessRun, upstream::Upstream};
 use crate::lb::{Backend, drain::Count, error_streak::Blame};
 use crate::types::{error::OneLine, members::owner_hash};
 
@@ -31,6 +31,7 @@ pub(super) struct Slot {
     is_open: AtomicBool,
     /// The backend fails its checks, and only the floor keeps it in use.
     pub(super) is_spared: bool,
+    pub(super) pool_successes: Arc<SuccessRun>,
     pub(super) weight: u64,
     /// The hash of its name, which places it on the rings of keys.
     pub(super) hash: u64,
@@ -57,6 +58,7 @@ impl Slot {
             hash: owner_hash(count.target.as_bytes()),
             upstream: Upstream::new(Arc::clone(&count.target), address, entry),
             is_spared: false,
+            pool_successes: Arc::default(),
             is_ordered_out: watch::Sender::default(),
             #[cfg(feature = "tower")]
             clients: Arc::default(),
@@ -160,6 +162,7 @@ impl Picked {
         if is_back {
             self.log_return();
         }
+        self.slot.pool_successes.extend();
         self.slot.count.failures.note_success();
     }
 
@@ -194,25 +197,28 @@ impl Picked {
 
     /// Reports an error that says nothing about the backend's circuit, for it or against it.
     pub(super) fn note_error(&self, blame: Blame, error: &dyn fmt::Display) {
+        #[cfg(feature = "tower")]
+        self.slot.count.streak.on_failed_head();
+        self.count_error(blame, error);
+    }
+
+    /// Counts an error, wherever in the response it was.
+    pub(super) fn count_error(&self, blame: Blame, error: &dyn fmt::Display) {
         let streak = &self.slot.count.streak;
+        if !streak.is_failing() {
+            self.slot.pool_successes.end();
+        } else if self.slot.pool_successes.is_long() {
+            streak.note_lone_error(blame);
+        }
+
         let is_one_too_many = streak.note_error(blame);
         if is_one_too_many && streak.take_warning() {
             tracing::warn!(
                 backend = self.name(),
                 error = %OneLine(&error),
-                advice = "check the backend; the pool still uses it if too few others work, and after a successful trial",
+                advice = "check the backend; the pool still uses it if the others fail too, and after a successful trial",
                 "too many errors in a row; the backend is set aside"
             );
-        }
-    }
-
-    /// Reports a good head. It ends a trial, but keeps the errors of a backend that may always fail
-    /// in the body.
-    #[cfg(feature = "tower")]
-    pub(super) fn note_good_head(&self) {
-        let is_back = self.slot.count.streak.pardon();
-        if is_back {
-            self.log_return();
         }
     }
 

@@ -4,8 +4,8 @@
 //! `restarts`, `absence`, differing `lists`, `mixed` faults, `stale` reports, the `floor`, `fleets`
 //! that report their own drains, and the `evidence` that a success needs. `programs` has what an
 //! embedding program relies on, `pool` its choice of a backend, `pool_faults` and `pool_keys` that
-//! choice under errors and by a key, and `pool_client` and `pool_layer` in tower. `decisions` reads
-//! the debug log.
+//! choice under errors and by a key, and `pool_client` and `pool_layer` in tower. `pool_outages`
+//! draws the backends' failures. `decisions` reads the debug log.
 
 mod absence;
 mod decisions;
@@ -22,6 +22,8 @@ mod pool_faults;
 mod pool_keys;
 #[cfg(feature = "tower")]
 mod pool_layer;
+#[cfg(feature = "tower")]
+mod pool_outages;
 mod programs;
 mod restarts;
 mod stale;

@@ -260,3 +260,73 @@ fn a_key_that_has_failed_everywhere_finds_the_backend_that_has_recovered() {
     (0..30).for_each(|_| pick().erred());
     assert!((0..250).any(|_| pick().address() != home));
 }
+
+#[tokio::test(start_paused = true)]
+async fn backends_that_fail_while_another_succeeds_are_set_aside_however_many() {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
+    list(&fleet, 6);
+    let pool = fleet.pool("web");
+
+    traffic(&pool, 100, &[1, 2, 3, 4, 5]).await;
+    let failed = traffic(&pool, 400, &[1, 2, 3, 4, 5]).await;
+    assert!(failed <= 5 * 2, "{failed} are more than their trials");
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_backends_are_tried_again_once_the_last_working_one_fails() {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
+    list(&fleet, 3);
+    let pool = fleet.pool("web");
+    traffic(&pool, 3_000, &[1, 2]).await;
+
+    let failed = traffic(&pool, 500, &[3]).await;
+    assert!(failed <= 15, "{failed}");
+}
+
+#[test]
+fn a_flood_of_poisonous_requests_leaves_no_backend_with_most_of_the_others() {
+    for poison_percent in [50, 80, 95] {
+        let (_cluster, fleet) = alone(FleetRules::default(), None);
+        list(&fleet, 6);
+        let pool = fleet.pool("web");
+
+        let shares = shares(|| {
+            while fastrand::u8(..100) < poison_percent {
+                pool.pick().unwrap().erred();
+            }
+            let picked = pool.pick().unwrap();
+            picked.succeeded();
+            picked
+        });
+        assert!(
+            shares.values().all(|share| *share <= 40),
+            "{poison_percent}: {shares:?}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_visitor_who_aims_with_keys_needs_a_second_without_other_visitors() {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
+    list(&fleet, 3);
+    let pool = fleet.pool("web");
+    let keys_of = |name: &str| -> Vec<_> {
+        let keys = (0..200).map(|number| number.to_string());
+        keys.filter(|key| pool.pick_by(key).unwrap().name() == name)
+            .collect()
+    };
+    let [first, second, sound] = ["web-1", "web-2", "web-3"].map(keys_of);
+
+    first[..5]
+        .iter()
+        .for_each(|key| pool.pick_by(key).unwrap().erred());
+    for key in &second[..40] {
+        pool.pick_by(key).unwrap().erred();
+        pool.pick_by(&sound[0]).unwrap().succeeded();
+    }
+    assert_eq!(pool.pick_by(&second[0]).unwrap().name(), "web-2");
+
+    sleep(secs(1)).await;
+    pool.pick_by(&second[0]).unwrap().erred();
+    assert_eq!(pool.pick_by(&second[0]).unwrap().name(), "web-3");
+}

@@ -6,8 +6,9 @@ use std::{net::SocketAddr, process::Command};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::Proxy;
 use super::faulty::{Arrivals, Fault, Faulty};
+use super::{Proxy, nginx};
+use crate::support::agents::Desk;
 use crate::support::balancers::http::{Backend, message};
 use crate::support::ports::reserved_port;
 use crate::support::wait::{Wait, until};
@@ -36,9 +37,15 @@ async fn get(to: SocketAddr) -> String {
 async fn next_request(backend: &TcpListener) -> (Connection, String) {
     loop {
         let mut connection = BufReader::new(backend.accept().await.unwrap().0);
-        if let Some(request) = text(&mut connection).await {
+        let Some(request) = text(&mut connection).await else {
+            continue;
+        };
+        if !request.contains("user-agent: health-check") {
             return (connection, request);
         }
+
+        // The check may have timed out.
+        let _ = connection.write_all(b"HTTP/1.1 204 OK\r\n\r\n").await;
     }
 }
 
@@ -113,6 +120,122 @@ async fn a_second_host_is_refused_and_a_chunked_get_keeps_its_body() {
     .await;
     let (_, request) = next_request(&backend).await;
     assert!(request.contains("transfer-encoding: chunked"), "{request}");
+}
+
+/// An upload whose visitor waits for `100 Continue`. Returns the statuses that the visitor gets, and
+/// whether the backend was asked to continue too.
+async fn upload(front: SocketAddr, backend: &TcpListener) -> (Vec<String>, bool) {
+    let mut visitor = BufReader::new(TcpStream::connect(front).await.unwrap());
+    let head = "POST / HTTP/1.1\r\nhost: shop\r\nexpect: 100-continue\r\ncontent-length: 4\r\n\r\n";
+    visitor.write_all(head.as_bytes()).await.unwrap();
+    let interim = text(&mut visitor).await.unwrap();
+    visitor.write_all(b"data").await.unwrap();
+
+    let (mut connection, request) = next_request(backend).await;
+    assert!(request.ends_with("data"), "{request}");
+    let answer = b"HTTP/1.1 201 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+    connection.write_all(answer).await.unwrap();
+
+    let last = text(&mut visitor).await.unwrap();
+    (
+        vec![status(&interim), status(&last)],
+        request.contains("expect"),
+    )
+}
+
+/// Asks for a `WebSocket`, to which the backend gives this answer. Returns the visitor's status,
+/// and both ends.
+async fn upgrade(
+    front: SocketAddr,
+    backend: &TcpListener,
+    answer: &[u8],
+) -> (String, [Connection; 2]) {
+    let mut visitor = ask(
+        front,
+        "connection: keep-alive, upgrade\r\nupgrade: websocket\r\n",
+    )
+    .await;
+    let (mut socket, request) = next_request(backend).await;
+    assert!(request.contains("upgrade: websocket"), "{request}");
+
+    socket.write_all(answer).await.unwrap();
+    let status = status(&text(&mut visitor).await.unwrap());
+    (status, [visitor, socket])
+}
+
+fn status(response: &str) -> String {
+    response.split(' ').nth(1).unwrap().into()
+}
+
+#[tokio::test]
+async fn expectations_and_upgrades_pass_as_they_do_through_nginx() {
+    let backend = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = backend.local_addr().unwrap();
+    let desk = Desk::new();
+    let http = format!(
+        "proxy_http_version 1.1; proxy_set_header Upgrade $http_upgrade; proxy_set_header Connection upgrade;
+         server {{ listen @FRONT; location / {{ proxy_pass http://{address}; }} }}"
+    );
+    let Some(twin) = nginx(&desk, &http).await else {
+        return;
+    };
+    let proxy = Proxy::start(&[]).await;
+    proxy.order(&format!("backends add web-1 {address} --pool web"));
+
+    for front in [twin.front, proxy.front] {
+        let (statuses, is_asked) = upload(front, &backend).await;
+        assert_eq!(statuses, ["100", "201"]);
+        assert!(!is_asked);
+
+        let refusal = b"HTTP/1.1 403 No\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+        assert_eq!(upgrade(front, &backend, refusal).await.0, "403");
+
+        // The first frame comes in one packet with the head.
+        let consent = b"HTTP/1.1 101 OK\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n\x07";
+        let (status, [mut visitor, mut socket]) = upgrade(front, &backend, consent).await;
+        assert_eq!(status, "101");
+        assert_eq!(visitor.read_u8().await.unwrap(), 7);
+        visitor.write_u8(8).await.unwrap();
+        assert_eq!(socket.read_u8().await.unwrap(), 8);
+
+        drop(socket);
+        assert!(visitor.read_u8().await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn the_check_finds_a_backend_that_connects_but_answers_with_errors() {
+    let proxy = Proxy::start(&[("CHECK_PATH", "/ready")]).await;
+    let broken = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let backup = Backend::start("backup").await;
+    proxy.order(&format!(
+        "backends add web-1 {} --pool web",
+        broken.local_addr().unwrap()
+    ));
+    proxy.order(&format!(
+        "backends add backup-1 {} --pool backup",
+        backup.address
+    ));
+
+    tokio::spawn(async move {
+        loop {
+            let mut connection = BufReader::new(broken.accept().await.unwrap().0);
+            let request = text(&mut connection).await.unwrap_or_default();
+            let status = if request.starts_with("get /ready ") {
+                503
+            } else {
+                200
+            };
+            let answer =
+                format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+            let _ = connection.write_all(answer.as_bytes()).await;
+        }
+    });
+
+    let wait = Wait::begin();
+    while !get(proxy.front).await.ends_with("backup") {
+        wait.pause("the backup pool serves").await;
+    }
 }
 
 async fn until_shown(metrics: SocketAddr, series: &[&str]) {

@@ -174,6 +174,15 @@ fn count<B>(arrivals: &Arrivals, request: &Request<B>) {
 }
 
 async fn answer(request: Request<Incoming>, fault: Fault) -> std::io::Result<Response<Frames>> {
+    // These faults are for the pool to find in requests, so the health check passes.
+    let agent = request.headers().get("user-agent");
+    let is_check = agent.is_some_and(|agent| agent == "health-check");
+    let fault = if is_check && fault != Fault::Blackholed {
+        Fault::None
+    } else {
+        fault
+    };
+
     request.collect().await.map_err(std::io::Error::other)?;
     let grpc = Response::builder().header("content-type", "application/grpc");
     let unavailable = HeaderMap::from_iter([("grpc-status".parse().unwrap(), 14.into())]);

@@ -15,7 +15,7 @@ mod twin;
 mod upstreams;
 
 use std::net::{SocketAddr, TcpStream};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use crate::support::agents::Desk;
 use crate::support::balancers::Program;
@@ -39,9 +39,12 @@ struct Proxy {
 
 impl Proxy {
     async fn start(variables: &[(&str, &str)]) -> Self {
+        Self::start_from(alone("pool::run_hyper_proxy"), variables).await
+    }
+
+    async fn start_from(mut command: Command, variables: &[(&str, &str)]) -> Self {
         let (desk, front) = (Desk::new(), reserved_port());
         desk.configure("cluster", "bind-port = 0", "");
-        let mut command = alone("pool::run_hyper_proxy");
         command
             .current_dir(desk.dir.path())
             .env("LISTEN", front.to_string())

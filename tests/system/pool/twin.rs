@@ -1,6 +1,7 @@
 //! The example proxy and its twin get the same backends, traffic and faults. `--nocapture` shows
 //! the table.
 
+mod outages;
 mod visitors;
 
 use std::{net::SocketAddr, time::Duration};

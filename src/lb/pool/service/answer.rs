@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use http::HeaderMap;
+use tokio::time::Instant;
 
 use super::{failure::AttemptFailure, http2::StreamPlace};
 use crate::lb::error_streak::Blame;
@@ -27,6 +28,10 @@ impl Unanswered {
         self.picked.as_ref().expect("only `end` takes it")
     }
 
+    pub(super) const fn started_at(&self) -> Instant {
+        self.start.time
+    }
+
     /// Leaves the report to the caller.
     pub(super) fn end(mut self) -> Picked {
         self.picked.take().expect("only `end` takes it")
@@ -48,7 +53,7 @@ impl Unanswered {
             }
         }
         if slot.count.streak.is_failing() {
-            slot.clients.clear(); // a connection may be dead without having ended
+            slot.clients.replace();
         }
     }
 }
@@ -62,44 +67,63 @@ impl Drop for Unanswered {
     }
 }
 
-/// A response whose head has arrived. It is a success once it is dropped without a fault.
+/// A response whose head has arrived. It is a success once it is past the point at which its
+/// backend has last failed.
 pub(super) struct Answering {
     pub(super) picked: Picked,
-    has_erred: bool,
-    /// The backend's errors in a row when the head arrived.
-    errors_before: u32,
+    started_at: Instant,
+    /// The backend's errors in a row after the head; `None` once the response has its result.
+    errors_at_head: Option<u32>,
     _stream: Option<StreamPlace>,
 }
 
 impl Answering {
-    pub(super) fn new(picked: Picked, stream: Option<StreamPlace>) -> Self {
-        let errors_before = picked.slot().count.streak.errors();
+    /// Reports the head, which may have a fault.
+    pub(super) fn new(
+        picked: Picked,
+        started_at: Instant,
+        fault: Option<&dyn Display>,
+        stream: Option<StreamPlace>,
+    ) -> Self {
+        let count = &picked.slot().count;
+        match fault {
+            Some(fault) => picked.erred_with(fault),
+            None if count.streak.on_good_head(started_at) => picked.succeeded(),
+            None => count.failures.note_success(), // it has accepted the connection
+        }
+
         Self {
+            errors_at_head: fault.is_none().then(|| count.streak.errors()),
             picked,
-            has_erred: false,
-            errors_before,
+            started_at,
             _stream: stream,
         }
     }
 
-    pub(super) fn note_fault(&mut self, error: &dyn Display) {
-        if !self.has_erred {
-            self.has_erred = true;
-            self.picked.erred_with(error);
+    /// Reports that the body has ended well.
+    pub(super) fn succeed(mut self) {
+        let is_pending = self.errors_at_head.take().is_some();
+        if is_pending && self.picked.slot().count.streak.has_broken_body() {
+            self.picked.succeeded();
         }
     }
 
-    /// Notes that the body has broken off. A restart breaks all open responses, and is only one
-    /// error.
-    pub(super) fn note_break(&mut self) {
-        self.has_erred |= self.picked.slot().count.streak.errors() > self.errors_before;
-        self.note_fault(&"a response has broken off");
+    /// Reports that the body has broken off, or has ended with a fault.
+    pub(super) fn fail(mut self, error: &dyn Display) {
+        let picked = &self.picked;
+        let streak = &picked.slot().count.streak;
+        if let Some(errors) = self.errors_at_head.take()
+            && streak.on_broken_body(self.started_at, errors)
+        {
+            picked.count_error(picked.blame_of_request(), error);
+        }
     }
 }
 
 impl Drop for Answering {
     fn drop(&mut self) {
-        if !self.has_erred {
+        let streak = &self.picked.slot().count.streak;
+        if self.errors_at_head.is_some() && streak.on_dropped_body(self.started_at) {
             self.picked.succeeded();
         }
     }

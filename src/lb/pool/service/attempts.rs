@@ -1,7 +1,7 @@
 //! A request on its way through up to three backends: which gets it, in what form, and whether it
 //! may be repeated.
 
-use std::{error::Error, sync::Arc};
+use std::{error::Error, fmt::Display, sync::Arc};
 
 use http::uri::{PathAndQuery, Scheme};
 use http::{HeaderValue, Method, Response, StatusCode, Uri, request::Parts};
@@ -11,7 +11,7 @@ use super::answer::{Answering, Unanswered, grpc_fault};
 use super::{
     BoxError,
     body::PoolBody,
-    failure::{AttemptFailure, is_turned_away},
+    failure::{AttemptFailure, is_connection_error, is_turned_away},
     spare_head::SpareHead,
 };
 use crate::lb::pool::{NoBackend, Pool, Upstream, error_chain::causes, slot::Slot};
@@ -99,6 +99,11 @@ impl Attempts {
         // 9.2.2).
         let may_arrive_again = self.is_idempotent() && !self.may_have_arrived();
         self.failed.push((picked.upstream().clone(), failure));
+
+        // This request may have ended the connection, and would end those of further backends.
+        if failure == AttemptFailure::Later && causes(error).any(is_connection_error) {
+            return false;
+        }
         self.failed.len() < ATTEMPTS_MAX && (failure != AttemptFailure::Later || may_arrive_again)
     }
 
@@ -119,6 +124,7 @@ impl Attempts {
         attempt: Unanswered,
         mut response: Response<B>,
     ) -> Response<PoolBody<B>> {
+        let started_at = attempt.started_at();
         let picked = attempt.end();
         picked.slot().clients.answers.note_answer();
         let status = response.status();
@@ -129,16 +135,25 @@ impl Attempts {
             response.extensions_mut().insert(Arc::new(picked));
             return response.map(PoolBody::from);
         }
-        let mut answering = Answering::new(picked, response.extensions_mut().remove());
-        if status.is_server_error() {
-            answering.note_fault(&status);
-        } else if let Some(fault) = grpc_fault(response.headers()) {
-            answering.note_fault(&fault);
-        } else {
-            answering.picked.note_good_head();
+
+        let grpc_fault = grpc_fault(response.headers());
+        let fault: Option<&dyn Display> = match &grpc_fault {
+            _ if status.is_server_error() => Some(&status),
+            Some(fault) => Some(fault),
+            None => None,
+        };
+        let answering = Answering::new(
+            picked,
+            started_at,
+            fault,
+            response.extensions_mut().remove(),
+        );
+
+        if response.body().is_end_stream() {
+            answering.succeed();
+            return response.map(PoolBody::from);
         }
-        let has_more = !response.body().is_end_stream();
-        response.map(|body| PoolBody::of_response(body, has_more.then_some(answering)))
+        response.map(|body| PoolBody::of_response(body, Some(answering)))
     }
 }
 

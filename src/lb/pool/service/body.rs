@@ -131,17 +131,18 @@ impl<B: Body> Body for PoolBody<B> {
             Some(Ok(frame)) => frame.is_trailers() || inner.is_end_stream(),
             Some(Err(_)) | None => true,
         };
-        match (&frame, &mut *this.answering) {
-            (Some(Ok(frame)), Some(answering)) => {
-                if let Some(fault) = frame.trailers_ref().and_then(grpc_fault) {
-                    answering.note_fault(&fault);
-                }
+
+        // The request no longer counts as open once `answering` is gone.
+        if has_ended && let Some(answering) = this.answering.take() {
+            let fault = match &frame {
+                Some(Ok(frame)) => frame.trailers_ref().and_then(grpc_fault),
+                Some(Err(_)) => Some("a response has broken off"),
+                None => None,
+            };
+            match fault {
+                Some(fault) => answering.fail(&fault),
+                None => answering.succeed(),
             }
-            (Some(Err(_)), Some(answering)) => answering.note_break(),
-            _ => {}
-        }
-        if has_ended {
-            *this.answering = None; // the request no longer counts as open
         }
         Poll::Ready(frame)
     }

@@ -56,10 +56,21 @@ pub(super) struct Silence(pub(super) Duration);
 pub(super) fn is_turned_away(error: &(dyn Error + 'static)) -> bool {
     if let Some(error) = error.downcast_ref::<h2::Error>() {
         // h2 passes a GOAWAY only to the streams after the last one that the backend has taken.
-        return error.is_remote()
-            && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM));
+        let harmless = if error.is_go_away() {
+            h2::Reason::NO_ERROR
+        } else {
+            h2::Reason::REFUSED_STREAM
+        };
+        return error.is_remote() && error.reason() == Some(harmless);
     }
     error.is::<HandedBack>()
+}
+
+/// Whether the backend has ended a connection of HTTP/2 with an error (RFC 9113, 5.4.1).
+pub(super) fn is_connection_error(error: &(dyn Error + 'static)) -> bool {
+    error.downcast_ref::<h2::Error>().is_some_and(|error| {
+        error.is_remote() && error.is_go_away() && error.reason() != Some(h2::Reason::NO_ERROR)
+    })
 }
 
 /// Neither proves by itself that nothing was sent: hyper also cancels a request that h2 has queued,

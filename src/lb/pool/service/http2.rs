@@ -7,19 +7,16 @@ use std::{fmt, panic::AssertUnwindSafe, pin::Pin};
 use http::{Request, Response, Uri, Version, header::HOST};
 use hyper::client::conn::http2::Builder;
 use hyper::{body::Incoming, rt};
-use tokio::sync::OnceCell;
 use tower_service::Service;
 
-use super::http2_connection::{Adjust, Http2Connection, Http2Executor, NotConnected};
-use super::{BoxError, request_body::RequestBody};
+use super::http2_connection::{Adjust, Http2Connection, Http2Executor};
+use super::large_head::{SIZE_CLASSES, size_class};
+use super::{BoxError, http2_dial::Http2Dial, request_body::RequestBody};
 use crate::util::sync::lock;
-
-/// One attempt to connect, whose result all waiting requests share.
-type Connecting = OnceCell<Result<Http2Connection, NotConnected>>;
 
 /// A request's place on a connection. It goes with the response, whose body then keeps it.
 #[derive(Clone)]
-pub(super) struct StreamPlace(Arc<Connecting>);
+pub(super) struct StreamPlace(Arc<Http2Dial>);
 
 /// An HTTP/2 client for one backend, to be returned by the closure of
 /// [`Pool::client`](crate::lb::Pool::client). Needs the feature `tower`.
@@ -27,6 +24,10 @@ pub(super) struct StreamPlace(Arc<Connecting>);
 /// It sends each request's host as `:authority`, over one connection. It opens another when that
 /// connection ends or has no free stream. hyper-util's `Client` does neither: it sends the
 /// backend's address, and lets a request wait behind the open streams.
+///
+/// A connection has 10 s to come about, also if the request that has begun it is dropped. A head of
+/// over 8 KiB shares a connection only with heads of about its size, since the backend may end the
+/// connection for it.
 ///
 /// A paused download holds up no other response, and buffers up to 2 MiB. A response's headers may
 /// have 64 KiB.
@@ -47,9 +48,10 @@ pub struct Http2Client<C>(Arc<Link<C>>);
 
 struct Link<C> {
     connector: C,
-    adjust: AssertUnwindSafe<Box<Adjust>>,
-    /// Each further reference to a connection is a `StreamPlace`.
-    connections: Mutex<Vec<Arc<Connecting>>>,
+    adjust: AssertUnwindSafe<Arc<Adjust>>,
+    /// The connections for each size class of heads. Each further reference to a connection is a
+    /// `StreamPlace`.
+    connections: [Mutex<Vec<Arc<Http2Dial>>>; SIZE_CLASSES],
 }
 
 impl<C> Http2Client<C> {
@@ -76,8 +78,8 @@ impl<C> Http2Client<C> {
     ) -> Self {
         Self(Arc::new(Link {
             connector,
-            adjust: AssertUnwindSafe(Box::new(adjust)),
-            connections: Mutex::default(),
+            adjust: AssertUnwindSafe(Arc::new(adjust)),
+            connections: Default::default(),
         }))
     }
 }
@@ -98,17 +100,15 @@ where
     fn call(&mut self, mut request: Request<RequestBody>) -> Self::Future {
         let link = Arc::clone(&self.0);
         Box::pin(async move {
+            let size_class = size_class(&request);
             let (place, mut sender) = loop {
-                let (place, ahead) = link.take_place();
-                let connected = place.0.get_or_init(|| {
-                    let opening = Http2Connection::open(
-                        link.connector.clone(),
-                        request.uri().clone(),
-                        &**link.adjust,
-                    );
-                    Box::pin(async { opening.await.map_err(|error| NotConnected(error.into())) })
+                let (place, ahead) = link.take_place(size_class);
+                let connected = place.0.connection(|| {
+                    let adjust = Arc::clone(&link.adjust);
+                    Http2Connection::open(link.connector.clone(), request.uri().clone(), adjust)
                 });
-                let connection = connected.await.as_ref().map_err(NotConnected::clone)?;
+
+                let connection = connected.await?;
                 if ahead > 0 {
                     connection.settings().await;
                 }
@@ -135,9 +135,9 @@ where
 impl<C> Link<C> {
     /// Takes a place on the first connection that has one, or on a new one. Also returns how many
     /// others have a place there.
-    fn take_place(&self) -> (StreamPlace, usize) {
-        let mut connections = lock(&self.connections);
-        connections.retain(|connecting| !has_ended(connecting));
+    fn take_place(&self, size_class: usize) -> (StreamPlace, usize) {
+        let mut connections = lock(&self.connections[size_class]);
+        connections.retain(|dial| !has_ended(dial));
         let with_room = connections
             .iter()
             .position(|it| places_taken(it) < places(it));
@@ -148,27 +148,25 @@ impl<C> Link<C> {
         let ahead = places_taken(&connections[at]);
         let place = StreamPlace(Arc::clone(&connections[at]));
         if ahead <= places(&place.0) / 2 {
-            connections.retain(|connecting| places_taken(connecting) > 0); // the peak is over
+            connections.retain(|dial| places_taken(dial) > 0); // the peak is over
         }
         (place, ahead)
     }
 }
 
-fn has_ended(connecting: &Connecting) -> bool {
-    connecting
-        .get()
+fn has_ended(dial: &Http2Dial) -> bool {
+    dial.result()
         .is_some_and(|made| made.as_ref().map_or(true, |made| made.sender.is_closed()))
 }
 
-fn places_taken(connecting: &Arc<Connecting>) -> usize {
-    Arc::strong_count(connecting) - 1
+fn places_taken(dial: &Arc<Http2Dial>) -> usize {
+    Arc::strong_count(dial) - 1
 }
 
 /// All requests wait for a connection that is being made. Those beyond its limit then go on to the
 /// next.
-fn places(connecting: &Connecting) -> usize {
-    connecting
-        .get()
+fn places(dial: &Http2Dial) -> usize {
+    dial.result()
         .and_then(|made| made.as_ref().ok())
         .map_or(usize::MAX, Http2Connection::streams_max)
 }

@@ -38,7 +38,7 @@ impl Http2Connection {
     pub(super) async fn open<C>(
         mut connector: C,
         backend: Uri,
-        adjust: &Adjust,
+        adjust: Arc<Adjust>,
     ) -> Result<Self, BoxError>
     where
         C: Service<Uri, Error: Into<BoxError>>,

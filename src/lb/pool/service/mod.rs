@@ -13,6 +13,8 @@ mod client;
 mod failure;
 mod http2;
 mod http2_connection;
+mod http2_dial;
+mod large_head;
 mod layer;
 mod request_body;
 mod spare_head;

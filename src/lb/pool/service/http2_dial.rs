@@ -1,0 +1,81 @@
+//! Makes a connection of HTTP/2 in a task of its own, so that it outlasts the request that has
+//! begun it. A handshake may take longer than any caller waits.
+
+use std::io;
+use std::sync::{Arc, OnceLock};
+
+use tokio::{sync::SetOnce, task::AbortHandle, time::timeout};
+
+use super::BoxError;
+use super::http2_connection::{Http2Connection, NotConnected};
+use crate::lb::pool::kept_clients::DIAL_TIMEOUT;
+
+type DialResult = Result<Http2Connection, NotConnected>;
+
+/// One attempt to connect, whose result all waiting requests share. Dropping it ends the attempt.
+#[derive(Default)]
+pub(super) struct Http2Dial {
+    result: Arc<SetOnce<DialResult>>,
+    task: OnceLock<AbortHandle>,
+}
+
+impl Http2Dial {
+    /// Waits for the connection. The first caller starts the future that `open` returns.
+    pub(super) async fn connection<F>(
+        &self,
+        open: impl FnOnce() -> F,
+    ) -> Result<&Http2Connection, NotConnected>
+    where
+        F: Future<Output = Result<Http2Connection, BoxError>> + Send + 'static,
+    {
+        self.task.get_or_init(|| {
+            let result = PendingResult(Arc::clone(&self.result));
+            tokio::spawn(dial(open(), result)).abort_handle()
+        });
+        self.result.wait().await.as_ref().map_err(Clone::clone)
+    }
+
+    /// The result, unless the attempt is still running.
+    pub(super) fn result(&self) -> Option<&DialResult> {
+        self.result.get()
+    }
+}
+
+impl Drop for Http2Dial {
+    fn drop(&mut self) {
+        if let Some(task) = self.task.get() {
+            task.abort();
+        }
+    }
+}
+
+async fn dial(
+    opening: impl Future<Output = Result<Http2Connection, BoxError>>,
+    result: PendingResult,
+) {
+    let opened = timeout(DIAL_TIMEOUT, opening).await.unwrap_or_else(|_| {
+        let reason = format!("no connection within {DIAL_TIMEOUT:?}");
+        Err(io::Error::new(io::ErrorKind::TimedOut, reason).into())
+    });
+    result.set(opened);
+}
+
+/// Fails the waiting requests if the task ends without a result, as after a connector's panic.
+struct PendingResult(Arc<SetOnce<DialResult>>);
+
+impl PendingResult {
+    fn set(&self, opened: Result<Http2Connection, BoxError>) {
+        // Only the first result counts.
+        let _ = self
+            .0
+            .set(opened.map_err(|error| NotConnected(error.into())));
+    }
+}
+
+impl Drop for PendingResult {
+    fn drop(&mut self) {
+        self.set(Err(
+            "the connector has panicked, or its runtime has ended".into()
+        ));
+    }
+}

@@ -1,0 +1,69 @@
+//! Sorts requests by the size of their heads, so that only similar ones share a connection.
+//!
+//! A server of HTTP/2 may end the whole connection for a head that is too large, since all heads
+//! share their compression (RFC 9113, 10.5.1). Many servers do not announce their limit. Refusing
+//! such a request here would be wrong for those that allow more.
+
+use http::Request;
+
+/// The lowest usual limit: nginx has it for one field, and gRPC's servers for all together.
+const HEAD_LEN_MAX: usize = 8 * 1024;
+/// Each class has heads up to twice as long as the one before, and the last has all over 128 KiB.
+pub(super) const SIZE_CLASSES: usize = 6;
+/// The bytes that a field counts besides its name and value (RFC 9113, 6.5.2).
+const FIELD_OVERHEAD: usize = 32;
+/// An allowance for the fields of the method, the scheme, the authority and the path.
+const PSEUDO_FIELDS_LEN: usize = 256;
+/// The most bytes to which Huffman's code expands a rare byte (RFC 7541, appendix B).
+const EXPANSION_MAX: usize = 4;
+
+pub(super) fn size_class<B>(request: &Request<B>) -> usize {
+    // Most heads are small enough whatever their bytes, which then need not be read.
+    if head_len(request, |text| text.len() * EXPANSION_MAX) <= HEAD_LEN_MAX {
+        return 0;
+    }
+
+    let multiple = head_len(request, max_encoded_len).div_ceil(HEAD_LEN_MAX);
+    let class = multiple.next_power_of_two().ilog2() as usize;
+    class.min(SIZE_CLASSES - 1)
+}
+
+fn head_len<B>(request: &Request<B>, len_of: impl Fn(&[u8]) -> usize) -> usize {
+    let path = request
+        .uri()
+        .path_and_query()
+        .map_or("", |path| path.as_str());
+    let fields = request.headers().iter().map(|(name, value)| {
+        len_of(name.as_str().as_bytes()) + len_of(value.as_bytes()) + FIELD_OVERHEAD
+    });
+    PSEUDO_FIELDS_LEN + len_of(path.as_bytes()) + fields.sum::<usize>()
+}
+
+fn max_encoded_len(text: &[u8]) -> usize {
+    let is_common = |byte: &&u8| byte.is_ascii_alphanumeric() || b" %&*,-./:;=_".contains(byte);
+    let common = text.iter().filter(is_common).count();
+    common + (text.len() - common) * EXPANSION_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_head_is_large_by_its_fields_its_path_or_its_rare_bytes() {
+        let with_cookie = |cookie: Vec<u8>| Request::get("/").header("cookie", cookie);
+        let many_fields = (0..250).fold(Request::get("/"), |head, _| head.header("x", "1"));
+
+        for (head, expected) in [
+            (with_cookie(vec![b'x'; 7_000]), 0),
+            (with_cookie(vec![b'x'; 8_200]), 1),
+            (with_cookie(vec![0xff; 2_600]), 1),
+            (Request::get("/x".repeat(4_100)), 1),
+            (many_fields, 1),
+            (with_cookie(vec![b'x'; 70_000]), 4),
+            (with_cookie(vec![b'x'; 700_000]), 5),
+        ] {
+            assert_eq!(size_class(&head.body(()).unwrap()), expected);
+        }
+    }
+}
