@@ -22,7 +22,7 @@ pub(super) type FaultAndRemedy = (String, &'static str);
 
 /// Every key, and the field it sets. The only list of keys; the environment's names are made from
 /// it.
-const KEYS: [(&str, ConfigField); 45] = [
+const KEYS: [(&str, ConfigField); 46] = [
     ("enabled", ConfigField::Flag(|config| &mut config.enabled)),
     ("node-id", ConfigField::Text(|config| &mut config.node_id)),
     (
@@ -38,6 +38,10 @@ const KEYS: [(&str, ConfigField); 45] = [
     (
         "seeds-file",
         ConfigField::File(|config| &mut config.seeds_file),
+    ),
+    (
+        "require-most-seeds",
+        ConfigField::Flag(|config| &mut config.require_most_seeds),
     ),
     (
         "state-dir",

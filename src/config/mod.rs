@@ -142,6 +142,15 @@ pub struct Config {
     /// a few seconds.
     pub seeds_file: Option<PathBuf>,
 
+    /// Whether the node founds a cluster only once most of its seeds have answered. Default:
+    /// `false`.
+    ///
+    /// Without it, a new site behind a closed firewall founds a second, empty cluster. With it, a
+    /// site cannot start alone unless it has over half of the seeds. A name counts by its
+    /// addresses, and the node's own address has answered. A node that has restored its records
+    /// through `persist-state` is exempt. Set it if the cluster has several sites.
+    pub require_most_seeds: bool,
+
     /// The directory in which the node saves its peers and epoch for the next start. Default: none.
     ///
     /// With it, a cluster that went down as a whole reassembles without seeds, and a node's epoch
@@ -480,6 +489,7 @@ impl Default for Config {
             profile: Profile::Lan,
             seeds: Vec::new(),
             seeds_file: None,
+            require_most_seeds: false,
             state_dir: None,
             persist_state: false,
             gossip_interval: Duration::from_millis(200),

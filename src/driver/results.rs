@@ -28,6 +28,13 @@ pub struct Started {
 pub struct Synced {
     /// The number of peers whose state, as of the join, this node has received.
     pub peers: usize,
+    /// The number of seeds that have never answered, if this node has founded its cluster although
+    /// they are half of all or more. Otherwise 0, also once most have answered.
+    ///
+    /// Above 0, the cluster's real state may be behind those seeds.
+    /// [`require_most_seeds`](crate::Config::require_most_seeds) forbids such a founding.
+    #[serde(default)]
+    pub silent_seeds: usize,
 }
 
 /// The reasons for a node's status. [`Cluster::explain`](crate::Cluster::explain) returns them.

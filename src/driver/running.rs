@@ -35,15 +35,20 @@ use crate::{
     driver::{
         Driver, Presence,
         core_clock::CoreClock,
-        discovery::{known_peers::KnownPeers, routes::AddressHints},
+        discovery::{known_peers::KnownPeers, routes::AddressHints, seed_census::SeedCensus},
         identity::crypto::IdentityCrypto,
-        monitoring::{decision_log::DecisionLog, link_history::LinkHistory},
+        monitoring::{
+            decision_log::DecisionLog, link_history::LinkHistory, unverified_nodes::UnverifiedNodes,
+        },
         persistence::saved_crls::UnsavedLists,
         yielding::WorkTurn,
     },
     net::Transport,
     proto::{Now, Protocol, ProtocolConfig, Time, revocation_lists::List},
-    util::{clock, small_map::SmallMap, step_lock::StepLock, sync::lock, task::boxed},
+    util::{
+        clock, log_backoff::Repeats, small_map::SmallMap, step_lock::StepLock, sync::lock,
+        task::boxed,
+    },
 };
 
 #[cfg(feature = "metrics")]
@@ -86,6 +91,9 @@ pub(crate) struct Running {
     pub(super) last_stream: AtomicU64,
     pub(super) peers: Arc<KnownPeers>,
     pub(super) asked: Mutex<SeedWakers>,
+    pub(super) seed_census: Mutex<SeedCensus>,
+    pub(super) unverified: Mutex<UnverifiedNodes>,
+    pub(super) signing_warnings: Mutex<Repeats>,
     decisions: DecisionLog,
     pub(super) saving: Saving,
     pub(super) fallback: OnceLock<Fallback>,

@@ -59,7 +59,7 @@ impl Driver {
     /// The record or the tombstone under a key.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn last_write(&self, of: &StateType, key: &str) -> Option<SyncableState> {
-        self.read_core(|protocol| protocol.last_write(of, key))?
+        self.read_core(|protocol| protocol.as_store().last_write(of, key))?
     }
 
     /// Drops the puts of this node's registers that the store no longer has, and the removals of
@@ -190,7 +190,7 @@ impl RecordEditor<'_> {
 
     /// The record or the tombstone under a key.
     pub(crate) fn last_write(&self, of: &StateType, key: &str) -> Option<SyncableState> {
-        self.protocol.last_write(of, key)
+        self.protocol.as_store().last_write(of, key)
     }
 
     /// A version for a write that is to win over `version`, which was found in `record`.

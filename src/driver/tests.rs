@@ -3,6 +3,7 @@
 mod absences;
 #[cfg(feature = "testing")]
 mod costs;
+mod founding;
 mod links;
 mod long_jobs;
 mod slow_key;

@@ -37,7 +37,10 @@ impl Driver {
                 .and_then(|peers| *peers)
         };
         match self.within(limit, waiting).await? {
-            Some(Some(peers)) => Ok(Synced { peers }),
+            Some(Some(peers)) => Ok(Synced {
+                peers,
+                silent_seeds: self.silent_seeds().map_or(0, |seeds| seeds.len()),
+            }),
             Some(None) => Err(Error::NotRunning),
             None => Err(Error::Timeout {
                 what: "the first sync with peers".into(),

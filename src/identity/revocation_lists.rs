@@ -1,7 +1,7 @@
 //! An identity's revocation lists: adds them from files and from peers, and keeps them across
 //! reloads.
 
-use std::{path::Path, sync::Arc};
+use std::{collections::BTreeSet, path::Path, sync::Arc, time::SystemTime};
 
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 
@@ -154,6 +154,23 @@ impl Identity {
             shown: all.collect(),
             ..self.clone()
         }
+    }
+
+    /// Keeps those intermediates that are worth a place: one of each, if it is unknown and has not
+    /// expired. A member could otherwise fill all places with those of old signatures.
+    pub(crate) fn new_authorities(
+        &self,
+        mut presented: Vec<CertificateDer<'static>>,
+        now: SystemTime,
+    ) -> Vec<CertificateDer<'static>> {
+        let mut known: BTreeSet<_> = self.signer_facts().iter().map(crl::issuer_id).collect();
+        presented.retain(|authority| {
+            x509::facts(authority)
+                .is_ok_and(|facts| facts.not_after >= now && known.insert(crl::issuer_id(&facts)))
+        });
+
+        presented.truncate(authorities::SHOWN_MAX.saturating_sub(self.shown.len()));
+        presented
     }
 
     pub(crate) fn shown_authorities(&self) -> &[CertificateDer<'static>] {

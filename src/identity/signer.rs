@@ -167,6 +167,16 @@ impl Trust {
         may_claim && verify_signature(&chain[0], message, signature)
     }
 
+    /// The reason why `verify_claim` refuses a claim whose signature matches its chain.
+    pub(crate) fn explain_claim(&self, chain: &[u8]) -> String {
+        let judged = decode_chain(chain).map(|chain| self.judge(&chain, Role::Signer, ANY_TIME));
+        match judged {
+            None => "its certificates cannot be read".into(),
+            Some(Err(rejection)) => rejection.reason,
+            Some(Ok(_)) => "its certificate is for another node or zone".into(),
+        }
+    }
+
     /// Whether `chain` leads to the roots and names `node`, which a shared certificate never does.
     /// Expiry and revocation are ignored, so that a record's validity does not change with time.
     pub(crate) fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {

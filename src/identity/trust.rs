@@ -309,9 +309,7 @@ impl Trust {
         let issuers = self.authorities.with_intermediates(issuers);
         let longest = Cell::new(None::<ValidPath>);
         let check = |path: &VerifiedPath<'_>| {
-            if rules.now.is_some() {
-                self.note_authorities(path);
-            }
+            self.note_authorities(path, rules);
             let found = self.authorities.check(path, rules)?;
             let is_longest = found.is_longest;
             let best = match longest.take() {
@@ -341,14 +339,30 @@ impl Trust {
             .ok_or_else(|| result.err().unwrap_or(webpki::Error::UnknownIssuer))
     }
 
-    /// Reports unknown intermediates, so that their lists are exchanged with peers. Runs before the
-    /// revocation check, because other nodes may still lack the list.
-    fn note_authorities(&self, path: &VerifiedPath<'_>) {
-        for issuer in path.intermediate_certificates().map(webpki::Cert::der) {
-            let Ok(facts) = x509::facts(&issuer) else {
-                continue;
-            };
-            if !self.issuers.contains(&crl::issuer_id(&facts)) {
+    /// Reports unknown intermediates, so that their lists are exchanged with peers.
+    ///
+    /// A handshake's are reported before the revocation check, because other nodes may still lack
+    /// the list. Those of a signature count too: with `crl_required`, its signer is dialled only
+    /// once the list is here. But any member can repeat an old signature, so it must not be
+    /// revoked.
+    fn note_authorities(&self, path: &VerifiedPath<'_>, rules: &PathRules<'_>) {
+        let is_unknown = |issuer: &CertificateDer<'_>| {
+            x509::facts(issuer).is_ok_and(|facts| !self.issuers.contains(&crl::issuer_id(&facts)))
+        };
+        let issuers = path.intermediate_certificates().map(webpki::Cert::der);
+        let unknown: Vec<_> = issuers.filter(is_unknown).collect();
+        if unknown.is_empty() {
+            return;
+        }
+
+        let without_required_list = PathRules {
+            now: None,
+            lists: &self.lists,
+            needs_list: false,
+        };
+        let is_handshake = rules.now.is_some();
+        if is_handshake || self.authorities.check(path, &without_required_list).is_ok() {
+            for issuer in unknown {
                 self.shown.add(issuer);
             }
         }

@@ -47,6 +47,11 @@ pub(crate) trait CoreCrypto: Send + Sync {
         signature: &[u8],
     ) -> bool;
 
+    /// The reason why `verify` refuses a claim that the key of `chain` has signed.
+    fn explain_claim(&self, _chain: &[u8]) -> String {
+        "its certificate is not trusted".into()
+    }
+
     /// A collision-resistant hash (SHA-256).
     fn digest(&self, bytes: &[u8]) -> Bytes;
 

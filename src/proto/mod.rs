@@ -372,7 +372,8 @@ impl Protocol {
             let place = before
                 .binary_search_by(|earlier| earlier.node_id.cmp(id))
                 .ok();
-            member.as_live(place.map(|place| &before[place]))
+            let is_zone_lost = self.swim.lost.contains(&member.body.zone);
+            member.as_live(place.map(|place| &before[place]), is_zone_lost)
         })
         .collect()
     }

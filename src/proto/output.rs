@@ -49,6 +49,8 @@ pub(crate) enum Output {
         by: Duration,
         is_ahead: bool,
     },
+    /// A peer signs other types than this node, so the two exchange no records of those types.
+    SigningDiffers(NodeId),
     /// The node is synced with a restored state of this age, older than deletions are remembered,
     /// that no peer has checked.
     OldState(Duration),
@@ -105,6 +107,15 @@ pub(crate) enum Output {
     AskProviders,
     /// The result of a `broadcast_confirmed`.
     Confirmed { ticket: u64, holders: Holders },
+    /// Peers have listed a node as live for a minute, but its claim is refused here for this
+    /// reason. With `None`, that has ended.
+    Unverified {
+        node: NodeId,
+        reason: Option<String>,
+    },
+    /// This node has founded its cluster, alone or with nodes that started with it. `Synced`
+    /// follows.
+    Founded,
     /// The initial sync is complete, with this many peers (0 for the first node). Emitted once.
     Synced { peers: usize },
     /// Verify a requested revocation list against its advertised age. If it is newer, apply it and

@@ -49,6 +49,8 @@ pub struct LiveMember {
     pub zone: Option<String>,
     /// Its metadata.
     pub tags: BTreeMap<String, String>,
+    /// It is suspect because its whole zone does not answer, which can last for a day.
+    pub(crate) is_in_lost_zone: bool,
     /// The `owner_hash` of its id.
     pub(crate) hash: u64,
 }
@@ -146,6 +148,9 @@ impl Membership {
     /// Returns whether this node should do a job. It should if it is the job's
     /// [`owner`](Self::owner) and is [synced](crate::Cluster::is_synced).
     ///
+    /// The members of a zone that does not answer stay suspect, and keep their keys. Their jobs go
+    /// to the other members, so both sides of a cut then do them.
+    ///
     /// A starting node sees only itself, so it takes no job yet. Nor does a node that has stopped
     /// or was handed over. With `enabled = false`, every job is this node's. Like `owner`, this is
     /// not a lock.
@@ -160,11 +165,12 @@ impl Membership {
     pub fn is_mine_where(
         &self,
         job: impl AsRef<[u8]>,
-        is_eligible: impl FnMut(&LiveMember) -> bool,
+        mut is_eligible: impl FnMut(&LiveMember) -> bool,
     ) -> bool {
+        let can_work = |member: &LiveMember| !member.is_in_lost_zone && is_eligible(member);
         match &self.jobs {
             JobShare::Nothing => false,
-            JobShare::OwnedBy(me) => self.owner_where(job, is_eligible) == Some(me),
+            JobShare::OwnedBy(me) => self.owner_where(job, can_work) == Some(me),
             JobShare::All => true,
         }
     }
@@ -236,6 +242,7 @@ mod tests {
                 status: NodeStatus::Alive,
                 zone: None,
                 tags: BTreeMap::new(),
+                is_in_lost_zone: false,
             })
         });
         Membership::new(

@@ -648,9 +648,9 @@ pub struct Holders {
     pub confirmed: std::collections::BTreeSet<NodeId>,
     /// The nodes that answered that they do not have it yet.
     pub lacking: std::collections::BTreeSet<NodeId>,
-    /// The nodes that did not answer or could not be asked, and may have it. A node of an older version does not answer
-    /// while it lacks the record. The set includes this node while it does not know its peers yet,
-    /// since it may have the only copy.
+    /// The nodes that did not answer or could not be asked, and may have it. A node of an older
+    /// version does not answer while it lacks the record. The set includes this node while it does
+    /// not know its peers yet, since it may have the only copy.
     pub silent: std::collections::BTreeSet<NodeId>,
     /// The nodes in `confirmed` that this node cannot reach, each with the member that passed its
     /// answer on. Such an answer is only as trustworthy as that member.

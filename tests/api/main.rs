@@ -15,6 +15,8 @@ mod direct;
 mod embedding;
 mod fleet;
 mod functions;
+#[cfg(feature = "testing")]
+mod issuers;
 mod lb;
 #[cfg(feature = "metrics")]
 mod metrics;

@@ -14,6 +14,7 @@ import time
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import later
@@ -166,12 +167,16 @@ class Deployment:
         print("ok  the drain survives a restart of all hosts", flush=True)
 
     def settle(self, condition: str) -> None:
-        """Waits until all nodes are synced, and both operators see each balancer in this condition."""
+        """Waits until all nodes are synced, and each lists all members, and all balancers in this condition."""
+        names = sorted(host.name for host in self.fleet)
 
         def is_settled(host: Host) -> bool:
-            return [it["condition"] for it in host.ask("balancers")["balancers"]] == [condition] * len(self.balancers)
+            alive = sorted(member["node_id"] for member in host.ask("members")["members"] if member["status"] == "alive")
+            conditions = [balancer["condition"] for balancer in host.ask("balancers")["balancers"]]
+            return alive == names and conditions == [condition] * len(self.balancers)
 
-        until(f"all balancers are {condition}", lambda: all(map(is_settled, self.fleet[:2])))
+        for host in self.fleet:
+            until(f"{host.name} lists all members, and all balancers as {condition}", partial(is_settled, host))
         until("all nodes are synced", lambda: all(host.ask("info")["info"]["synced"] for host in self.fleet))
 
 

@@ -62,6 +62,7 @@ fn every_key_sets_its_own_field() {
         bind-port = 1
         seeds = ["a:1", "b:2"]
         seeds-file = "seeds"
+        require-most-seeds = true
         state-dir = "state"
         persist-state = true
         gossip-interval-ms = 2
@@ -118,6 +119,7 @@ fn every_key_sets_its_own_field() {
     });
     // One more key would exceed the macro's recursion limit.
     (expected["roles"], expected["guard-types"]) = ("report".into(), ["a:1", "b:2"].into());
+    expected["require-most-seeds"] = true.into();
     assert_eq!(
         serde_json::to_value(Config::from_toml(text).unwrap()).unwrap(),
         expected

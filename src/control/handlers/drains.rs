@@ -368,6 +368,14 @@ fn progress(service: &Service, backend: &str, view: &DrainView) -> DrainProgress
             .filter_map(|(node, at)| Some((node.clone(), note(at).clone()?)))
             .collect_map()
     };
+
+    let mut caveats: BTreeMap<_, _> = notes(|at| &at.caveat);
+    for spot in service.cluster().driver().blind_spots() {
+        let caveat = caveats.entry(service.cluster().node_id()).or_default();
+        let label = if caveat.is_empty() { "agent: " } else { "; " };
+        caveat.extend([label, &spot]);
+    }
+
     DrainProgress {
         backend: backend.into(),
         state: view.state,
@@ -377,7 +385,7 @@ fn progress(service: &Service, backend: &str, view: &DrainView) -> DrainProgress
         unknown,
         unconfirmed: view.unconfirmed.clone(),
         old_workers: notes(|at| &at.old_worker),
-        caveats: notes(|at| &at.caveat),
+        caveats,
     }
 }
 
@@ -470,6 +478,12 @@ async fn doubt(
     if service.is_joining() {
         return Some("this node has not joined its cluster; check its seeds and its log".into());
     }
+    if strict.of_lost_nodes
+        && let Some(spot) = service.cluster().driver().blind_spots().into_iter().next()
+    {
+        return Some(spot);
+    }
+
     let lost: Vec<_> = view.unconfirmed.iter().map(NodeId::as_str).collect();
     let is_isolated = service.cluster().view() != ClusterView::Connected;
     if lost.is_empty() || !(strict.of_lost_nodes || is_isolated) {

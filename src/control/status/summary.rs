@@ -54,6 +54,8 @@ struct Seen {
     /// The backends that a stopped roll has left drained, each with that roll.
     left_by_rolls: Vec<String>,
     certificates: Vec<(Level, String)>,
+    /// The reasons why this node may not see all of its cluster.
+    blind_spots: Vec<String>,
     /// The members that have roles off, while others enforce them.
     unguarded: Vec<NodeId>,
     local: Local,
@@ -124,6 +126,7 @@ fn summarise(cluster: &Cluster, fleet: Option<&Fleet>, census: Option<BackendCen
             .collect(),
         reached_through,
         certificates: certificates::findings(cluster),
+        blind_spots: cluster.driver().blind_spots(),
         unguarded: roles::unguarded(cluster),
         is_isolated: matches!(cluster.view(), ClusterView::Isolated(_)),
         nodes: nodes
@@ -213,6 +216,9 @@ impl Seen {
         let partitions = self.partitions();
         for text in &partitions {
             line.add(Level::Bad, text.clone());
+        }
+        for text in &self.blind_spots {
+            line.add(Level::Warn, text.clone());
         }
         // Members of an unreachable zone are covered by the zone's entry.
         let nodes = |wanted| {
@@ -815,6 +821,7 @@ mod tests {
             balancers: Vec::new(),
             unused_pools: BTreeSet::new(),
             certificates: Vec::new(),
+            blind_spots: Vec::new(),
             unguarded: Vec::new(),
             reached_through: BTreeMap::new(),
             census: census(backends),

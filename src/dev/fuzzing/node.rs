@@ -267,6 +267,9 @@ impl CheckedCore {
             | Output::SeenAt { .. }
             | Output::ClockDiffers { .. }
             | Output::OldState(_)
+            | Output::Unverified { .. }
+            | Output::SigningDiffers(_)
+            | Output::Founded
             | Output::Orders(_)
             | Output::Decided(_)
             | Output::AskSeed { .. }

@@ -350,6 +350,9 @@ impl World {
             Output::Release { peer } => self.release(pid, &peer),
             Output::Probed { .. }
             | Output::Decided(_)
+            | Output::Unverified { .. }
+            | Output::SigningDiffers(_)
+            | Output::Founded
             | Output::Forgotten(_)
             | Output::Arrived { .. } => {}
             Output::Orders(news) => self.note(&name, &format!("{news:?}")),

@@ -26,6 +26,8 @@ pub(in crate::driver) fn written(core: &Protocol, change: &StateChange) -> Optio
         return None;
     }
     let changed = change.record()?;
-    let last = core.last_write(&changed.state_type, &changed.key)?;
+    let last = core
+        .as_store()
+        .last_write(&changed.state_type, &changed.key)?;
     (last.source_node == core.local_node().node_id).then_some(last)
 }

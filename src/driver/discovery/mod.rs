@@ -5,6 +5,8 @@ pub(super) mod advertise;
 pub(super) mod first_round;
 pub(super) mod known_peers;
 pub(super) mod routes;
+pub(super) mod seed_census;
 pub(super) mod seeds;
+mod silent_seeds;
 #[cfg(feature = "srv")]
 pub(crate) mod srv;

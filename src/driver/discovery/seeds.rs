@@ -148,6 +148,7 @@ impl Drop for Registration {
     fn drop(&mut self) {
         if let Some(run) = self.run.upgrade() {
             lock(&run.asked).waiting.remove(&self.number);
+            run.count_seed(self.number, None);
             run.step(|protocol, _| protocol.drop_seed(self.number));
         }
     }
@@ -176,6 +177,9 @@ pub(in crate::driver) async fn contact(
         return;
     };
     let mut dialler = SeedDialler::new(node, registration.number, &seed, first);
+    if let Some(run) = run.upgrade() {
+        dialler.publish_count(&run);
+    }
     loop {
         seed.wait_until_due(&registration.due).await;
         if let SeedOrigin::File(path) = &seed {
@@ -193,6 +197,8 @@ pub(in crate::driver) async fn contact(
             limits::ANSWER
         };
         let outcome = try_seed(&alive, &seed, &mut dialler, patience).await;
+        dialler.publish_count(&alive);
+        alive.repeat_seed_warning();
         // Overdue peers do not delay the initial sync, but a lone node keeps dialling them: it may
         // be cut off itself.
         let is_overdue = matches!(seed, SeedOrigin::Known(_))
@@ -318,8 +324,8 @@ async fn try_seed(
     } else {
         LookupExtent::All
     };
-    let found = match seed.resolve(extent, &mut dialler.log).await {
-        Ok(found) => found,
+    let (found, unresolved_names) = match seed.resolve(extent, &mut dialler.log).await {
+        Ok(resolved) => resolved,
         Err(error) => {
             dialler.log.unresolved(&error);
             return SeedOutcome::Failed(error);
@@ -330,7 +336,10 @@ async fn try_seed(
     if matches!(seed, SeedOrigin::Seed(_)) && found.iter().all(BTreeSet::is_empty) {
         return SeedOutcome::Failed(unresolved(&seed.shown(), "it has no address"));
     }
-    dialler.attempt(run, found, patience).await
+
+    let outcome = dialler.attempt(run, found, patience).await;
+    dialler.count_unresolved(unresolved_names);
+    outcome
 }
 
 #[cfg_attr(
@@ -383,13 +392,18 @@ fn unresolved(seed: &str, reason: &str) -> Error {
 }
 
 impl SeedOrigin {
-    async fn resolve(&self, extent: LookupExtent, log: &mut SeedLog) -> Result<Found, Error> {
+    /// Returns the addresses, and the entries of a list that have none.
+    async fn resolve(
+        &self,
+        extent: LookupExtent,
+        log: &mut SeedLog,
+    ) -> Result<(Found, Vec<String>), Error> {
         let parsed = |text: &String| {
             Seed::parse(text).map_err(|(why, _)| unresolved(&shown::bare(text), &why))
         };
         let seeds: Vec<_> = match self {
-            Self::Seed(seed) => return resolve(seed, extent).await,
-            Self::Known(peers) => return Ok(vec![peers.iter().copied().collect()]),
+            Self::Seed(seed) => return Ok((resolve(seed, extent).await?, Vec::new())),
+            Self::Known(peers) => return Ok((vec![peers.iter().copied().collect()], Vec::new())),
             Self::File(path) => {
                 let seed = |line: Result<_, String>| {
                     line.map_err(|fault| unresolved(&self.shown(), &fault))
@@ -430,10 +444,17 @@ impl SeedOrigin {
             }
         }
         log.unusable_entries(&faults);
-        match faults.pop() {
-            Some(fault) if addresses.is_empty() => Err(fault),
-            _ => Ok(vec![addresses]),
+        if addresses.is_empty()
+            && let Some(fault) = faults.pop()
+        {
+            return Err(fault);
         }
+
+        let names = faults.into_iter().filter_map(|fault| match fault {
+            Error::Unreachable { address, .. } => Some(address),
+            _ => None,
+        });
+        Ok((vec![addresses], names.collect()))
     }
 
     fn shown(&self) -> String {

@@ -82,6 +82,10 @@ impl CoreCrypto for IdentityCrypto {
             .verify_claim(who, chain, message, signature)
     }
 
+    fn explain_claim(&self, chain: &[u8]) -> String {
+        self.in_force.get().trust.explain_claim(chain)
+    }
+
     fn digest(&self, bytes: &[u8]) -> Bytes {
         identity::digest(bytes)
     }

@@ -265,13 +265,16 @@ impl Driver {
     pub(super) fn learn(&self, shown: Vec<CertificateDer<'static>>) {
         let Some(run) = self.run() else { return };
         let mut settings = lock(&self.settings);
-        let Some(identity) = settings
-            .identity
-            .as_ref()
-            .map(|identity| identity.with_authorities(shown))
-        else {
+        let Some(current) = &settings.identity else {
             return;
         };
+
+        let new = current.new_authorities(shown, clock::wall_now());
+        if new.is_empty() {
+            return;
+        }
+
+        let identity = current.with_authorities(new);
         if run.trust(&identity, settings.policy).is_ok() {
             settings.set_identity(identity);
         }

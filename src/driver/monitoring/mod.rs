@@ -1,5 +1,6 @@
 //! Describes a node to its operator: log lines, statistics, metrics and explanations.
 
+pub(super) mod blind_spots;
 pub(super) mod decision_log;
 mod explain;
 pub(super) mod link_history;
@@ -7,3 +8,4 @@ pub(super) mod log;
 #[cfg(feature = "metrics")]
 pub(super) mod metrics_report;
 mod stats;
+pub(super) mod unverified_nodes;

@@ -178,7 +178,23 @@ impl Running {
                     let _ = waiting.send(holders); // the caller may be gone
                 }
             }
-            Output::Synced { peers } => self.finish_sync(driver, peers),
+            Output::Unverified { node, reason } => {
+                let is_due = lock(&self.unverified).update(&node, reason.as_deref());
+                if is_due && let Some(reason) = reason {
+                    lines.push(move || self.warn_of_unverified(&node, &reason));
+                }
+            }
+            Output::SigningDiffers(peer) => lines.push(move || self.warn_of_signing(&peer)),
+            Output::Founded => {
+                let silent = lock(&self.seed_census).on_founded(&core.protocol);
+                if let Some(silent) = silent {
+                    lines.push(move || self.warn_of_seeds(&silent));
+                }
+            }
+            Output::Synced { peers } => {
+                lock(&self.seed_census).on_synced();
+                self.finish_sync(driver, peers);
+            }
             // If the queue is full, the next announcement brings the list again.
             Output::List { from, list } => {
                 let _ = self.lists.try_send((from, list));

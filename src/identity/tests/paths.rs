@@ -53,6 +53,52 @@ fn end_of(year: i32) -> SystemTime {
 }
 
 #[test]
+fn a_signature_teaches_no_intermediate_that_is_invented_or_revoked() {
+    let root = Anything::new("root");
+    let list = revocation::list(&root, &[2]);
+    let identity = root.identity(|_| {}).with_crl_pem(list.as_bytes()).unwrap();
+
+    let invented = below(&Anything::new("root"), "invented", |_| {});
+    let revoked = below(&root, "revoked", |authority| {
+        authority.serial_number = Some(vec![2].into());
+    });
+    let current = below(&root, "current", |_| {});
+
+    let shown = std::sync::Arc::new(authorities::NewAuthorities::default());
+    let policy = Policy {
+        crl_required: true,
+        ..Policy::default()
+    };
+    let here = Trust::reporting_to(&identity, policy, shown.clone()).unwrap();
+    for issuer in [&invented, &revoked, &current] {
+        let chain = signer::encode_chain(&[issuer.leaf(|_| {}), issuer.0.der().clone()]);
+        here.verify_claim((&id("a"), None), &chain, b"claim", b"");
+    }
+
+    let learned = futures_util::FutureExt::now_or_never(shown.next());
+    assert_eq!(learned, Some(vec![current.0.der().clone()]));
+}
+
+#[test]
+fn expired_and_repeated_intermediates_take_no_place_from_a_current_one() {
+    let root = Anything::new("root");
+    let identity = root.identity(|_| {});
+    let current = below(&root, "current", |_| {}).0.der().clone();
+
+    let mut presented: Vec<_> = (0..authorities::SHOWN_MAX)
+        .map(|number| below(&root, &format!("old-{number}"), until(2020)))
+        .map(|expired| expired.0.der().clone())
+        .collect();
+    presented.extend([current.clone(), current.clone()]);
+
+    let new = identity.new_authorities(presented.clone(), end_of(2021));
+    assert_eq!(new, [current]);
+
+    let identity = identity.with_authorities(new);
+    assert!(identity.new_authorities(presented, end_of(2021)).is_empty());
+}
+
+#[test]
 fn a_certificate_ends_with_the_first_authority_above_it() {
     let root = Anything(
         CertifiedIssuer::self_signed(

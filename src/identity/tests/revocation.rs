@@ -435,7 +435,7 @@ fn serial(n: u8) -> impl FnOnce(&mut CertificateParams) {
 }
 
 /// A revocation list with one entry.
-fn list(ca: &Anything, serial: &[u8]) -> String {
+pub(super) fn list(ca: &Anything, serial: &[u8]) -> String {
     made(ca, 7, serial, None)
 }
 

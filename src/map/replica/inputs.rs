@@ -198,8 +198,8 @@ impl Replica {
         }
     }
 
-    /// Applies the next records of a batch, `max` at most, and returns their number. The rest of the
-    /// batch is left in `progress`.
+    /// Applies the next records of a batch, `max` at most, and returns their number. The rest of
+    /// the batch is left in `progress`.
     fn apply(&self, progress: &mut QueueProgress, batch: PartialBatch, max: usize) -> usize {
         let len = batch.queued.batch.records.len();
         let end = len.min(batch.applied + max);

@@ -94,7 +94,7 @@ async fn only_the_tombstones_of_permanent_and_absent_keys_last_for_a_day() {
     for node in nodes.iter() {
         let has = |key| {
             node.driver()
-                .read_core(|core| core.last_write(&"sessions".into(), key))
+                .read_core(|core| core.as_store().last_write(&"sessions".into(), key))
                 .unwrap()
                 .is_some()
         };

@@ -7,6 +7,7 @@ use super::{Batch, Route, Spreader, batching::BATCH_TIME};
 use crate::proto::membership::table::members;
 use crate::proto::{Context, Member, Members, Protocol, RingPlace, Timer};
 use crate::wire::Span;
+use crate::wire::path::FAR;
 use crate::{NodeId, NodeStatus};
 
 /// The fanout. For the same bytes, 8 needs fewer levels than 4 and so has fewer chances of loss.
@@ -257,8 +258,13 @@ impl Routing<'_> {
         {
             std::mem::swap(other, &mut relay);
         }
+
+        // Between near zones a retry is quick, and the traffic is often billed.
+        let round_trip = members.get(&relay).and_then(Member::rtt);
+        let is_far = round_trip.is_none_or(|rtt| rtt.least >= FAR);
         let crosses_twice = self.has_second_copies
             && span.zone != *members.my_zone()
+            && is_far
             && [&relay]
                 .into_iter()
                 .chain(&other)

@@ -1,4 +1,4 @@
-//! Sends a small update to each other zone twice, so that neither a lost packet nor a dead relay
+//! Sends a small update to each far zone twice, so that neither a lost packet nor a dead relay
 //! delays it.
 
 use std::{sync::Arc, time::Duration};

@@ -24,6 +24,7 @@ pub(super) struct Swim {
     pub(super) isolation: detection::isolation::Isolation,
     pub(super) lost: detection::lost_zones::LostZones,
     pub(super) claim_requests: table::claims::ClaimRequests,
+    unverified: table::unverified::UnverifiedClaims,
     pub(super) report_limit: table::rate_limit::RateLimit,
     suspicion_limit: table::rate_limit::RateLimit,
     own_claim: own::own_claim::OwnClaim,
@@ -50,6 +51,7 @@ impl Swim {
             isolation: detection::isolation::Isolation::new(now),
             lost: detection::lost_zones::LostZones::default(),
             claim_requests: table::claims::ClaimRequests::default(),
+            unverified: table::unverified::UnverifiedClaims::default(),
             report_limit: table::rate_limit::RateLimit::for_reports(),
             suspicion_limit: table::rate_limit::RateLimit::for_suspicions(),
             own_claim: own::own_claim::OwnClaim::default(),
@@ -102,6 +104,7 @@ impl Protocol {
         self.cx.members.sweep_forgotten(reclaim * 2, now.time);
         self.swim.prober.sweep(now.time);
         self.swim.claim_requests.sweep(now.time);
+        self.swim.unverified.sweep(&mut self.cx);
         self.swim.report_limit.sweep(now.time);
         self.swim.suspicion_limit.sweep(now.time);
     }

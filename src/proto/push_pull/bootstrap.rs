@@ -45,6 +45,10 @@ pub(crate) struct Bootstrap {
     begun: Option<Time>,
     /// Peers that completed an exchange, and whether each was synced.
     exchanged: SmallMap<NodeId, bool>,
+    /// A peer was synced at its first exchange, so the cluster is older than this node.
+    has_joined: bool,
+    /// The host forbids founding, because too few seeds have answered.
+    is_founding_held: bool,
     /// When enough synced peers had completed an exchange.
     covered_at: Option<Time>,
     /// Synced peers whose latest exchange had orders that this node must refuse, and its time. A
@@ -56,7 +60,9 @@ impl Bootstrap {
     /// Notes a completed exchange, and returns whether it was more than a repetition.
     pub(super) fn note_exchange(&mut self, peer: NodeId, was_synced: bool) -> bool {
         self.refused.remove(&peer);
-        self.exchanged.insert(peer, was_synced) != Some(was_synced)
+        let before = self.exchanged.insert(peer, was_synced);
+        self.has_joined |= was_synced && before.is_none();
+        before != Some(was_synced)
     }
 
     /// Notes an exchange in which orders were refused, and returns whether it was more than a
@@ -144,6 +150,7 @@ impl Bootstrap {
             return false;
         };
         if cx.now.time.since(begun) < FOUNDING_WAIT
+            || self.is_founding_held
             || seeds.is_any_searching()
             || self.refused_among(&cx.members) > 0
         {
@@ -199,6 +206,11 @@ impl Protocol {
         self.poll_synced();
     }
 
+    /// Forbids or allows that this node founds a cluster. It can join one in either case.
+    pub(crate) fn hold_founding(&mut self, is_held: bool) {
+        self.bootstrap.is_founding_held = is_held;
+    }
+
     pub(in crate::proto) fn poll_synced(&mut self) {
         self.check_synced();
         if !self.sync_state.is_synced() {
@@ -234,6 +246,7 @@ impl Protocol {
                 .bootstrap
                 .is_founder(&self.cx, will_meet, &self.swim.seeds)
             {
+                self.bootstrap.has_joined = false; // any synced peer has gone
                 self.bootstrap.exchanged.len()
             } else {
                 return;
@@ -262,6 +275,9 @@ impl Protocol {
         }
         self.write_deferred();
         forgotten::drop_ordered(self);
+        if !self.bootstrap.has_joined {
+            self.cx.io.outputs.push_back(Output::Founded);
+        }
         self.cx.io.outputs.push_back(Output::Synced { peers });
         self.cx
             .event_data(EventKind::Synced, None, EventData::Synced { peers });

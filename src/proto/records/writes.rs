@@ -107,11 +107,6 @@ impl Protocol {
         )
     }
 
-    /// The record or the tombstone under a key.
-    pub(crate) fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
-        self.store.last_write(state_type, key)
-    }
-
     /// Writes records with their own versions. All are validated before the first is written.
     pub(crate) fn broadcast_many(
         &mut self,

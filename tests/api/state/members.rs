@@ -12,6 +12,32 @@ fn owners(members: &Membership) -> Vec<NodeId> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_jobs_of_a_lost_zone_are_done_by_others_while_its_keys_stay() {
+    let configure = |number: usize, mut config: Config| {
+        config.zone = Some(format!("z{}", number / 2));
+        config
+    };
+    let nodes = TestCluster::start_with(6, configure).await.unwrap();
+    let jobs: Vec<_> = (0..300).map(|job| format!("job-{job}")).collect();
+    let is_done_once = |nodes: &[phalanx::Cluster]| {
+        let members: Vec<_> = nodes.iter().map(phalanx::Cluster::members).collect();
+        let workers = |job| members.iter().filter(|view| view.is_mine(job)).count();
+        jobs.iter().all(|job| workers(job) == 1)
+    };
+    let before = nodes[0].members();
+
+    nodes.partition(&[&[4, 5]]);
+    tokio::time::sleep(super::secs(120)).await;
+    assert!(is_done_once(&nodes[..4]));
+    let after = nodes[0].members();
+    assert!(jobs.iter().all(|job| after.owner(job) == before.owner(job)));
+
+    nodes.heal();
+    tokio::time::sleep(super::secs(30)).await;
+    assert!(is_done_once(&nodes));
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_members_agree_with_each_event_and_only_a_death_moves_keys() {
     let mut nodes = TestCluster::start(3).await.unwrap();
     let before = nodes[0].members();

@@ -122,8 +122,8 @@ async fn a_second_host_is_refused_and_a_chunked_get_keeps_its_body() {
     assert!(request.contains("transfer-encoding: chunked"), "{request}");
 }
 
-/// An upload whose visitor waits for `100 Continue`. Returns the statuses that the visitor gets, and
-/// whether the backend was asked to continue too.
+/// An upload whose visitor waits for `100 Continue`. Returns the statuses that the visitor gets,
+/// and whether the backend was asked to continue too.
 async fn upload(front: SocketAddr, backend: &TcpListener) -> (Vec<String>, bool) {
     let mut visitor = BufReader::new(TcpStream::connect(front).await.unwrap());
     let head = "POST / HTTP/1.1\r\nhost: shop\r\nexpect: 100-continue\r\ncontent-length: 4\r\n\r\n";

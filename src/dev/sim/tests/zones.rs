@@ -1,6 +1,6 @@
 //! Tests clusters that span zones with slow and unreliable links between them.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{hubs::time_to_all, ms, secs};
 use crate::{
@@ -16,6 +16,10 @@ fn three_zones(world: &mut World, each: usize, loss: f64) -> [Vec<NodeId>; 3] {
         loss,
         ..world.link
     };
+    three_zones_with_link(world, each, far)
+}
+
+fn three_zones_with_link(world: &mut World, each: usize, far: LinkSettings) -> [Vec<NodeId>; 3] {
     world.zones = Some(Zones {
         count: 3,
         far,
@@ -341,23 +345,37 @@ mod slow {
         seeds(0..4, |world| {
             let [one, ..] = three_zones(world, 10, 0.01);
             for (pause, expected) in [(ms(50), 1_200..=1_320), (ms(2), 600..=760)] {
-                let before = world.zones.map_or(0, |zones| zones.copies);
-                for number in 0..300 {
-                    world.broadcast(
-                        &one[0],
-                        &StateType::shared("routes"),
-                        &format!("k{number}"),
-                        "on",
-                    );
-                    world.run(pause);
-                }
-                world.run_until(secs(10), World::all_agree);
-                let copies = world.zones.map_or(0, |zones| zones.copies) - before;
-                assert!(
-                    expected.contains(&copies),
-                    "{copies} copies of 300 updates to two other zones"
-                );
+                let copies = copies_of_300_updates(world, &one[0], pause);
+                assert!(expected.contains(&copies), "{copies} copies");
             }
         });
+    }
+
+    #[test]
+    fn a_small_update_crosses_to_a_near_zone_once() {
+        seeds(0..4, |world| {
+            let near = LinkSettings {
+                delay: ms(1),
+                ..world.link
+            };
+            let [one, ..] = three_zones_with_link(world, 4, near);
+            world.run(secs(30)); // so that the writer has measured each round trip
+
+            let copies = copies_of_300_updates(world, &one[0], ms(50));
+            assert!((600..=660).contains(&copies), "{copies} copies");
+        });
+    }
+
+    /// Returns the number of copies that cross to the two other zones.
+    fn copies_of_300_updates(world: &mut World, writer: &NodeId, pause: Duration) -> u64 {
+        let before = world.zones.map_or(0, |zones| zones.copies);
+        for number in 0..300 {
+            let key = format!("k{number}");
+            world.broadcast(writer, &StateType::shared("routes"), &key, "on");
+            world.run(pause);
+        }
+
+        world.run_until(secs(10), World::all_agree);
+        world.zones.map_or(0, |zones| zones.copies) - before
     }
 }

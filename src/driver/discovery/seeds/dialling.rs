@@ -8,7 +8,10 @@ use tokio::{sync::mpsc, task::JoinSet};
 use super::{Found, SeedOrigin, SeedOutcome, canonical, log::SeedLog};
 use crate::{
     Error, NodeId, NodeStatus,
-    driver::{discovery::routes::is_local, running::Running},
+    driver::{
+        discovery::{routes::is_local, seed_census::SeedCount},
+        running::Running,
+    },
     net::reachability,
     proto::Protocol,
     util::{clock, cold::ColdSort as _, debug_log, small_map::SmallMap},
@@ -42,6 +45,9 @@ pub(super) struct SeedDialler {
     /// The number of each address's latest dial.
     tried: SmallMap<SocketAddr, u64>,
     last_dial: u64,
+    /// The addresses that have ever answered, and the others. `None` for the peers of the last
+    /// start, which are no seeds.
+    count: Option<SeedCount>,
     pub(super) log: SeedLog,
 }
 
@@ -60,6 +66,8 @@ impl SeedDialler {
             own: BTreeSet::new(),
             tried: SmallMap::new(),
             last_dial: 0,
+            count: (!matches!(origin, SeedOrigin::Known(_)))
+                .then(|| SeedCount::unresolved(origin.shown())),
             log: SeedLog::new(node, origin.shown()),
         }
     }
@@ -70,6 +78,16 @@ impl SeedDialler {
         }
     }
 
+    pub(super) fn publish_count(&self, run: &Running) {
+        run.count_seed(self.number, self.count.clone());
+    }
+
+    pub(super) fn count_unresolved(&mut self, names: Vec<String>) {
+        if let Some(count) = &mut self.count {
+            count.unresolved = names;
+        }
+    }
+
     /// Dials every address that was never tried, or else some of those that have failed.
     pub(super) async fn attempt(
         &mut self,
@@ -77,7 +95,7 @@ impl SeedDialler {
         found: Found,
         patience: Duration,
     ) -> SeedOutcome {
-        let addresses = usable(run, found, &mut self.log);
+        let (addresses, local) = usable(run, found, &mut self.log);
         self.forget_outdated(run, &addresses);
         let strangers = self.strangers(run, &addresses);
         let (mut failed, untried): (Vec<_>, Vec<_>) =
@@ -100,11 +118,36 @@ impl SeedDialler {
             outcome = self.dial(run, some, patience, outcome).await;
         }
         self.log_members(run, &addresses);
-        let left = self.strangers(run, &addresses).len();
+        let strangers = self.strangers(run, &addresses);
+        let left = strangers.len();
+        self.recount(addresses.iter().chain(&local), strangers);
+
         match self.met.values().next() {
             _ if 0 < left && left + self.own.len() < addresses.len() => outcome.in_part(),
             Some((node, _)) if self.needs_member => SeedOutcome::Joined(node.clone()),
             _ => outcome,
+        }
+    }
+
+    /// Sorts the listed addresses into those that have answered, now or earlier, and the others.
+    fn recount<'a>(
+        &mut self,
+        listed: impl Iterator<Item = &'a SocketAddr>,
+        strangers: Vec<SocketAddr>,
+    ) {
+        let Some(count) = &mut self.count else { return };
+
+        count.silent = strangers.into_iter().collect();
+        count
+            .silent
+            .retain(|address| !count.answered.contains(address));
+        count.answered = listed
+            .filter(|address| !count.silent.contains(address))
+            .copied()
+            .collect();
+
+        if self.needs_member {
+            count.keep_one_family();
         }
     }
 
@@ -217,8 +260,8 @@ impl SeedDialler {
 }
 
 /// The addresses that may lead to other nodes: by priority, and within one at random, which spreads
-/// a fleet's dials.
-fn usable(run: &Running, found: Found, log: &mut SeedLog) -> Vec<SocketAddr> {
+/// a fleet's dials. Also returns those of this node.
+fn usable(run: &Running, found: Found, log: &mut SeedLog) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
     let mut random = fastrand::Rng::with_seed(clock::entropy());
     let mut addresses = Vec::new();
     for priority in found {
@@ -233,10 +276,14 @@ fn usable(run: &Running, found: Found, log: &mut SeedLog) -> Vec<SocketAddr> {
             log.skipped(address, "bind-address has the other IP version");
         }
     }
-    for address in addresses.extract_if(.., |address| is_own(run, *address)) {
-        log.skipped(address, "it is this node's own address");
+
+    let local: Vec<_> = addresses
+        .extract_if(.., |address| is_own(run, *address))
+        .collect();
+    for address in &local {
+        log.skipped(*address, "it is this node's own address");
     }
-    addresses
+    (addresses, local)
 }
 
 fn has_way(run: &Running, address: SocketAddr) -> bool {

@@ -94,7 +94,7 @@ mod slow {
         let mut scene = with_thin_host(&[2, 3, 3], 4, 113);
         scene.links.kbit = 10_000_000;
         scene.links.value_len = 700;
-        scene.dead_zone = 6;
+        scene.dead_zone = 12;
         assert_no_excess(scene, 0);
     }
 

@@ -141,6 +141,10 @@ impl Protocol {
             return; // its claim was refused, which was counted
         }
         self.swim.dials.note_connected(&mut self.cx, peer);
+        if hello.signed != self.cx.config.signed {
+            let differs = Output::SigningDiffers(peer.clone());
+            self.cx.io.outputs.push_back(differs);
+        }
         self.cx.members.note(peer, |member| {
             member.speaks = introduction.versions.1;
             let notes = member.notes_mut();

@@ -69,7 +69,7 @@ pub(crate) enum ClaimOrigin {
 
 impl ClaimOrigin {
     /// The status of a member that the claim or its sender reports gone.
-    fn gone_as(self, body: &ClaimBody) -> Option<NodeStatus> {
+    pub(super) fn gone_as(self, body: &ClaimBody) -> Option<NodeStatus> {
         match self {
             _ if body.left => Some(NodeStatus::Left),
             Self::Row(RowStatus::Dead, _) => Some(NodeStatus::Dead),
@@ -236,7 +236,10 @@ impl Protocol {
             chain: &chain,
             cluster: &self.cx.config.cluster,
         };
-        if !check.names_chain() || !check.is_signed(&*self.crypto) {
+        let is_verified = check.names_chain() && check.is_signed(&*self.crypto);
+        let unverified = &mut self.swim.unverified;
+        unverified.on_claim(&mut self.cx.io, &*self.crypto, &check, origin, is_verified);
+        if !is_verified {
             if let ClaimOrigin::Row(standing, age) = origin
                 && check.was_signed(&*self.crypto)
             {

@@ -251,7 +251,11 @@ impl Member {
 
     /// The member's row in a snapshot. That is `earlier` if it still holds, so that one change
     /// copies no other's tags.
-    pub(crate) fn as_live(&self, earlier: Option<&Arc<LiveMember>>) -> Arc<LiveMember> {
+    pub(crate) fn as_live(
+        &self,
+        earlier: Option<&Arc<LiveMember>>,
+        is_zone_lost: bool,
+    ) -> Arc<LiveMember> {
         let ClaimBody {
             node_id,
             address,
@@ -260,7 +264,9 @@ impl Member {
             tags,
             ..
         } = &self.body;
+        let is_in_lost_zone = is_zone_lost && self.status == NodeStatus::Suspect;
         if let Some(row) = earlier
+            && row.is_in_lost_zone == is_in_lost_zone
             && (row.status, row.epoch, row.address) == (self.status, *epoch, *address)
             && (&row.zone, &row.tags) == (zone, tags)
         {
@@ -273,6 +279,7 @@ impl Member {
             status: self.status,
             zone: zone.clone(),
             tags: tags.clone(),
+            is_in_lost_zone,
             hash: owner_hash(node_id.as_str().as_bytes()),
         })
     }

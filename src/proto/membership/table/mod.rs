@@ -16,3 +16,4 @@ pub(super) mod piggyback;
 pub(super) mod rate_limit;
 pub(in crate::proto) mod settling;
 pub(crate) mod stored_claim;
+pub(in crate::proto) mod unverified;

@@ -1,0 +1,220 @@
+//! Counts the seeds that have ever answered, and decides what that means for founding.
+//!
+//! A new site behind a closed firewall cannot be told from the first site of a cluster. So a node
+//! that founds a cluster without most of its seeds says so, and `require-most-seeds` forbids it.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::proto::Protocol;
+use crate::util::{clock, log_backoff::Repeats, shown, small_map::SmallMap};
+
+/// A node that may not found a cluster says so after this time. Every start has a moment in which
+/// no seed has answered yet.
+const HELD_GRACE: Duration = Duration::from_secs(10);
+
+/// The addresses to which one seed has last resolved. This node's own count as answered.
+#[derive(Clone, Default)]
+pub(super) struct SeedCount {
+    pub(super) answered: BTreeSet<SocketAddr>,
+    pub(super) silent: BTreeSet<SocketAddr>,
+    /// The names that have no address. Each counts as one silent seed.
+    pub(super) unresolved: Vec<String>,
+}
+
+/// The seeds that have never answered, if they are half of all or more.
+pub(crate) struct SilentSeeds {
+    names: BTreeSet<String>,
+    total: usize,
+    is_founder: bool,
+}
+
+#[derive(Default)]
+pub(in crate::driver) struct SeedCensus {
+    by_seed: SmallMap<u64, SeedCount>,
+    stage: CensusStage,
+    warnings: Repeats,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum CensusStage {
+    #[default]
+    Starting,
+    /// `require-most-seeds` keeps this node from founding.
+    Held { since: Instant },
+    /// This node has founded its cluster without most of its seeds.
+    Founded,
+    /// This node has joined a cluster, or most seeds have answered.
+    Over,
+}
+
+impl SeedCount {
+    pub(super) fn unresolved(name: String) -> Self {
+        Self {
+            unresolved: vec![name],
+            ..Self::default()
+        }
+    }
+
+    /// Drops the addresses of the IP version that answers less. A name with both versions has each
+    /// host twice.
+    pub(super) fn keep_one_family(&mut self) {
+        let count_ipv4 = |addresses: &BTreeSet<SocketAddr>| {
+            addresses.iter().filter(|address| address.is_ipv4()).count()
+        };
+        let ipv4 = (count_ipv4(&self.answered), count_ipv4(&self.silent));
+        let ipv6 = (self.answered.len() - ipv4.0, self.silent.len() - ipv4.1);
+
+        let keeps_ipv4 = ipv4 >= ipv6;
+        self.answered
+            .retain(|address| address.is_ipv4() == keeps_ipv4);
+        self.silent
+            .retain(|address| address.is_ipv4() == keeps_ipv4);
+    }
+}
+
+impl SilentSeeds {
+    pub(crate) fn len(&self) -> usize {
+        self.names.len()
+    }
+
+    /// Describes the consequence, and names the seeds.
+    pub(crate) fn describe(&self) -> String {
+        let consequence = if self.is_founder {
+            "this node may have founded a second cluster"
+        } else {
+            "this node waits for most of its seeds"
+        };
+        format!(
+            "{consequence}: {} of its {} seeds never answered ({}); reach them, or remove them and reload",
+            self.names.len(),
+            self.total,
+            shown::listed(&self.names)
+        )
+    }
+}
+
+impl SeedCensus {
+    /// Replaces or drops a seed's count. With `may_hold`, silent seeds keep the core from founding.
+    pub(super) fn update(
+        &mut self,
+        core: &mut Protocol,
+        seed: u64,
+        count: Option<SeedCount>,
+        may_hold: bool,
+    ) {
+        if self.stage == CensusStage::Over {
+            return;
+        }
+
+        match count {
+            Some(count) => self.by_seed.insert(seed, count),
+            None => self.by_seed.remove(&seed),
+        };
+        self.review(core);
+
+        let is_held = may_hold && self.count().is_some();
+        core.hold_founding(is_held);
+        self.stage = match self.stage {
+            CensusStage::Starting if is_held => CensusStage::Held {
+                since: clock::monotonic(),
+            },
+            CensusStage::Held { .. } if !is_held => CensusStage::Starting,
+            stage => stage,
+        };
+    }
+
+    /// Handles the core's founding of a cluster. Returns the silent seeds if a warning is due.
+    pub(in crate::driver) fn on_founded(&mut self, core: &Protocol) -> Option<SilentSeeds> {
+        self.stage = CensusStage::Founded;
+        self.warnings = Repeats::default();
+        self.review(core);
+        self.take_warning()
+    }
+
+    pub(in crate::driver) fn on_synced(&mut self) {
+        if self.stage != CensusStage::Founded {
+            self.end();
+        }
+    }
+
+    /// The silent seeds, while they keep this node from founding or cast doubt on its cluster.
+    pub(super) fn silent_seeds(&self) -> Option<SilentSeeds> {
+        match self.stage {
+            CensusStage::Held { since } if since.elapsed() >= HELD_GRACE => self.count(),
+            CensusStage::Founded => self.count(),
+            _ => None,
+        }
+    }
+
+    /// Counts the addresses of members as answered, and ends a founder's doubt once most have.
+    fn review(&mut self, core: &Protocol) {
+        let members = core.peer_addresses();
+        for count in self.by_seed.values_mut() {
+            let found: Vec<_> = count
+                .silent
+                .iter()
+                .filter(|address| members.contains(address))
+                .copied()
+                .collect();
+            for address in found {
+                count.silent.remove(&address);
+                count.answered.insert(address);
+            }
+        }
+
+        if self.stage == CensusStage::Founded && self.count().is_none() {
+            self.end();
+        }
+    }
+
+    fn count(&self) -> Option<SilentSeeds> {
+        let counts = || self.by_seed.values();
+        let answered: BTreeSet<_> = counts().flat_map(|count| &count.answered).collect();
+        let silent = counts()
+            .flat_map(|count| &count.silent)
+            .filter(|address| !answered.contains(address));
+
+        let mut names: BTreeSet<_> = silent.map(SocketAddr::to_string).collect();
+        names.extend(counts().flat_map(|count| count.unresolved.iter().cloned()));
+
+        let are_half = !names.is_empty() && names.len() >= answered.len();
+        are_half.then(|| SilentSeeds {
+            total: names.len() + answered.len(),
+            names,
+            is_founder: self.stage == CensusStage::Founded,
+        })
+    }
+
+    pub(super) fn take_warning(&mut self) -> Option<SilentSeeds> {
+        let silent = self.silent_seeds()?;
+        self.warnings.note(clock::monotonic()).map(|_| silent)
+    }
+
+    fn end(&mut self) {
+        self.stage = CensusStage::Over;
+        self.by_seed.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_counts_only_the_ip_version_that_answers() {
+        let addresses = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect();
+        let mut count = SeedCount {
+            answered: addresses(&["[2001:db8::1]:7"]),
+            silent: addresses(&["[2001:db8::2]:7", "10.0.0.1:7", "10.0.0.2:7"]),
+            unresolved: Vec::new(),
+        };
+
+        count.keep_one_family();
+        assert_eq!(count.silent, addresses(&["[2001:db8::2]:7"]));
+        assert_eq!(count.answered.len(), 1);
+    }
+}

@@ -1,0 +1,45 @@
+//! Feeds a running node's census of seeds, and warns of those that have never answered.
+
+use std::sync::atomic::Ordering::SeqCst;
+
+use super::seed_census::{SeedCount, SilentSeeds};
+use crate::driver::{Driver, running::Running};
+use crate::util::sync::lock;
+
+impl Running {
+    /// Replaces a seed's count, or with `None` drops it. Call it before the core gets the seed's
+    /// answer, which may let it found a cluster.
+    pub(super) fn count_seed(&self, number: u64, count: Option<SeedCount>) {
+        let is_required = self
+            .driver()
+            .is_some_and(|driver| driver.setup().config.require_most_seeds);
+        let may_hold = is_required && !self.saving.was_whole.load(SeqCst);
+
+        self.step(|core, _| lock(&self.seed_census).update(core, number, count, may_hold));
+    }
+
+    /// Repeats the warning of silent seeds, if one is due.
+    pub(super) fn repeat_seed_warning(&self) {
+        let silent = lock(&self.seed_census).take_warning();
+        if let Some(silent) = silent {
+            self.warn_of_seeds(&silent);
+        }
+    }
+
+    pub(in crate::driver) fn warn_of_seeds(&self, silent: &SilentSeeds) {
+        tracing::warn!(
+            target: "phalanx::driver::seeds",
+            node = %self.node_id,
+            fault = silent.describe(),
+            advice = "open UDP to those seeds both ways, start them, or remove them from the seeds",
+            "half or more of the seeds have never answered"
+        );
+    }
+}
+
+impl Driver {
+    pub(crate) fn silent_seeds(&self) -> Option<SilentSeeds> {
+        let run = self.run()?;
+        lock(&run.seed_census).silent_seeds()
+    }
+}

@@ -1,0 +1,54 @@
+//! Names the parts of its cluster that a node may not see: silent seeds, nodes whose claims it
+//! cannot verify, and peers that sign other types.
+
+use crate::NodeId;
+use crate::driver::running::Running;
+use crate::types::error::OneLine;
+use crate::util::{clock, sync::lock};
+
+impl Running {
+    pub(in crate::driver) fn warn_of_unverified(&self, peer: &NodeId, reason: &str) {
+        let nodes = lock(&self.unverified).reasons.len();
+        tracing::warn!(
+            target: "phalanx::driver::log",
+            node = %self.node_id,
+            %peer,
+            reason = %OneLine(reason),
+            nodes,
+            advice = "give all nodes the same authorities and revocation lists; until then, this node does not see that one",
+            "peers list a node whose claim cannot be verified here"
+        );
+    }
+
+    pub(in crate::driver) fn warn_of_signing(&self, peer: &NodeId) {
+        let Some(times) = lock(&self.signing_warnings).note(clock::monotonic()) else {
+            return;
+        };
+
+        tracing::warn!(
+            target: "phalanx::driver::log",
+            node = %self.node_id,
+            %peer,
+            times,
+            advice = "give all nodes the same `sign` and `sign-types`, and restart them together",
+            "a peer signs other types than this node, so they exchange no records of those types"
+        );
+    }
+}
+
+#[cfg(all(feature = "control", unix))]
+impl crate::driver::Driver {
+    /// A sentence for each reason why this node may not know all balancers.
+    pub(crate) fn blind_spots(&self) -> Vec<String> {
+        let mut spots = Vec::new();
+        spots.extend(self.silent_seeds().map(|seeds| seeds.describe()));
+
+        let Some(run) = self.run() else { return spots };
+        let unverified = lock(&run.unverified);
+        if let Some(reason) = unverified.reasons.values().next() {
+            let nodes = crate::util::shown::listed(unverified.reasons.keys());
+            spots.push(format!("this node cannot verify {nodes} ({reason})"));
+        }
+        spots
+    }
+}

@@ -1,0 +1,25 @@
+//! Keeps the nodes whose claims the core cannot verify, for the log and the summary.
+
+use crate::NodeId;
+use crate::util::{clock, log_backoff::Repeats, small_map::SmallMap};
+
+/// The nodes that the core reports as unverified, each with the reason.
+#[derive(Default)]
+pub(in crate::driver) struct UnverifiedNodes {
+    pub(super) reasons: SmallMap<NodeId, String>,
+    /// One back-off for all, since a whole zone has the same cause.
+    warnings: Repeats,
+}
+
+impl UnverifiedNodes {
+    /// Stores or drops a node's reason. Returns whether a warning is due.
+    pub(in crate::driver) fn update(&mut self, node: &NodeId, reason: Option<&str>) -> bool {
+        let Some(reason) = reason else {
+            self.reasons.remove(node);
+            return false;
+        };
+
+        self.reasons.insert(node.clone(), reason.into());
+        self.warnings.note(clock::monotonic()).is_some()
+    }
+}

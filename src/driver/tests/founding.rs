@@ -1,0 +1,202 @@
+//! Founding a cluster while seeds are silent, with and without `require-most-seeds`.
+//!
+//! Nodes 1 to 6 are three zones of two.
+
+use std::ops::RangeInclusive;
+use std::{path::Path, time::Duration};
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use super::{World, address, started, until, world};
+use crate::net::memory::Weather;
+use crate::{Cluster, Config};
+
+const NAME: &str = "phalanx.edge.svc:7946";
+/// Far longer than a founding takes.
+const WAIT: Duration = Duration::from_secs(40);
+
+#[derive(Clone, Copy)]
+struct Setup<'a> {
+    is_required: bool,
+    /// The only seed is `NAME`, instead of the six addresses.
+    has_name: bool,
+    state_dir: Option<&'a Path>,
+}
+
+const REQUIRED: Setup<'_> = Setup {
+    is_required: true,
+    has_name: false,
+    state_dir: None,
+};
+
+impl Setup<'_> {
+    async fn start(self, world: &World, numbers: RangeInclusive<u8>) -> Vec<Cluster> {
+        let configs = numbers.map(|number| {
+            let config = world.config(&format!("n{number}"), number, &[1, 2, 3, 4, 5, 6]);
+            Config {
+                seeds: if self.has_name {
+                    vec![NAME.into()]
+                } else {
+                    config.seeds.clone()
+                },
+                zone: Some(format!("z{}", number.div_ceil(2))),
+                require_most_seeds: self.is_required,
+                persist_state: self.state_dir.is_some(),
+                state_dir: self.state_dir.map(Into::into),
+                ..config
+            }
+        });
+        join_all(configs.map(started)).await
+    }
+}
+
+fn network() -> World {
+    let world = world(Weather::default());
+    publish(&world, 1..=6);
+    world
+}
+
+fn publish(world: &World, numbers: RangeInclusive<u8>) {
+    world
+        .network
+        .set_name(NAME, vec![numbers.map(address).collect()]);
+}
+
+/// Closes or opens the firewall around the third zone.
+fn set_firewall(world: &World, is_closed: bool) {
+    for number in [5, 6] {
+        world.network.group(address(number), is_closed.into());
+    }
+}
+
+/// Waits until the nodes are synced, and returns the silent seeds that each reports.
+async fn silent_seeds(nodes: &[Cluster]) -> Vec<usize> {
+    let results = join_all(nodes.iter().map(|node| node.wait_synced(WAIT))).await;
+    results
+        .into_iter()
+        .map(|synced| synced.unwrap().silent_seeds)
+        .collect()
+}
+
+fn has_ban(node: &Cluster) -> bool {
+    node.get(&"bans".into(), "client-7").is_some()
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn by_default_a_new_site_founds_a_cluster_and_says_so_until_its_seeds_answer() {
+        let world = network();
+        let setup = Setup {
+            is_required: false,
+            ..REQUIRED
+        };
+        set_firewall(&world, true);
+
+        let old = setup.start(&world, 1..=4).await;
+        let new = setup.start(&world, 5..=6).await;
+        assert_eq!(silent_seeds(&old).await, [0; 4]);
+        assert_eq!(silent_seeds(&new).await, [4; 2]);
+
+        set_firewall(&world, false);
+        sleep(WAIT / 4).await;
+        assert_eq!(silent_seeds(&new).await, [0; 2]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_joins_despite_silent_seeds_has_nothing_to_report() {
+        let world = network();
+        let first = started(world.config("n1", 1, &[])).await;
+        first.wait_synced(WAIT).await.unwrap();
+
+        let joiner = REQUIRED.start(&world, 2..=2).await;
+        assert_eq!(silent_seeds(&joiner).await, [0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn with_the_setting_a_new_site_waits_for_its_firewall() {
+        for has_name in [false, true] {
+            let world = network();
+            let setup = Setup {
+                has_name,
+                ..REQUIRED
+            };
+            set_firewall(&world, true);
+
+            let old = setup.start(&world, 1..=4).await;
+            silent_seeds(&old).await;
+            old[0].broadcast("bans", "client-7", &true).unwrap();
+
+            let new = setup.start(&world, 5..=6).await;
+            assert!(new[0].wait_synced(WAIT).await.is_err());
+            assert_eq!(new[1].driver().silent_seeds().unwrap().len(), 4);
+
+            set_firewall(&world, false);
+            assert_eq!(silent_seeds(&new).await, [0; 2]);
+            assert!(new.iter().all(has_ban));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn with_the_setting_a_cold_start_needs_two_zones_of_three() {
+        for has_name in [false, true] {
+            let world = network();
+            let setup = Setup {
+                has_name,
+                ..REQUIRED
+            };
+            let all = setup.start(&world, 1..=6).await;
+            assert_eq!(silent_seeds(&all).await, [0; 6]);
+            join_all(all.iter().map(Cluster::stop)).await;
+
+            // Half of the seeds are not most.
+            let mut nodes = setup.start(&world, 1..=3).await;
+            sleep(WAIT).await;
+            assert!(!nodes.iter().any(Cluster::is_synced));
+
+            nodes.extend(setup.start(&world, 4..=4).await);
+            assert_eq!(silent_seeds(&nodes).await, [0; 4]);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn saved_state_lets_one_zone_start_alone_despite_the_setting() {
+        let world = network();
+        let dir = tempfile::tempdir().unwrap();
+        let setup = Setup {
+            state_dir: Some(dir.path()),
+            ..REQUIRED
+        };
+
+        let all = setup.start(&world, 1..=6).await;
+        silent_seeds(&all).await;
+        all[0].broadcast("bans", "client-7", &true).unwrap();
+        until("all have it", || all.iter().all(has_ban)).await;
+        join_all(all.iter().map(Cluster::stop)).await;
+
+        let again = setup.start(&world, 1..=6).await;
+        assert_eq!(silent_seeds(&again).await, [0; 6]);
+        join_all(again.iter().map(Cluster::stop)).await;
+
+        let survivors = setup.start(&world, 1..=2).await;
+        assert_eq!(silent_seeds(&survivors).await, [4; 2]);
+        assert!(survivors.iter().all(has_ban));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_headless_service_counts_by_the_pods_that_it_lists_now() {
+        let world = network();
+        let setup = Setup {
+            has_name: true,
+            ..REQUIRED
+        };
+        let pods = setup.start(&world, 1..=2).await;
+        sleep(WAIT).await;
+        assert!(!pods.iter().any(Cluster::is_synced));
+
+        publish(&world, 1..=3);
+        assert_eq!(silent_seeds(&pods).await, [0; 2]);
+    }
+}

@@ -1,0 +1,97 @@
+//! Reports the nodes that peers list as live, but whose claims this node cannot verify. It neither
+//! lists nor dials such a node, so no handshake would show the cause.
+
+use std::time::Duration;
+
+use super::claims::{ClaimCheck, ClaimOrigin};
+use crate::NodeId;
+use crate::proto::{Context, CoreCrypto, Io, Output, Time};
+use crate::util::small_map::SmallMap;
+
+/// The time for which a refusal is normal: a list or a new root may still be in flight.
+const GRACE: Duration = Duration::from_secs(60);
+/// A node is forgotten after `GRACE` and this many push-pull intervals without a refusal.
+const QUIET_INTERVALS: u32 = 3;
+/// The maximum number of nodes. A peer can invent any number, and the first ones show the cause.
+const NODES_MAX: usize = 64;
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::proto) struct UnverifiedClaims(SmallMap<NodeId, Refusals>);
+
+#[derive(Clone, Debug)]
+struct Refusals {
+    first_at: Time,
+    last_at: Time,
+}
+
+impl Refusals {
+    fn are_overdue(&self) -> bool {
+        self.last_at.since(self.first_at) >= GRACE
+    }
+}
+
+impl UnverifiedClaims {
+    /// Handles the result of a claim's verification.
+    pub(super) fn on_claim(
+        &mut self,
+        io: &mut Io,
+        crypto: &dyn CoreCrypto,
+        claim: &ClaimCheck<'_>,
+        origin: ClaimOrigin,
+        is_verified: bool,
+    ) {
+        let node = &claim.body.node_id;
+        if is_verified || origin.gone_as(claim.body).is_some() {
+            self.forget(io, node);
+            return;
+        }
+
+        // Only a push-pull says that the node is live. A wrong signature is the sender's fault.
+        let is_listed = matches!(origin, ClaimOrigin::Row(..));
+        let has_room = self.0.len() < NODES_MAX || self.0.contains_key(node);
+        if !is_listed || !has_room || !claim.names_chain() || !claim.is_by_key(crypto) {
+            return;
+        }
+
+        let now = io.entered;
+        let refusals = self.0.entry(node.clone()).or_insert(Refusals {
+            first_at: now,
+            last_at: now,
+        });
+        refusals.last_at = now;
+
+        if refusals.are_overdue() {
+            io.outputs.push_back(Output::Unverified {
+                node: node.clone(),
+                reason: Some(crypto.explain_claim(claim.chain)),
+            });
+        }
+    }
+
+    fn forget(&mut self, io: &mut Io, node: &NodeId) {
+        if self
+            .0
+            .remove(node)
+            .is_some_and(|refusals| refusals.are_overdue())
+        {
+            io.outputs.push_back(Output::Unverified {
+                node: node.clone(),
+                reason: None,
+            });
+        }
+    }
+
+    pub(in crate::proto) fn sweep(&mut self, cx: &mut Context) {
+        let max_age = GRACE + cx.config.push_pull_interval * QUIET_INTERVALS;
+        let quiet: Vec<_> = self
+            .0
+            .iter()
+            .filter(|(_, refusals)| cx.now.time.since(refusals.last_at) > max_age)
+            .map(|(node, _)| node.clone())
+            .collect();
+
+        for node in &quiet {
+            self.forget(&mut cx.io, node);
+        }
+    }
+}
