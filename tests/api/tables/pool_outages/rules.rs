@@ -17,7 +17,7 @@ use tower::{ServiceExt as _, service_fn};
 
 use super::outage::{self, Outage, Site};
 use super::{DEADLINE, Upstreams, pipes};
-use crate::tables::pool::{alone, hold, shares};
+use crate::tables::pool::{alone, shares};
 use crate::tables::{list, secs};
 
 /// A pool of two backends with streams that last for an hour. The first has been set aside for
@@ -56,8 +56,9 @@ impl Repaired {
     }
 
     fn has_returned(&self) -> bool {
-        let _as_busy = hold(&self.pool, "web-2");
-        let shares = shares(|| self.pool.pick().unwrap());
+        // Picks by key ignore the streams that are still open.
+        let mut keys = (0..).map(u32::to_be_bytes);
+        let shares = shares(|| self.pool.pick_by(keys.next().unwrap()).unwrap());
         shares.get(&1).is_some_and(|share| *share > 25)
     }
 }
