@@ -111,6 +111,7 @@ pub(in crate::control) async fn answer(
             ttl,
             wait,
         } => {
+            let state_type = named(cluster, &state_type);
             let options = Options {
                 urgent,
                 ttl: ttl.map(Duration::from_millis),
@@ -118,7 +119,7 @@ pub(in crate::control) async fn answer(
             let wait = wait.map(Duration::from_millis);
             tokio::select! {
                 biased; // write the record even if the client has disconnected
-                set = set(service, &state_type, key, value, options, wait) => sent(set),
+                set = set(service, state_type, key, value, options, wait) => sent(set),
                 () = client.hung_up() => return Ok(()),
             }
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{dispatch::named, list_edits};
+use super::list_edits;
 use crate::control::Service;
 use crate::control::messages::{
     json::of_record, node_answers::RecordWritten, protocol::BACKENDS, refusal::Refusal,
@@ -12,13 +12,13 @@ use crate::{Cluster, Error, Options, Spread, StateType, Value};
 
 pub(super) async fn set(
     service: &Service,
-    state_type: &str,
+    state_type: StateType,
     key: String,
     value: serde_json::Value,
     options: Options,
     wait: Option<Duration>,
 ) -> Result<RecordWritten, Refusal> {
-    if state_type == BACKENDS {
+    if state_type.as_str() == BACKENDS {
         list_edits::check_room_for_record(service, &key, &value)?;
     }
     if wait.is_some() && options != Options::default() {
@@ -28,7 +28,6 @@ pub(super) async fn set(
     }
 
     let cluster = service.cluster();
-    let state_type = named(cluster, state_type);
     let (value, warning) = encode(cluster, &state_type, &key, &value)?;
 
     let answer = if let Some(limit) = wait {

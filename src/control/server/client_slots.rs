@@ -71,9 +71,8 @@ impl SlotPool {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::Instant;
-
     use super::*;
+    use crate::util::clock;
 
     #[tokio::test(start_paused = true)]
     async fn a_client_gets_the_slot_of_one_that_has_just_gone() {
@@ -88,7 +87,7 @@ mod tests {
     async fn a_flood_of_clients_waits_only_once() {
         let mut pool = SlotPool::new(1);
         let _open = pool.take().await;
-        let started_at = Instant::now();
+        let started_at = clock::monotonic();
 
         for _ in 0..100 {
             assert!(pool.take().await.is_none());

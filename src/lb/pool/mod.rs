@@ -26,6 +26,7 @@ mod service;
 #[cfg(feature = "tower")]
 mod silence;
 pub(super) mod slot;
+mod success_run;
 mod upstream;
 mod weighted;
 

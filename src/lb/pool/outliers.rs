@@ -4,34 +4,10 @@
 //! that goes on failing while the others succeed. A visitor's request would fail at all of them.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use super::{slot::Slot, weighted::Weighted};
 use crate::lb::error_streak::{Streak, revision};
-
-/// The successes in a row that show that a pool's requests are harmless.
-const SUCCESSES_MIN: u32 = 5;
-
-/// A pool's successes since the last error of a backend that was not failing yet.
-#[derive(Default)]
-pub(super) struct SuccessRun(AtomicU32);
-
-impl SuccessRun {
-    pub(super) fn is_long(&self) -> bool {
-        self.0.load(Relaxed) >= SUCCESSES_MIN
-    }
-
-    pub(super) fn extend(&self) {
-        // Only a change writes, so that cores keep sharing the cache line.
-        if !self.is_long() {
-            self.0.fetch_add(1, Relaxed);
-        }
-    }
-
-    pub(super) fn end(&self) {
-        self.0.store(0, Relaxed);
-    }
-}
 
 /// A count of a pool's failing backends. A pick that needs it renews it after a change, and other
 /// picks use the old one meanwhile.

@@ -12,9 +12,9 @@ use arc_swap::ArcSwap;
 use tokio::sync::{Notify, watch};
 
 use super::no_backend::{Headcount, NoBackend};
-use super::outliers::{Outliers, SuccessRun};
 use super::slot::{EndReporter, Picked, Slot, weight_of};
 use super::weighted::Weighted;
+use super::{outliers::Outliers, success_run::SuccessRun};
 use crate::lb::{Backend, drain::ProgramLoad, error_streak::Streak, steering::pools_of};
 use crate::util::small_map::SmallMap;
 use crate::util::sync::{DeferredLogs, lock, read, write};

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 #[cfg(feature = "tower")]
 use super::kept_clients::KeptClients;
-use super::{outliers::SuccessRun, upstream::Upstream};
+use super::{success_run::SuccessRun, upstream::Upstream};
 use crate::lb::{Backend, drain::Count, error_streak::Blame};
 use crate::types::{error::OneLine, members::owner_hash};
 

@@ -44,7 +44,8 @@ fn accepting(sessions: &[Sessions], cookie: &str) -> usize {
 
 #[test]
 fn the_manual_has_the_code_that_is_tested() {
-    let code = include_str!("recipe.rs").replace("pub(crate) ", "pub ");
+    let (_comment, code) = include_str!("recipe.rs").split_once("\n\n").unwrap();
+    let code = code.replace("pub(crate) ", "pub ");
     let manual = include_str!("../../../../docs/library.md");
     assert!(manual.contains(&format!("```rust\n{code}```")));
 }

@@ -1,3 +1,5 @@
+//! The recipe for sessions of docs/library.md, word for word.
+
 use std::{sync::Arc, time::Duration};
 
 use hmac::{Hmac, Mac};
