@@ -263,7 +263,6 @@ fn base64_value(digit: u8) -> u8 {
 }
 
 /// The first five names, and the number of the others.
-#[cfg(any(feature = "authority", all(feature = "control", unix)))]
 pub(crate) fn listed(names: impl IntoIterator<Item: AsRef<str>>) -> String {
     let mut names = names.into_iter();
     let first: Vec<_> = names

@@ -323,37 +323,6 @@ async fn watchers_that_give_up_on_an_unsynced_node_free_their_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_founder_without_most_seeds_names_them_and_confirms_no_strict_drain() {
-    let (desk, authority) = (Desk::new(), authority());
-    let silent_seed = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let silent = silent_seed.local_addr().unwrap().to_string();
-    let mut config = node(&authority, "lb-1", &[]);
-    config.seeds = vec![silent.clone()];
-    let cluster = started(config).await;
-
-    let mut config = node(&authority, "lb-2", &[&cluster]);
-    config.seeds.push(silent.clone());
-    let _peer = started(config).await;
-
-    let fleet = Fleet::attach(&cluster).unwrap();
-    let _control = control::serve(&cluster, Some(&fleet), desk.path("sock"))
-        .await
-        .unwrap();
-    let synced = cluster.wait_synced(Duration::from_secs(60)).await.unwrap();
-    assert_eq!(synced.silent_seeds, 1);
-    drop(fleet.opened("web-1"));
-
-    let top: Value = serde_json::from_str(&output(&desk, "sock", &["top", "--json"], 0)).unwrap();
-    assert_eq!(top["summary"]["level"], "warn");
-    assert!(top["summary"]["text"].as_str().unwrap().contains(&silent));
-
-    let drain = ["drain", "web-1", "--force", "--wait", "60"];
-    assert!(output(&desk, "sock", &drain, 0).contains(&silent));
-    let strict = [&drain[..], &["--strict"]].concat();
-    assert!(output(&desk, "sock", &strict, 1).contains(&silent));
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_has_never_joined_confirms_no_drain() {
     let desk = Desk::new();
     let silent_seed = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -387,6 +356,39 @@ async fn a_node_that_has_never_joined_confirms_no_drain() {
 
 mod slow {
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_founder_without_most_seeds_names_them_and_confirms_no_strict_drain() {
+        let (desk, authority) = (Desk::new(), authority());
+        let silent_seed = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let silent = silent_seed.local_addr().unwrap().to_string();
+        let mut config = node(&authority, "lb-1", &[]);
+        config.seeds = vec![silent.clone()];
+        let cluster = started(config).await;
+
+        let mut config = node(&authority, "lb-2", &[&cluster]);
+        config.seeds.push(silent.clone());
+        let peer = started(config).await;
+        let _peer_fleet = Fleet::attach(&peer).unwrap();
+
+        let fleet = Fleet::attach(&cluster).unwrap();
+        let _control = control::serve(&cluster, Some(&fleet), desk.path("sock"))
+            .await
+            .unwrap();
+        let synced = cluster.wait_synced(Duration::from_secs(60)).await.unwrap();
+        assert_eq!(synced.silent_seeds, 1);
+        drop(fleet.opened("web-1"));
+
+        let top: Value =
+            serde_json::from_str(&output(&desk, "sock", &["top", "--json"], 0)).unwrap();
+        assert_eq!(top["summary"]["level"], "warn");
+        assert!(top["summary"]["text"].as_str().unwrap().contains(&silent));
+
+        let drain = ["drain", "web-1", "--force", "--wait", "60"];
+        assert!(output(&desk, "sock", &drain, 0).contains(&silent));
+        let strict = ["drain", "web-1", "--force", "--wait", "1", "--strict"];
+        assert!(output(&desk, "sock", &strict, 1).contains(&silent));
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_list_of_backends_is_kept_by_hand_at_any_agent() {

@@ -234,16 +234,7 @@ impl CheckedCore {
             Output::Event(event) => self.see_event(event),
             Output::Apply(delivery) => {
                 for record in delivery.records() {
-                    let fits = (1..=limits::KEY_LEN_MAX).contains(&record.key.len());
-                    assert!(
-                        fits,
-                        "a provider is handed a key of {} bytes",
-                        record.key.len()
-                    );
-                    assert!(
-                        limits::check_value(record.value.as_bytes()).is_ok(),
-                        "invalid value: {record:?}"
-                    );
+                    check_delivered(&record);
                 }
             }
             Output::Confirmed { ticket, .. } => {
@@ -301,4 +292,17 @@ impl CheckedCore {
         assert!(legal, "{node} was {was:?}, and then came: {event}");
         self.paths.insert(node.clone(), is);
     }
+}
+
+/// Checks that a provider is handed only a record within the limits.
+fn check_delivered(record: &crate::SyncableState) {
+    let key_len = record.key.len();
+    assert!(
+        (1..=limits::KEY_LEN_MAX).contains(&key_len),
+        "a provider is handed a key of {key_len} bytes"
+    );
+    assert!(
+        limits::check_value(record.value.as_bytes()).is_ok(),
+        "invalid value: {record:?}"
+    );
 }

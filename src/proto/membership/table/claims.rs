@@ -262,6 +262,17 @@ impl Protocol {
         }
         self.cx.members.keep_chain(signed.chain_hash, &chain);
         self.swim.claim_requests.0.remove(&body.node_id);
+        self.store_claim(sender, body, signed, origin)
+    }
+
+    /// Applies a verified claim to its member, or admits a new one if there is room.
+    fn store_claim(
+        &mut self,
+        sender: &NodeId,
+        body: ClaimBody,
+        signed: &SignedClaim,
+        origin: ClaimOrigin,
+    ) -> ClaimOutcome {
         let id = body.node_id.clone();
         if self.cx.members.get(&id).is_none()
             && origin.gone_as(&body).is_none()
