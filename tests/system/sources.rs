@@ -245,6 +245,72 @@ async fn a_source_shrinks_a_pool_at_once_but_never_empties_it_and_keeps_what_ope
     assert_eq!(pool(&agent, "web")["d"]["entry"]["weight"], 3);
 }
 
+/// A name server with twelve addresses for every name. It puts three into a datagram, as Consul
+/// does, and hangs up on TCP while the file `broken` exists.
+const SHORTENING_SERVER: &str = r#"
+import os, socketserver, struct, sys, threading
+def answer(question, count):
+    records = b"".join(b"\xc0\x0c" + struct.pack(">HHIH4B", 1, 1, 0, 4, 127, 0, 1, n) for n in range(count))
+    return question[:2] + struct.pack(">5H", 0x8580, 1, count, 0, 0) + question[12:] + records
+class Udp(socketserver.BaseRequestHandler):
+    def handle(self): self.request[1].sendto(answer(self.request[0], 3), self.client_address)
+class Tcp(socketserver.StreamRequestHandler):
+    def handle(self):
+        reply = answer(self.rfile.read(int.from_bytes(self.rfile.read(2), "big")), 12)
+        if os.path.exists("broken"): print("hung up", file=sys.stderr, flush=True)
+        else: self.wfile.write(len(reply).to_bytes(2, "big") + reply)
+address = ("127.0.0.1", int(sys.argv[1]))
+socketserver.TCPServer.allow_reuse_address = True
+threading.Thread(target=socketserver.TCPServer(address, Tcp).serve_forever, daemon=True).start()
+socketserver.UDPServer(address, Udp).serve_forever()
+"#;
+
+#[tokio::test]
+async fn failed_queries_over_tcp_do_not_shorten_a_pool() {
+    if !require("python3", "--version") {
+        return;
+    }
+    let (desk, at) = (Desk::new(), reserved_port());
+    desk.write("server.py", SHORTENING_SERVER);
+    let _server = server(&desk, "python3", &format!("server.py {}", at.port()));
+    let settings = format!("dns = 'web.test'\nport = 80\nname-server = '{at}'");
+    let agent = start(&desk, "lb-1", "", &source("web", &settings)).await;
+    until("all are listed", || pool(&agent, "web").len() == 12).await;
+    let all = listed(&agent, "web");
+
+    desk.write("broken", "");
+    until("ten queries have failed", || {
+        desk.log("python3").lines().count() >= 10
+    })
+    .await;
+    assert_eq!(listed(&agent, "web"), all);
+    until_says(&agent, "web", "over TCP").await;
+}
+
+#[tokio::test]
+async fn a_source_that_answers_with_samples_is_warned_of_unless_it_holds_them() {
+    let desk = Desk::new();
+    // Each run prints the next of two backends.
+    desk.write(
+        "sample",
+        "echo >>$1; echo 127.0.0.1:$((80 + $(wc -l <$1) % 2))",
+    );
+    let sources = [
+        source("held", "command = 'sh sample held'\nhold-obsolete = '1h'"),
+        source("plain", "command = 'sh sample plain'"),
+    ];
+    let agent = start(&desk, "lb-1", "", &sources.concat()).await;
+
+    until("the agent warns", || {
+        desk.log("lb-1").contains("hold-obsolete")
+    })
+    .await;
+    until_listed(&agent, "held", "held-127.0.0.1-80 held-127.0.0.1-81").await;
+    let events = desk.ok(&agent, &["events"]);
+    assert!(!events.contains("drain held-"), "{events}");
+    assert!(events.contains("drain plain-"), "{events}");
+}
+
 #[tokio::test]
 async fn a_command_may_leave_a_child_behind_but_not_print_two_addresses_as_one_backend() {
     let desk = Desk::new();

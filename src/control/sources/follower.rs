@@ -12,6 +12,7 @@ use std::{
 
 use tokio::time::Instant;
 
+use super::vanished::VanishedBackends;
 use crate::{
     Error, StateType,
     control::{
@@ -39,6 +40,7 @@ pub struct SourceFollower {
     owner: EntryOwner,
     author: String,
     drain_timeout: Duration,
+    vanished: VanishedBackends,
     /// The time since which this node has seen each gone backend draining.
     draining: BTreeMap<String, Instant>,
     /// The time since which each drain has been without its backend.
@@ -55,10 +57,24 @@ impl SourceFollower {
             owner: EntryOwner::Source(name.into()),
             author: DrainAuthor::Source(name).to_string(),
             drain_timeout,
+            vanished: VanishedBackends::default(),
             draining: BTreeMap::new(),
             lingering: BTreeMap::new(),
             troubles: Vec::new(),
         }
+    }
+
+    /// Keeps a backend in use until the answers have omitted it for this long.
+    #[must_use]
+    pub const fn with_hold(mut self, hold: Duration) -> Self {
+        self.vanished.hold = hold;
+        self
+    }
+
+    /// A backend that keeps vanishing from the answers and returning, if there is one.
+    #[must_use]
+    pub fn returning(&self) -> Option<&str> {
+        self.vanished.returning()
     }
 
     /// The reasons why the last step could not follow the answer; empty if there were none.
@@ -84,6 +100,7 @@ impl SourceFollower {
 
     /// Forgets the progress of drains, which another writer may end and begin again.
     pub fn stand_by(&mut self) {
+        self.vanished.restart_holds();
         self.draining.clear();
         self.lingering.clear();
         self.troubles.clear();
@@ -113,6 +130,8 @@ impl SourceFollower {
         let gone = fleet.backends().select(|name, it| {
             (it.owner == self.owner && !wanted.contains(name)).then(|| name.to_owned())
         });
+        let now = clock::monotonic();
+        self.vanished.on_answer(&wanted, &gone, now);
         let has_undrained = self.undrain(fleet, &wanted, &gone)?;
         self.draining
             .retain(|name, _| gone.binary_search(name).is_ok());
@@ -120,9 +139,10 @@ impl SourceFollower {
         if has_added || has_undrained {
             return Ok(true);
         }
-        let (draining, in_use): (Vec<_>, Vec<_>) = gone
+        let (draining, mut in_use): (Vec<_>, Vec<_>) = gone
             .into_iter()
             .partition(|name| fleet.drains().status(name).state != DrainState::Active);
+        in_use.retain(|name| !self.vanished.is_held(name, now));
         self.remove(fleet, &draining)?;
         let has_drained = self.drain(fleet, in_use, found.is_empty()).await?;
         Ok(has_drained || !draining.is_empty() || !self.lingering.is_empty())

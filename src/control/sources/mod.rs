@@ -4,6 +4,7 @@
 
 mod claims;
 mod follower;
+mod vanished;
 
 pub(super) use self::claims::{list, running, troubles, without_grant};
 pub use self::{claims::SourceCandidate, follower::SourceFollower};

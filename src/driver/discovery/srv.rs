@@ -13,7 +13,7 @@ use std::{
     path::Path,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -63,6 +63,8 @@ pub(in crate::driver) struct Resolver {
     /// completed.
     search: Arc<SearchList>,
     transport: DnsTransport,
+    /// An accepted answer has come by datagram after TCP had failed.
+    has_fallen_back: Arc<AtomicBool>,
     /// The end of a source's whole lookup. With it, an answer that is truncated even over TCP is an
     /// error.
     deadline: Option<Instant>,
@@ -82,6 +84,7 @@ impl Resolver {
             first: Arc::default(),
             search: Arc::default(),
             transport: DnsTransport::Datagram,
+            has_fallen_back: Arc::default(),
             deadline: None,
         }
     }
@@ -246,12 +249,13 @@ impl Resolver {
                     continue;
                 }
             };
-            let packet = query.read(&answer)?;
+            let packet = query.read(&answer.bytes)?;
             if let Some(fault) = self.fault_of(&packet) {
                 faults.insert(at, format!("name server {server} {fault}"));
                 continue;
             }
             self.first.store(at, Relaxed);
+            self.has_fallen_back.fetch_or(answer.is_fallback, Relaxed);
             return match packet.rcode() {
                 RCODE::NameError => Err(absent(format!("{name:?} does not exist"))),
                 _ => Ok(read(&packet)),

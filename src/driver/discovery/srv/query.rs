@@ -47,6 +47,13 @@ pub(super) struct Query {
     pub(super) kind: TYPE,
 }
 
+/// A server's response, as it has arrived.
+pub(super) struct DnsReply {
+    pub(super) bytes: Vec<u8>,
+    /// TCP has failed first, and the server may have shortened this datagram.
+    pub(super) is_fallback: bool,
+}
+
 impl Query {
     pub(super) fn new(name: &str, kind: TYPE) -> Self {
         Self {
@@ -60,25 +67,35 @@ impl Query {
         &self,
         server: SocketAddr,
         transport: DnsTransport,
-    ) -> Result<Vec<u8>> {
+    ) -> Result<DnsReply> {
         let question = self.write()?;
-        match transport {
+        let mut is_fallback = false;
+
+        let bytes = match transport {
+            DnsTransport::Datagram => self.put_by_datagram(server, &question).await?,
             DnsTransport::Tcp => {
-                return self
-                    .put_over(TcpStream::connect(server).await?, &question)
-                    .await;
+                let stream = TcpStream::connect(server).await?;
+                self.put_over(stream, &question).await?
             }
             DnsTransport::TcpFirst(limit) => {
                 let asking = async {
                     let stream = timeout(CONNECTS_WITHIN, TcpStream::connect(server)).await??;
                     self.put_over(stream, &question).await
                 };
-                if let Ok(Ok(answer)) = timeout(limit, asking).await {
-                    return Ok(answer);
+                if let Ok(Ok(bytes)) = timeout(limit, asking).await {
+                    bytes
+                } else {
+                    is_fallback = true;
+                    self.put_by_datagram(server, &question).await?
                 }
             }
-            DnsTransport::Datagram => {}
-        }
+        };
+
+        Ok(DnsReply { bytes, is_fallback })
+    }
+
+    /// Repeats a datagram until it is answered, and turns to TCP if the answer is truncated.
+    async fn put_by_datagram(&self, server: SocketAddr, question: &[u8]) -> Result<Vec<u8>> {
         let any = if server.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
@@ -88,7 +105,7 @@ impl Query {
         socket.connect(server).await?;
         let mut wait = RESEND;
         let answer = loop {
-            socket.send(&question).await?;
+            socket.send(question).await?;
             if let Ok(answer) = timeout(wait, self.receive(&socket)).await {
                 break answer?;
             }
@@ -97,7 +114,7 @@ impl Query {
         match answer {
             Some(answer) => Ok(answer),
             None => {
-                self.put_over(TcpStream::connect(server).await?, &question)
+                self.put_over(TcpStream::connect(server).await?, question)
                     .await
             }
         }

@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io::{Error, Result},
     net::{IpAddr, SocketAddr},
+    sync::atomic::Ordering::Relaxed,
     time::Duration,
 };
 
@@ -48,6 +49,8 @@ pub struct DnsAnswer {
     /// The fault of a question for IPv4 addresses, if only IPv6 addresses were found in their
     /// place.
     pub v4_fault: Option<String>,
+    /// TCP has failed, and the answer is a datagram, which the server may have shortened.
+    pub is_fallback: bool,
 }
 
 /// Asks `servers`, or the system's if there are none. The first question goes over TCP, and unless
@@ -82,7 +85,21 @@ pub async fn look_up(
         transport,
         ..resolver.clone()
     };
-    let first = &first;
+
+    let answer = find(name, records, &first, &resolver).await?;
+    Ok(DnsAnswer {
+        is_fallback: first.has_fallen_back.load(Relaxed),
+        ..answer
+    })
+}
+
+/// Asks `first` for the name, and `resolver` for the hosts of a service.
+async fn find(
+    name: &str,
+    records: DnsRecords,
+    first: &Resolver,
+    resolver: &Resolver,
+) -> Result<DnsAnswer> {
     let kind = match records {
         DnsRecords::A => TYPE::A,
         DnsRecords::Aaaa => TYPE::AAAA,
@@ -93,7 +110,7 @@ pub async fn look_up(
                 .find(name, AfterFault::NoFurtherDomain, ask)
                 .await;
         }
-        DnsRecords::Srv => return service(name, first, &resolver).await,
+        DnsRecords::Srv => return service(name, first, resolver).await,
     };
     let ask = |name: String| async move { answer_of(&name, first.ask(&name, kind, ip).await?) };
     first
@@ -111,7 +128,7 @@ fn answer_of(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
             .into_iter()
             .map(|ip| (SocketAddr::new(ip, 0), 0))
             .collect_map(),
-        v4_fault: None,
+        ..DnsAnswer::default()
     })
 }
 

@@ -7,6 +7,7 @@
 mod command;
 mod output;
 mod settings;
+mod tcp_history;
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -20,8 +21,8 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use self::settings::SourceKind;
 pub(super) use self::settings::{SourceSettings, check_names};
+use self::{settings::SourceKind, tcp_history::TcpHistory};
 use crate::{
     agent::{Service, clock},
     client::protocol::{BACKENDS_MAX, DeclaredBackend},
@@ -37,14 +38,17 @@ struct Fetched {
     found: Result<Vec<DeclaredBackend>, String>,
     /// The fault of a question for IPv4 addresses, if IPv6 addresses were found in their place.
     v4_fault: Option<String>,
+    /// The answer is a datagram that the name server may have shortened.
+    may_be_shortened: bool,
 }
 
 pub(super) async fn run(service: Service, settings: SourceSettings) {
     let (answers, answered) = watch::channel(None);
     let again = Notify::new();
     let asking = async {
+        let mut tcp_history = TcpHistory::NEW;
         loop {
-            let fetched = fetch(&settings).await;
+            let fetched = fetch(&settings, &mut tcp_history).await;
             answers.send_replace(Some(Arc::new(fetched)));
             let _ = timeout(settings.interval, again.notified()).await; // either is a reason to ask
         }
@@ -56,35 +60,39 @@ pub(super) async fn run(service: Service, settings: SourceSettings) {
     }
 }
 
-async fn fetch(settings: &SourceSettings) -> Fetched {
-    let began = clock::now();
+async fn fetch(settings: &SourceSettings, tcp_history: &mut TcpHistory) -> Fetched {
+    let mut fetched = Fetched {
+        began: clock::now(),
+        found: Ok(Vec::new()),
+        v4_fault: None,
+        may_be_shortened: false,
+    };
+
     match &settings.kind {
         SourceKind::Command(line) => {
             let output = command::run(line, &settings.dir, settings.timeout).await;
-            Fetched {
-                began,
-                found: output.and_then(|output| output::read(&output, settings)),
-                v4_fault: None,
-            }
+            fetched.found = output.and_then(|output| output::read(&output, settings));
         }
         SourceKind::Dns {
             name,
             records,
             servers,
             tcp,
-        } => match dns::look_up(name, *records, servers, *tcp, settings.timeout).await {
-            Ok(answer) => Fetched {
-                began,
-                found: of_dns(&answer, settings),
-                v4_fault: answer.v4_fault,
-            },
-            Err(error) => Fetched {
-                began,
-                found: Err(error.to_string()),
-                v4_fault: None,
-            },
-        },
+        } => {
+            let only_tcp = *tcp || *tcp_history == TcpHistory::Worked;
+            match dns::look_up(name, *records, servers, only_tcp, settings.timeout).await {
+                Ok(answer) => {
+                    fetched.found = of_dns(&answer, settings);
+                    fetched.may_be_shortened = !tcp_history.on_answer(answer.is_fallback);
+                    fetched.v4_fault = answer.v4_fault;
+                }
+                Err(error) if only_tcp => fetched.found = Err(format!("{error} (over TCP)")),
+                Err(error) => fetched.found = Err(error.to_string()),
+            }
+        }
     }
+
+    fetched
 }
 
 fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredBackend>, String> {
@@ -111,23 +119,30 @@ fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredB
 }
 
 impl Fetched {
-    /// The backends that were found. Fails if the question for IPv4 has failed and a listed IPv4
-    /// address is missing.
+    /// The backends that were found. Fails if a listed address is missing, and a failed query may
+    /// be the cause.
     fn whole(&self, follower: &SourceFollower) -> Result<&[DeclaredBackend], String> {
         let found = self.found.as_ref()?;
-        let Some(fault) = &self.v4_fault else {
+        if self.v4_fault.is_none() && !self.may_be_shortened {
             return Ok(found);
-        };
+        }
+
         let answered: BTreeSet<SocketAddr> = found
             .iter()
-            .filter_map(|it| it.address.as_ref()?.parse().ok())
+            .filter_map(|backend| backend.address.as_ref()?.parse().ok())
             .collect();
-        if follower
-            .listed_addresses()
-            .iter()
-            .any(|address| address.is_ipv4() && !answered.contains(address))
+        let mut missing = follower.listed_addresses();
+        missing.retain(|address| !answered.contains(address));
+
+        if let Some(fault) = &self.v4_fault
+            && missing.iter().any(SocketAddr::is_ipv4)
         {
             return Err(format!("only one of A and AAAA was answered: {fault}"));
+        }
+        if self.may_be_shortened && !missing.is_empty() {
+            return Err(
+                "the query over TCP has failed, and the answer over UDP may be shortened".into(),
+            );
         }
         Ok(found)
     }
@@ -141,12 +156,14 @@ async fn follow(
 ) {
     let mut candidate = SourceCandidate::new(&service.control, &settings.name);
     let mut follower =
-        SourceFollower::new(&service.control, &settings.name, settings.drain_timeout);
+        SourceFollower::new(&service.control, &settings.name, settings.drain_timeout)
+            .with_hold(settings.hold_obsolete);
     let mut log = SourceLog {
         service,
         source: &settings.name,
         of_fault: None,
         of_trouble: None,
+        of_returns: None,
         claim: None,
     };
     let _ = answered.changed().await; // the sender lives as long as this future
@@ -171,6 +188,7 @@ async fn follow(
                 // An answer from before the claim may be older than the previous writer's.
                 (Some(at), Ok(found)) if is_due && fetched.began >= at => {
                     is_due = follower.step(found).await;
+                    log.warn_of_returns(follower.returning());
                 }
                 (None, _) => follower.stand_by(),
                 _ => {}
@@ -190,10 +208,24 @@ struct SourceLog<'a> {
     of_fault: Option<Instant>,
     /// The last warning that the list differs from the source, while it does.
     of_trouble: Option<Instant>,
+    /// The last warning that backends keep returning, while they do.
+    of_returns: Option<Instant>,
     claim: Option<Instant>,
 }
 
 impl SourceLog<'_> {
+    fn warn_of_returns(&mut self, backend: Option<&str>) {
+        if renew_warning(&mut self.of_returns, backend.is_some()) {
+            tracing::warn!(
+                source = self.source,
+                backend,
+                advice = "if each answer has only some of the backends, set or raise the source's hold-obsolete; see \
+                          docs/sources.md",
+                "a backend keeps vanishing from its source and returning"
+            );
+        }
+    }
+
     fn note(&mut self, claim: Option<Instant>, fault: Option<&str>, trouble: &str) {
         let source = self.source;
         if fault.is_none() && self.of_fault.is_some() {

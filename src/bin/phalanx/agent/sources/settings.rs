@@ -34,6 +34,7 @@ pub(in crate::agent) struct SourceSettings {
     pub(super) interval: Duration,
     pub(super) timeout: Duration,
     pub(super) drain_timeout: Duration,
+    pub(super) hold_obsolete: Duration,
     pub(super) allow_empty: bool,
     /// The directory of the configuration, in which the command runs.
     pub(in crate::agent) dir: PathBuf,
@@ -72,6 +73,7 @@ struct SourceTable {
     interval: Option<GivenDuration>,
     timeout: Option<GivenDuration>,
     drain_timeout: Option<GivenDuration>,
+    hold_obsolete: Option<GivenDuration>,
 }
 
 impl TryFrom<SourceTable> for SourceSettings {
@@ -99,6 +101,7 @@ impl TryFrom<SourceTable> for SourceSettings {
             interval: span("interval", table.interval, INTERVAL)?,
             timeout: span("timeout", table.timeout, TIMEOUT)?,
             drain_timeout: span("drain-timeout", table.drain_timeout, DRAIN_TIMEOUT)?,
+            hold_obsolete: hold(table.hold_obsolete)?,
             allow_empty: table.allow_empty,
             dir: PathBuf::new(),
             common,
@@ -185,6 +188,12 @@ fn span(key: &str, given: Option<GivenDuration>, default: Duration) -> Result<Du
         default,
     )
     .map_err(|span| format!("{key} of {span:?}: use \"100ms\" to \"24h\""))
+}
+
+fn hold(given: Option<GivenDuration>) -> Result<Duration, String> {
+    let range = Duration::ZERO..=Duration::from_secs(24 * 3_600);
+    within(range, given, Duration::ZERO)
+        .map_err(|span| format!("hold-obsolete of {span:?}: use at most \"24h\""))
 }
 
 impl SourceSettings {
