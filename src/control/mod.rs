@@ -382,6 +382,12 @@ impl Service {
         self.cluster().view() == ClusterView::Connected && self.cluster().driver().is_synced()
     }
 
+    /// Whether the records are only this node's own writes, since no peer has sent its state yet.
+    fn lacks_state(&self) -> bool {
+        let has_state = self.cluster().is_synced() || self.fleet().is_ok_and(Fleet::is_synced);
+        self.cluster().is_running() && !has_state
+    }
+
     /// Whether this node has not had its cluster's state since it started, and so cannot know which
     /// members exist.
     fn is_joining(&self) -> bool {

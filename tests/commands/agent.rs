@@ -347,7 +347,7 @@ async fn whatever_comes_to_the_socket_is_answered_and_the_node_serves_on() {
         let refused = late
             .0
             .get_mut()
-            .write_all(b"{\"command\":\"info\"}\n")
+            .write_all(b"{\"command\":\"get\",\"state_type\":\"none\"}\n")
             .is_err()
             || late.line()["error"]
                 .as_str()

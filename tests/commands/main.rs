@@ -26,6 +26,7 @@ mod habits;
 mod limit_rules;
 #[cfg(target_os = "linux")]
 mod limits;
+mod mirroring;
 mod mistakes;
 mod network;
 mod orders;

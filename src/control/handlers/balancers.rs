@@ -141,18 +141,44 @@ pub(in crate::control) fn unanswered(
     all
 }
 
-/// The balancers as the records describe them.
+/// The nodes that have left after all their balancers had stopped.
+///
+/// No drain waits for them. But no node can tell a scale-in from a host whose balancer has booted
+/// again without its agent, so they are named.
+pub(super) fn departed(known: &BalancerRecords) -> impl Iterator<Item = &MemberRecord> {
+    known.0.values().filter(|member| member.has_departed())
+}
+
+fn departed_rows(known: &BalancerRecords) -> Vec<BalancerRow> {
+    let mut rows = Vec::new();
+    for MemberRecord { info, last } in departed(known) {
+        let why = format!(
+            "it had stopped when its agent left; if the host is gone for good: phalanx forget {}",
+            info.node_id
+        );
+        for name in last.iter().flat_map(|record| record.balancers.keys()) {
+            let status = BalancerStatus::new(BalancerCondition::Stopped, &why);
+            rows.push(BalancerRow {
+                level: SummaryLevel::Ok,
+                departed: true,
+                ..row(info, name, status)
+            });
+        }
+    }
+    rows
+}
+
+/// The balancers as the records describe them, without those of departed hosts.
 pub(in crate::control) fn rows(known: &BalancerRecords) -> Vec<BalancerRow> {
     let mut rows = Vec::new();
-    for member in known.0.values() {
+    for member in known.0.values().filter(|member| !member.has_departed()) {
         for (name, status) in member.last.iter().flat_map(|record| &record.balancers) {
-            if !member.is_gone() {
-                rows.push(row(&member.info, name, status.clone()));
-            } else if status.condition != BalancerCondition::Stopped {
-                let unattended =
-                    BalancerStatus::new(BalancerCondition::Unattended, why_gone(&member.info));
-                rows.push(row(&member.info, name, unattended));
-            }
+            let status = if member.is_gone() {
+                BalancerStatus::new(BalancerCondition::Unattended, why_gone(&member.info))
+            } else {
+                status.clone()
+            };
+            rows.push(row(&member.info, name, status));
         }
     }
     rows
@@ -210,11 +236,12 @@ fn row(
         why,
         backends: None,
         open: None,
+        departed: false,
     }
 }
 
-/// Lists all balancers, the troubled ones first. Programs and older agents have no record, but
-/// answer the query.
+/// Lists all balancers, the troubled ones first and the departed ones last. Programs and older
+/// agents have no record, but answer the query.
 pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, Refusal> {
     let fleet = service.fleet()?;
     let seen = service.shared.everywhere.ask(fleet).await?;
@@ -270,5 +297,6 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
     balancers.cold_sort_by(|a, b| {
         (b.level, &a.node_id, &a.balancer).cmp(&(a.level, &b.node_id, &b.balancer))
     });
+    balancers.extend(departed_rows(&known));
     Ok(BalancerList { balancers })
 }

@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 
 use super::{
     apply, backends, limits,
+    record_watch::RecordWatch,
     roll::{self, ClaimedRoll},
     set::set,
     watching::ClientWatch,
@@ -91,17 +92,17 @@ pub(in crate::control) async fn answer(
             key,
             limit,
         } => {
-            return get(cluster, &state_type, key, limit, client).await;
+            return get(service, &state_type, key, limit, client).await;
         }
         Request::Keys {
             state_type: None, ..
-        } => Ok(json!(types(cluster))),
+        } => Ok(json!(types(service))),
         Request::Keys {
             state_type: Some(name),
             prefix,
             limit,
         } => {
-            return keys(cluster, &name, prefix, limit, client).await;
+            return keys(service, &name, prefix, limit, client).await;
         }
         Request::Set {
             state_type,
@@ -128,8 +129,10 @@ pub(in crate::control) async fn answer(
             state_type,
             nodes,
             backends: false,
+            complete,
         } => {
-            state.watch = Some(ClientWatch::new(cluster, state_type, nodes));
+            let records = state_type.map(|name| RecordWatch::new(service, name, complete));
+            state.watch = Some(ClientWatch::new(cluster, records, nodes));
             return Ok(());
         }
         Request::Limits {} => sent(limits::all(service)),
@@ -253,7 +256,6 @@ fn info(service: &Service) -> NodeDescription {
     let shared = &service.shared;
     let me = cluster.local_node();
     let stats = cluster.stats();
-    let has_state = cluster.is_synced() || service.fleet().is_ok_and(crate::lb::Fleet::is_synced);
     NodeDescription {
         node_id: me.node_id.as_str().into(),
         cluster: service.cluster_name(),
@@ -263,7 +265,7 @@ fn info(service: &Service) -> NodeDescription {
         tags: me.tags,
         view: plain(&cluster.view()),
         synced: cluster.is_synced(),
-        lacks_state: (cluster.is_running() && !has_state).then_some(true),
+        lacks_state: service.lacks_state().then_some(true),
         alive: stats.membership.alive_count,
         records: stats.gossip.counters.records_held,
         started: moment(me.join_time),
@@ -350,16 +352,18 @@ fn adopt_orders(cluster: &Cluster, from: &str) -> Result<AdoptedOrders, Refusal>
 
 /// Streams at most `limit` records; the last line says whether there are more.
 async fn get(
-    cluster: &Cluster,
+    service: &Service,
     state_type: &str,
     key: Option<String>,
     limit: usize,
     client: &mut ControlClient,
 ) -> io::Result<()> {
+    let cluster = service.cluster();
     let state_type = named(cluster, state_type);
     if let Some(key) = &key
         && !state_type.is_per_node()
     {
+        let lacks_state = service.lacks_state();
         let record = cluster.get(&state_type, key);
         if let Some(record) = &record {
             client.send(&item(&aged(record))).await?;
@@ -369,7 +373,8 @@ async fn get(
             .send(&good(json!(ScanEnd {
                 count,
                 more: false,
-                per_node: false
+                per_node: false,
+                lacks_state: lacks_state && record.is_none(),
             })))
             .await;
     }
@@ -378,7 +383,7 @@ async fn get(
             .is_none_or(|key| record.key == *key)
             .then(|| item(&aged(&record)))
     };
-    read(cluster, state_type, limit, wanted, client).await
+    read(service, state_type, limit, wanted, client).await
 }
 
 /// A record with its age, according to its writer's clock.
@@ -391,7 +396,7 @@ fn aged(record: &SyncableState) -> RecordRow {
 }
 
 async fn keys(
-    cluster: &Cluster,
+    service: &Service,
     state_type: &str,
     prefix: String,
     limit: usize,
@@ -405,13 +410,14 @@ async fn keys(
         let is_new = sent.insert(record.key.clone());
         is_new.then(|| item(&record.key))
     };
-    read(cluster, named(cluster, state_type), limit, wanted, client).await
+    let state_type = named(service.cluster(), state_type);
+    read(service, state_type, limit, wanted, client).await
 }
 
 /// Scans a table on a blocking thread, since it may be large, and sends the lines that `wanted`
 /// returns.
 async fn read(
-    cluster: &Cluster,
+    service: &Service,
     state_type: StateType,
     limit: usize,
     mut wanted: impl FnMut(SyncableState) -> Option<Value> + Send + 'static,
@@ -419,7 +425,9 @@ async fn read(
 ) -> io::Result<()> {
     let (sender, mut lines) = mpsc::channel(AHEAD);
     let per_node = state_type.is_per_node();
-    let table = cluster.clone();
+    // Before the scan, since the first sync may end during it.
+    let lacks_state = service.lacks_state();
+    let table = service.cluster().clone();
     let reading = tokio::task::spawn_blocking(move || {
         let mut room = limit;
         let mut has_more = false;
@@ -448,14 +456,16 @@ async fn read(
         .send(&good(json!(ScanEnd {
             count,
             more: has_more,
-            per_node
+            per_node,
+            lacks_state,
         })))
         .await
 }
 
-fn types(cluster: &Cluster) -> TypeList {
+fn types(service: &Service) -> TypeList {
+    let lacks_state = service.lacks_state();
     let mut types = Vec::new();
-    for (of, records) in cluster.state_types() {
+    for (of, records) in service.cluster().state_types() {
         types.push(TypeRow {
             state_type: of.as_str().into(),
             per_node: of.is_per_node(),
@@ -463,5 +473,5 @@ fn types(cluster: &Cluster) -> TypeList {
             rest: Map::new(),
         });
     }
-    TypeList { types }
+    TypeList { types, lacks_state }
 }

@@ -9,7 +9,7 @@ use std::{
 use tokio::time::{interval, sleep};
 
 use super::{
-    balancers::{ignoring, is_behind_hub, why_gone},
+    balancers::{departed, ignoring, is_behind_hub, why_gone},
     floor::{self, Passed},
     targets::{self, Named, OrderTarget, Purpose},
 };
@@ -121,9 +121,13 @@ async fn carry_out(
         None
     };
     let known = BalancerRecords::of(service.cluster(), fleet);
+    let departed: BTreeSet<_> = departed(&known)
+        .map(|member| member.info.node_id.clone())
+        .collect();
     let mut reports = Vec::new();
     for (target, view) in targets.iter().zip(&views) {
         let mut report = report(service, request.strict, target, view, seen.as_ref()).await;
+        report.departed.clone_from(&departed);
         // The order has not reached these nodes yet, but their reports or records say that they
         // will not obey.
         for (node, _) in view
@@ -446,6 +450,7 @@ pub(super) async fn report(
         other_orders: view.orders.iter().rev().skip(1).map(readable_as).collect(),
         served_by,
         may_keep_idle: view.nodes.values().any(|node| node.counts_requests),
+        departed: BTreeSet::new(),
         balancers,
     }
 }

@@ -10,6 +10,7 @@ pub(super) mod limits;
 mod list_edits;
 pub(super) mod list_plan;
 pub(super) mod pipelined;
+mod record_watch;
 pub(super) mod roll;
 mod set;
 pub(super) mod targets;

@@ -17,9 +17,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use super::record_watch::RecordWatch;
 use crate::{
-    Cluster, ClusterEvent, EventData, EventKind, EventStream, StateChange, StateStream, StateType,
-    SyncableState,
+    Cluster, ClusterEvent, EventData, EventKind, EventStream, StateChange, SyncableState,
     control::{
         Service,
         messages::{events::WatchEnd, json::of_event, record_lines::LineBuffer},
@@ -38,28 +38,19 @@ pub(in crate::control) struct ClientWatch {
     /// Empty, or the stream of all events.
     events: Vec<EventStream>,
     skips_record_events: bool,
-    types: Vec<StateType>,
-    /// One for each of `types`.
-    changes: Vec<StateStream>,
+    records: Option<RecordWatch>,
 }
 
 impl ClientWatch {
-    pub(super) fn new(cluster: &Cluster, state_type: Option<String>, nodes: bool) -> Self {
-        let types = state_type
-            .map(|name| all_named(cluster, name))
-            .unwrap_or_default();
+    pub(super) fn new(cluster: &Cluster, records: Option<RecordWatch>, nodes: bool) -> Self {
         Self {
-            events: if nodes || types.is_empty() {
+            events: if nodes || records.is_none() {
                 vec![cluster.events()]
             } else {
                 Vec::new()
             },
             skips_record_events: nodes,
-            changes: types
-                .iter()
-                .map(|of| cluster.driver().watch_for_client(of))
-                .collect(),
-            types,
+            records,
         }
     }
 
@@ -86,11 +77,11 @@ impl ClientWatch {
         let mut sent_in_turn = 0;
         loop {
             let watched = tokio::select! {
-                watched = self.next_item(service.cluster()) => watched,
+                watched = self.next_item(&service) => watched,
                 gone = &mut hung_up => return gone,
                 () = &mut stopped => break,
             };
-            let lines = self.lines_from(watched, service.cluster()).await?;
+            let lines = self.lines_from(watched, &service).await?;
             tokio::select! {
                 biased;
                 sent = socket.write_all(&lines) => sent?,
@@ -112,7 +103,7 @@ impl ClientWatch {
     async fn lines_from(
         &mut self,
         mut watched: WatchedItem,
-        cluster: &Cluster,
+        service: &Service,
     ) -> io::Result<Vec<u8>> {
         let mut lines = LineBuffer::default();
         loop {
@@ -122,13 +113,13 @@ impl ClientWatch {
             lines = watched.add_to(lines);
             watched = tokio::select! {
                 biased;
-                next = self.next_item(cluster), if lines.bytes.len() < TURN_LEN => next,
+                next = self.next_item(service), if lines.bytes.len() < TURN_LEN => next,
                 () = std::future::ready(()) => return Ok(lines.bytes),
             };
         }
     }
 
-    async fn next_item(&mut self, cluster: &Cluster) -> WatchedItem {
+    async fn next_item(&mut self, service: &Service) -> WatchedItem {
         loop {
             tokio::select! {
                 (_, event) = next(&mut self.events) => {
@@ -136,35 +127,18 @@ impl ClientWatch {
                         return WatchedItem::Event(event);
                     }
                 }
-                (of, change) = next(&mut self.changes) => {
-                    if let StateChange::Lagged { .. } = &change {
-                        // Replays all records.
-                        self.changes[of] = cluster.driver().watch_for_client(&self.types[of]);
-                    }
-                    return WatchedItem::Change(change);
+                Some(change) = async { Some(self.records.as_mut()?.next(service).await) } => {
+                    return change.map_or(WatchedItem::EndOfList, WatchedItem::Change);
                 }
             }
         }
     }
 }
 
-/// The known types with this name, or both possible kinds if there is none yet.
-fn all_named(cluster: &Cluster, name: String) -> Vec<StateType> {
-    let known: Vec<_> = cluster
-        .state_types()
-        .into_keys()
-        .filter(|known| known.as_str() == name)
-        .collect();
-    if known.is_empty() {
-        vec![StateType::shared(name.clone()), StateType::per_node(name)]
-    } else {
-        known
-    }
-}
-
 enum WatchedItem {
     Event(ClusterEvent),
     Change(StateChange),
+    EndOfList,
 }
 
 impl WatchedItem {
@@ -175,7 +149,7 @@ impl WatchedItem {
                 data: EventData::State { record, .. },
                 ..
             }) => len(record),
-            Self::Event(_) => 0,
+            Self::Event(_) | Self::EndOfList => 0,
             Self::Change(StateChange::Put {
                 new,
                 old: Some(old),
@@ -188,6 +162,7 @@ impl WatchedItem {
         match self {
             Self::Event(event) => lines.push(&item(&of_event(event))),
             Self::Change(change) => lines.push_change(change),
+            Self::EndOfList => lines.push(&item(&json!({ "kind": "complete" }))),
         }
         lines
     }

@@ -266,6 +266,9 @@ pub struct BalancerRow {
     /// `None` if the balancer or its node does not answer, like `open`.
     pub backends: Option<usize>,
     pub open: Option<u64>,
+    /// The agent has left after the balancer had stopped.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub departed: bool,
 }
 
 impl BalancerRow {
@@ -273,6 +276,9 @@ impl BalancerRow {
     /// called `ok`.
     #[must_use]
     pub fn shown_condition(&self) -> String {
+        if self.departed {
+            return "departed".into();
+        }
         if self.condition == BalancerCondition::Ok && self.level != SummaryLevel::Ok {
             return "empty pool".into();
         }
@@ -486,6 +492,9 @@ pub struct DrainReport {
     /// A program has confirmed by its count of requests, and may keep idle connections.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_keep_idle: bool,
+    /// The nodes that have left after their balancers had stopped. They were not asked.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub departed: BTreeSet<NodeId>,
     /// The balancers that are waited for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub balancers: Option<Vec<AtBalancer>>,

@@ -158,6 +158,9 @@ pub struct ReloadAnswer {
 #[non_exhaustive]
 pub struct TypeList {
     pub types: Vec<TypeRow>,
+    /// The node has not had its cluster's state, so it lists only its own writes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_state: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -198,6 +201,9 @@ pub struct ScanEnd {
     /// The request's limit has left items out.
     pub more: bool,
     pub per_node: bool,
+    /// The node has not had its cluster's state, so it lists only its own writes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_state: bool,
 }
 
 /// The answer to `set`. It names nodes only after a wait.

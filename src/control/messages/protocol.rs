@@ -91,6 +91,9 @@ pub enum Request {
         /// Watches only backends: the current list, then each change.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         backends: bool,
+        /// Ends each list of the existing records with an item `complete`.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        complete: bool,
     },
     Events {
         #[serde(default = "limit")]

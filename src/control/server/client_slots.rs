@@ -6,16 +6,27 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::access::ClientAccess;
+use crate::control::messages::protocol::Request;
 
 const CLIENTS_MAX: usize = 64;
 /// Readers are counted apart, so that they cannot lock the owner out.
 const READERS_MAX: usize = 32;
+/// Further connections of the owner, which serve no request on records. Programs that read and
+/// write records thus cannot lock out an operator's `drain`.
+const SPARES_MAX: usize = 128;
 /// The wait for a slot. A client may have closed its connection before its task has noticed.
 const SLOT_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) struct ClientSlots {
     full: SlotPool,
     read_only: SlotPool,
+    spare: SlotPool,
+}
+
+/// The right to stay connected. Dropping it frees the slot.
+pub(super) struct ClientSlot {
+    _permit: OwnedSemaphorePermit,
+    pub(super) is_spare: bool,
 }
 
 struct SlotPool {
@@ -29,22 +40,56 @@ impl ClientSlots {
         Self {
             full: SlotPool::new(CLIENTS_MAX),
             read_only: SlotPool::new(READERS_MAX),
+            spare: SlotPool::new(SPARES_MAX),
         }
     }
 
     /// Returns a slot, or the reason to refuse the client.
-    pub(super) async fn take(
-        &mut self,
-        access: ClientAccess,
-    ) -> Result<OwnedSemaphorePermit, String> {
-        let (pool, max, kind) = match access {
-            ClientAccess::Full => (&mut self.full, CLIENTS_MAX, "clients"),
-            ClientAccess::ReadOnly => (&mut self.read_only, READERS_MAX, "readers"),
-        };
+    pub(super) async fn take(&mut self, access: ClientAccess) -> Result<ClientSlot, String> {
+        if access == ClientAccess::ReadOnly {
+            let permit = self.read_only.take().await;
+            let permit = permit.ok_or_else(|| too_many(READERS_MAX, "readers"))?;
+            return Ok(ClientSlot::new(permit, false));
+        }
 
-        let slot = pool.take().await;
-        slot.ok_or_else(|| format!("{max} {kind} are connected; end one, or try again"))
+        if let Some(permit) = self.full.take().await {
+            return Ok(ClientSlot::new(permit, false));
+        }
+        let permit = self.spare.take().await.ok_or_else(too_many_clients)?;
+        Ok(ClientSlot::new(permit, true))
     }
+}
+
+impl ClientSlot {
+    const fn new(permit: OwnedSemaphorePermit, is_spare: bool) -> Self {
+        Self {
+            _permit: permit,
+            is_spare,
+        }
+    }
+
+    pub(super) const fn serves(&self, request: &Request) -> bool {
+        let is_on_records = matches!(
+            request,
+            Request::Set { .. }
+                | Request::Remove { .. }
+                | Request::Get { .. }
+                | Request::Keys {
+                    state_type: Some(_),
+                    ..
+                }
+                | Request::Watch { .. }
+        );
+        !(self.is_spare && is_on_records)
+    }
+}
+
+pub(super) fn too_many_clients() -> String {
+    too_many(CLIENTS_MAX, "clients")
+}
+
+fn too_many(max: usize, kind: &str) -> String {
+    format!("{max} {kind} are connected; end one, or try again")
 }
 
 impl SlotPool {

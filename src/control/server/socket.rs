@@ -23,7 +23,7 @@ use tokio::{
 
 use super::{
     access::ClientAccess,
-    client_slots::ClientSlots,
+    client_slots::{ClientSlot, ClientSlots, too_many_clients},
     connection::{ControlClient, line},
     path_lock::PathLock,
 };
@@ -46,6 +46,9 @@ const BACKLOG: i32 = i32::MAX;
 const OVERFLOW_USER: u32 = 65_534;
 /// Time allowed for a complete request before the connection is closed.
 const REQUEST_WITHIN: Duration = Duration::from_secs(60);
+/// A spare connection must send its first request in this time, or silent clients would keep them
+/// all.
+const SPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a failed `accept`, as when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 
@@ -140,16 +143,16 @@ impl ControlSocket {
                 () = service.stopped() => break,
             };
             let admitted = match self.access_of(&stream) {
-                Ok(access) => room.take(access).await.map(|place| (access, place)),
+                Ok(access) => room.take(access).await.map(|slot| (access, slot)),
                 Err(fault) => Err(fault),
             };
             let fault = match admitted {
-                Ok((access, place)) => {
+                Ok((access, slot)) => {
                     let service = service.clone();
                     clients.spawn(boxed(async move {
-                        // The client is gone.
-                        let _ = serve_client(ControlClient::new(stream), access, &service).await;
-                        drop(place);
+                        let client = ControlClient::new(stream);
+                        // An error means that the client is gone.
+                        let _ = serve_client(client, access, slot, &service).await;
                     }));
                     continue;
                 }
@@ -321,8 +324,13 @@ async fn refuse(stream: UnixStream, fault: String) {
 async fn serve_client(
     mut client: ControlClient,
     access: ClientAccess,
+    slot: ClientSlot,
     service: &Service,
 ) -> io::Result<()> {
+    if slot.is_spare && timeout(SPARE_TIMEOUT, client.arrival()).await.is_err() {
+        return client.send(&failure(&too_many_clients())).await;
+    }
+
     let mut state = ClientState::default();
     let mut pipeline = Pipeline::default();
     let mut stopped = std::pin::pin!(service.stopped());
@@ -333,6 +341,7 @@ async fn serve_client(
             () = &mut stopped => return Ok(()),
         }
         if access == ClientAccess::Full
+            && !slot.is_spare
             && for_operator(client.answer_arrived(|input, answers| {
                 pipeline.answer_sets(service.cluster(), input, answers)
             }))
@@ -350,6 +359,9 @@ async fn serve_client(
             return client.send(&failure(&fault)).await;
         };
         match request? {
+            Ok(request) if !slot.serves(&request) => {
+                return client.send(&failure(&too_many_clients())).await;
+            }
             Ok(request) => {
                 for_operator(dispatch::answer(
                     request,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Fleet;
 use super::own_record::BalancerRecord;
-use crate::lb::external::{Unused, UnusedCause};
+use crate::lb::external::{BalancerCondition, Unused, UnusedCause};
 use crate::lb::{
     BackendState, BackendView, Hold, HoldCause, live_nodes::has_tables,
     steering::hold_of_all_drains,
@@ -23,6 +23,18 @@ pub(crate) struct MemberRecord {
 impl MemberRecord {
     pub(crate) const fn is_gone(&self) -> bool {
         matches!(self.info.status, NodeStatus::Dead | NodeStatus::Left)
+    }
+
+    /// Whether the member has left after all its balancers had stopped.
+    pub(crate) fn has_departed(&self) -> bool {
+        let Some(record) = &self.last else {
+            return false;
+        };
+        let mut conditions = record.balancers.values().map(|status| status.condition);
+
+        self.info.status == NodeStatus::Left
+            && !record.balancers.is_empty()
+            && conditions.all(|condition| condition == BalancerCondition::Stopped)
     }
 
     /// The whole record of a running process. An earlier release has none, nor has a program

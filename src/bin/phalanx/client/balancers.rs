@@ -11,32 +11,51 @@ use crate::{
 };
 
 pub(super) fn list(answer: &BalancerList) -> Report {
-    let all = &answer.balancers;
-    let troubled = all
+    let all: Vec<_> = answer.balancers.iter().collect();
+    let (departed, present): (Vec<_>, Vec<_>) = all.iter().copied().partition(|row| row.departed);
+
+    let mut report = match departed.len() {
+        0 => Report::new(headline(&present)),
+        count => Report::new(format!("{}; {count} departed", headline(&present))),
+    };
+    if all.is_empty() {
+        report = report.next("connect one: docs/haproxy.md, envoy.md or templates.md");
+    }
+
+    report
+        .lines(rows(&all, plain_condition, has_colours()))
+        .fields(answer)
+}
+
+fn headline(present: &[&BalancerRow]) -> String {
+    let count = plural(present.len(), "balancer");
+    let troubled = present
         .iter()
         .filter(|row| row.condition != BalancerCondition::Ok)
         .count();
-    let empty = all
+    let empty = present
         .iter()
         .filter(|row| row.level != SummaryLevel::Ok)
         .count();
-    let report = match (plural(all.len(), "balancer"), troubled) {
-        (count, _) if all.is_empty() => {
-            Report::new(count).next("connect one: docs/haproxy.md, envoy.md or templates.md")
-        }
-        (count, 0) if empty > 0 => {
-            Report::new(format!("{count}: {empty} without a backend for some pool"))
-        }
-        (count, 0) => Report::new(format!("{count}: all answer, obey and are up to date")),
-        (count, _) => Report::new(format!("{count}: {troubled} not following the fleet")),
-    };
-    report
-        .lines(rows(
-            &all.iter().collect::<Vec<_>>(),
-            |row| row.condition.to_string(),
-            has_colours(),
-        ))
-        .fields(answer)
+
+    if present.is_empty() {
+        count
+    } else if troubled > 0 {
+        format!("{count}: {troubled} not following the fleet")
+    } else if empty > 0 {
+        format!("{count}: {empty} without a backend for some pool")
+    } else {
+        format!("{count}: all answer, obey and are up to date")
+    }
+}
+
+/// The condition as one word, so that a script can split the table at blanks.
+fn plain_condition(row: &BalancerRow) -> String {
+    if row.departed {
+        row.shown_condition()
+    } else {
+        row.condition.to_string()
+    }
 }
 
 /// The table with its header; nothing if there are no balancers. `condition_of` gives the word for

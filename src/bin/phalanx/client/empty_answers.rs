@@ -1,4 +1,4 @@
-//! Keeps a script from taking the empty answer of an agent that has no state yet for the cluster's.
+//! Keeps a script from taking the answer of an agent that has no state yet for the cluster's.
 
 use std::time::Duration;
 
@@ -13,15 +13,19 @@ use crate::report::Failure;
 const POLL: Duration = Duration::from_millis(50);
 const POLLS: usize = 100;
 
-/// Sends a request. If it finds nothing, repeats it once the agent is known to have state.
+/// Sends a request. If it finds nothing, or only the agent's own writes, repeats it once the agent
+/// is known to have state.
 pub(super) async fn ask(
     agent: &mut Agent,
     request: &Request,
 ) -> Result<(Vec<Value>, Value), Failure> {
     let (items, answer) = agent.ask(request).await?;
-    if !items.is_empty() || !is_empty(request, &answer) {
+    let is_partial = answer["lacks_state"] == true;
+    let has_nothing = items.is_empty() && is_empty(request, &answer);
+    if !is_partial && !has_nothing {
         return Ok((items, answer));
     }
+
     for _ in 0..POLLS {
         let InfoAnswer { info, .. } = agent.ask_for(&Request::Info {}).await?;
         if info.lacks_state.is_none() {

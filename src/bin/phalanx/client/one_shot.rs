@@ -143,6 +143,7 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
             state_type,
             nodes,
             backends,
+            complete: false,
         },
         Ask::Get {
             state_type,
@@ -450,8 +451,11 @@ pub(super) fn report(
         | Ask::Disable { .. }
         | Ask::Weight { .. } => orders::changed(&typed(answer)?),
         Ask::Drain {
-            wait, then_close, ..
-        } => orders::drained(waited(*wait, *then_close), &typed(answer)?),
+            wait,
+            then_close,
+            strict,
+            ..
+        } => orders::drained(waited(*wait, *then_close), *strict, &typed(answer)?),
         Ask::Roles {
             adopt_from: Some(from),
             ..

@@ -196,7 +196,11 @@ pub(super) fn show_progress(item: Value, json: bool) {
 }
 
 /// With a wait, the exit code is 0 only if the answer on every backend is *drained*.
-pub(super) fn drained(waited: Option<Duration>, answer: &ForEach<DrainReport>) -> Report {
+pub(super) fn drained(
+    waited: Option<Duration>,
+    is_strict: bool,
+    answer: &ForEach<DrainReport>,
+) -> Report {
     let mut lines: Vec<_> = answer
         .all()
         .flat_map(|one| drain_lines(waited, one))
@@ -210,12 +214,16 @@ pub(super) fn drained(waited: Option<Duration>, answer: &ForEach<DrainReport>) -
             "  this node is not in sync with its cluster: others may not have the order yet".into(),
         );
     }
+    if pending.is_empty() {
+        lines.extend(departed(&answer.first.departed));
+    }
     lines.extend(consequences(&answer.emptied, &answer.silent));
     let mut report = report_of(lines).fields(answer);
     if answer.first.balancers.is_none() {
         report = report.field("balancers", Value::Null);
     }
     let named = words(pending.iter().map(|one| &one.progress.backend));
+    let strict = if is_strict { " --strict" } else { "" };
     match waited {
         _ if pending.is_empty() => report,
         None => report.next(format!(
@@ -223,11 +231,28 @@ pub(super) fn drained(waited: Option<Duration>, answer: &ForEach<DrainReport>) -
         )),
         Some(_) => report
             .next(format!(
-                "phalanx drain {named} --wait 600   (keeps waiting)"
+                "phalanx drain {named} --wait 600{strict}   (keeps waiting)"
             ))
             .next(format!("phalanx undrain {named}"))
             .no(),
     }
+}
+
+/// The line on the hosts that have shut down in order, if there are any.
+fn departed(nodes: &BTreeSet<NodeId>) -> Option<String> {
+    const NAMED_MAX: usize = 5;
+
+    let named: Vec<_> = nodes.iter().take(NAMED_MAX).map(NodeId::as_str).collect();
+    let more = match nodes.len() - named.len() {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    (!named.is_empty()).then(|| {
+        format!(
+            "  departed, and not asked: {}{more}; a balancer that has started there without its agent lacks this drain",
+            named.join(", ")
+        )
+    })
 }
 
 fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {

@@ -67,6 +67,7 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
             state_type: None,
             nodes: true,
             backends: false,
+            complete: false,
         };
         let mut agent = Agent::connect_patiently(socket).await?;
         agent.send(&request).await?;

@@ -1,4 +1,4 @@
-//! A host that shuts down in order is gone. An agent that leaves its balancer running is lost.
+//! A host that shuts down in order has departed. An agent that leaves its balancer running is lost.
 
 use std::process::Stdio;
 
@@ -31,18 +31,20 @@ async fn shut_down(mut host: Host, stops_balancer: bool) {
     })
     .await;
     let (seconds, code) = if stops_balancer { ("30", 0) } else { ("2", 1) };
-    host.desk.fails(
-        &operator,
-        &["drain", "web-1", "--strict", "--wait", seconds],
-        code,
-    );
-    assert_eq!(
-        host.desk
-            .run(&operator, &["balancers"], "")
-            .out
-            .contains("unattended"),
-        !stops_balancer
-    );
+    let drain = ["drain", "web-1", "--strict", "--wait", seconds];
+    let said = host.desk.fails(&operator, &drain, code);
+    let listed = host.desk.run(&operator, &["balancers"], "").out;
+    assert_eq!(listed.contains("unattended"), !stops_balancer);
+    assert_eq!(listed.contains("1 departed"), stops_balancer, "{listed}");
+    if !stops_balancer {
+        assert!(said.contains("--wait 600 --strict"), "{said}");
+        return;
+    }
+
+    assert!(said.contains("departed, and not asked: lb-1"), "{said}");
+    host.desk.ok(&operator, &["forget", "lb-1"]);
+    let listed = host.desk.ok(&operator, &["balancers"]);
+    assert!(!listed.contains("lb-1"), "{listed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

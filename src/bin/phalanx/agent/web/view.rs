@@ -200,13 +200,14 @@ async fn send_backends(
 /// The first balancers, with counts that cover all of them. The list begins with the troubled ones.
 fn balancers(mut list: BalancerList) -> Value {
     let count = list.balancers.len();
+    let departed = list.balancers.iter().filter(|row| row.departed).count();
     let ok = list
         .balancers
         .iter()
-        .filter(|balancer| balancer.level == SummaryLevel::Ok)
+        .filter(|row| row.level == SummaryLevel::Ok && !row.departed)
         .count();
     list.balancers.truncate(BALANCERS_MAX);
-    json!({ "balancers": list.balancers, "count": count, "ok": ok })
+    json!({ "balancers": list.balancers, "count": count, "ok": ok, "departed": departed })
 }
 
 struct PageStream {

@@ -7,8 +7,8 @@ let lastBalancers = {};
 
 export function showBalancers(report = lastBalancers) {
   lastBalancers = report;
-  const { balancers = [], count = 0, ok = 0 } = report;
-  setText(byId("balancer-count"), count ? `${ok} of ${count} ok` : "");
+  const { balancers = [], count = 0, ok = 0, departed = 0 } = report;
+  setText(byId("balancer-count"), count ? `${ok} of ${count - departed} ok` : "");
   const shown = balancers.filter((one) => matches(placeOf(one), one.zone, conditionOf(one)));
   shown.sort((a, b) => byLevel(a, b) || compare(placeOf(a), placeOf(b)));
   const rows = shown.flatMap((one, index) => {

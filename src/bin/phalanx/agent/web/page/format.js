@@ -10,7 +10,10 @@ const LEVELS = ["bad", "warn", "ok"];
 export const byLevel = (a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level);
 export const placeOf = (at) => (at.balancer ? `${at.node_id}/${at.balancer}` : at.node_id);
 /** A balancer that obeys, but has no backend for some pool, is not called ok. */
-export const conditionOf = ({ condition, level }) => (condition === "ok" && level !== "ok" ? "empty pool" : condition);
+export function conditionOf({ condition, level, departed }) {
+  if (departed) return "departed";
+  return condition === "ok" && level !== "ok" ? "empty pool" : condition;
+}
 
 export function span(ms) {
   if (ms === null || ms === undefined) return "–";

@@ -1,0 +1,119 @@
+//! Follows one type of records for a client: first the existing records, and then each change.
+
+use std::{
+    future::poll_fn,
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures_core::Stream as _;
+use tokio::time::sleep;
+
+use crate::{Cluster, StateChange, StateStream, StateType, control::Service};
+
+/// The interval at which a watch asks whether the node has its cluster's state by now.
+const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) struct RecordWatch {
+    name: String,
+    /// Empty until the list begins.
+    streams: Vec<(StateType, StateStream)>,
+    /// The client has asked where each list ends.
+    marks_end: bool,
+    is_listing: bool,
+}
+
+impl RecordWatch {
+    pub(super) fn new(service: &Service, name: String, marks_end: bool) -> Self {
+        let mut watch = Self {
+            name,
+            streams: Vec::new(),
+            marks_end,
+            is_listing: false,
+        };
+        watch.begin_if_due(service);
+        watch
+    }
+
+    /// Returns the next change, or `None` at the end of a list. Cancel safe.
+    pub(super) async fn next(&mut self, service: &Service) -> Option<StateChange> {
+        while self.streams.is_empty() {
+            sleep(STATE_POLL_INTERVAL).await;
+            self.begin_if_due(service);
+        }
+
+        poll_fn(|context| self.poll_next(service.cluster(), context)).await
+    }
+
+    /// A list that will be called complete begins only once the node has its cluster's state.
+    fn begin_if_due(&mut self, service: &Service) {
+        let cluster = service.cluster();
+        let has_state = cluster.is_running() && !service.lacks_state();
+        if self.marks_end && !has_state {
+            return;
+        }
+
+        for state_type in all_named(cluster, &self.name) {
+            let stream = cluster.driver().watch_for_client(&state_type);
+            self.streams.push((state_type, stream));
+        }
+        self.is_listing = self.marks_end;
+    }
+
+    fn poll_next(
+        &mut self,
+        cluster: &Cluster,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<StateChange>> {
+        if self.take_end_of_list() {
+            return Poll::Ready(None);
+        }
+
+        for (state_type, stream) in &mut self.streams {
+            let Poll::Ready(Some(change)) = Pin::new(&mut *stream).poll_next(context) else {
+                continue;
+            };
+            if let StateChange::Lagged { .. } = change {
+                // A new stream lists all records again.
+                *stream = cluster.driver().watch_for_client(state_type);
+                self.is_listing = self.marks_end;
+            }
+            return Poll::Ready(Some(change));
+        }
+
+        // The last pages may have had no record.
+        if self.take_end_of_list() {
+            return Poll::Ready(None);
+        }
+        Poll::Pending
+    }
+
+    /// Returns `true` once for each list, when the streams have yielded all of it.
+    fn take_end_of_list(&mut self) -> bool {
+        let mut streams = self.streams.iter().map(|(_, stream)| stream);
+        let has_ended = self.is_listing && !streams.any(StateStream::is_catching_up);
+        if has_ended {
+            self.is_listing = false;
+        }
+        has_ended
+    }
+}
+
+/// The known types with this name, or both possible kinds if there is none yet.
+fn all_named(cluster: &Cluster, name: &str) -> Vec<StateType> {
+    let known: Vec<_> = cluster
+        .state_types()
+        .into_keys()
+        .filter(|known| known.as_str() == name)
+        .collect();
+
+    if known.is_empty() {
+        vec![
+            StateType::shared(name.to_owned()),
+            StateType::per_node(name.to_owned()),
+        ]
+    } else {
+        known
+    }
+}
