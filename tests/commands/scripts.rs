@@ -2,7 +2,9 @@
 
 use std::net::UdpSocket;
 
-use crate::support::agents::Desk;
+use serde_json::json;
+
+use crate::support::{agents::Desk, wait::until};
 
 #[tokio::test]
 async fn an_agent_without_state_does_not_say_that_there_is_nothing() {
@@ -16,7 +18,12 @@ async fn an_agent_without_state_does_not_say_that_there_is_nothing() {
         ),
         "",
     );
-    let _agent = desk.start_configured("lb-1").await;
+    let agent = desk.start_configured("lb-1").await;
+    desk.ok(&agent, &["set", "local", "k", "1"]);
+    let request = json!({ "command": "get", "state_type": "local" });
+    assert_eq!(agent.connect().ask(&request)["lacks_state"], true);
+    assert_eq!(desk.ok(&agent, &["get", "local", "k"]).trim(), "1");
+
     let desk = &desk;
     std::thread::scope(|scope| {
         for line in [
@@ -24,6 +31,8 @@ async fn an_agent_without_state_does_not_say_that_there_is_nothing() {
             "get bans k",
             "keys bans",
             "keys",
+            "get local",
+            "keys local",
             "backends",
             "balancers",
             "limits",
@@ -84,10 +93,21 @@ async fn a_template_that_feeds_no_balancer_follows_the_list_and_holds_up_no_drai
     desk.ok(&agent, &["backends", "add", "web-1", "127.0.0.1:1"]);
     let is_written =
         || std::fs::read_to_string(desk.path("targets")).is_ok_and(|it| it.contains("127.0.0.1:1"));
-    crate::support::wait::until("the file has it", is_written).await;
+    until("the file has it", is_written).await;
     desk.ok(&agent, &["drain", "web-1", "--wait", "30", "--strict"]);
-    assert_eq!(
-        desk.json(&agent, &["balancers"])["balancers"],
-        serde_json::json!([])
-    );
+    assert_eq!(desk.json(&agent, &["balancers"])["balancers"], json!([]));
+    assert_eq!(desk.json(&agent, &["info"])["info"]["tags"]["lb"], "none");
+}
+
+#[tokio::test]
+async fn a_command_of_the_agent_cannot_notify_systemd_in_its_name() {
+    let desk = Desk::new();
+    desk.write("in", "text");
+    let table =
+        "[[template]]\nsource = 'in'\ntarget = 'out'\ncommand = 'env >new; mv new variables'";
+    desk.configure("lb-1", "bind-port = 0", table);
+
+    let _agent = desk.start_configured("lb-1").await;
+    until("the command has run", || desk.path("variables").exists()).await;
+    assert!(!desk.read("variables").contains("NOTIFY_SOCKET"));
 }

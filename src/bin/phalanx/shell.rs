@@ -101,6 +101,7 @@ impl ShellCommand {
     ) -> io::Result<Self> {
         command.envs(variables.iter().copied());
         command.env_remove(crate::ca::enrol::VARIABLE); // the command's output is logged
+        command.env_remove("NOTIFY_SOCKET"); // a daemon would report its own state as the agent's
         command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
         Ok(Self {
             child: command.spawn()?,

@@ -1,9 +1,14 @@
-//! Finds the agent's systemd unit, so that advice starts the service and not a second agent beside
-//! it.
+//! Reads the agent's systemd unit: whether it is installed, so that advice starts the service and
+//! not a second agent beside it, and whether its order at boot is possible.
 
-use std::path::Path;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+};
 
 pub(crate) const START: &str = "systemctl start phalanx-agent";
+const AGENT: &str = "phalanx-agent.service";
 
 /// The directories of the system's units, relative to the root.
 const DIRS: [&str; 5] = [
@@ -14,15 +19,70 @@ const DIRS: [&str; 5] = [
     "lib/systemd/system",
 ];
 
-/// Whether the system below `root` has the unit. The first file of its name decides, and a masked
-/// one is a device.
+/// Whether the system below `root` has the unit. A masked one is a device.
 pub(crate) fn is_installed(root: &Path) -> bool {
-    let mut files = DIRS
-        .iter()
-        .map(|dir| root.join(dir).join("phalanx-agent.service"));
-    files
-        .find(|file| file.exists())
-        .is_some_and(|file| file.is_file())
+    unit_file(root, AGENT).is_some_and(|file| file.is_file())
+}
+
+/// Returns a warning for each unit that is ordered both before and after the agent.
+pub(crate) fn ordering_cycles(root: &Path) -> Vec<String> {
+    let after = ordered_units(root, AGENT, "After");
+    let mut warnings = Vec::new();
+
+    for unit in ordered_units(root, AGENT, "Before") {
+        let remedy = if after.contains(&unit) {
+            format!("remove After={unit} from {AGENT}")
+        } else if ordered_units(root, &unit, "Before").contains(AGENT) {
+            format!("remove Before={AGENT} from {unit}")
+        } else {
+            continue;
+        };
+        warnings.push(format!(
+            "systemd: the agent is ordered both before and after {unit}, so one of the two will not start at boot; {remedy}"
+        ));
+    }
+
+    warnings
+}
+
+/// The first file of a unit's name, which hides the others.
+fn unit_file(root: &Path, unit: &str) -> Option<PathBuf> {
+    let mut files = DIRS.iter().map(|dir| root.join(dir).join(unit));
+    files.find(|file| file.exists())
+}
+
+/// A unit's drop-ins. Among those of one name, the first hides the others.
+fn drop_ins(root: &Path, unit: &str) -> impl Iterator<Item = PathBuf> {
+    let mut by_name = BTreeMap::new();
+    for dir in DIRS {
+        let entries = fs::read_dir(root.join(dir).join(format!("{unit}.d")));
+        for entry in entries.into_iter().flatten().flatten() {
+            by_name.entry(entry.file_name()).or_insert(entry.path());
+        }
+    }
+
+    let files = by_name.into_values();
+    files.filter(|file| file.extension().is_some_and(|ending| ending == "conf"))
+}
+
+/// The units that `unit` names under `key`. No drop-in can take a name out again.
+fn ordered_units(root: &Path, unit: &str, key: &str) -> BTreeSet<String> {
+    let files = unit_file(root, unit)
+        .into_iter()
+        .chain(drop_ins(root, unit));
+    let mut units = BTreeSet::new();
+
+    for file in files {
+        let text = fs::read_to_string(file).unwrap_or_default();
+        let joined = text.replace("\r\n", "\n").replace("\\\n", " ");
+        for (name, value) in joined.lines().filter_map(|line| line.split_once('=')) {
+            if name.trim() == key {
+                units.extend(value.split_whitespace().map(str::to_owned));
+            }
+        }
+    }
+
+    units
 }
 
 /// Creates a root directory in which the unit is installed as the Debian package does it.
@@ -33,4 +93,66 @@ pub(crate) fn root_with_unit() -> tempfile::TempDir {
     std::fs::create_dir_all(&dir).unwrap();
     std::fs::write(dir.join("phalanx-agent.service"), "").unwrap();
     root
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The warnings for the shipped unit beside one more file.
+    fn cycles_with(file: &str, text: &str) -> Vec<String> {
+        let root = root_with_unit();
+        let shipped = include_str!("../../../contrib/phalanx-agent.service");
+        fs::write(unit_file(root.path(), AGENT).unwrap(), shipped).unwrap();
+
+        let path = root.path().join("etc/systemd/system").join(file);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+        ordering_cycles(root.path())
+    }
+
+    #[test]
+    fn an_order_that_contradicts_the_units_own_is_found() {
+        let own = "phalanx-agent.service.d/order.conf";
+        for (file, text, remedy) in [
+            (
+                own,
+                "[Unit]\nAfter=haproxy.service\n",
+                "After=haproxy.service",
+            ),
+            (
+                own,
+                "[Unit]\r\nAfter = a.service \\\r\n nginx.service\r\n",
+                "After=nginx.service",
+            ),
+            (
+                "nginx.service.d/order.conf",
+                "Before=phalanx-agent.service",
+                "from nginx.service",
+            ),
+        ] {
+            let warnings = cycles_with(file, text);
+            assert!(
+                warnings.len() == 1 && warnings[0].contains(remedy),
+                "{warnings:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_line_that_systemd_ignores_or_accepts_is_no_cycle() {
+        for (file, text) in [
+            (
+                "phalanx-agent.service.d/a.conf",
+                "#After=haproxy.service\nAfter=consul.service",
+            ),
+            (
+                "phalanx-agent.service.d/a.conf.old",
+                "After=haproxy.service",
+            ),
+            ("haproxy.service.d/a.conf", "After=phalanx-agent.service"),
+        ] {
+            assert_eq!(cycles_with(file, text), [""; 0], "{file}");
+        }
+    }
 }

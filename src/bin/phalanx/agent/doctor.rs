@@ -7,7 +7,10 @@ use std::path::Path;
 use phalanx::{Config, control::ControlSocket};
 
 use super::{notify::ReadyFile, read_config, settings::AgentSettings};
-use crate::client::{self, protocol::default_sockets};
+use crate::{
+    client::{self, protocol::default_sockets},
+    systemd_unit,
+};
 
 #[derive(Debug, Default)]
 pub(crate) struct AgentDiagnosis {
@@ -44,6 +47,9 @@ pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
     };
     found.warnings = settings.warnings();
     found.warnings.extend(open_ports(&settings));
+    found
+        .warnings
+        .extend(systemd_unit::ordering_cycles(Path::new("/")));
     match tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -23,6 +23,7 @@ mod sync;
 mod web;
 
 use std::{
+    convert::Infallible,
     env,
     net::UdpSocket,
     os::unix::process::CommandExt as _,
@@ -214,6 +215,7 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
         control: serving.service().clone(),
         ended,
     };
+    let files_written = balancers.files_written();
     let last_look = balancers.last_look();
     let mut services = spawn_services(&service, settings, names, balancers, stick_tables, sites);
 
@@ -223,11 +225,14 @@ async fn serve(start: &Start<'_>, log: &Log, node: &NodeThread) -> Result<Ended,
     let issuing = serve_issuer(&cluster, issuer);
     let ready = match (&limiting, &issuing) {
         (Err(fault), _) | (_, Err(fault)) => Err(fault.clone()),
-        (Ok(_), Ok(())) => ready(settings, &started),
+        (Ok(_), Ok(())) => write_ready_file(settings, &started),
     };
     let reload = || reload::reload(&cluster, &service.fleet, start, log);
     let outcome = match &ready {
-        Ok(_) => supervise(&cluster, &mut signals, &mut ordered, reload).await,
+        Ok(_) => tokio::select! {
+            outcome = supervise(&cluster, &mut signals, &mut ordered, reload) => outcome,
+            never = notify_ready(files_written, &started) => match never {},
+        },
         Err(fault) => Err(fault.clone()),
     };
 
@@ -360,28 +365,32 @@ async fn supervise(
     }
 }
 
-/// Announces readiness through the ready file and to systemd.
-fn ready(settings: &AgentSettings, started: &Started) -> Result<Option<ReadyFile>, String> {
+fn write_ready_file(
+    settings: &AgentSettings,
+    started: &Started,
+) -> Result<Option<ReadyFile>, String> {
+    let Some(path) = settings.ready_file() else {
+        return Ok(None);
+    };
+    ReadyFile::write(path, started.node_id.as_str(), &started.address.to_string()).map(Some)
+}
+
+/// Tells systemd that the agent is ready, once the balancers may start.
+async fn notify_ready(files_written: impl Future<Output = ()>, started: &Started) -> Infallible {
     let Started {
         node_id, address, ..
     } = started;
-    let file = match settings.ready_file() {
-        Some(path) => Some(ReadyFile::write(
-            path,
-            node_id.as_str(),
-            &address.to_string(),
-        )?),
-        None => None,
-    };
+
+    files_written.await;
     notify::systemd(&format!("READY=1\nSTATUS={node_id} serves at {address}"));
-    Ok(file)
+    std::future::pending().await
 }
 
 /// Loads the node's configuration. Without checks or balancers, tags the node so that drains do not
 /// wait for it.
 fn read_config(path: &Path, settings: &AgentSettings) -> Result<Config, String> {
     let mut config = Config::load(path).map_err(|error| error.to_string())?;
-    if settings.checks.is_empty() && settings.balancers.is_empty() {
+    if settings.checks.is_empty() && !settings.balancers.has_balancer() {
         let (tag, value) = phalanx::lb::ONLOOKER;
         config
             .tags

@@ -254,7 +254,7 @@ impl AgentSettings {
             min_ready: self.min_ready,
             networks: self.backend_networks.clone(),
             observe: self.observe,
-            has_balancer: !self.balancers.is_empty(),
+            has_balancer: self.balancers.has_balancer(),
             pools: self.pools.clone(),
             health: self.health.clone(),
         }

@@ -187,10 +187,17 @@ async fn nginx_with_agent_as_nobody(settings: &str, wrapper: &'static [&str]) ->
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_agent_of_the_user_of_nginxs_workers_counts_no_other_programs_connection() {
-    let Some(host) = nginx_with_agent_as_nobody("pid-file = 'nginx.pid'", &[]).await else {
+    let Some(mut host) = nginx_with_agent_as_nobody("pid-file = 'nginx.pid'", &[]).await else {
         return;
     };
     host.settle().await;
+    // The agent may not read the master's working directory.
+    is_drained_but_not_proved(&host, 1, "cannot read nginx's configuration").await;
+    host.undrain("web-2", 1).await;
+
+    let prefix = format!("-p {}", host.desk.dir.path().display());
+    host.program.arguments = host.program.arguments.replace("-p .", &prefix);
+    host.program.restart().await;
     let _monitor = TcpStream::connect(host.backends[0].address).unwrap();
     host.drain(&["web-1", "--strict"], &[0]).await;
 }

@@ -4,6 +4,7 @@
 //! their requests. Where the answer must be *open* or *unknown*, the command fails and names the
 //! balancer and the cause, until that is removed.
 
+mod booting;
 mod containers;
 mod envoy;
 pub(super) mod haproxy;

@@ -14,6 +14,7 @@ const TEMPLATE: &str = "upstream.conf.tmpl";
 /// Takes the place of the generated file's `include`. Its pattern has that file's ending, but does
 /// not match it.
 const WITHOUT_THE_FILE: &str = "upstream web { server @0; server @1; } include extra*.conf;";
+const NOT_INCLUDED: &str = "nginx runs, but does not include";
 
 async fn configured() -> Option<Host> {
     Host::new(|desk, _| Program::nginx(desk)).await
@@ -191,11 +192,8 @@ async fn an_nginx_that_does_not_include_the_file_is_unknown() {
     };
     let correct = host.edit("nginx.conf", "include upstream.conf;", WITHOUT_THE_FILE);
     host.start(2).await;
-    host.is_unknown("web-1", "no process \"nginx\" that reads");
-    assert!(
-        host.doctor()
-            .contains("no process \"nginx\" that reads the file")
-    );
+    host.is_unknown("web-1", NOT_INCLUDED);
+    assert!(host.doctor().contains(NOT_INCLUDED));
     std::fs::create_dir(host.desk.path("sites")).unwrap();
     std::os::unix::fs::symlink("../upstream.conf", host.desk.path("sites/web")).unwrap();
     host.write("sites.conf", "include sites/*;");
@@ -228,7 +226,7 @@ async fn an_nginx_that_was_guessed_before_the_file_existed_has_not_stopped() {
     host.program.wrapper = &[]; // the master must end by a signal that lets it stop its worker
     host.is_unknown("web-1", "the check failed");
     host.write("passes", "");
-    host.is_unknown("web-2", "no process \"openresty\" that reads");
+    host.is_unknown("web-2", NOT_INCLUDED);
     host.uses(1).await;
 }
 
@@ -244,9 +242,96 @@ async fn an_nginx_that_restarts_without_the_file_has_not_stopped() {
     host.program.wrapper = &[]; // the master must end by a signal that lets it stop its worker
     let correct = host.edit("nginx.conf", "include upstream.conf;", WITHOUT_THE_FILE);
     host.program.restart().await;
-    host.is_unknown("web-1", "no process \"nginx\" that reads");
+    host.is_unknown("web-1", NOT_INCLUDED);
     host.uses(0).await;
     host.write("nginx.conf", &correct);
     host.program.restart().await;
     host.drain(&["web-1"], &[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_nginx_that_ran_without_the_file_holds_up_no_drain_once_it_has_stopped() {
+    let Some(mut host) = configured().await else {
+        return;
+    };
+    host.program.wrapper = &["setsid"];
+    host.start(2).await;
+    host.settle().await;
+    host.program.wrapper = &[];
+
+    host.edit("nginx.conf", "include upstream.conf;", WITHOUT_THE_FILE);
+    host.program.restart().await;
+    host.is_unknown("web-1", NOT_INCLUDED);
+
+    host.program.stop().await;
+    host.drain(&["web-1", "--strict"], &[0]).await;
+}
+
+/// Leaves web-1 drained, and nginx reloaded without the file. Returns the correct configuration.
+async fn drain_and_drop_the_include(host: &Host) -> String {
+    host.drain(&["web-1"], &[0]).await;
+
+    let correct = host.edit("nginx.conf", "include upstream.conf;", WITHOUT_THE_FILE);
+    host.program.signal("HUP");
+    host.uses(0).await;
+    correct
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_confirmed_drain_is_unknown_after_a_reload_without_the_include() {
+    for setting in ["", "pid-file = 'nginx.pid'\n"] {
+        let Some(mut host) = configured().await else {
+            return;
+        };
+        host.program.table += setting;
+        host.start(2).await;
+        host.settle().await;
+
+        let correct = drain_and_drop_the_include(&host).await;
+        host.is_unknown("web-1", NOT_INCLUDED);
+
+        host.write("nginx.conf", &correct);
+        host.drain(&["web-1", "--strict"], &[0]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_include_that_was_added_without_a_reload_proves_nothing_to_a_restarted_agent() {
+    let Some(mut host) = configured().await else {
+        return;
+    };
+    host.start(2).await;
+    host.settle().await;
+    let peer = host
+        .desk
+        .start("peer", &[host.agent.as_ref().unwrap()])
+        .await;
+    let seeds = format!("bind-port = 0\nseeds = [{:?}]", peer.address);
+    host.desk.configure("lb-1", &seeds, &host.program.table);
+
+    let correct = drain_and_drop_the_include(&host).await;
+    until("the peer has the drain", || {
+        host.desk.ok(&peer, &["backends"]).contains("drain")
+    })
+    .await;
+    host.agent.as_mut().unwrap().kill();
+    // Only the dates tell, and a process's start is known to 10 ms.
+    host.uses(0).await;
+    host.uses(0).await;
+    host.write("nginx.conf", &correct);
+
+    host.desk.restart(host.agent.as_mut().unwrap()).await;
+    host.run(&["get", "backend"]); // waits for the state
+    host.drain(&["web-1", "--strict"], &[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_edit_of_the_configuration_is_not_reloaded_while_no_drain_needs_that() {
+    let Some(host) = started().await else { return };
+    host.drain(&["web-1", "--strict"], &[0]).await;
+    let workers = host.program.children();
+
+    host.edit("nginx.conf", "include upstream.conf;", WITHOUT_THE_FILE);
+    host.drain(&["web-1", "--strict"], &[0]).await;
+    assert_eq!(host.program.children(), workers);
 }

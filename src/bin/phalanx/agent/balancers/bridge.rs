@@ -12,7 +12,7 @@ use phalanx::lb::{
     Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, LoadQueries, LoadQuery,
     PoolMember, PoolServer, external::Unused,
 };
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 
 use super::{
     address_ledger::AddressLedger,
@@ -55,7 +55,11 @@ pub(super) struct Bridge {
     inbox: Arc<ChangeInbox>,
     desired: DesiredState,
     queries: Option<LoadQueries>,
-    leaving: Option<tokio::sync::watch::Receiver<()>>,
+    /// Keeps a booting balancer from starting.
+    unwritten: Option<watch::Receiver<()>>,
+    /// A [`Self::refresh`] has returned the desired state.
+    has_had_state: bool,
+    leaving: Option<watch::Receiver<()>>,
     /// The node is leaving, so the others will keep the next report.
     pub(super) is_last_look: bool,
     /// The queries that the driver has not taken yet.
@@ -109,10 +113,13 @@ impl Bridge {
             .unwrap_or_default();
         let mut witness = Witness::default();
         witness.ledger = AddressLedger::restored(&saved);
+        let is_steering = balancer.is_some() && !node.fleet.is_observing();
         let bridge = Self {
             node: node.clone(),
             name: balancer.as_ref().map_or(name, Balancer::name).into(),
             queries: balancer.as_ref().map(Balancer::load_queries),
+            unwritten: is_steering.then(|| node.unwritten.subscribe()),
+            has_had_state: false,
             leaving: Some(node.leaving.subscribe()),
             is_last_look: false,
             balancer,
@@ -203,6 +210,7 @@ impl Bridge {
             return None;
         }
         self.known_at = clock::now();
+        self.has_had_state = true;
         let has_changed = std::mem::take(&mut self.desired.has_changed);
         // The floor may let a held order on a scope pass at any time.
         Some(has_changed || !self.scopes.held.is_empty())
@@ -304,6 +312,11 @@ impl Bridge {
 
     pub(super) fn has_drains(&self) -> bool {
         !self.desired.draining.is_empty()
+    }
+
+    /// Whether the last report has left a drain waiting for this balancer.
+    pub(super) const fn holds_up_drain(&self) -> bool {
+        self.pending_since.is_some()
     }
 
     /// The time after the last report at which a drain wants the next; `None` if no drain waits for
@@ -516,9 +529,17 @@ impl Bridge {
         self.inbox.empty_into(&mut self.desired.stale);
     }
 
+    /// Lets a booting balancer start, if the driver has had the desired state for its files.
+    pub(super) fn allow_boot(&mut self) {
+        if self.has_had_state {
+            self.unwritten = None;
+        }
+    }
+
     /// Waits for a change in the fleet, a query, or the end of the pause. Returns `false` when the
     /// agent stops.
     pub(super) async fn wait(&mut self, pause: Duration) -> bool {
+        self.allow_boot();
         if self.is_last_look {
             self.leaving = None;
         }

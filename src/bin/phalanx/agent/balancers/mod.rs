@@ -2,6 +2,7 @@
 //! open connections.
 
 mod address_ledger;
+mod boot;
 mod bridge;
 mod desired;
 mod empty_state_guard;
@@ -123,8 +124,11 @@ impl BalancerSettings {
             .map(|settings| settings.target.clone())
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        *self == Self::default()
+    /// Whether any table drives a balancer. A template may feed another kind of program.
+    pub(super) fn has_balancer(&self) -> bool {
+        !self.haproxy.is_empty()
+            || !self.envoy.is_empty()
+            || self.template.iter().any(|template| template.balancer)
     }
 }
 
@@ -184,6 +188,7 @@ impl Balancers {
             inboxes: Arc::default(),
             health_changes: Arc::default(),
             resolved: names.changes(),
+            unwritten: watch::Sender::default(),
             leaving: watch::Sender::default(),
             ended: ended.clone(),
         };
@@ -232,6 +237,14 @@ impl Balancers {
                 .push(DriverThread::prepare(new, template::Program::run).await);
         }
         all
+    }
+
+    /// Returns a future that ends once the balancers may start.
+    pub(super) fn files_written(&self) -> impl Future<Output = ()> + use<> {
+        let LocalNode {
+            cluster, unwritten, ..
+        } = self.node.clone();
+        async move { boot::files_written(&cluster, &unwritten).await }
     }
 
     /// Returns a future that lets each driver report once more. A node that leaves is lost unless

@@ -5,7 +5,12 @@ use std::{
     fs,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    time::{Duration, SystemTime},
 };
+
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::agent::clock;
 
 /// The positions in `/proc/ID/stat`, counted after the name, which may hold anything.
 const STATE: usize = 0;
@@ -13,6 +18,13 @@ const PARENT: usize = 1;
 const GROUP: usize = 2;
 const FLAGS: usize = 6;
 const STARTED: usize = 19;
+/// The unit of `STARTED`, which Linux keeps the same whatever its timer's frequency.
+const TICK_MILLIS: u64 = 10;
+/// The clock of `STARTED`. systemd's `ProcSubset=pid` hides `/proc/uptime`.
+#[cfg(target_os = "linux")]
+const SINCE_BOOT: ClockId = ClockId::Boottime;
+#[cfg(not(target_os = "linux"))]
+const SINCE_BOOT: ClockId = ClockId::Monotonic;
 /// The flag `PF_FORKNOEXEC`.
 const FORKED_WITHOUT_EXEC: u32 = 0x40;
 /// A program forks at most twice on its way to a worker: into the background, and from the master.
@@ -85,6 +97,13 @@ impl HostProcess {
 
     pub(super) fn name(self) -> String {
         name_of(self.id)
+    }
+
+    /// The start of the process by the wall clock, rounded up to a tick.
+    pub(super) fn started_at(self) -> SystemTime {
+        let uptime = Duration::try_from(clock_gettime(SINCE_BOOT)).unwrap_or_default();
+        let booted_at = clock::wall_now() - uptime;
+        booted_at + Duration::from_millis((self.started + 1) * TICK_MILLIS)
     }
 
     pub(super) fn parent(self) -> Option<Self> {

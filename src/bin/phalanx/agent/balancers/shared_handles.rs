@@ -26,6 +26,8 @@ pub(super) struct LocalNode {
     /// inbox.
     pub(super) health_changes: Arc<AtomicU64>,
     pub(super) resolved: watch::Receiver<()>,
+    /// Each driver holds a receiver until its balancer's files have the fleet's state.
+    pub(super) unwritten: watch::Sender<()>,
     /// Asks the drivers for their last look. Each drops its receiver once it has reported.
     pub(super) leaving: watch::Sender<()>,
     pub(super) ended: watch::Receiver<bool>,

@@ -315,7 +315,8 @@ mod tests {
         let fleet = Fleet::attach(&cluster).unwrap();
         let names = Names::new(&fleet);
         let node = LocalNode {
-            leaving: tokio::sync::watch::Sender::default(),
+            unwritten: watch::Sender::default(),
+            leaving: watch::Sender::default(),
             cluster,
             fleet,
             findings: Findings::default(),

@@ -4,8 +4,11 @@
 use std::collections::BTreeSet;
 
 use phalanx::lb::BalancerCondition;
+use tokio::time::Instant;
 
-use super::{Program, process_finder::SearchDoubt, source::revision_in};
+use super::{
+    Program, nginx_workers::WorkerConfig, process_finder::SearchDoubt, source::revision_in,
+};
 use crate::agent::{
     balancers::{report::BalancerReport, target::DesiredBackend, witness::Gate},
     clock,
@@ -20,6 +23,9 @@ impl Program {
             return;
         }
         let at = clock::now();
+        if self.load.is_loaded() {
+            self.finder.require_current_file();
+        }
         let census = self.finder.take_census();
         if self.finder.has_run
             && let Some(contents) = self.missed_reload.take()
@@ -37,10 +43,59 @@ impl Program {
         if self.is_written {
             self.load.set_file(Some(self.uses()));
         }
+        self.reload_if_in_doubt(at);
         self.list_addresses(); // host names in the template may resolve to others by now
-        self.bridge
-            .witness
-            .count(census, self.is_written && self.load.is_loaded(), at);
+        let is_loaded = self.has_current_file();
+        self.bridge.witness.count(census, is_loaded, at);
+    }
+
+    /// Whether the program is known to serve with the file that the fleet's state gives.
+    fn has_current_file(&self) -> bool {
+        self.is_written && self.load.is_loaded() && self.doubt_of_workers().is_none()
+    }
+
+    /// The reason why nginx's workers may have another file than any that the agent has offered.
+    fn doubt_of_workers(&self) -> Option<String> {
+        if self.finder.worker_config != WorkerConfig::Doubtful {
+            return self.unloaded_file();
+        }
+        Some(format!(
+            "nginx may not have loaded {}: that file, or one that includes it, has changed since the last reload",
+            self.settings.target.display()
+        ))
+    }
+
+    /// The reason why nginx's workers are known to lack the file.
+    pub(super) fn unloaded_file(&self) -> Option<String> {
+        match self.finder.worker_config {
+            WorkerConfig::NotIncluded => self.finder.check_inclusion().err(),
+            WorkerConfig::NotReloaded => Some(format!(
+                "nginx has not loaded {} since its `include` was added; reload nginx",
+                self.settings.target.display()
+            )),
+            _ => None,
+        }
+    }
+
+    /// Schedules a reload if a drain needs one as its proof. Without a drain, an operator's edit
+    /// does not take effect before the operator wants it to.
+    fn reload_if_in_doubt(&mut self, now: Instant) {
+        let would_help = matches!(
+            self.finder.worker_config,
+            WorkerConfig::Doubtful | WorkerConfig::NotReloaded
+        );
+        let is_possible =
+            self.settings.command.is_some() && self.is_written && self.load.is_loaded();
+
+        if would_help
+            && is_possible
+            && self.bridge.holds_up_drain()
+            && let Some(why) = self.doubt_of_workers()
+            && let Ok(Some(contents)) = &self.contents
+        {
+            self.load.fail(contents, why, now);
+            self.load.set_file(None);
+        }
     }
 
     /// Fails unless the program reads this very file, nginx's `accepting` workers are new, and
@@ -110,7 +165,7 @@ impl Program {
                 }
             }
         }
-        if !(self.is_written && self.load.is_loaded()) {
+        if !self.has_current_file() {
             report.former = lag.clone().map_or(Gate::Open(None), Gate::Unknown);
         }
         let pools = self.source.pools();
@@ -147,6 +202,8 @@ impl Program {
             let why = "several nginx run whose configurations the agent cannot read; set `pid-file`, or for a container run the agent as root";
             self.bridge
                 .report_silence(BalancerCondition::Unreachable, why);
+        } else if let Err(why) = self.finder.check_inclusion() {
+            self.bridge.report_silence(BalancerCondition::Outdated, why);
         } else if !self.finder.has_run {
             let why = format!(
                 "the agent has seen no process {process:?} that reads {}; for containers, see docs/containers.md",
@@ -179,6 +236,8 @@ impl Program {
             )
         } else if self.load.is_live(name) {
             lag.cloned().map_or(Gate::Open(None), Gate::Unknown)
+        } else if let Some(why) = self.doubt_of_workers() {
+            Gate::Unknown(why)
         } else if self.trials.unaddressed.contains(name) {
             self.gate_without_address()
         } else if settings.process.is_none()

@@ -9,6 +9,7 @@ mod language;
 mod load;
 mod nginx;
 mod nginx_config;
+mod nginx_workers;
 mod process_finder;
 mod settings;
 mod source;
@@ -147,7 +148,8 @@ impl Program {
         if self.bridge.is_observing() {
             return None;
         }
-        self.load.fault().or(self.difference.as_ref()).cloned()
+        let fault = self.load.fault().or(self.difference.as_ref()).cloned();
+        fault.or_else(|| self.unloaded_file())
     }
 
     /// A census takes tens of milliseconds even on an idle host. So one is taken only while a drain
@@ -396,7 +398,7 @@ impl Program {
         }
         let grace = TAKES_OVER.max(begun.elapsed() * 2);
         // The command only signals nginx: new workers are the evidence.
-        let workers = self.finder.accepting();
+        let workers = self.finder.prepare_reload();
         // A command that tolerates a stopped nginx would succeed without reloading it.
         if command.is_some()
             && self.finder.is_nginx
@@ -406,6 +408,8 @@ impl Program {
             self.load.fail(contents, why, clock::now());
             return Ok(());
         }
+        // At boot, `systemctl reload` waits for the balancer's start, and that waits for the agent.
+        self.bridge.allow_boot();
         if let Some(command) = command
             && let Err(fault) = run_into_file(&command, &dir, &output).await
         {

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use super::nginx_config::{ConfigPlace, NginxConfig};
+use super::nginx_config::{ConfigPlace, Inclusion, NginxConfig};
 use crate::agent::balancers::process::HostProcess;
 
 /// The titles of a worker before a reload has replaced it, and after.
@@ -34,13 +34,9 @@ pub(super) fn is_orphan(process: HostProcess) -> bool {
     process.title().starts_with(ACCEPTING) && !process.parent().is_some_and(is_master)
 }
 
-/// Whether a process is a master whose configuration includes the target or names its path; `None`
-/// if one of the two cannot be read.
-pub(super) fn reads(process: HostProcess, target: &Path) -> Option<bool> {
-    if !is_master(process) {
-        return Some(false);
-    }
-    config(process, &process.words())?.includes(target)
+/// Searches a master's configuration for the target.
+pub(super) fn inclusion(master: HostProcess, target: &Path) -> Inclusion {
+    config(master, &master.words()).map_or(Inclusion::Unreadable, |config| config.inclusion(target))
 }
 
 /// The place of a master's configuration; `None` for any other process.
@@ -60,7 +56,10 @@ pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
     if words.is_empty() || is_one_shot || words.join(" ").starts_with(TITLED) {
         return false;
     }
-    config(process, &words).and_then(|config| config.includes(target)) != Some(false)
+    !matches!(
+        inclusion(process, target),
+        Inclusion::Copy | Inclusion::Absent
+    )
 }
 
 /// Finds the configuration that a process names in the `words` of its command line.

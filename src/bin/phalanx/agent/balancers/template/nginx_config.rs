@@ -6,9 +6,11 @@ use std::{
     io::ErrorKind,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    time::{Duration, SystemTime},
 };
 
 use glob::{MatchOptions, Pattern};
+use phalanx::for_command::files::FileStamp;
 
 /// The most files of one configuration that are searched.
 const FILES_MAX: usize = 10_000;
@@ -26,7 +28,41 @@ pub(super) struct NginxConfig {
 #[derive(PartialEq, Eq)]
 pub(super) struct ConfigPlace {
     root: (u64, u64),
-    main: PathBuf,
+    pub(super) main: PathBuf,
+}
+
+/// The way in which the files of a configuration, as they are now, have the target.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Inclusion {
+    /// They include the target, or name its path.
+    Direct(IncludeChain),
+    /// Another file has the target's text.
+    Copy,
+    Absent,
+    /// The answer depends on something that the agent cannot read.
+    Unreadable,
+}
+
+/// The version of each file on the way from the main file to the target.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct IncludeChain {
+    pub(super) target: FileStamp,
+    /// The last change of each file, and of each symbolic link in its path. Unlike the time of
+    /// modification, no program can set it back.
+    changes: Vec<SystemTime>,
+}
+
+impl IncludeChain {
+    pub(super) fn has_changed_since(&self, time: SystemTime) -> bool {
+        self.changes.iter().any(|change| *change > time)
+    }
+}
+
+/// A file that the search has yet to read.
+struct QueuedFile {
+    path: PathBuf,
+    /// The files that have led to it, from the main file on.
+    included_by: Vec<PathBuf>,
 }
 
 impl NginxConfig {
@@ -45,44 +81,95 @@ impl NginxConfig {
         })
     }
 
-    /// Whether the configuration includes the target or names its path; `None` if that depends on
-    /// something unreadable.
-    pub(super) fn includes(&self, target: &Path) -> Option<bool> {
+    /// Searches the files for the target.
+    pub(super) fn inclusion(&self, target: &Path) -> Inclusion {
+        self.search(target).unwrap_or(Inclusion::Unreadable)
+    }
+
+    fn search(&self, target: &Path) -> Option<Inclusion> {
         let target = std::path::absolute(target).ok()?;
         let own = identity(&target)?;
+        let own_text = fs::read_to_string(&target).unwrap_or_default();
         // A container can have a copy at the same path.
         let is_same_there = identity(&rooted(&self.root, &target)) == Some(own);
         let dir = self.main.parent()?;
-        let mut files = VecDeque::from([rooted(&self.root, &self.main)]);
+
+        let mut queue = VecDeque::from([QueuedFile {
+            path: rooted(&self.root, &self.main),
+            included_by: Vec::new(),
+        }]);
         // Thousands of servers may include the same snippets.
         let mut followed = BTreeSet::new();
         let mut is_complete = true;
+        let mut has_copy = false;
+
         for _ in 0..FILES_MAX {
-            let Some(file) = files.pop_front() else {
-                return is_complete.then_some(false);
+            let Some(QueuedFile { path, included_by }) = queue.pop_front() else {
+                let result = if has_copy {
+                    Inclusion::Copy
+                } else {
+                    Inclusion::Absent
+                };
+                return is_complete.then_some(result);
             };
-            let Ok(bytes) = fs::read(&file) else {
+            let Ok(bytes) = fs::read(&path) else {
                 is_complete = false;
                 continue;
             };
             let text = String::from_utf8_lossy(&bytes);
             let words = words(&text);
+
             let names_target = is_same_there && words.iter().any(|word| Path::new(word) == target);
-            if names_target || identity(&file) == Some(own) {
-                return Some(true);
+            let is_target = identity(&path) == Some(own);
+            let mut chain = included_by;
+            chain.push(path);
+            if names_target || is_target {
+                return self.versions(&chain, &target).map(Inclusion::Direct);
             }
+            has_copy |= !own_text.is_empty() && text.contains(&own_text);
+
             for pair in words.windows(2) {
                 if pair[0] != "include" || !followed.insert(pair[1].to_owned()) {
                     continue;
                 }
-                match included(&rooted(&self.root, &dir.join(pair[1]))) {
-                    Some(more) => files.extend(more),
-                    None => is_complete = false,
-                }
+                let Some(paths) = included(&rooted(&self.root, &dir.join(pair[1]))) else {
+                    is_complete = false;
+                    continue;
+                };
+                queue.extend(paths.into_iter().map(|path| QueuedFile {
+                    path,
+                    included_by: chain.clone(),
+                }));
             }
         }
         None
     }
+
+    fn versions(&self, chain: &[PathBuf], target: &Path) -> Option<IncludeChain> {
+        let mut changes = vec![last_change(&fs::metadata(target).ok()?)?];
+
+        for file in chain {
+            changes.push(last_change(&fs::metadata(file).ok()?)?);
+            // A deploy may switch to other files by replacing a link to their directory.
+            for part in file.ancestors().take_while(|part| *part != self.root) {
+                let entry = fs::symlink_metadata(part).ok()?;
+                if entry.is_symlink() {
+                    changes.push(last_change(&entry)?);
+                }
+            }
+        }
+
+        Some(IncludeChain {
+            target: FileStamp::of(target)?,
+            changes,
+        })
+    }
+}
+
+fn last_change(file: &fs::Metadata) -> Option<SystemTime> {
+    let seconds = file.ctime().try_into().ok()?;
+    let nanoseconds = file.ctime_nsec().try_into().ok()?;
+    SystemTime::UNIX_EPOCH.checked_add(Duration::new(seconds, nanoseconds))
 }
 
 fn rooted(root: &Path, path: &Path) -> PathBuf {
@@ -163,7 +250,11 @@ mod tests {
             fs::write(path, text).unwrap();
         }
         let config = NginxConfig::find("/".into(), vec![dir.path().join("nginx.conf")]).unwrap();
-        config.includes(&dir.path().join(target))
+        match config.inclusion(&dir.path().join(target)) {
+            Inclusion::Direct(_) => Some(true),
+            Inclusion::Copy | Inclusion::Absent => Some(false),
+            Inclusion::Unreadable => None,
+        }
     }
 
     #[test]

@@ -13,7 +13,11 @@ use std::{
 
 use phalanx::for_command::cold::ColdSort as _;
 
-use super::{TemplateSettings, nginx, nginx_config::ConfigPlace};
+use super::{
+    TemplateSettings, nginx,
+    nginx_config::{ConfigPlace, Inclusion},
+    nginx_workers::{NginxWorkers, WorkerConfig},
+};
 use crate::agent::balancers::{
     mounts::{self, MountedFile},
     process::{HostProcess, in_any_listing},
@@ -27,6 +31,9 @@ const NAME_MAX: usize = 15;
 const UNNAMED: &str = "the agent sees no process of the program, so it may miss connections; \
     set `process`, and run the agent in the program's PID namespace, or set `balancer = false` if it is none";
 
+const UNREADABLE: &str = "the agent cannot read nginx's configuration, so it cannot tell whether nginx \
+    includes the file; run the agent as root, or set `loaded`";
+
 /// The way to recognise a program's processes.
 #[derive(Default)]
 pub(super) struct Finder {
@@ -34,6 +41,8 @@ pub(super) struct Finder {
     pub(super) is_nginx: bool,
     pid_file: Option<PathBuf>,
     target: PathBuf,
+    /// The program itself says which file it has loaded.
+    has_loaded_url: bool,
     /// The main processes that the pid file has named or that read the target, each with its
     /// process group.
     masters: BTreeMap<HostProcess, Option<u32>>,
@@ -42,10 +51,13 @@ pub(super) struct Finder {
     orphaned: BTreeSet<Option<u32>>,
     /// The processes of the last search, the oldest first.
     found: Vec<HostProcess>,
-    /// All processes of the same name when the program last ran, if it has a pid file.
+    /// All processes of the same name when the program last ran.
     known: Vec<HostProcess>,
     /// The place of the configuration with which nginx last ran.
     config: Option<ConfigPlace>,
+    workers: NginxWorkers,
+    /// The file that nginx's workers had at the last census.
+    pub(super) worker_config: WorkerConfig,
     /// This run of the agent has seen the program.
     pub(super) has_run: bool,
     pub(super) doubt: Option<SearchDoubt>,
@@ -58,6 +70,8 @@ pub(super) enum SearchDoubt {
     Ambiguous,
     /// The program is starting again: nginx has no master yet, or the pid file is not written.
     Starting,
+    /// An nginx runs that may be the program, and its configuration lacks the target.
+    NotIncluded,
 }
 
 impl Finder {
@@ -73,13 +87,15 @@ impl Finder {
             is_nginx: settings.is_nginx(),
             pid_file,
             target,
+            has_loaded_url: settings.loaded.is_some(),
             ..Self::default()
         }
     }
 
-    /// Whether the program has a name, and the last search has not found it.
-    pub(super) const fn is_missing(&self) -> bool {
-        self.name.is_some() && self.found.is_empty()
+    /// Whether the last search has not found the program, although it would know its processes.
+    pub(super) fn is_missing(&self) -> bool {
+        let lacks_include = self.doubt == Some(SearchDoubt::NotIncluded) && !self.has_loaded_url;
+        self.found.is_empty() && (self.name.is_some() || lacks_include)
     }
 
     /// Whether the oldest process or the newest has ended, as they do after a stop and after a
@@ -92,24 +108,32 @@ impl Finder {
             .any(|process| !process.is_alive())
     }
 
-    /// Searches the processes, and returns the ids of nginx's workers that accept requests.
-    pub(super) fn accepting(&mut self) -> BTreeSet<u32> {
+    /// Searches the processes, and returns the ids of nginx's workers that a reload must replace.
+    pub(super) fn prepare_reload(&mut self) -> BTreeSet<u32> {
         self.search();
-        self.titled(nginx::ACCEPTING)
+        let accepting = self.titled(nginx::ACCEPTING);
+        self.workers.on_reload(&accepting, &self.target);
+        ids(&accepting)
     }
 
-    fn titled(&self, title: &str) -> BTreeSet<u32> {
-        self.found
-            .iter()
-            .filter(|process| process.title() == title)
-            .map(|process| process.id)
-            .collect()
+    /// Lets only the workers that have the target's present version count as loaded.
+    pub(super) fn require_current_file(&mut self) {
+        self.workers.forget_outdated(&self.target);
+    }
+
+    fn titled(&self, title: &str) -> BTreeSet<HostProcess> {
+        let found = self.found.iter().copied();
+        found.filter(|process| process.title() == title).collect()
     }
 
     pub(super) fn take_census(&mut self) -> Census {
+        self.search();
+        let accepting = self.titled(nginx::ACCEPTING);
+        self.worker_config = self.examine_workers(&accepting);
+
         let mut census = Census {
-            current: self.accepting(),
-            old: self.titled(nginx::RETIRING),
+            current: ids(&accepting),
+            old: ids(&self.titled(nginx::RETIRING)),
             ..Census::default()
         };
         if self.is_missing() {
@@ -139,13 +163,32 @@ impl Finder {
         census
     }
 
-    /// The reason why the processes of the last search say nothing about the file.
-    fn lack_of_sight(&self) -> Option<String> {
-        if self.found.is_empty() {
-            return Some(UNNAMED.into());
+    fn examine_workers(&mut self, accepting: &BTreeSet<HostProcess>) -> WorkerConfig {
+        if !self.target.exists() {
+            return WorkerConfig::Loaded; // there is nothing to load yet
         }
-        // `command` may copy the file into place.
-        (self.pid_file.is_some() && self.has_other_file()).then(|| self.not_included())
+
+        // With a pid file, `command` may copy the target into place, and may change it on the way.
+        let may_copy = self.pid_file.is_some();
+        match self.workers.examine(accepting, &self.target) {
+            WorkerConfig::Unreadable if self.has_loaded_url => WorkerConfig::Loaded,
+            WorkerConfig::NotIncluded if may_copy && self.has_loaded_url => WorkerConfig::Copy,
+            WorkerConfig::Copy if !may_copy => WorkerConfig::NotIncluded,
+            config => config,
+        }
+    }
+
+    /// The reason why the processes of the last census say nothing about the file.
+    fn lack_of_sight(&self) -> Option<String> {
+        match self.worker_config {
+            _ if self.found.is_empty() => Some(UNNAMED.into()),
+            WorkerConfig::Unreadable => Some(UNREADABLE.into()),
+            WorkerConfig::Copy => Some(format!(
+                "nginx does not include {} itself; include it, and not a copy",
+                self.target.display()
+            )),
+            _ => None,
+        }
     }
 
     /// Fails if a reload cannot give the target, as it is now, to the processes of the last search.
@@ -157,11 +200,22 @@ impl Finder {
         if mount == Some(MountedFile::Replaced) {
             return Err(mounts::remedy(&self.target));
         }
-        if self.pid_file.is_none() && self.has_other_file() {
-            Err(self.not_included())
-        } else {
-            Ok(())
+        if self.found.is_empty() {
+            return Ok(()); // the program reads the file when it starts
         }
+        self.check_inclusion()
+    }
+
+    /// Fails if the last census has found that nginx runs without the target.
+    pub(super) fn check_inclusion(&self) -> Result<(), String> {
+        let is_absent = self.is_missing() && self.doubt == Some(SearchDoubt::NotIncluded);
+        if !is_absent && self.worker_config != WorkerConfig::NotIncluded {
+            return Ok(());
+        }
+        Err(format!(
+            "nginx runs, but does not include {}; include that file itself, and reload nginx",
+            self.target.display()
+        ))
     }
 
     /// Whether any process with the program's name has the target mounted by itself.
@@ -169,18 +223,6 @@ impl Finder {
         self.namesakes()
             .into_iter()
             .any(|process| mounts::mounted_file(process, &self.target).is_some())
-    }
-
-    fn has_other_file(&self) -> bool {
-        let mut masters = self.masters.keys().filter(|it| nginx::is_master(**it));
-        masters.any(|master| nginx::reads(*master, &self.target) == Some(false))
-    }
-
-    fn not_included(&self) -> String {
-        format!(
-            "nginx does not include {} itself; include it, and not a copy",
-            self.target.display()
-        )
     }
 
     fn namesakes(&self) -> Vec<HostProcess> {
@@ -212,11 +254,6 @@ impl Finder {
         self.is_nginx && !self.has_run && self.is_nginx_starting()
     }
 
-    /// Whether an nginx counts only because it is the sole one.
-    pub(super) fn is_guessing(&self) -> bool {
-        self.is_nginx && self.masters.is_empty() && !self.found.is_empty()
-    }
-
     fn search(&mut self) {
         self.find_running();
         if self.pid_file.is_some() && !self.is_nginx {
@@ -242,43 +279,51 @@ impl Finder {
         let is_known = |it: &HostProcess| {
             self.known.contains(it) || it.parent().is_some_and(|it| self.known.contains(&it))
         };
-        if !self.found.is_empty() {
-            self.known = namesakes;
-        } else if !namesakes.iter().all(is_known) {
+        if self.found.is_empty() && !namesakes.iter().all(is_known) {
             self.doubt = Some(SearchDoubt::Starting);
         }
     }
 
     fn find_running(&mut self) {
-        self.found = self.namesakes();
-        self.found.cold_sort();
-        let candidate = self.master_with_last_config();
+        let mut namesakes = self.namesakes();
+        namesakes.cold_sort();
+        self.found.clone_from(&namesakes);
+
         if self.is_nginx || self.pid_file.is_some() {
             let masters = self.find_masters();
-            let is_own = |process: &HostProcess| {
+            let orphaned = &self.orphaned;
+            self.found.retain(|process| {
                 masters.contains(process)
                     || process
                         .parent()
                         .is_some_and(|parent| masters.contains(&parent))
-                    || (self.orphaned.contains(&process.group()) && nginx::is_orphan(*process))
-            };
-            self.found = self.found.iter().copied().filter(is_own).collect();
+                    || (orphaned.contains(&process.group()) && nginx::is_orphan(*process))
+            });
         }
+
         if let Some(oldest) = self.found.first() {
             self.has_run = true;
             self.config = nginx::config_place(*oldest).or(self.config.take());
-        } else if self.doubt.is_none() && candidate.is_some_and(nginx::is_master) {
-            // nginx still runs, but is not known to read the target. That must not count as a stop.
-            self.has_run = false;
+            self.known = namesakes;
+        } else if self.has_run && namesakes.iter().any(|process| self.is_successor(*process)) {
+            // An nginx that has returned without the target has not stopped.
+            let doubt = match self.pid_file {
+                Some(_) => SearchDoubt::Starting,
+                None => SearchDoubt::NotIncluded,
+            };
+            self.doubt.get_or_insert(doubt);
         }
     }
 
-    fn master_with_last_config(&self) -> Option<HostProcess> {
-        let last = self.config.as_ref()?;
-        self.found
-            .iter()
-            .copied()
-            .find(|process| nginx::config_place(*process).as_ref() == Some(last))
+    /// Whether a process is a master with the main file of the nginx that last ran.
+    fn is_successor(&self, process: HostProcess) -> bool {
+        let (Some(last), Some(place)) = (&self.config, nginx::config_place(process)) else {
+            return false;
+        };
+
+        // A container has another root after each restart. One that ran beside nginx is not nginx.
+        let is_new_container = self.pid_file.is_none() && !self.known.contains(&process);
+        place == *last || (is_new_container && place.main == last.main)
     }
 
     /// The program's main processes. There are two while nginx upgrades its binary.
@@ -290,26 +335,43 @@ impl Finder {
             .pid_file
             .as_ref()
             .map(|file| fs::read_to_string(file).unwrap_or_default());
+
         let mut unreadable = Vec::new();
-        for process in &self.found {
-            let is_master = match &named {
-                _ if self.masters.contains_key(process) => continue,
-                Some(id) => Some(id.trim().parse() == Ok(process.id)),
-                None => nginx::reads(*process, &self.target),
-            };
-            match is_master {
-                Some(true) => _ = self.masters.insert(*process, process.group()),
-                Some(false) => {}
-                None => unreadable.push(*process),
+        let mut lacks_target = false;
+        for process in self.found.iter().copied() {
+            if self.masters.contains_key(&process) {
+                continue;
+            }
+            if let Some(id) = &named {
+                if id.trim().parse() == Ok(process.id) {
+                    self.masters.insert(process, process.group());
+                }
+            } else if nginx::is_master(process) {
+                match self.workers.inclusion(process, &self.target) {
+                    Inclusion::Direct(_) => _ = self.masters.insert(process, process.group()),
+                    Inclusion::Copy => lacks_target |= self.name.is_some(),
+                    Inclusion::Absent => lacks_target = true,
+                    Inclusion::Unreadable => unreadable.push(process),
+                }
             }
         }
+
         // A lone nginx whose configuration cannot be read counts, unless the agent has known
         // another.
         let knows_none = self.masters.is_empty() && self.orphaned.is_empty();
-        self.doubt = (knows_none && unreadable.len() > 1).then_some(SearchDoubt::Ambiguous);
+        self.doubt = match unreadable.len() {
+            _ if !knows_none => None,
+            0 => (lacks_target && !self.has_run).then_some(SearchDoubt::NotIncluded),
+            1 => None,
+            _ => Some(SearchDoubt::Ambiguous),
+        };
         if knows_none && unreadable.len() == 1 {
             return unreadable.into_iter().collect();
         }
         self.masters.keys().copied().collect()
     }
+}
+
+fn ids(processes: &BTreeSet<HostProcess>) -> BTreeSet<u32> {
+    processes.iter().map(|process| process.id).collect()
 }

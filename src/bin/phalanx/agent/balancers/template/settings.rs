@@ -4,7 +4,11 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use super::{nginx, process_finder::Finder, source::TemplateSource};
+use super::{
+    nginx,
+    process_finder::{Finder, SearchDoubt},
+    source::TemplateSource,
+};
 use crate::agent::balancers::{Examination, file::unwritable, http, mounts};
 
 /// The words of the manual's recipes that a drain relies on: the program, the word, and what is
@@ -26,9 +30,6 @@ const RELIED_ON: [(&str, &str, &str); 3] = [
         "each reload closes the WebSockets of all backends",
     ),
 ];
-
-const UNREADABLE: &str = "the agent cannot read nginx's configuration, so any second nginx on this host would hold up \
-    all drains; run the agent as root";
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -178,8 +179,8 @@ impl TemplateSettings {
         }
         warnings.extend([
             self.lack_of_evidence(),
-            (finder.is_guessing() && self.target.exists()).then(|| UNREADABLE.into()),
-            finder.is_missing().then(|| {
+            finder.check_inclusion().err(),
+            (finder.is_missing() && finder.doubt != Some(SearchDoubt::NotIncluded)).then(|| {
                 format!(
                     "the agent sees no process {process:?} that reads the file; drains wait until it does"
                 )

@@ -1,0 +1,148 @@
+//! Finds out whether the workers of nginx have loaded the target. Blocks, and changes nothing.
+//!
+//! The files say only what nginx would load now. A worker has loaded them if they have not changed
+//! since it began. The agent knows that of the workers that follow its own reload. For any other,
+//! it compares the worker's start with the last change of each file.
+//!
+//! A line in the template could make each worker hold a file with the revision open, which would
+//! be simpler to read. But templates without that line would still need all of this.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use phalanx::for_command::files::FileStamp;
+
+use super::{
+    nginx,
+    nginx_config::{IncludeChain, Inclusion},
+};
+use crate::agent::balancers::process::HostProcess;
+
+/// The agent's knowledge of the file that the accepting workers have, from the best case to the
+/// worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum WorkerConfig {
+    #[default]
+    Loaded,
+    /// nginx's configuration cannot be read.
+    Unreadable,
+    /// nginx includes a copy of the target.
+    Copy,
+    /// The target, or a file that includes it, has changed since a worker began.
+    Doubtful,
+    /// The `include` is new, and nginx has not been reloaded since.
+    NotReloaded,
+    NotIncluded,
+}
+
+#[derive(Default)]
+pub(super) struct NginxWorkers {
+    /// The workers that have loaded the target, each with the version that it has.
+    loaded: BTreeMap<HostProcess, FileStamp>,
+    /// The masters whose configuration has lacked the target, and who have not loaded it since.
+    lacking: BTreeSet<HostProcess>,
+    /// The workers, and the masters' files, just before the agent's last reload.
+    replaced: BTreeSet<HostProcess>,
+    offered: Vec<IncludeChain>,
+}
+
+impl NginxWorkers {
+    /// Searches a master's configuration for the target, and remembers if it lacks that.
+    pub(super) fn inclusion(&mut self, master: HostProcess, target: &Path) -> Inclusion {
+        let inclusion = nginx::inclusion(master, target);
+        if inclusion == Inclusion::Absent {
+            self.lacking.retain(|earlier| earlier.is_alive());
+            self.lacking.insert(master);
+        }
+        inclusion
+    }
+
+    /// Records the files that the coming reload will read.
+    pub(super) fn on_reload(&mut self, accepting: &BTreeSet<HostProcess>, target: &Path) {
+        self.replaced.clone_from(accepting);
+        self.offered.clear();
+
+        let masters: BTreeSet<_> = accepting.iter().copied().filter_map(master_of).collect();
+        for master in masters {
+            if let Inclusion::Direct(chain) = nginx::inclusion(master, target) {
+                self.offered.push(chain);
+            }
+        }
+    }
+
+    /// Forgets the workers that have another version of the target than its present one.
+    pub(super) fn forget_outdated(&mut self, target: &Path) {
+        let current = FileStamp::of(target);
+        self.loaded.retain(|_, version| Some(*version) == current);
+    }
+
+    /// Returns the worst case among the workers. One that has loaded any version counts as loaded.
+    pub(super) fn examine(
+        &mut self,
+        accepting: &BTreeSet<HostProcess>,
+        target: &Path,
+    ) -> WorkerConfig {
+        self.loaded.retain(|worker, _| accepting.contains(worker));
+
+        let mut unknown_by_master = BTreeMap::<_, Vec<_>>::new();
+        for worker in accepting {
+            if !self.loaded.contains_key(worker) {
+                let workers = unknown_by_master.entry(master_of(*worker)).or_default();
+                workers.push(*worker);
+            }
+        }
+
+        let mut worst = WorkerConfig::Loaded;
+        for (master, workers) in unknown_by_master {
+            let config = match master {
+                Some(master) => self.examine_master(master, &workers, target),
+                None => WorkerConfig::Doubtful,
+            };
+            worst = worst.max(config);
+        }
+        worst
+    }
+
+    fn examine_master(
+        &mut self,
+        master: HostProcess,
+        workers: &[HostProcess],
+        target: &Path,
+    ) -> WorkerConfig {
+        let chain = match self.inclusion(master, target) {
+            Inclusion::Direct(chain) => chain,
+            Inclusion::Copy => return WorkerConfig::Copy,
+            Inclusion::Absent => return WorkerConfig::NotIncluded,
+            Inclusion::Unreadable => return WorkerConfig::Unreadable,
+        };
+
+        if !workers
+            .iter()
+            .all(|worker| self.began_after(*worker, &chain))
+        {
+            if self.lacking.contains(&master) {
+                return WorkerConfig::NotReloaded;
+            }
+            return WorkerConfig::Doubtful;
+        }
+
+        self.lacking.remove(&master);
+        for worker in workers {
+            self.loaded.insert(*worker, chain.target);
+        }
+        WorkerConfig::Loaded
+    }
+
+    /// Whether a worker began after the last change of these files.
+    fn began_after(&self, worker: HostProcess, chain: &IncludeChain) -> bool {
+        // This needs no clock, so a reload settles it even if a file has a date in the future.
+        let follows_reload = self.offered.contains(chain) && !self.replaced.contains(&worker);
+        follows_reload || !chain.has_changed_since(worker.started_at())
+    }
+}
+
+fn master_of(worker: HostProcess) -> Option<HostProcess> {
+    worker.parent().filter(|parent| nginx::is_master(*parent))
+}
