@@ -1,6 +1,7 @@
 //! Real balancers obey the fleet under load. Behaviour is asserted; times are printed.
 
 mod alerts;
+mod block_list;
 mod changes;
 mod drained;
 mod floor;
