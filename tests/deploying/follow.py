@@ -21,6 +21,7 @@ import later
 import nginx
 import package
 import pods
+import reboots
 from hosts import Failed, Host, at_once, boot_all, expect, isolated, until
 from pages import Page
 from traffic import ALL, Clients, all_use, get, start_backends
@@ -34,6 +35,7 @@ PROGRAMS = [
     "kube-apiserver",
     "kubectl",
     "man",
+    "nft",
     "nginx",
     "openssl",
     "pgrep",
@@ -61,10 +63,11 @@ class Deployment:
         self.old, self.new = sorted(packages.iterdir())
         self.desk, self.operator = hosts["workstation"], hosts["ops-fra"]
         self.balancers = [host for host in first_hosts if host.name.startswith("lb-")]
+        self.nginx_hosts = [hosts["lb-4"], hosts["lb-8"]]
         self.fleet = [self.operator, hosts["ops-lon"], hosts["issuer-fra"], hosts["issuer-lon"], *self.balancers]
 
     def follow(self) -> None:
-        self.start_haproxies()
+        self.start_balancers()
         self.prepare()
         clients = Clients(self.balancers)
         self.add_balancers()
@@ -84,6 +87,8 @@ class Deployment:
         self.page.follow("Afterwards")
         until("web-1 is back", lambda: all_use(ALL, self.balancers))
         self.page.finish()
+        reboots.check(self.hosts, [self.balancers[1], self.nginx_hosts[0]])
+        self.settle("ok")
         pods.follow(Page("docs/containers.md", [self.desk]), self.hosts)
         later.troubleshoot(self.hosts)
         later.add_rebuild_and_retire(self.hosts)
@@ -92,18 +97,27 @@ class Deployment:
         package.check_sample(self.desk)
         print("ok  remove, reinstall and purge keep the key; the sample keeps its state", flush=True)
 
-    def start_haproxies(self) -> None:
+    def start_balancers(self) -> None:
         start_backends()
-        hosts = [*self.balancers, self.newcomer]
-        for host in hosts:
-            with host.path("/etc/haproxy/haproxy.cfg").open("a") as config:
-                config.write(self.page.text.split("```text\n")[1].split("```")[0])
-        at_once(hosts, lambda host: host.sh("systemctl add-wants multi-user.target haproxy; systemctl start haproxy"))
+        sections, site = (block.split("```")[0] for block in self.page.text.split("```text\n")[1:3])
+
+        def start(host: Host) -> None:
+            if host in self.nginx_hosts:
+                host.path("/etc/nginx/sites-available/shop").write_text(site)
+                host.sh("cd /etc/nginx/sites-enabled; rm default; ln -s ../sites-available/shop")
+                host.sh("systemctl add-wants multi-user.target nginx; systemctl start nginx")
+            else:
+                with host.path("/etc/haproxy/haproxy.cfg").open("a") as config:
+                    config.write(sections)
+                host.sh("systemctl add-wants multi-user.target haproxy; systemctl start haproxy")
+
+        at_once([*self.balancers, self.newcomer], start)
 
     def prepare(self) -> None:
         shutil.copy(self.old, self.desk.path("."))
         self.page.follow("Prepare the files")
         package.check_unconfigured(self.desk)
+        nginx.check_same_recipe(self.desk)
         for host in self.fleet:
             shutil.copytree(self.desk.path(host.name), host.path("."), dirs_exist_ok=True)
             shutil.rmtree(self.desk.path(host.name))
@@ -112,7 +126,8 @@ class Deployment:
         until("the restarted balancers serve", lambda: all_use(ALL, self.balancers))
 
     def add_balancers(self) -> None:
-        self.page.follow("Add the balancers")
+        self.page.follow("Add the balancers with HAProxy")
+        self.page.follow("Add the balancers with nginx")
         self.settle("observing")
         zones = sorted(member["zone"] for member in self.operator.ask("members")["members"])
         expect(zones == ["fra"] * 6 + ["lon"] * 6, f"six members in each zone: {zones}")
@@ -157,10 +172,10 @@ class Deployment:
         print("ok  the fleet follows the checklist", flush=True)
 
     def restart_all(self) -> None:
-        at_once(self.fleet, lambda host: host.sh("systemctl stop phalanx-agent haproxy"))
+        at_once(self.fleet, lambda host: host.sh("systemctl stop phalanx-agent haproxy nginx"))
         at_once(self.fleet, Host.power_off)
         at_once(self.fleet, Host.boot)
-        expect(all_use(ALL - {"web-1"}, self.balancers), "HAProxy boots with the drain")
+        expect(all_use(ALL - {"web-1"}, self.balancers), "the balancers boot with the drain")
         self.settle("ok")
         expect("kernel update" in self.operator.sh("phalanx backends"), "the order is kept")
         expect(all_use(ALL - {"web-1"}, self.balancers), "the agents keep the drain")

@@ -16,11 +16,24 @@ tls = { ca = "ca.pem", cert = "cert.pem", key = "key.pem" }
 SITE = f"server {{ listen {PORT}; location / {{ proxy_pass http://web; }} }}\n"
 
 
+def recipe() -> list[tuple[str, str, str]]:
+    """The section's blocks, each with the line above it and its language."""
+    section = (ROOT / "docs/templates.md").read_text().split("\n## nginx\n")[1].split("\n## ")[0]
+    return re.findall(r"([^\n]*)\n\n```(\w+)\n(.*?\n)(?=```)", section, re.DOTALL)
+
+
+def check_same_recipe(desk: Host) -> None:
+    """Checks that the files of docs/deploying.md have every line of the section's files."""
+    files = desk.sh("cat upstream.conf.tmpl nginx.toml as-root.conf").replace("upstream shop", "upstream web")
+    lines = {line for _, language, code in recipe() if language != "sh" for line in code.splitlines()}
+    missing = [line for line in lines - set(files.splitlines()) if not line.startswith("#")]
+    expect(not missing, f"docs/deploying.md has these lines of docs/templates.md: {missing}")
+
+
 def follow(host: Host) -> None:
     """Expects the package in the host's folder, and neither an agent nor a balancer."""
     start_without_template(host)
-    section = (ROOT / "docs/templates.md").read_text().split("\n## nginx\n")[1].split("\n## ")[0]
-    for above, language, code in re.findall(r"([^\n]*)\n\n```(\w+)\n(.*?\n)(?=```)", section, re.DOTALL):
+    for above, language, code in recipe():
         if language == "sh":
             host.sh(code)
         elif language == "toml":
