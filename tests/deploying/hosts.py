@@ -9,6 +9,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -98,6 +99,13 @@ class Host:
         self.parent.kill()
         self.parent.wait()
         remove_group(self.group)
+
+    def shut_down(self) -> None:
+        """Stops all units in the order of a real shutdown."""
+        with suppress(Failed):  # the command ends with the host
+            self.sh("systemctl --no-block exit")
+        until(f"{self.name} shuts down", lambda: self.parent.poll() is not None)
+        self.power_off()
 
     def sh(self, script: str, code: int = 0) -> str:
         """Runs commands as root, as if through sudo, and stops at the first that fails."""

@@ -30,9 +30,10 @@ def check(hosts: dict[str, Host], balancers: list[Host]) -> None:
 
 
 def drain_while_off(operator: Host, balancers: list[Host], backend: str) -> None:
-    at_once(balancers, lambda host: host.sh("systemctl stop phalanx-agent haproxy nginx"))
-    at_once(balancers, Host.power_off)
-    until("the hosts have departed", lambda: f"{len(balancers)} departed" in operator.sh("phalanx balancers"))
+    at_once(balancers, Host.shut_down)
+    until("the hosts have left", lambda: operator.sh("phalanx members").count(" left ") == len(balancers))
+    listed = operator.sh("phalanx balancers")
+    expect(f"{len(balancers)} departed" in listed, f"the hosts have departed: {listed}")
 
     said = operator.sh(f"phalanx drain {backend} --wait 60 --strict")
     expect(all(host.name in said for host in balancers), f"the drain names the departed hosts: {said}")

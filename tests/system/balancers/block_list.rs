@@ -20,13 +20,14 @@ const PAGE: &str = include_str!("../../../docs/block-list.md");
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/block-list");
 const BANS: u32 = 15_000;
 /// Each of these would make one of the two configurations invalid, or ban more than was meant.
-const MISTYPED: [&str; 7] = [
+const MISTYPED: [&str; 8] = [
     "192.0.2.777",
     "example.org",
     "192.0.2.1; }",
     "fe80::1%a;\n0.0.0.0/0",
     "127.1.2.3/8",
     "0.0.0.0/0",
+    "::/64",
     "255.255.255.255",
 ];
 

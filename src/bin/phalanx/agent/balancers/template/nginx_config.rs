@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeSet, VecDeque},
     fs,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     io::ErrorKind,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
@@ -10,7 +11,6 @@ use std::{
 };
 
 use glob::{MatchOptions, Pattern};
-use phalanx::for_command::files::FileStamp;
 
 /// The most files of one configuration that are searched.
 const FILES_MAX: usize = 10_000;
@@ -46,10 +46,23 @@ pub(super) enum Inclusion {
 /// The version of each file on the way from the main file to the target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct IncludeChain {
-    pub(super) target: FileStamp,
-    /// The last change of each file, and of each symbolic link in its path. Unlike the time of
-    /// modification, no program can set it back.
+    pub(super) target: ContentHash,
+    /// The last change of each file, and of the links and renamed directories in its path. Unlike
+    /// the time of modification, no program can set it back.
     changes: Vec<SystemTime>,
+}
+
+/// Identifies a file's text, whatever its owner and dates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ContentHash(u64);
+
+impl ContentHash {
+    pub(super) fn read(file: &Path) -> Option<Self> {
+        let bytes = fs::read(file).ok()?;
+        Some(Self(
+            BuildHasherDefault::<DefaultHasher>::default().hash_one(bytes),
+        ))
+    }
 }
 
 impl IncludeChain {
@@ -150,17 +163,20 @@ impl NginxConfig {
 
         for file in chain {
             changes.push(last_change(&fs::metadata(file).ok()?)?);
-            // A deploy may switch to other files by replacing a link to their directory.
+            // A deploy may switch to other files by replacing their directory, or a link to it.
             for part in file.ancestors().take_while(|part| *part != self.root) {
                 let entry = fs::symlink_metadata(part).ok()?;
-                if entry.is_symlink() {
-                    changes.push(last_change(&entry)?);
+                let change = last_change(&entry)?;
+                // A new file in a directory sets both of its times, and a rename only one.
+                let was_renamed = entry.is_dir() && entry.modified().ok()? != change;
+                if entry.is_symlink() || was_renamed {
+                    changes.push(change);
                 }
             }
         }
 
         Some(IncludeChain {
-            target: FileStamp::of(target)?,
+            target: ContentHash::read(target)?,
             changes,
         })
     }
@@ -281,6 +297,33 @@ mod tests {
         ] {
             let found = search(&format!("include {pattern};"), target);
             assert_eq!(found, Some(is_included), "{pattern} and {target}");
+        }
+    }
+
+    #[test]
+    fn a_directory_that_is_renamed_into_place_is_a_change_and_a_new_file_in_it_is_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let [config, aside, target] =
+            ["config", "aside", "web.conf"].map(|name| dir.path().join(name));
+        fs::create_dir(&config).unwrap();
+        fs::write(config.join("nginx.conf"), "include ../web.conf;").unwrap();
+        fs::write(&target, "").unwrap();
+        let search = || {
+            let main = NginxConfig::find("/".into(), vec![config.join("nginx.conf")]);
+            main.unwrap().inclusion(&target)
+        };
+
+        let before = search();
+        fs::write(config.join("other"), "").unwrap();
+        assert_eq!(search(), before);
+
+        // File times advance in steps of some milliseconds.
+        let mut rounds = 0;
+        while search() == before {
+            fs::rename(&config, &aside).unwrap();
+            fs::rename(&aside, &config).unwrap();
+            rounds += 1;
+            assert!(rounds < 100_000, "the renames go unnoticed");
         }
     }
 

@@ -12,11 +12,9 @@ use std::{
     path::Path,
 };
 
-use phalanx::for_command::files::FileStamp;
-
 use super::{
     nginx,
-    nginx_config::{IncludeChain, Inclusion},
+    nginx_config::{ContentHash, IncludeChain, Inclusion},
 };
 use crate::agent::balancers::process::HostProcess;
 
@@ -40,7 +38,7 @@ pub(super) enum WorkerConfig {
 #[derive(Default)]
 pub(super) struct NginxWorkers {
     /// The workers that have loaded the target, each with the version that it has.
-    loaded: BTreeMap<HostProcess, FileStamp>,
+    loaded: BTreeMap<HostProcess, ContentHash>,
     /// The masters whose configuration has lacked the target, and who have not loaded it since.
     lacking: BTreeSet<HostProcess>,
     /// The workers, and the masters' files, just before the agent's last reload.
@@ -74,7 +72,7 @@ impl NginxWorkers {
 
     /// Forgets the workers that have another version of the target than its present one.
     pub(super) fn forget_outdated(&mut self, target: &Path) {
-        let current = FileStamp::of(target);
+        let current = ContentHash::read(target);
         self.loaded.retain(|_, version| Some(*version) == current);
     }
 
