@@ -49,7 +49,7 @@ pub struct Breaker {
     /// How long the breaker stays open; zero unless it is open.
     #[serde(default, rename = "period_ms", with = "super::ms")]
     pub period: Duration,
-    /// A trial succeeded, which closes all earlier half-open breakers: see
+    /// A trial succeeded, which closes all earlier breakers: see
     /// [`CircuitBreakers::recovered`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub recovered: bool,
@@ -197,6 +197,15 @@ fn has_half_opened(opinions: &[BreakerOpinion], node: &NodeId) -> bool {
         .any(|opinion| opinion.node == *node && opinion.breaker.state == CircuitState::HalfOpen)
 }
 
+/// Whether some node has half-opened the circuit since this breaker opened.
+fn is_on_trial(register: &Register<Breaker>, reports: &NodeReports<Breaker>, live: &Live) -> bool {
+    reports.iter().any(|(node, other)| {
+        let is_later_trial =
+            other.value.state == CircuitState::HalfOpen && other.version > register.version;
+        is_later_trial && counts(node, live)
+    })
+}
+
 impl ViewRule for Circuits {
     type Value = Breaker;
     type View = CircuitView;
@@ -226,7 +235,19 @@ impl ViewRule for Circuits {
         if opinions.is_empty() {
             return None;
         }
-        let state = self.0.state(&opinions, live.alive_in(zone).count());
+        let mut state = self.0.state(&opinions, live.alive_in(zone).count());
+        let mut open_breakers = opinions
+            .iter()
+            .filter(|opinion| opinion.breaker.state == CircuitState::Open);
+        if state == CircuitState::Open
+            && open_breakers.all(|opinion| {
+                reports
+                    .get(&opinion.node)
+                    .is_some_and(|open| is_on_trial(open, reports, live))
+            })
+        {
+            state = CircuitState::HalfOpen;
+        }
         let open = opinions
             .iter()
             .filter(|opinion| opinion.breaker.state == CircuitState::Open);
@@ -256,12 +277,12 @@ impl ViewRule for Circuits {
         })
     }
 
-    /// Whether a breaker was half-open before some node found that the target has recovered.
+    /// Whether a breaker was open or half-open before some node found that the target has recovered.
     fn is_void(register: &Register<Breaker>, reports: &NodeReports<Breaker>, live: &Live) -> bool {
         let recovery = |(node, other): (&NodeId, &Register<Breaker>)| {
             other.value.recovered && other.version >= register.version && counts(node, live)
         };
-        register.value.state == CircuitState::HalfOpen && reports.iter().any(recovery)
+        register.value.state != CircuitState::Closed && reports.iter().any(recovery)
     }
 }
 
@@ -359,7 +380,7 @@ impl CircuitBreakers {
 
     /// Half-opens this node's breaker for a target, to allow trial requests. It stays half-open
     /// until it is opened or closed, the target has [`recovered`](Self::recovered), or 30 s have
-    /// passed.
+    /// passed. Breakers that other nodes have opened before do not prevent the trial.
     ///
     /// # Errors
     /// [`Error::InvalidKey`] unless the target's name has 1 to 512 bytes.
