@@ -75,7 +75,7 @@ pub(crate) use self::{
     },
     lifecycle::{
         participant::{DutyReply, ParticipantDuties, ParticipantDuty},
-        transitions::Transition,
+        transitions::{Transition, TransitionListener},
     },
     running::{Fallback, confirmations::Confirmation},
     table_access::{MemberValues, RecordEditor},

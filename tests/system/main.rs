@@ -24,6 +24,7 @@ mod skipping;
 mod sources;
 #[path = "../support/mod.rs"]
 mod support;
+mod udp;
 mod users;
 mod vault;
 mod years;

@@ -1,5 +1,5 @@
-//! Tells a fleet of the node's starts, stops and upgrades before they happen. An event would come
-//! too late for that.
+//! Tells the tables of the node's starts, stops and upgrades before they happen. An event would
+//! come too late for that.
 
 #[cfg(unix)]
 use std::path::{Path, PathBuf};
@@ -22,24 +22,49 @@ pub(crate) enum Transition<'a> {
     HandOver(&'a Path),
 }
 
+impl Transition<'_> {
+    /// Whether this process is about to lose the node, so that its later writes reach nobody.
+    pub(crate) const fn ends_run(self) -> bool {
+        match self {
+            Self::Start(_) => false,
+            Self::Leave => true,
+            #[cfg(unix)]
+            Self::TakeOver(_) => false,
+            #[cfg(unix)]
+            Self::HandOver(_) => true,
+        }
+    }
+}
+
+/// The tables that have a hook, in the order in which those run.
+#[derive(Clone, Copy)]
+pub(crate) enum TransitionListener {
+    Conntrack,
+    Fleet,
+}
+
 type Hook = dyn Fn(Transition<'_>) + Send + Sync;
 
-/// The hook, and what a fleet that is attached later has missed.
+/// The hooks, and what a table that is attached later has missed.
 #[derive(Clone, Default)]
 pub(in crate::driver) struct Transitions {
-    hook: Option<Arc<Hook>>,
+    hooks: [Option<Arc<Hook>>; 2],
     runtime: Option<tokio::runtime::Handle>,
     #[cfg(unix)]
     socket: Option<PathBuf>,
 }
 
 impl Driver {
-    /// Replaces the hook, and repeats the node's start for it.
-    pub(crate) fn on_transition(&self, hook: impl Fn(Transition<'_>) + Send + Sync + 'static) {
+    /// Replaces a listener's hook, and repeats the node's start for it.
+    pub(crate) fn on_transition(
+        &self,
+        listener: TransitionListener,
+        hook: impl Fn(Transition<'_>) + Send + Sync + 'static,
+    ) {
         let hook: Arc<Hook> = Arc::new(hook);
         let missed = {
             let mut transitions = lock(&self.transitions);
-            transitions.hook = Some(Arc::clone(&hook));
+            transitions.hooks[listener as usize] = Some(Arc::clone(&hook));
             transitions.clone()
         };
         #[cfg(unix)]
@@ -61,9 +86,9 @@ impl Driver {
             #[cfg(unix)]
             Transition::HandOver(_) => transitions.socket = None,
         }
-        let hook = transitions.hook.clone();
+        let hooks = transitions.hooks.clone();
         drop(transitions);
-        if let Some(hook) = hook {
+        for hook in hooks.into_iter().flatten() {
             hook(transition);
         }
     }

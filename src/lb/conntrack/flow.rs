@@ -62,7 +62,7 @@ pub struct FlowKey {
     pub protocol: FlowProtocol,
 }
 
-/// Hashes an IPv4 flow in one write, since every packet looks its flow up.
+/// Hashes an IPv4 flow in one write, since a data path may look its flow up for every packet.
 impl Hash for FlowKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let (SocketAddr::V4(src), SocketAddr::V4(dst)) = (self.src, self.dst) else {
@@ -105,24 +105,36 @@ impl FlowKey {
     }
 
     pub(crate) fn to_key(self) -> String {
-        base64url(&self.to_bytes())
+        base64url(self.packed().as_bytes())
     }
 
-    /// The canonical bytes, also used for rendezvous ranks.
-    pub(super) fn to_bytes(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(38);
-        bytes.push(self.protocol.0);
-        put_address(&mut bytes, self.src);
-        put_address(&mut bytes, self.dst);
-        if bytes.len() == MIXED_LEN {
-            bytes.push(u8::from(self.src.is_ipv6())); // tells which of the two addresses is IPv6
+    pub(super) fn packed(&self) -> PackedKey {
+        let mut packed = PackedKey {
+            bytes: [0; KEY_LEN_MAX],
+            len: 0,
+        };
+
+        packed.push(&[self.protocol.0]);
+        for address in [self.src, self.dst] {
+            match address.ip() {
+                IpAddr::V4(ip) => packed.push(&ip.octets()),
+                IpAddr::V6(ip) => packed.push(&ip.octets()),
+            }
+            packed.push(&address.port().to_be_bytes());
         }
-        bytes
+
+        if usize::from(packed.len) == MIXED_LEN {
+            packed.push(&[self.src.is_ipv6().into()]); // tells which of the two addresses is IPv6
+        }
+        packed
     }
 
     /// Parses a record's key.
     pub(crate) fn from_key(key: &str) -> Option<Self> {
-        let bytes = from_base64url(key)?;
+        Self::from_bytes(&from_base64url(key)?)
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (protocol, rest) = bytes.split_first()?;
         let (src_len, dst_len) = match bytes.len() {
             13 => (6, 6),
@@ -152,6 +164,34 @@ impl fmt::Display for FlowKey {
 
 /// The length of a key with one address of each family, before the byte that says which is which.
 const MIXED_LEN: usize = 1 + 6 + 18;
+const KEY_LEN_MAX: usize = 1 + 18 + 18;
+
+/// A flow's canonical bytes, which take half the memory of a [`FlowKey`]. Rendezvous ranks use them
+/// too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct PackedKey {
+    bytes: [u8; KEY_LEN_MAX],
+    len: u8,
+}
+
+impl PackedKey {
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.bytes[..self.len.into()]
+    }
+
+    pub(super) fn unpacked(&self) -> FlowKey {
+        FlowKey::from_bytes(self.as_bytes()).expect("only `FlowKey::packed` makes these bytes")
+    }
+
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "a key has at most 37 bytes"
+    )]
+    fn push<const LEN: usize>(&mut self, part: &[u8; LEN]) {
+        self.bytes[self.len.into()..][..LEN].copy_from_slice(part);
+        self.len += LEN as u8;
+    }
+}
 
 fn put_address(bytes: &mut Vec<u8>, address: SocketAddr) {
     match address.ip() {

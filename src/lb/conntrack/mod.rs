@@ -1,5 +1,5 @@
-//! Shared connection tracking: each flow has one owner, and passes to another node when the owner
-//! dies.
+//! Shared connection tracking: each flow has one owner, and passes to another node when its packets
+//! move there, or the owner dies.
 //!
 //! This is for balancers that forward packets. A [`Conntrack`] is attached alone, and needs no
 //! fleet.
@@ -7,28 +7,30 @@
 //! | to | use |
 //! |---|---|
 //! | track a new connection | [`Conntrack::insert`] with a [`FlowKey`] and a [`Flow`] |
-//! | keep it from expiring | [`Conntrack::seen`] |
-//! | find the backend of a connection that began at another node | [`Conntrack::lookup`] |
+//! | find the backend of a packet, whichever node has had the flow | [`Conntrack::route`] |
+//! | let drains wait for flows | [`Conntrack::count`], or [`Fleet::count_flows`](super::Fleet::count_flows) |
 //! | learn which connections this node takes over or gives up | [`Conntrack::on_handover`] |
 
 // `flow` encodes flows, `ownership` decides owners, `shards` stores entries and `work` schedules
-// them.
+// them. `leases` counts packets without the table's lock.
 
 mod flow;
+mod leases;
 mod ownership;
 mod shards;
+mod short_moment;
 mod work;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::flow::Claim;
 pub use self::flow::{Flow, FlowKey, FlowProtocol};
 pub(crate) use self::ownership::Flows;
-use self::shards::SHARDS;
+use self::{leases::FlowLeases, shards::SHARDS};
 use super::{Change, ChangeStream, record_check, table::AttachedTable, validate};
-use crate::driver::{Publishable, Subscribers};
+use crate::driver::{Publishable, Subscribers, Transition, TransitionListener};
 use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::clock};
 
 /// How a [`Conntrack`] shares flows.
@@ -58,7 +60,7 @@ pub struct ConntrackRules {
     pub min_age: Duration,
     /// A flow with this many packets is shared whatever its age. Default: 8.
     pub min_packets: u64,
-    /// The most flows that the table tracks per other node; further ones are skipped and counted.
+    /// The most flows that the table tracks per other node; further ones are skipped, with a warning.
     /// Their records are still stored and replicated. Default: 262,144.
     pub max_per_source: usize,
 }
@@ -122,8 +124,8 @@ pub struct ConntrackStats {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Handover {
-    /// This node now carries the flow. The previous owner is gone, or was this node before its
-    /// process restarted.
+    /// This node now carries the flow. Its packets have come here, or the previous owner is gone, or
+    /// was this node before its process restarted.
     Taken {
         /// The flow as the previous owner last shared it.
         flow: Flow,
@@ -133,6 +135,8 @@ pub enum Handover {
         /// The node that now carries the flow, or has ended it.
         to: NodeId,
     },
+    /// This node has carried the flow, and it has had no packets for its time to live.
+    Expired,
 }
 
 #[derive(Clone)]
@@ -153,7 +157,10 @@ impl Publishable for Handovers {
 /// shadow copy with a time to live, refreshed while packets arrive. When the owner is declared dead
 /// or leaves, each flow passes to one survivor, chosen by rendezvous hashing and notified through
 /// [`on_handover`](Self::on_handover). If two nodes take over the same flow, one yields and is
-/// notified too. A returning owner does not reclaim its flows.
+/// notified too. From there, [`route`](Self::route) moves the flow to the node that gets its
+/// packets.
+///
+/// A node that stops or hands over to a new process first shares all its flows, however young.
 ///
 /// Flows are sent after all other state, at about 75 bytes each over IPv4. Clones are cheap. The
 /// table is detached when the last clone is dropped.
@@ -167,10 +174,11 @@ impl Publishable for Handovers {
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), Box<dyn std::error::Error>> {
 /// let flows = Conntrack::attach(cluster)?;
 /// let key = FlowKey::tcp("198.51.100.9:40000".parse()?, "203.0.113.1:443".parse()?);
-/// flows.insert(key, Flow::new(Some("10.0.0.7:8080".parse()?)));
-/// flows.seen(&key, 3, 1_800); // three packets more
+/// let backend = "10.0.0.7:8080".parse()?;
+/// flows.insert(key, Flow::new(Some(backend)));
+/// assert_eq!(flows.route(&key, 1_200), Some(backend)); // a packet of 1,200 bytes
 /// let view = flows.lookup(&key).expect("it was inserted");
-/// assert_eq!((view.flow.packets, view.is_own), (3, true));
+/// assert_eq!((view.flow.packets, view.is_own), (1, true));
 /// flows.remove(&key);
 /// # Ok(())
 /// # }
@@ -182,7 +190,17 @@ pub struct Conntrack(Arc<Inner>);
 
 struct Inner {
     table: AttachedTable<Flows>,
+    leases: Arc<FlowLeases>,
     handovers: Arc<Subscribers<Handovers>>,
+}
+
+impl Inner {
+    fn on_transition(&self, transition: Transition<'_>) {
+        if transition.ends_run() {
+            self.table.act(|logic, now, _| logic.share_all(now));
+            self.table.host.flush_all();
+        }
+    }
 }
 
 impl Drop for Inner {
@@ -220,10 +238,64 @@ impl Conntrack {
         let publisher = Arc::clone(&handovers);
         let sink = Box::new(move |flows: Vec<_>| publisher.publish(Handovers::Flows(flows.into())));
         let logic = Flows::new(rules, cluster.node_id(), sink).salted(clock::entropy());
-        Ok(Self(Arc::new(Inner {
+        let inner = Arc::new(Inner {
+            leases: Arc::clone(&logic.leases),
             table: AttachedTable::attach(cluster, logic, check_record)?,
             handovers,
-        })))
+        });
+
+        let table = Arc::downgrade(&inner);
+        cluster
+            .driver()
+            .on_transition(TransitionListener::Conntrack, move |transition| {
+                if let Some(table) = table.upgrade() {
+                    table.on_transition(transition);
+                }
+            });
+        Ok(Self(inner))
+    }
+
+    /// Counts a packet of `bytes` bytes, and returns its flow's backend. Returns `None` if the flow
+    /// is unknown or has no backend; choose one then, and [`insert`](Self::insert) the flow.
+    ///
+    /// A flow that gets these calls does not expire, whichever node makes them. This node takes
+    /// another node's flow over, but not within a tenth of the time to live after that node has
+    /// claimed it. So a flow whose packets alternate between two nodes changes hands only that often.
+    /// Packets that come while another node carries the flow are not counted.
+    ///
+    /// For a flow that this node carries, this takes no lock that all flows share.
+    ///
+    /// # Examples
+    /// ```
+    /// use std::net::SocketAddr;
+    /// use phalanx::lb::conntrack::{Conntrack, Flow, FlowKey};
+    /// fn backend_of(flows: &Conntrack, key: FlowKey, packet: &[u8], choose: fn() -> SocketAddr) -> SocketAddr {
+    ///     flows.route(&key, packet.len() as u64).unwrap_or_else(|| {
+    ///         let backend = choose();
+    ///         flows.insert(key, Flow::new(Some(backend)));
+    ///         backend
+    ///     })
+    /// }
+    /// ```
+    #[must_use]
+    pub fn route(&self, key: &FlowKey, bytes: u64) -> Option<SocketAddr> {
+        let Inner { table, leases, .. } = &*self.0;
+        if let Some(lease) = leases.count(key, 1, bytes, table.host.link.now()) {
+            return lease.backend();
+        }
+
+        let count = |flow: &mut Flow| flow.count_packets(1, bytes);
+        table.act(|logic, now, changes| logic.route(&key.plain(), now, changes, count))
+    }
+
+    /// Returns the number of flows to a backend, at all nodes. It does not include another node's
+    /// flows that are too young to be shared.
+    ///
+    /// Report this to a drain, and not only this node's flows: those of a node that leaves go on at
+    /// another. [`Fleet::count_flows`](super::Fleet::count_flows) does that.
+    #[must_use]
+    pub fn count(&self, backend: SocketAddr) -> usize {
+        self.0.table.look(|logic| logic.count(backend))
     }
 
     /// Makes this node the owner of a flow. Returns `true` if the flow is new or taken from another
@@ -239,7 +311,7 @@ impl Conntrack {
     }
 
     /// Replaces a flow's data after packets have arrived. It takes the flow over, or returns
-    /// `false`, in the same cases as [`seen`](Self::seen).
+    /// `false`, in the same cases as [`seen`](Self::seen). A new backend is shared immediately.
     #[expect(
         clippy::must_use_candidate,
         reason = "a flow that has passed on needs no update"
@@ -252,17 +324,23 @@ impl Conntrack {
     }
 
     /// Counts packets of a flow, and takes it over if its owner is suspect or gone. Returns `false`
-    /// and does nothing if the flow is unknown or another live node carries it. If its packets now
-    /// come here, call [`insert`](Self::insert) to take it over.
+    /// and does nothing if the flow is unknown or another live node carries it. A data path
+    /// should call [`route`](Self::route), which takes such a flow over too.
     #[expect(
         clippy::must_use_candidate,
         reason = "a flow that has passed on needs no update"
     )]
     pub fn seen(&self, key: &FlowKey, packets: u64, bytes: u64) -> bool {
+        let Inner { table, leases, .. } = &*self.0;
+        if leases
+            .count(key, packets, bytes, table.host.link.now())
+            .is_some()
+        {
+            return true;
+        }
+
         let count = |flow: &mut Flow| flow.count_packets(packets, bytes);
-        self.0
-            .table
-            .act(|logic, now, changes| logic.update(&key.plain(), now, changes, count))
+        table.act(|logic, now, changes| logic.update(&key.plain(), now, changes, count))
     }
 
     /// Ends a flow. Returns `false` and does nothing if this node does not carry it.
@@ -292,11 +370,11 @@ impl Conntrack {
         all
     }
 
-    /// Calls `callback` for every flow that this node takes over or yields, in order, on a
+    /// Calls `callback` for every flow that this node takes over, yields or lets expire, in order, on a
     /// dedicated thread. A callback that falls 1,024 batches behind misses some, which is logged;
     /// [`all`](Self::all) still has them.
     ///
-    /// A node yields a flow after a double takeover, after another node's [`insert`](Self::insert),
+    /// A node yields a flow after a double takeover, after another node's [`insert`](Self::insert) or [`route`](Self::route),
     /// or after it was declared dead. A local `insert` may bring the flow back before the callback
     /// runs. Drop it only if [`lookup`](Self::lookup) does not say `is_own`, under a lock that the
     /// program also holds around its inserts.
@@ -316,7 +394,7 @@ impl Conntrack {
     ///     let is_own = table.lookup(key).is_some_and(|view| view.is_own);
     ///     match handover {
     ///         Handover::Taken { flow } if is_own => _ = path.insert(*key, flow.nat),
-    ///         Handover::Yielded { .. } if !is_own => _ = path.remove(key),
+    ///         Handover::Yielded { .. } | Handover::Expired if !is_own => _ = path.remove(key),
     ///         _ => {} // it has changed hands again
     ///     }
     /// });

@@ -1,60 +1,140 @@
 //! A map of flows split into many small shards, so that growing or scanning one blocks readers only
 //! briefly.
 
-use std::collections::{HashMap, hash_map::Entry as Slot};
-use std::hash::{Hash as _, Hasher as _};
-
+use hashbrown::HashTable;
 use siphasher::sip::SipHasher13;
 
-use super::flow::FlowKey;
+use super::flow::{FlowKey, PackedKey};
 
 /// At a million flows each shard has about 250, which take some ten microseconds to go through;
-/// empty ones take 200 kB in all.
+/// empty ones take 130 kB in all.
 pub(super) const SHARDS: usize = 4_096;
 
+/// A key with its hash, which finds both its shard and its row there.
+pub(super) struct HashedKey {
+    packed: PackedKey,
+    hash: u64,
+}
+
+impl HashedKey {
+    /// A shard's own table uses the highest and the lowest bits.
+    pub(super) const fn shard_among(&self, count: usize) -> usize {
+        (self.hash >> 32) as usize % count
+    }
+}
+
+/// Hashes keys with a secret salt, or clients could choose ports that all fall into one shard.
+#[derive(Clone, Copy)]
+pub(super) struct KeyHasher(SipHasher13);
+
+impl KeyHasher {
+    pub(super) fn new(salt: u64) -> Self {
+        Self(SipHasher13::new_with_keys(salt, 0))
+    }
+
+    pub(super) fn hash(&self, key: &FlowKey) -> HashedKey {
+        let packed = key.packed();
+        let hash = self.0.hash(packed.as_bytes());
+        HashedKey { packed, hash }
+    }
+}
+
+/// One shard's rows.
+pub(super) struct FlowRows<T>(HashTable<(PackedKey, T)>);
+
+impl<T> Default for FlowRows<T> {
+    fn default() -> Self {
+        Self(HashTable::new())
+    }
+}
+
+impl<T> FlowRows<T> {
+    pub(super) fn get(&self, key: &HashedKey) -> Option<&T> {
+        let (_, value) = self.0.find(key.hash, |row| row.0 == key.packed)?;
+        Some(value)
+    }
+
+    pub(super) fn get_mut(&mut self, key: &HashedKey) -> Option<&mut T> {
+        let (_, value) = self.0.find_mut(key.hash, |row| row.0 == key.packed)?;
+        Some(value)
+    }
+
+    pub(super) fn get_or_insert(
+        &mut self,
+        key: &HashedKey,
+        hasher: &KeyHasher,
+        new: impl FnOnce() -> T,
+    ) -> &mut T {
+        let entry = self.0.entry(
+            key.hash,
+            |row| row.0 == key.packed,
+            |row| hasher.0.hash(row.0.as_bytes()),
+        );
+        &mut entry.or_insert_with(|| (key.packed, new())).into_mut().1
+    }
+
+    pub(super) fn remove(&mut self, key: &HashedKey, hasher: &KeyHasher) -> Option<T> {
+        let entry = self
+            .0
+            .find_entry(key.hash, |row| row.0 == key.packed)
+            .ok()?;
+        let ((_, value), _) = entry.remove();
+
+        // The memory of a burst goes with its flows.
+        if self.0.len() < self.0.capacity() / 8 {
+            self.0
+                .shrink_to(self.0.len() * 2, |row| hasher.0.hash(row.0.as_bytes()));
+        }
+        Some(value)
+    }
+}
+
 pub(super) struct Shards<T> {
-    shards: Vec<HashMap<FlowKey, T>>,
-    /// Keys the shard hash. Secret, or clients could choose ports that all fall into one shard.
-    salt: u64,
+    shards: Vec<FlowRows<T>>,
+    hasher: KeyHasher,
 }
 
 impl<T> Shards<T> {
     pub(super) fn new(salt: u64) -> Self {
         Self {
-            shards: std::iter::repeat_with(HashMap::new).take(SHARDS).collect(),
-            salt,
+            shards: std::iter::repeat_with(FlowRows::default)
+                .take(SHARDS)
+                .collect(),
+            hasher: KeyHasher::new(salt),
         }
     }
 
-    fn place(&self, key: &FlowKey) -> usize {
-        let mut hasher = SipHasher13::new_with_keys(self.salt, 0);
-        key.hash(&mut hasher);
-        usize::try_from(hasher.finish() % SHARDS as u64).unwrap_or(0)
-    }
-
     pub(super) fn get(&self, key: &FlowKey) -> Option<&T> {
-        self.shards[self.place(key)].get(key)
+        let key = self.hasher.hash(key);
+        self.shards[key.shard_among(SHARDS)].get(&key)
     }
 
     pub(super) fn get_mut(&mut self, key: &FlowKey) -> Option<&mut T> {
-        let place = self.place(key);
-        self.shards[place].get_mut(key)
+        let key = self.hasher.hash(key);
+        self.shards[key.shard_among(SHARDS)].get_mut(&key)
     }
 
-    pub(super) fn entry(&mut self, key: FlowKey) -> Slot<'_, FlowKey, T> {
-        let place = self.place(&key);
-        self.shards[place].entry(key)
+    pub(super) fn get_or_insert(&mut self, key: &FlowKey, new: impl FnOnce() -> T) -> &mut T {
+        let key = self.hasher.hash(key);
+        self.shards[key.shard_among(SHARDS)].get_or_insert(&key, &self.hasher, new)
+    }
+
+    pub(super) fn remove(&mut self, key: &FlowKey) {
+        let key = self.hasher.hash(key);
+        self.shards[key.shard_among(SHARDS)].remove(&key, &self.hasher);
     }
 
     pub(super) fn len(&self) -> usize {
-        self.shards.iter().map(HashMap::len).sum()
+        self.shards.iter().map(|shard| shard.0.len()).sum()
     }
 
-    pub(super) fn shard(&self, place: usize) -> impl ExactSizeIterator<Item = (&FlowKey, &T)> {
-        self.shards[place % SHARDS].iter()
+    pub(super) fn shard(&self, index: usize) -> impl ExactSizeIterator<Item = (&PackedKey, &T)> {
+        let rows = self.shards[index % SHARDS].0.iter();
+        rows.map(|(key, value)| (key, value))
     }
 
-    pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.shards.iter_mut().flat_map(HashMap::values_mut)
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&PackedKey, &mut T)> {
+        let rows = self.shards.iter_mut().flat_map(|shard| shard.0.iter_mut());
+        rows.map(|(key, value)| (&*key, value))
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::flow::FlowKey;
+use super::flow::{FlowKey, PackedKey};
 use crate::lb::live_nodes::Moment;
 
 /// Due times are rounded up to this, so that flows are processed and sent in batches.
@@ -24,14 +24,14 @@ pub(super) enum FlowTask {
 }
 
 #[derive(Default)]
-pub(super) struct WorkQueue([BTreeMap<Moment, VecDeque<FlowKey>>; 3]);
+pub(super) struct WorkQueue([BTreeMap<Moment, VecDeque<PackedKey>>; 3]);
 
 impl WorkQueue {
     pub(super) fn push(&mut self, task: FlowTask, at: Moment, key: FlowKey) {
         self.0[task as usize]
             .entry(on_grid(at))
             .or_default()
-            .push_back(key);
+            .push_back(key.packed());
     }
 
     /// Takes the earliest flow that is due by `now`, with its due time.
@@ -44,7 +44,7 @@ impl WorkQueue {
         if first.get().is_empty() {
             first.remove();
         }
-        Some((at, key))
+        Some((at, key.unpacked()))
     }
 
     pub(super) fn next(&self, task: FlowTask) -> Option<Moment> {
@@ -62,7 +62,7 @@ impl WorkQueue {
         }
     }
 
-    pub(super) fn unwritten(&self) -> impl Iterator<Item = &FlowKey> {
+    pub(super) fn unwritten(&self) -> impl Iterator<Item = &PackedKey> {
         let [_, batches, writes] = &self.0;
         batches.values().chain(writes.values()).flatten()
     }

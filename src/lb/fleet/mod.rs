@@ -16,6 +16,7 @@
 mod all_records;
 mod balancer;
 mod custom_rule;
+mod flow_counts;
 mod gate;
 #[cfg_attr(
     not(feature = "agent"),
@@ -86,7 +87,7 @@ use super::{
     DrainView, Drains, FloorRules, HealthRule, HealthRules, HealthTable, IpNetwork, backends,
     circuit, drain, health, validate,
 };
-use crate::driver::{ANY_RECORD, Driver, Threads, Transition};
+use crate::driver::{ANY_RECORD, Driver, Threads, Transition, TransitionListener};
 use crate::{Cluster, Error, Subscription, map::link::FeedThread, util::sync::lock};
 
 /// Settings of a [`Fleet`]. Use the same `health`, `circuits` and `drains` on all nodes; the others
@@ -272,11 +273,13 @@ impl Fleet {
         let inner = Arc::new(Inner::attach(cluster, rules)?);
         inner.answer_queries(cluster)?;
         let fleet = Arc::downgrade(&inner);
-        cluster.driver().on_transition(move |transition| {
-            if let Some(fleet) = fleet.upgrade() {
-                fleet.on_transition(transition);
-            }
-        });
+        cluster
+            .driver()
+            .on_transition(TransitionListener::Fleet, move |transition| {
+                if let Some(fleet) = fleet.upgrade() {
+                    fleet.on_transition(transition);
+                }
+            });
         let is_announced = has_tables(&cluster.local_node().tags);
         inner.change_locals(|locals| {
             locals.is_fleet = true;

@@ -151,7 +151,16 @@ fn every_flow_ends_with_one_owner(steps: &[Step]) -> Result<(), TestCaseError> {
     play(&mut cluster, steps, |node, what, key, now| {
         let key = flow_key(key);
         match what % 4 {
-            0 | 1 => _ = node.logic.insert(key, flow(), now, &mut quiet()),
+            0 => _ = node.logic.insert(key, flow(), now, &mut quiet()),
+            1 => {
+                // Without a subscriber, so that the flow gets a lease.
+                let changes = &mut Changes::new(false);
+                node.logic
+                    .route(&key, now, changes, |flow| flow.packets += 1);
+                if node.logic.view(&key).is_none() {
+                    node.logic.insert(key, drawn_flow(what), now, changes);
+                }
+            }
             2 => {
                 _ = node
                     .logic
@@ -168,7 +177,13 @@ fn every_flow_ends_with_one_owner(steps: &[Step]) -> Result<(), TestCaseError> {
                 let view = node.logic.view(&key);
                 (
                     node.id.clone(),
-                    view.map(|view| (view.owner, view.generation, view.is_orphaned)),
+                    view.map(|view| {
+                        (
+                            view.owner,
+                            (view.generation, view.flow.nat),
+                            view.is_orphaned,
+                        )
+                    }),
                 )
             })
             .collect();
@@ -184,6 +199,14 @@ fn every_flow_ends_with_one_owner(steps: &[Step]) -> Result<(), TestCaseError> {
             .iter()
             .filter(|node| node.logic.view(&key).is_some_and(|view| view.is_own));
         prop_assert_eq!(own.count(), usize::from(first.is_some()));
+    }
+
+    for node in &cluster.nodes {
+        for backend in (0..2).filter_map(|number| drawn_flow(4 * number).nat) {
+            let views = (0..3).filter_map(|key| node.logic.view(&flow_key(key)));
+            let count = views.filter(|view| view.flow.nat == Some(backend)).count();
+            prop_assert_eq!(node.logic.count(backend), count);
+        }
     }
     Ok(())
 }
@@ -351,6 +374,17 @@ fn flow() -> Flow {
     let mut flow = Flow::new(None);
     flow.packets = 10;
     flow
+}
+
+/// A flow to one of two backends, whose last packet is up to half a minute later than another's.
+fn drawn_flow(drawn: u8) -> Flow {
+    let start = std::time::SystemTime::UNIX_EPOCH;
+    Flow {
+        nat: Some(([10, 0, 0, drawn / 4 % 2], 80).into()),
+        created: start,
+        last_seen: start + Duration::from_secs((drawn / 8).into()),
+        ..flow()
+    }
 }
 
 mod slow {

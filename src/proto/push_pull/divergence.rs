@@ -439,7 +439,7 @@ pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
 /// vanish without a signature.
 fn deleted_if_before(cx: &Context, store: &Store, of: &StateType) -> Option<u64> {
     let is_forgeable = !of.is_per_node() && !cx.config.requires_signatures(of.as_str());
-    let kept_ms = millis(store.kept_after_its_end());
+    let kept_ms = millis(store.kept_after_its_end(of));
     (is_forgeable && store.oldest_collected(of).is_some())
         .then(|| cx.now.wall_ms.saturating_sub(kept_ms))
 }

@@ -341,7 +341,7 @@ impl Store {
             for (key, mut record) in own {
                 if let Fate::Ended(kept) = &mut record.head.fate {
                     // Keep the tombstone long enough to spread under its new dot.
-                    *kept = (*kept).max(now.time + self.kept_after_its_end());
+                    *kept = (*kept).max(now.time + self.kept_after_its_end(&state_type));
                 }
                 // The signature covers the dot, so the record is signed again when sent.
                 record.proof = Bytes::new();

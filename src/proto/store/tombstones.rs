@@ -9,8 +9,19 @@ use crate::{NodeId, StateChange, StateType, SyncableState};
 
 /// How long the tombstone of a record with a time to live outlasts the expiry.
 const KEPT_AFTER_ITS_END: Duration = Duration::from_secs(600);
+/// The time for flows. They come by the thousand a second, and only their writer changes them.
+const FLOW_KEPT_AFTER_ITS_END: Duration = Duration::from_secs(30);
 /// The most dots scanned in one call.
 const LOOKED_AT_MAX: usize = 16_384;
+
+fn kept_after_its_end(state_type: &StateType, config: &super::StoreConfig) -> Duration {
+    let kept = if *state_type == StateType::CONNTRACK {
+        FLOW_KEPT_AFTER_ITS_END
+    } else {
+        KEPT_AFTER_ITS_END
+    };
+    kept.min(config.tombstone_ttl)
+}
 
 impl Store {
     pub(crate) fn next_expiry(&self) -> Option<Time> {
@@ -23,8 +34,8 @@ impl Store {
     /// Turns expired records into tombstones under the same dots, so that all nodes do so without
     /// messages. Takes a page of each type, so that a mass expiry delays no other type.
     pub(crate) fn expire(&mut self, now: Now, effects: &mut Vec<Effect>) {
-        let kept = self.kept_after_its_end();
         for (state_type, table) in &mut self.tables {
+            let kept = kept_after_its_end(state_type, &self.config);
             let mut interest = None;
             for _ in 0..PAGE {
                 let Some((key, old)) = table.expire_next(now.time, kept) else {
@@ -83,12 +94,12 @@ impl Store {
     }
 
     /// The shortest time for which a tombstone is kept.
-    pub(crate) fn kept_after_its_end(&self) -> Duration {
-        KEPT_AFTER_ITS_END.min(self.config.tombstone_ttl)
+    pub(crate) fn kept_after_its_end(&self, state_type: &StateType) -> Duration {
+        kept_after_its_end(state_type, &self.config)
     }
 
     /// Decides how long to keep the tombstone for a key. A record with a time to live expires
-    /// everywhere anyway, so its tombstone is short-lived: tracked connections cost minutes of
+    /// everywhere anyway, so its tombstone is short-lived: sessions cost minutes of
     /// churn rather than a day. That of an unknown key must beat a write that may not expire.
     pub(super) fn tombstone(
         &self,
@@ -100,8 +111,8 @@ impl Store {
         let longest = now.time + self.config.tombstone_ttl;
         let kept = match self.stored(state_type, key, source).map(|held| held.fate()) {
             None | Some(Fate::Stays) => longest,
-            Some(Fate::Ends(at)) => at + self.kept_after_its_end(),
-            Some(Fate::Ended(kept)) => kept.max(now.time + self.kept_after_its_end()),
+            Some(Fate::Ends(at)) => at + self.kept_after_its_end(state_type),
+            Some(Fate::Ended(kept)) => kept.max(now.time + self.kept_after_its_end(state_type)),
         };
         Fate::Ended(kept.min(longest))
     }

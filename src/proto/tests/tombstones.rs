@@ -82,7 +82,7 @@ fn a_newcomer_forgets_expired_flows_as_soon_as_the_others() {
     cluster.sweep(0);
     cluster.exchange(1, 0);
     assert_eq!(stored(&mut cluster, 1), 1);
-    cluster.pass(HOUR / 6);
+    cluster.pass(HOUR / 60); // other types keep theirs for ten minutes
     assert_eq!(stored(&mut cluster, 1), 0);
 }
 

@@ -5,13 +5,14 @@
 //! that report their own drains, and the `evidence` that a success needs. `programs` has what an
 //! embedding program relies on, `pool` its choice of a backend, `pool_faults` and `pool_keys` that
 //! choice under errors and by a key, and `pool_client` and `pool_layer` in tower. `pool_outages`
-//! draws the backends' failures. `decisions` reads the debug log.
+//! draws the backends' failures. `flows` follows packets, and `decisions` reads the debug log.
 
 mod absence;
 mod decisions;
 mod evidence;
 mod fleets;
 mod floor;
+mod flows;
 mod limits;
 mod lists;
 mod mixed;

@@ -445,11 +445,10 @@ impl SimBalancer {
         let key = flow_key(number);
         let moment = Duration::from_micros(now);
         let quiet = &mut Changes::new(false);
-        if !self
-            .tables
+        self.tables
             .flows
-            .update(&key, moment, quiet, |flow| flow.packets += 1)
-        {
+            .route(&key, moment, quiet, |flow| flow.packets += 1);
+        if self.tables.flows.view(&key).is_none() {
             self.tables.flows.insert(
                 key,
                 Flow {

@@ -1,19 +1,26 @@
 //! One flow's claims, and the state of this node's own.
 
+use std::net::SocketAddr;
+
 use crate::NodeId;
-use crate::lb::conntrack::{Claim, FlowKey, FlowView};
+use crate::lb::conntrack::{
+    Claim, FlowKey, FlowView, leases::FlowLeases, short_moment::ShortMoment,
+};
 use crate::lb::live_nodes::{Live, LiveNode, Moment, rank};
 
+/// A node stores one for every flow of the cluster, so each byte counts.
 #[derive(Debug, Default)]
 pub(super) struct FlowEntry {
     /// Each node's claim, including this node's. Never empty while the entry is in the table.
-    pub(super) claims: Vec<NodeClaim>,
+    pub(super) claims: Box<[NodeClaim]>,
     /// Present exactly if this node has a claim.
-    pub(super) own: Option<LocalClaim>,
+    pub(super) own: Option<Box<LocalClaim>>,
     /// Since when the highest claim has belonged to a node that is gone.
-    pub(super) orphaned: Option<Moment>,
+    pub(super) orphaned: Option<ShortMoment>,
     /// The next review; queue entries with other times are stale.
-    pub(super) due: Option<Moment>,
+    pub(super) due: Option<ShortMoment>,
+    /// A packet has come here while another node carried the flow.
+    pub(super) wants_flow: bool,
 }
 
 #[derive(Debug)]
@@ -22,8 +29,17 @@ pub(super) struct NodeClaim {
     pub(super) claim: Claim,
     /// The full read of the store in which the claim was last seen.
     pub(super) reading: u32,
+    pub(super) received_at: ShortMoment,
     /// When it expired while its node could not be heard: the node may still carry the flow.
-    pub(super) expired: Option<Moment>,
+    pub(super) expired: Option<ShortMoment>,
+}
+
+/// The use that the packet path has made of a flow's lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RevokedLease {
+    Absent,
+    Unused,
+    Used,
 }
 
 /// Local state of a flow that this node claims.
@@ -33,6 +49,8 @@ pub(super) struct LocalClaim {
     /// When a packet was seen last.
     pub(super) seen: Moment,
     pub(super) sharing: Sharing,
+    /// A lease may have counted further packets.
+    pub(super) has_lease: bool,
 }
 
 /// The state of this node's claim in the store.
@@ -52,6 +70,15 @@ pub(super) enum Sharing {
 }
 
 impl LocalClaim {
+    pub(super) const fn new(now: Moment, sharing: Sharing) -> Self {
+        Self {
+            since: now,
+            seen: now,
+            sharing,
+            has_lease: false,
+        }
+    }
+
     pub(super) const fn is_stored(&self) -> bool {
         !matches!(
             self.sharing,
@@ -103,20 +130,40 @@ impl FlowEntry {
             .map(|known| &mut known.claim)
     }
 
-    pub(super) fn forget(&mut self, node: &NodeId) {
-        self.claims.retain(|known| known.node != *node);
+    /// Adds a claim, or replaces that of its node.
+    pub(super) fn put(&mut self, new: NodeClaim) {
+        if let Some(stored) = self.claims.iter_mut().find(|known| known.node == new.node) {
+            *stored = new;
+            return;
+        }
+
+        let mut claims = Vec::from(std::mem::take(&mut self.claims));
+        claims.reserve_exact(1);
+        claims.push(new);
+        self.claims = claims.into();
     }
 
-    pub(super) fn highest(&self, key: &FlowKey) -> Option<(&NodeId, &Claim)> {
-        let known = if let [only] = &self.claims[..] {
-            only
-        } else {
-            let bytes = key.to_bytes();
-            self.claims
-                .iter()
-                .max_by_key(|known| (known.claim.generation, rank(&known.node, &bytes)))?
-        };
-        Some((&known.node, &known.claim))
+    pub(super) fn forget(&mut self, node: &NodeId) {
+        let mut claims = Vec::from(std::mem::take(&mut self.claims));
+        claims.retain(|known| known.node != *node);
+        self.claims = claims.into();
+    }
+
+    pub(super) fn highest(&self, key: &FlowKey) -> Option<&NodeClaim> {
+        if let [only] = &self.claims[..] {
+            return Some(only);
+        }
+
+        let key = key.packed();
+        self.claims
+            .iter()
+            .max_by_key(|known| (known.claim.generation, rank(&known.node, key.as_bytes())))
+    }
+
+    /// The backend of the flow, unless it has ended.
+    pub(super) fn backend(&self, key: &FlowKey) -> Option<SocketAddr> {
+        let claim = &self.highest(key)?.claim;
+        claim.flow.nat.filter(|_| !claim.closed)
     }
 
     /// Whether this node, whose id is `me`, has the highest claim, and the flow has not ended.
@@ -124,17 +171,47 @@ impl FlowEntry {
         self.own.is_some()
             && self
                 .highest(key)
-                .is_some_and(|(owner, claim)| owner == me && !claim.closed)
+                .is_some_and(|known| known.node == *me && !known.claim.closed)
     }
 
+    pub(super) fn has_lease(&self) -> bool {
+        self.own.as_ref().is_some_and(|own| own.has_lease)
+    }
+
+    /// Ends the lease, and adds the packets that it has counted.
+    pub(super) fn revoke_lease(
+        &mut self,
+        key: &FlowKey,
+        me: &NodeId,
+        leases: &FlowLeases,
+    ) -> RevokedLease {
+        if !self.has_lease() {
+            return RevokedLease::Absent;
+        }
+
+        let lease = leases.revoke(key);
+        let claim = self.claim_of_mut(me);
+        let seen = lease
+            .zip(claim)
+            .and_then(|(lease, claim)| lease.add_to(&mut claim.flow));
+
+        if let Some(own) = &mut self.own {
+            own.has_lease = false;
+            own.seen = own.seen.max(seen.unwrap_or_default());
+        }
+        seen.map_or(RevokedLease::Unused, |_| RevokedLease::Used)
+    }
+
+    /// The flow without the packets that a lease has counted.
     pub(super) fn view(&self, key: &FlowKey, live: &Live) -> Option<FlowView> {
-        let (owner, claim) = self.highest(key).filter(|(_, claim)| !claim.closed)?;
+        let NodeClaim { node, claim, .. } =
+            self.highest(key).filter(|known| !known.claim.closed)?;
         Some(FlowView {
             flow: claim.flow.clone(),
-            owner: owner.clone(),
+            owner: node.clone(),
             generation: claim.generation,
-            is_own: *owner == live.me,
-            is_orphaned: !live.get(owner).is_some_and(LiveNode::is_here),
+            is_own: *node == live.me,
+            is_orphaned: !live.get(node).is_some_and(LiveNode::is_here),
         })
     }
 }

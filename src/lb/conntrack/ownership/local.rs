@@ -22,9 +22,11 @@ impl Flows {
             self.update_own(&key, now, changes, |stored| stored.replace(flow));
             return false;
         }
-        let before = entry.and_then(|entry| entry.highest(&key));
-        let generation = before.map_or(0, |(_, claim)| claim.generation.saturating_add(1));
-        if let Some((_, claim)) = before
+        let before = entry
+            .and_then(|entry| entry.highest(&key))
+            .map(|known| &known.claim);
+        let generation = before.map_or(0, |claim| claim.generation.saturating_add(1));
+        if let Some(claim) = before
             && !claim.closed
         {
             flow.keep_extra(&claim.flow);
@@ -52,7 +54,7 @@ impl Flows {
         change: impl FnOnce(&mut Flow),
     ) -> bool {
         let highest = self.entries.get(key).and_then(|entry| entry.highest(key));
-        if let Some((owner, claim)) = highest
+        if let Some(NodeClaim { node: owner, claim, .. }) = highest
             && !claim.closed
             && *owner != self.live.me // an onlooker is not among the live nodes
             && !self.is_alive(owner)
@@ -69,14 +71,14 @@ impl Flows {
             .is_some_and(|peer| peer.liveness == Liveness::Alive)
     }
 
-    fn update_own(
+    /// Changes the data of a flow; `false` if this node does not carry it.
+    pub(super) fn update_own(
         &mut self,
         key: &FlowKey,
         now: Moment,
         changes: &mut Changes<FlowView>,
         change: impl FnOnce(&mut Flow),
     ) -> bool {
-        let refresh = self.rules.ttl / REFRESHES;
         let live = Arc::clone(&self.live);
         let Some(entry) = self.entries.get_mut(key) else {
             return false;
@@ -84,38 +86,52 @@ impl Flows {
         if !entry.is_carried_by(&live.me, key) {
             return false;
         }
-        let old = if changes.wanted() {
-            entry.view(key, &live)
-        } else {
-            None
-        };
-        let Some(claim) = entry.claim_of_mut(&live.me) else {
+        entry.revoke_lease(key, &live.me, &self.leases);
+
+        let old = changes.wanted().then(|| entry.view(key, &live)).flatten();
+        let Some(Claim { flow, .. }) = entry.claim_of_mut(&live.me) else {
             return false;
         };
-        change(&mut claim.flow);
-        let packets = claim.flow.packets;
-        let new = if changes.wanted() {
-            entry.view(key, &live)
-        } else {
-            None
-        };
+        let old_backend = flow.nat;
+        change(flow);
+        let has_moved = flow.nat != old_backend;
+        let is_busy = flow.packets >= self.rules.min_packets;
+        self.backends.on_change(old_backend, flow.nat);
+
+        let new = changes.wanted().then(|| entry.view(key, &live)).flatten();
         if old != new {
             changes.push(&key.to_string(), old.map(Arc::new), new.map(Arc::new));
         }
-        if let Some(own) = &mut entry.own {
-            own.seen = now;
-            if let Sharing::Resumed(at) = own.sharing {
-                own.sharing = Sharing::Written(at);
-            }
-            let is_due = match own.shared() {
-                Some(shared) => now >= shared + refresh,
-                None => packets >= self.rules.min_packets,
-            };
-            if is_due {
-                self.queue_write(*key, now);
-            }
+
+        let Some(own) = &mut entry.own else {
+            return false;
+        };
+        own.seen = now;
+        if let Sharing::Resumed(at) = own.sharing {
+            own.sharing = Sharing::Written(at);
+        }
+        let is_due = match own.shared() {
+            Some(shared) => has_moved || now >= shared + self.rules.ttl / REFRESHES,
+            None => is_busy,
+        };
+        if is_due {
+            self.queue_write(*key, now);
         }
         true
+    }
+
+    /// Queues every flow and every end that the peers are missing, because this process is about to
+    /// lose the node.
+    pub(crate) fn share_all(&mut self, now: Moment) {
+        for (key, entry) in self.entries.iter_mut() {
+            if let Some(own) = &mut entry.own
+                && matches!(own.sharing, Sharing::Local { .. })
+            {
+                own.queue();
+                self.work.push(FlowTask::Batch, now, key.unpacked());
+            }
+        }
+        self.work.release(Moment::MAX);
     }
 
     /// Ends a flow; `false` if this node does not carry it.
@@ -160,36 +176,48 @@ impl Flows {
         now: Moment,
         changes: &mut Changes<FlowView>,
     ) {
-        let me = self.live.me.clone();
-        // A takeover is shared at once; a new flow waits until it is old or busy enough.
-        let is_urgent = claim.generation > 0 || claim.flow.packets >= self.rules.min_packets;
-        let min_age = self.rules.min_age.min(self.rules.ttl);
+        let earlier = self.own_of(&key);
         // A pending removal means that the store still has a record.
-        let withdrawn = self.withdrawn.remove(&key);
-        let mut is_new = false;
-        let reading = self.reading;
-        self.change(&key, changes, |entry| {
-            entry.forget(&me);
-            entry.claims.push(NodeClaim {
-                node: me,
-                claim,
-                reading,
-                expired: None,
-            });
-            is_new = entry.own.is_none();
-            let is_stored = withdrawn || entry.own.is_some_and(|own| own.is_stored());
-            entry.own = Some(LocalClaim {
-                since: now,
-                seen: now,
-                sharing: Sharing::Local { is_stored },
-            });
+        let is_stored = self.withdrawn.remove(&key) || earlier.is_some_and(|own| own.is_stored());
+        // A takeover is shared at once, and so is a flow in place of one that the peers still have.
+        // Any other waits until it is old or busy enough.
+        let is_urgent =
+            claim.generation > 0 || is_stored || claim.flow.packets >= self.rules.min_packets;
+
+        self.put_own(&key, claim, Sharing::Local { is_stored }, now, changes);
+        if let Some(entry) = self.entries.get_mut(&key) {
             entry.orphaned = None;
-        });
-        self.counts.own += usize::from(is_new);
+        }
         if is_urgent {
             self.queue_write(key, now);
         }
-        self.schedule(key, now + min_age);
+        self.schedule(key, now + self.rules.min_age.min(self.rules.ttl));
+    }
+
+    /// Stores this node's claim, in place of any earlier one.
+    pub(super) fn put_own(
+        &mut self,
+        key: &FlowKey,
+        claim: Claim,
+        sharing: Sharing,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) {
+        let known = NodeClaim {
+            node: self.live.me.clone(),
+            claim,
+            reading: self.reading,
+            received_at: now.into(),
+            expired: None,
+        };
+
+        let mut is_new = false;
+        self.change(key, changes, |entry| {
+            entry.put(known);
+            is_new = entry.own.is_none();
+            entry.own = Some(LocalClaim::new(now, sharing).into());
+        });
+        self.counts.own += usize::from(is_new);
     }
 
     pub(super) fn withdraw(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
@@ -213,7 +241,7 @@ impl Flows {
         self.counts.own -= 1;
         let is_stored = own.is_stored() && self.linked;
         if is_stored {
-            self.withdrawn.insert(*key);
+            self.withdrawn.insert(key);
         }
         is_stored
     }
@@ -231,9 +259,9 @@ impl Flows {
     pub(super) fn schedule(&mut self, key: FlowKey, at: Moment) {
         let at = on_grid(at);
         if let Some(entry) = self.entries.get_mut(&key)
-            && entry.due.is_none_or(|due| at < due)
+            && entry.due.is_none_or(|due| at < due.get())
         {
-            entry.due = Some(at);
+            entry.due = Some(at.into());
             self.work.push(FlowTask::Review, at, key);
         }
     }

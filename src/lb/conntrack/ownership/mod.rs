@@ -1,16 +1,23 @@
 //! Decides which node owns each flow. The highest claim wins, by generation, then rendezvous rank,
 //! then node id, so concurrent claims converge.
 
+mod backend_counts;
 mod entry;
 mod local;
+mod packets;
 mod scan;
 mod takeover;
+mod withdrawn;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use self::entry::{FlowEntry, LocalClaim, Sharing};
+use self::backend_counts::FlowsByBackend;
+use self::entry::{FlowEntry, LocalClaim, RevokedLease, Sharing};
 use self::scan::Scan;
+use self::withdrawn::WithdrawnClaims;
+use super::leases::FlowLeases;
 use super::work::{FlowTask, PAGE, WorkQueue};
 use super::{ConntrackRules, ConntrackStats, FlowKey, FlowView, Handover, shards::Shards};
 use crate::lb::live_nodes::{Live, LiveNode, Moment};
@@ -27,13 +34,13 @@ pub(crate) struct Flows {
     rules: ConntrackRules,
     live: Arc<Live>,
     entries: Shards<FlowEntry>,
+    pub(super) leases: Arc<FlowLeases>,
+    backends: FlowsByBackend,
     scan: Scan,
     /// How many flows each other node claims.
     claimed: SmallMap<NodeId, usize>,
     work: WorkQueue,
-    /// Claims withdrawn locally, until the store confirms it: store changes that arrive earlier are
-    /// stale.
-    withdrawn: HashSet<FlowKey>,
+    withdrawn: WithdrawnClaims,
     /// Whether a store has been attached, which confirms this node's writes.
     linked: bool,
     /// The number of the current full read.
@@ -53,10 +60,12 @@ impl Flows {
             rules,
             live: Arc::new(Live::alone(me)),
             entries: Shards::new(0),
+            leases: FlowLeases::new(0).into(),
+            backends: FlowsByBackend::default(),
             scan: Scan::default(),
             claimed: SmallMap::new(),
             work: WorkQueue::default(),
-            withdrawn: HashSet::new(),
+            withdrawn: WithdrawnClaims::default(),
             linked: false,
             reading: 0,
             successors: SmallMap::new(),
@@ -71,6 +80,7 @@ impl Flows {
     pub(super) fn salted(self, salt: u64) -> Self {
         Self {
             entries: Shards::new(salt),
+            leases: FlowLeases::new(salt).into(),
             ..self
         }
     }
@@ -88,23 +98,75 @@ impl Flows {
         }
     }
 
+    /// The number of all nodes' flows to a backend.
+    pub(crate) fn count(&self, backend: SocketAddr) -> usize {
+        self.backends.get(backend)
+    }
+
     pub(crate) fn view(&self, key: &FlowKey) -> Option<FlowView> {
-        self.entries.get(key)?.view(key, &self.live)
+        self.view_of(key, self.entries.get(key)?)
     }
 
     /// The flows of one of the `SHARDS`.
-    pub(super) fn views(&self, place: usize) -> Vec<(FlowKey, FlowView)> {
-        let view =
-            |(key, entry): (&FlowKey, &FlowEntry)| Some((*key, entry.view(key, &self.live)?));
-        self.entries.shard(place).filter_map(view).collect()
+    pub(super) fn views(&self, index: usize) -> Vec<(FlowKey, FlowView)> {
+        let mut views = Vec::new();
+        for (key, entry) in self.entries.shard(index) {
+            let key = key.unpacked();
+            views.extend(self.view_of(&key, entry).map(|view| (key, view)));
+        }
+        views
+    }
+
+    fn view_of(&self, key: &FlowKey, entry: &FlowEntry) -> Option<FlowView> {
+        let mut view = entry.view(key, &self.live)?;
+        if entry.has_lease()
+            && let Some(lease) = self.leases.get(key)
+        {
+            lease.add_to(&mut view.flow);
+        }
+        Some(view)
     }
 
     fn own_of(&self, key: &FlowKey) -> Option<LocalClaim> {
-        self.entries.get(key)?.own
+        self.entries.get(key)?.own.as_deref().copied()
     }
 
     fn own_of_mut(&mut self, key: &FlowKey) -> Option<&mut LocalClaim> {
-        self.entries.get_mut(key)?.own.as_mut()
+        self.entries.get_mut(key)?.own.as_deref_mut()
+    }
+
+    /// The write for a key from the queue; `None` if the key was queued twice.
+    fn take_write(&mut self, key: &FlowKey, now: Moment) -> Option<TableWrite> {
+        let mut value = None;
+        if let Some(own) = self.own_of(key) {
+            if !matches!(own.sharing, Sharing::Queued { .. }) {
+                return None;
+            }
+
+            let lease = self.revoke_lease(key);
+            self.own_of_mut(key)?.sharing = Sharing::Written(now);
+            value = self
+                .entries
+                .get(key)?
+                .claim_of(&self.live.me)?
+                .to_value()
+                .ok();
+            if lease != RevokedLease::Absent {
+                self.grant_lease(key, now);
+            }
+        }
+
+        self.counts.written += 1;
+        Some(TableWrite {
+            state_type: StateType::CONNTRACK,
+            key: key.to_key(),
+            value,
+            options: Options {
+                ttl: Some(self.rules.ttl),
+                urgent: false,
+            },
+            version: None,
+        })
     }
 
     fn apply_record(&mut self, change: &StateChange, now: Moment, changes: &mut Changes<FlowView>) {
@@ -154,7 +216,7 @@ impl Flows {
         self.reading = self.reading.wrapping_add(1);
         self.scan.sweeps = false; // until this read ends
         if is_new {
-            for entry in self.entries.values_mut() {
+            for (_, entry) in self.entries.iter_mut() {
                 if let Some(own) = &mut entry.own
                     && !own.is_resumed()
                 {
@@ -183,6 +245,7 @@ impl TableLogic for Flows {
                 self.process_page(now, changes);
             }
             FeedInput::Timeout => {
+                self.withdrawn.expire(self.rules.ttl, now);
                 self.process_page(now, changes);
                 self.review_due(now, changes);
                 self.work.release(now);
@@ -209,44 +272,12 @@ impl TableLogic for Flows {
     }
 
     fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
-        let me = self.live.me.clone();
-        let ttl = self.rules.ttl;
         let mut writes = Vec::new();
         for _ in 0..PAGE {
             let Some((_, key)) = self.work.pop(FlowTask::TableWrite, now) else {
                 break;
             };
-            let entry = self.entries.get_mut(&key);
-            let known = entry.and_then(|entry| {
-                let claim = entry.claim_of(&me).cloned()?;
-                Some((claim, entry.own.as_mut()?))
-            });
-            let value = match known {
-                Some((
-                    claim,
-                    LocalClaim {
-                        sharing: sharing @ Sharing::Queued { .. },
-                        ..
-                    },
-                )) => {
-                    *sharing = Sharing::Written(now);
-                    claim.to_value().ok()
-                }
-                Some(_) => continue, // the key was queued twice
-                None => None,
-            };
-            self.counts.written += 1;
-            let options = Options {
-                ttl: Some(ttl),
-                urgent: false,
-            };
-            writes.push(TableWrite {
-                state_type: StateType::CONNTRACK,
-                key: key.to_key(),
-                value,
-                options,
-                version: None,
-            });
+            writes.extend(self.take_write(&key, now));
         }
         writes
     }

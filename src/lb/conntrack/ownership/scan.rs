@@ -39,7 +39,7 @@ impl Flows {
             let shard = self.entries.shard(self.scan.place);
             looked += shard.len();
             let concerned = shard.filter(|(_, entry)| self.is_concerned(entry, now));
-            let mut keys: Vec<_> = concerned.map(|(key, _)| *key).collect();
+            let mut keys: Vec<_> = concerned.map(|(key, _)| key.unpacked()).collect();
             keys.sort_unstable(); // the same order in every run
             for key in &keys {
                 self.revise(key, now, changes);
@@ -65,7 +65,11 @@ impl Flows {
         let has_changed = |known: &NodeClaim| changed.contains(&known.node);
         (!changed.is_empty() && (entry.orphaned.is_some() || entry.claims.iter().any(has_changed)))
             || (*sweeps && entry.claims.iter().any(|known| self.is_stale(known)))
-            || (*rewrites && entry.own.is_some_and(|own| self.should_share(&own, now)))
+            || (*rewrites
+                && entry
+                    .own
+                    .as_ref()
+                    .is_some_and(|own| self.should_share(own, now)))
     }
 
     fn is_stale(&self, known: &NodeClaim) -> bool {
@@ -101,7 +105,7 @@ impl Flows {
                 return;
             };
             if let Some(entry) = self.entries.get_mut(&key)
-                && entry.due == Some(at)
+                && entry.due == Some(at.into())
             {
                 entry.due = None;
                 self.run_timers(&key, now, changes);

@@ -1,8 +1,8 @@
 //! Applies the claims from the store, and takes over the flows of nodes that are gone.
 
-use std::{collections::hash_map::Entry as Slot, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use super::entry::{FlowEntry, LocalClaim, NodeClaim, Sharing};
+use super::entry::{FlowEntry, NodeClaim, RevokedLease, Sharing};
 use super::{Flows, REFRESHES};
 use crate::lb::conntrack::{Claim, ConntrackRules, FlowKey, FlowView, Handover};
 use crate::lb::live_nodes::{LiveNode, Moment, rank};
@@ -17,6 +17,9 @@ const GRACE: Duration = Duration::from_secs(2);
 /// A silent node's expired claim is kept for this many times to live: confirming its death may take
 /// that long.
 const EXPIRED_KEPT: u32 = 2;
+/// A claim's last packet must be this much earlier than another's to count as earlier. Times are
+/// shared in whole seconds, and by different clocks.
+const LATER_BY: Duration = Duration::from_secs(2);
 /// Handovers published in one batch.
 const HANDOVERS_MAX: usize = 1_024;
 
@@ -28,22 +31,23 @@ impl Flows {
         changes: &mut Changes<FlowView>,
         change: impl FnOnce(&mut FlowEntry),
     ) {
-        let live = &self.live;
-        let look = |entry: &FlowEntry| {
-            if changes.wanted() {
-                entry.view(key, live)
-            } else {
-                None
-            }
-        };
-        let (old, mut slot) = match self.entries.entry(*key) {
-            Slot::Occupied(slot) => (look(slot.get()), slot),
-            Slot::Vacant(slot) => (None, slot.insert_entry(FlowEntry::default())),
-        };
-        change(slot.get_mut());
-        let new = look(slot.get());
-        if slot.get().claims.is_empty() {
-            slot.remove();
+        let entry = self.entries.get_or_insert(key, FlowEntry::default);
+        entry.revoke_lease(key, &self.live.me, &self.leases);
+        let old_backend = entry.backend(key);
+        let old = changes
+            .wanted()
+            .then(|| entry.view(key, &self.live))
+            .flatten();
+
+        change(entry);
+
+        self.backends.on_change(old_backend, entry.backend(key));
+        let new = changes
+            .wanted()
+            .then(|| entry.view(key, &self.live))
+            .flatten();
+        if entry.claims.is_empty() {
+            self.entries.remove(key);
         }
         if old != new {
             changes.push(&key.to_string(), old.map(Arc::new), new.map(Arc::new));
@@ -67,7 +71,7 @@ impl Flows {
         match Claim::from_value(&record.value) {
             Ok(claim) if *node == self.live.me => self.resume(key, claim, now, changes),
             Ok(claim) => {
-                let is_stored = self.put_claim(key, node, claim, changes);
+                let is_stored = self.put_claim(key, node, claim, now, changes);
                 if is_stored {
                     self.resolve(&key, now, changes);
                 }
@@ -98,9 +102,18 @@ impl Flows {
         // Any other claim stays: its record expired while the flow was idle, and the next packets
         // write it again.
         if was_resumed {
-            self.lapse(key, changes);
+            self.expire(key, changes);
             self.resolve(key, now, changes);
         }
+    }
+
+    /// Forgets this node's claim to a flow that has had no packets, and notifies the data path.
+    fn expire(&mut self, key: &FlowKey, changes: &mut Changes<FlowView>) {
+        let entry = self.entries.get(key);
+        if entry.is_some_and(|entry| entry.is_carried_by(&self.live.me, key)) {
+            self.note_handover(*key, Handover::Expired);
+        }
+        self.lapse(key, changes);
     }
 
     /// Resumes a claim that this node made before it restarted or attached the table.
@@ -110,23 +123,7 @@ impl Flows {
         if own.is_some_and(|own| !own.is_resumed()) || self.withdrawn.contains(&key) {
             return;
         }
-        let me = self.live.me.clone();
-        self.counts.own += usize::from(own.is_none());
-        let reading = self.reading;
-        self.change(&key, changes, |entry| {
-            entry.forget(&me);
-            entry.claims.push(NodeClaim {
-                node: me,
-                claim,
-                reading,
-                expired: None,
-            });
-            entry.own = Some(LocalClaim {
-                since: now,
-                seen: now,
-                sharing: Sharing::Resumed(now),
-            });
-        });
+        self.put_own(&key, claim, Sharing::Resumed(now), now, changes);
         self.schedule(key, now + self.rules.ttl / REFRESHES);
         self.resolve(&key, now, changes);
         // A restarted process does not forward the flow yet, so it is notified as after a takeover.
@@ -146,6 +143,7 @@ impl Flows {
         key: FlowKey,
         node: &NodeId,
         claim: Claim,
+        now: Moment,
         changes: &mut Changes<FlowView>,
     ) -> bool {
         let is_known = self
@@ -155,7 +153,7 @@ impl Flows {
         if !is_known {
             let count = self.claimed.get(node).copied().unwrap_or(0);
             if count >= self.rules.max_per_source {
-                self.counts.over_cap += 1;
+                self.count_over_cap(node, changes);
                 return false;
             }
             self.claimed.insert(node.clone(), count + 1);
@@ -164,15 +162,32 @@ impl Flows {
             node: node.clone(),
             claim,
             reading: self.reading,
+            received_at: now.into(),
             expired: None,
         };
-        self.change(&key, changes, |entry| {
-            match entry.claims.iter_mut().find(|known| known.node == *node) {
-                Some(stored) => *stored = known,
-                None => entry.claims.push(known),
-            }
-        });
+        self.change(&key, changes, |entry| entry.put(known));
         true
+    }
+
+    /// Counts a claim that is left out, and warns at each power of ten.
+    fn count_over_cap(&mut self, node: &NodeId, changes: &mut Changes<FlowView>) {
+        self.counts.over_cap += 1;
+        let times = self.counts.over_cap;
+        if 10_u64.pow(times.ilog10()) != times {
+            return;
+        }
+
+        let peer = node.clone();
+        let max_per_source = self.rules.max_per_source;
+        changes.lines.push(move || {
+            tracing::warn!(
+                %peer,
+                max_per_source,
+                times,
+                advice = "raise `ConntrackRules::max_per_source` on all nodes",
+                "a peer has more flows than this node tracks; the others would be lost with that peer"
+            );
+        });
     }
 
     pub(super) fn drop_claim(
@@ -201,10 +216,18 @@ impl Flows {
 
     /// Yields to a higher claim, or takes over an orphan if it is this node's turn.
     pub(super) fn resolve(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
+        if let Some(claim) = self.contesting_claim(key) {
+            self.claim(*key, claim, now, changes);
+            return;
+        }
+
         let Some(entry) = self.entries.get_mut(key) else {
             return;
         };
-        let Some((owner, claim)) = entry.highest(key) else {
+        let Some(NodeClaim {
+            node: owner, claim, ..
+        }) = entry.highest(key)
+        else {
             return;
         };
         // An expired claim is only kept for a takeover. After that it would revive the flow when
@@ -241,7 +264,7 @@ impl Flows {
             return;
         }
         let claim = claim.succeeding();
-        let since = *entry.orphaned.get_or_insert(now);
+        let since = entry.orphaned.get_or_insert(now.into()).get();
         let at = self.takeover_time(key, since);
         if at > now {
             self.schedule(*key, at);
@@ -250,16 +273,46 @@ impl Flows {
         }
     }
 
+    /// The claim with which this node keeps its flow against an outdated copy.
+    ///
+    /// The other side of a partition takes this node's flows over, and so has the higher claims
+    /// afterwards. One that has had no packets since must not change the backend, nor end the flow.
+    /// Among nodes that have heard each other all along, the higher claim is the later decision,
+    /// whatever their clocks say.
+    fn contesting_claim(&self, key: &FlowKey) -> Option<Claim> {
+        let entry = self
+            .entries
+            .get(key)
+            .filter(|entry| entry.claims.len() > 1)?;
+        let own = entry.claim_of(&self.live.me).filter(|own| !own.closed)?;
+        let highest = entry.highest(key)?;
+        let other = &highest.claim;
+
+        let differs = other.closed || other.flow.nat != own.flow.nat;
+        let lead = own.flow.last_seen.duration_since(other.flow.last_seen);
+        let is_outdated = lead.is_ok_and(|lead| lead >= LATER_BY);
+        let was_away = !self.is_alive(&highest.node) || self.live.get(&highest.node)?.is_recent;
+        if !(differs && is_outdated && was_away) {
+            return None;
+        }
+
+        Some(Claim {
+            generation: other.generation.checked_add(1)?,
+            ..own.clone()
+        })
+    }
+
     /// The time at which it is this node's turn to take over a flow that has been an orphan `since`
     /// then.
     fn takeover_time(&self, key: &FlowKey, since: Moment) -> Moment {
         let me = &self.live.me;
-        let bytes = key.to_bytes();
-        let turn = u32::try_from(self.live.turn_of(me, &bytes)).unwrap_or(u32::MAX);
+        let key = key.packed();
+        let bytes = key.as_bytes();
+        let turn = u32::try_from(self.live.turn_of(me, bytes)).unwrap_or(u32::MAX);
         let before = self
             .successors
             .iter()
-            .filter(|(successor, _)| rank(successor, &bytes) > rank(me, &bytes));
+            .filter(|(successor, _)| rank(successor, bytes) > rank(me, bytes));
         let last = before.map(|(_, heard)| *heard).max().unwrap_or_default();
         last.max(since + FIRST) + GRACE.saturating_mul(turn)
     }
@@ -273,6 +326,16 @@ impl Flows {
         changes: &mut Changes<FlowView>,
     ) {
         self.counts.promoted += 1;
+        self.take_over(key, claim, now, changes);
+    }
+
+    pub(super) fn take_over(
+        &mut self,
+        key: FlowKey,
+        claim: Claim,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) {
         self.note_handover(
             key,
             Handover::Taken {
@@ -289,7 +352,7 @@ impl Flows {
             return;
         };
         if let Some(known) = entry.claims.iter_mut().find(|known| known.node == *node) {
-            known.expired = Some(now);
+            known.expired = Some(now.into());
             self.schedule(*key, now + self.rules.ttl * EXPIRED_KEPT);
         }
     }
@@ -315,7 +378,7 @@ impl Flows {
         let Some(expired) = known.expired else {
             return false;
         };
-        self.is_alive(&known.node) || now >= expired + self.rules.ttl * EXPIRED_KEPT
+        self.is_alive(&known.node) || now >= expired.get() + self.rules.ttl * EXPIRED_KEPT
     }
 
     fn note_handover(&mut self, key: FlowKey, handover: Handover) {
@@ -338,15 +401,19 @@ impl Flows {
         now: Moment,
         changes: &mut Changes<FlowView>,
     ) {
+        let lease = self.revoke_lease(key);
         self.drop_expired(key, now, changes);
+        self.take_if_wanted(key, now, changes);
         self.resolve(key, now, changes);
+
         let ConntrackRules { ttl, min_age, .. } = self.rules;
         let Some(own) = self.own_of(key) else { return };
         let end = own.seen + ttl;
         if now >= end {
-            self.lapse(key, changes);
+            self.expire(key, changes);
             return;
         }
+
         let refresh = ttl / REFRESHES;
         let share_at = own
             .shared()
@@ -360,5 +427,9 @@ impl Flows {
             now + refresh
         };
         self.schedule(*key, next.min(end));
+
+        if lease == RevokedLease::Used && !changes.wanted() {
+            self.grant_lease(key, now);
+        }
     }
 }

@@ -1,0 +1,193 @@
+//! Measures what tracked connections cost three nodes in one process. Reads Linux's `/proc`.
+//!
+//! - `open FLOWS`: memory, traffic and the time of a takeover, on loopback.
+//! - `churn RATE MINUTES`: memory while so many flows begin each second, on paused time.
+
+#![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
+
+use std::{
+    error::Error,
+    net::{Ipv4Addr, SocketAddr},
+    time::{Duration, Instant},
+};
+
+use phalanx::{
+    Cluster, Config, NodeId,
+    certs::Authority,
+    lb::conntrack::{Conntrack, ConntrackRules, Flow, FlowKey},
+    testing::TestCluster,
+};
+use tokio::{runtime::Builder, time::sleep};
+
+type Fallible<T> = Result<T, Box<dyn Error>>;
+
+const NODES: u64 = 3;
+const BACKEND: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2)), 53);
+const STEP: Duration = Duration::from_millis(100);
+const STEPS_A_SECOND: u32 = 10;
+/// The flows of `open` begin at this rate a second.
+const OPEN_RATE: u32 = 25_000;
+/// Half of the flows of `churn` are removed after this many steps. The others expire.
+const LIFE_STEPS: u32 = 20;
+
+fn main() -> Fallible<()> {
+    let words: Vec<_> = std::env::args().skip(1).collect();
+    let words: Vec<_> = words.iter().map(String::as_str).collect();
+
+    match words[..] {
+        ["open", flows] => Builder::new_multi_thread()
+            .enable_all()
+            .build()?
+            .block_on(open(flows.parse()?)),
+        ["churn", rate, minutes] => {
+            let paused = Builder::new_current_thread()
+                .enable_all()
+                .start_paused(true)
+                .build()?;
+            paused.block_on(churn(rate.parse()?, minutes.parse()?))
+        }
+        _ => Err("usage: many_flows open FLOWS | churn RATE MINUTES".into()),
+    }
+}
+
+async fn open(count: u32) -> Fallible<()> {
+    let nodes = start_on_loopback().await?;
+    let tables = attach(&nodes, Duration::from_secs(1_800))?;
+    let empty = resident_bytes()?;
+
+    for number in 0..count {
+        tables[0].insert(client(number), Flow::new(Some(BACKEND)));
+        if number % (OPEN_RATE / STEPS_A_SECOND) == 0 {
+            sleep(STEP).await;
+        }
+    }
+    until(|| {
+        tables
+            .iter()
+            .all(|table| table.count(BACKEND) == count as usize)
+    })
+    .await;
+    let sent = bytes_sent(&nodes) / u64::from(count) / (NODES - 1);
+    let idle = (resident_bytes()? - empty) / u64::from(count) / NODES;
+
+    for number in 0..count {
+        tables[0]
+            .route(&client(number), 100)
+            .ok_or("a flow is missing")?;
+    }
+    let busy = (resident_bytes()? - empty) / u64::from(count) / NODES;
+
+    let stopped_at = Instant::now();
+    nodes[0].stop().await?;
+    until(|| {
+        tables[1..]
+            .iter()
+            .map(|table| table.stats().own)
+            .sum::<usize>()
+            >= count as usize
+    })
+    .await;
+
+    println!(
+        "{count} flows: {idle} resident bytes for each flow and node, and {busy} once each has had a packet"
+    );
+    println!(
+        "{sent} bytes sent for each flow and peer; the takeover took {:.1?}",
+        stopped_at.elapsed()
+    );
+    Ok(())
+}
+
+async fn churn(rate: u32, minutes: u32) -> Fallible<()> {
+    let nodes = TestCluster::start(NODES.try_into()?).await?;
+    let tables = attach(&nodes, ConntrackRules::default().ttl)?;
+    let empty = resident_bytes()?;
+    let per_step = rate / STEPS_A_SECOND;
+    let flows_of = |step: u32| step * per_step..(step + 1) * per_step;
+    let steps_a_minute = 60 * STEPS_A_SECOND;
+
+    for step in 0..minutes * steps_a_minute {
+        for number in flows_of(step) {
+            tables[0].insert(client(number), Flow::new(Some(BACKEND)));
+        }
+        if let Some(earlier) = step.checked_sub(LIFE_STEPS) {
+            for number in flows_of(earlier).step_by(2) {
+                tables[0].remove(&client(number));
+            }
+        }
+        sleep(STEP).await;
+
+        if (step + 1) % steps_a_minute == 0 {
+            println!(
+                "minute {}: a peer knows {} flows; {} MB for each node; {} bytes sent for each flow and peer",
+                (step + 1) / steps_a_minute,
+                tables[1].count(BACKEND),
+                (resident_bytes()? - empty) / NODES / 1_000_000,
+                bytes_sent(&nodes) / u64::from(flows_of(step).end) / (NODES - 1),
+            );
+        }
+    }
+    Ok(())
+}
+
+async fn start_on_loopback() -> Fallible<Vec<Cluster>> {
+    let authority = Authority::generate("edge")?;
+    let mut nodes = Vec::<Cluster>::new();
+
+    for number in 0..NODES {
+        let mut config =
+            Config::with_identity(authority.issue(&NodeId::new(format!("lb-{number}"))?)?);
+        config.bind_address = Ipv4Addr::LOCALHOST.into();
+        config.bind_port = 0;
+        config.seeds = nodes
+            .iter()
+            .map(|seed| seed.local_node().address.to_string())
+            .collect();
+
+        let node = Cluster::new(config)?;
+        node.start().await?;
+        node.wait_synced(Duration::from_secs(30)).await?;
+        nodes.push(node);
+    }
+    Ok(nodes)
+}
+
+fn attach(nodes: &[Cluster], ttl: Duration) -> Result<Vec<Conntrack>, phalanx::Error> {
+    let mut rules = ConntrackRules::default();
+    rules.ttl = ttl;
+    rules.max_per_source = 2_000_000;
+    nodes
+        .iter()
+        .map(|node| Conntrack::attach_with(node, rules))
+        .collect()
+}
+
+fn client(number: u32) -> FlowKey {
+    let source = SocketAddr::from((Ipv4Addr::from(0x0a00_0000 + number), 40_000));
+    FlowKey::udp(source, ([192, 0, 2, 1], 53).into())
+}
+
+async fn until(is_so: impl Fn() -> bool) {
+    while !is_so() {
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+fn bytes_sent(nodes: &[Cluster]) -> u64 {
+    nodes
+        .iter()
+        .map(|node| node.stats().gossip.counters.bytes_sent)
+        .sum()
+}
+
+fn resident_bytes() -> Fallible<u64> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let mut words = status
+        .split_whitespace()
+        .skip_while(|word| *word != "VmRSS:");
+    let kilobytes: u64 = words
+        .nth(1)
+        .ok_or("the system does not state the resident memory")?
+        .parse()?;
+    Ok(kilobytes * 1_024)
+}

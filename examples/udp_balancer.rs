@@ -1,0 +1,251 @@
+//! A complete balancer of UDP for the pool `udp`. A flow keeps its backend whichever balancer of
+//! the fleet gets its packets. The program reads `cluster.toml`, which names its certificate's
+//! files, and on Unix takes the commands of `phalanx` at `balancer.sock`.
+//!
+//! To upgrade it there, start the new program in the same directory. The old one then exits.
+//!
+//! | variable | meaning | default |
+//! |---|---|---|
+//! | `LISTEN` | the address for clients | 127.0.0.1:5300 |
+//! | `SERVICE` | the address that clients know, which must be the same at all balancers | `LISTEN` |
+//! | `IDLE_SECONDS` | the time without packets after which a flow ends | 60 |
+//! | `CHECK` | the datagram of the health check, which needs any answer within 2 s | ping |
+
+use std::collections::{HashMap, HashSet};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::{env, error::Error, io, sync::Arc, time::Duration};
+
+use phalanx::lb::conntrack::{Conntrack, ConntrackRules, Flow, FlowKey};
+use phalanx::lb::pool::{Picked, Pool};
+use phalanx::lb::{BackendState, Fleet};
+use phalanx::{Cluster, Config};
+use socket2::{Domain, Socket, Type};
+use tokio::net::UdpSocket;
+#[cfg(unix)]
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinHandle;
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+const DATAGRAM_MAX: usize = 65_535;
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[tokio::main]
+pub(crate) async fn main() -> Result<(), Failure> {
+    let address: SocketAddr = variable("LISTEN", "127.0.0.1:5300").parse()?;
+    let service = variable("SERVICE", &address.to_string()).parse()?;
+    let mut rules = ConntrackRules::default();
+    rules.ttl = Duration::from_secs(variable("IDLE_SECONDS", "60").parse()?);
+
+    let cluster = Cluster::new(Config::load("cluster.toml")?)?;
+    let fleet = Fleet::attach(&cluster)?;
+    let flows = Conntrack::attach_with(&cluster, rules)?;
+    let counting = fleet.count_flows(&flows);
+
+    // Packets wait in this socket until the node knows their flows.
+    let front = Arc::new(listen(address)?);
+    #[cfg(unix)]
+    let _control = {
+        cluster.take_over("balancer.upgrade").await?; // starts the node if no other process has it
+        phalanx::control::serve(&cluster, Some(&fleet), "balancer.sock").await?
+    };
+    #[cfg(not(unix))]
+    cluster.start().await?;
+
+    let pool = fleet.pool("udp");
+    tokio::spawn(pool.check_every(CHECK_INTERVAL, check));
+    pool.wait_ready(SYNC_TIMEOUT).await?;
+    println!("serving at {address}");
+
+    let balancer = Balancer {
+        service,
+        front,
+        fleet,
+        pool,
+        flows,
+        relays: HashMap::new(),
+    };
+    tokio::select! {
+        failed = balancer.serve() => failed?,
+        () = counting => {}
+        failed = time_to_exit(&cluster) => failed?,
+    }
+    Ok(cluster.stop().await?) // passes on the flows that are too young to be shared
+}
+
+/// Returns at SIGTERM, or once the next process has the node.
+#[cfg(unix)]
+async fn time_to_exit(cluster: &Cluster) -> io::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        _ = terminate.recv() => Ok(()),
+        () = cluster.handed_over() => Ok(()),
+    }
+}
+
+#[cfg(not(unix))]
+async fn time_to_exit(_: &Cluster) -> io::Result<()> {
+    tokio::signal::ctrl_c().await
+}
+
+fn variable(name: &str, default: &str) -> String {
+    env::var(name).unwrap_or_else(|_| default.into())
+}
+
+/// Binds a port that the next process can bind too.
+fn listen(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+    #[cfg(unix)]
+    socket.set_reuse_port(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    UdpSocket::from_std(socket.into())
+}
+
+async fn connect(backend: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = match backend {
+        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,
+        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await?,
+    };
+    socket.connect(backend).await?;
+    Ok(socket)
+}
+
+async fn check(backend: SocketAddr) -> io::Result<usize> {
+    let socket = connect(backend).await?;
+    socket.send(variable("CHECK", "ping").as_bytes()).await?;
+    socket.recv(&mut [0; 1]).await
+}
+
+struct Balancer {
+    service: SocketAddr,
+    front: Arc<UdpSocket>,
+    fleet: Fleet,
+    pool: Pool,
+    flows: Conntrack,
+    /// The flows whose packets have come here.
+    relays: HashMap<FlowKey, Relay>,
+}
+
+/// One flow's socket towards its backend, and the task that returns the answers.
+struct Relay {
+    backend: SocketAddr,
+    socket: Arc<UdpSocket>,
+    answering: JoinHandle<()>,
+}
+
+impl Drop for Relay {
+    fn drop(&mut self) {
+        self.answering.abort();
+    }
+}
+
+impl Balancer {
+    async fn serve(mut self) -> io::Result<()> {
+        let mut packet = vec![0; DATAGRAM_MAX];
+        let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
+
+        loop {
+            tokio::select! {
+                received = self.front.recv_from(&mut packet) => {
+                    let (len, client) = received?;
+                    if let Err(error) = self.forward(client, &packet[..len]).await {
+                        eprintln!("dropped a packet of {client}: {error}");
+                    }
+                }
+                _ = sweeps.tick() => self.sweep(),
+            }
+        }
+    }
+
+    async fn forward(&mut self, client: SocketAddr, packet: &[u8]) -> Result<(), Failure> {
+        let key = FlowKey::udp(client, self.service);
+        let (backend, picked) = self.choose_backend(key, packet)?;
+
+        let is_open = self
+            .relays
+            .get(&key)
+            .is_some_and(|relay| relay.backend == backend && !relay.answering.is_finished());
+        if !is_open {
+            let socket = Arc::new(connect(backend).await?);
+            let returning = return_answers(
+                key,
+                socket.clone(),
+                self.front.clone(),
+                self.flows.clone(),
+                picked,
+            );
+            let answering = tokio::spawn(returning);
+            self.relays.insert(
+                key,
+                Relay {
+                    backend,
+                    socket,
+                    answering,
+                },
+            );
+        }
+
+        self.relays[&key].socket.send(packet).await?;
+        Ok(())
+    }
+
+    /// Returns the backend of a packet, with its pick if the flow is new.
+    fn choose_backend(
+        &self,
+        key: FlowKey,
+        packet: &[u8],
+    ) -> Result<(SocketAddr, Option<Picked>), Failure> {
+        if let Some(backend) = self.flows.route(&key, packet.len() as u64) {
+            return Ok((backend, None));
+        }
+
+        // Every balancer picks the same, so even a flow that is not shared yet can move.
+        let picked = self.pool.pick_by(key.src.to_string())?;
+        self.flows.insert(key, Flow::new(Some(picked.address())));
+        Ok((picked.address(), Some(picked)))
+    }
+
+    /// Ends the flows to backends that fail their checks, and closes the relays of ended flows.
+    fn sweep(&mut self) {
+        let backends = self.fleet.all().into_values();
+        let down: HashSet<SocketAddr> = backends
+            .filter(|view| view.state == BackendState::Down)
+            .filter_map(|view| view.entry.address?.parse().ok())
+            .collect();
+
+        self.relays.retain(|key, relay| {
+            if down.contains(&relay.backend) {
+                self.flows.remove(key);
+            }
+            self.flows.lookup(key).is_some()
+        });
+    }
+}
+
+/// Passes a backend's answers to the client. If the backend's port is closed, ends the flow, so
+/// that its next packet picks again.
+async fn return_answers(
+    key: FlowKey,
+    socket: Arc<UdpSocket>,
+    front: Arc<UdpSocket>,
+    flows: Conntrack,
+    mut picked: Option<Picked>,
+) {
+    let mut answer = Vec::with_capacity(DATAGRAM_MAX);
+    while socket.recv_buf(&mut answer).await.is_ok() {
+        if let Some(picked) = picked.take() {
+            picked.succeeded();
+        }
+        flows.seen(&key, 1, answer.len() as u64);
+        let _ = front.send_to(&answer, key.src).await; // UDP may lose it anyway
+        answer.clear();
+    }
+
+    if let Some(picked) = picked {
+        picked.unreachable(); // a few of these open its circuit in the whole zone
+    }
+    flows.remove(&key);
+}

@@ -1,0 +1,29 @@
+//! Counts the flows of all nodes by backend.
+
+use std::{collections::BTreeMap, net::SocketAddr};
+
+#[derive(Default)]
+pub(super) struct FlowsByBackend(BTreeMap<SocketAddr, usize>);
+
+impl FlowsByBackend {
+    pub(super) fn get(&self, backend: SocketAddr) -> usize {
+        self.0.get(&backend).copied().unwrap_or(0)
+    }
+
+    /// Moves one flow. `None` means that it has no backend, or does not exist.
+    pub(super) fn on_change(&mut self, old: Option<SocketAddr>, new: Option<SocketAddr>) {
+        if old == new {
+            return;
+        }
+
+        if let Some(old) = old {
+            match self.get(old) {
+                0 | 1 => self.0.remove(&old),
+                count => self.0.insert(old, count - 1),
+            };
+        }
+        if let Some(new) = new {
+            *self.0.entry(new).or_default() += 1;
+        }
+    }
+}

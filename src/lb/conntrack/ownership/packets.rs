@@ -1,0 +1,117 @@
+//! Lets ownership follow a flow's packets, and grants the leases by which they are counted.
+
+use std::net::SocketAddr;
+
+use super::{
+    Flows, REFRESHES,
+    entry::{RevokedLease, Sharing},
+};
+use crate::lb::{
+    conntrack::{Flow, FlowKey, FlowView, leases::FlowLease},
+    live_nodes::Moment,
+    table::Changes,
+};
+
+/// A live owner keeps its flow for this part of the time to live after each claim. Otherwise a flow
+/// whose packets alternate between two nodes would cost a write for each.
+const KEEPS_FOR_PART: u32 = 10;
+
+impl Flows {
+    /// Handles a packet of any node's flow, and returns its backend.
+    pub(crate) fn route(
+        &mut self,
+        key: &FlowKey,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+        count: impl FnOnce(&mut Flow),
+    ) -> Option<SocketAddr> {
+        let entry = self.entries.get_mut(key)?;
+        let open = entry.highest(key).filter(|known| !known.claim.closed)?;
+        let backend = open.claim.flow.nat;
+
+        if open.node != self.live.me {
+            entry.wants_flow = true;
+            self.take_if_wanted(key, now, changes);
+        }
+
+        let is_own = self.update_own(key, now, changes, count);
+        // A subscriber is notified of each packet.
+        if is_own && !changes.wanted() {
+            self.grant_lease(key, now);
+        }
+        backend
+    }
+
+    /// Takes over a flow whose packets have come here, now or once its owner's claim is old enough.
+    /// No further packet is needed for that, so even a single one keeps the flow from expiring.
+    pub(super) fn take_if_wanted(
+        &mut self,
+        key: &FlowKey,
+        now: Moment,
+        changes: &mut Changes<FlowView>,
+    ) {
+        let Some(entry) = self.entries.get_mut(key) else {
+            return;
+        };
+        if !std::mem::take(&mut entry.wants_flow) {
+            return;
+        }
+        let Some(highest) = entry.highest(key) else {
+            return;
+        };
+        if highest.claim.closed || highest.node == self.live.me {
+            return;
+        }
+
+        let claim = highest.claim.succeeding();
+        let owner = highest.node.clone();
+        let free_at = highest.received_at.get() + self.rules.ttl / KEEPS_FOR_PART;
+
+        if !self.is_alive(&owner) {
+            self.promote(*key, claim, now, changes);
+        } else if now >= free_at {
+            self.take_over(*key, claim, now, changes);
+        } else if let Some(entry) = self.entries.get_mut(key) {
+            entry.wants_flow = true;
+            self.schedule(*key, free_at);
+        }
+    }
+
+    /// Lets packets be counted without this state machine, if this node carries the flow.
+    pub(super) fn grant_lease(&mut self, key: &FlowKey, now: Moment) {
+        let me = &self.live.me;
+        let Some(entry) = self.entries.get_mut(key) else {
+            return;
+        };
+        if !entry.is_carried_by(me, key) {
+            return;
+        }
+        let Some(flow) = entry.claim_of(me).map(|claim| &claim.flow) else {
+            return;
+        };
+        let backend = flow.nat;
+        let until_busy = self.rules.min_packets.saturating_sub(flow.packets);
+        let Some(own) = &mut entry.own else { return };
+
+        // A review collects the packets at every refresh. So the record of a flow that has any
+        // within the lease is written again before it expires.
+        let refresh = self.rules.ttl / REFRESHES;
+        let until = own.shared().unwrap_or(now) + refresh + refresh / 2;
+        let packets_max = match own.sharing {
+            Sharing::Local { .. } => until_busy.saturating_sub(1),
+            _ => u64::MAX,
+        };
+
+        own.has_lease = true;
+        self.leases
+            .grant(key, FlowLease::new(backend, until, packets_max));
+    }
+
+    /// Ends a flow's lease, and adds the packets that it has counted.
+    pub(super) fn revoke_lease(&mut self, key: &FlowKey) -> RevokedLease {
+        match self.entries.get_mut(key) {
+            Some(entry) => entry.revoke_lease(key, &self.live.me, &self.leases),
+            None => RevokedLease::Absent,
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Lets a fleet's drains wait for the tracked flows of all nodes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use tokio::time::sleep;
+
+use super::{BackendState, BackendView, Fleet, host_names::Names};
+use crate::lb::{BalancerView, Carried, conntrack::Conntrack};
+
+/// The delay that counting adds to a drain. Each count reads all backends.
+const COUNT_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Fleet {
+    /// Returns a future that makes the drain of a listed backend wait until no node has a flow to
+    /// it. The node lists that as a balancer named `flows`.
+    ///
+    /// Call this before the node starts, and keep each [`Picked`](crate::lb::pool::Picked) until
+    /// its flow is inserted. Drop the future before [`Cluster::stop`](crate::Cluster::stop).
+    /// Otherwise the other nodes must assume that this one still forwards packets, and their drains
+    /// name it as lost.
+    ///
+    /// # Panics
+    /// If the future is polled outside a tokio runtime with timers.
+    ///
+    /// # Examples
+    /// ```
+    /// use phalanx::lb::{Fleet, conntrack::Conntrack};
+    /// # async fn run(cluster: phalanx::Cluster, forward: impl Future<Output = ()>) -> Result<(), phalanx::Error> {
+    /// let fleet = Fleet::attach(&cluster)?;
+    /// let counting = fleet.count_flows(&Conntrack::attach(&cluster)?);
+    /// cluster.start().await?;
+    /// tokio::select! {
+    ///     () = forward => {}
+    ///     () = counting => {} // never ends
+    /// }
+    /// cluster.stop().await
+    /// # }
+    /// ```
+    pub fn count_flows(&self, flows: &Conntrack) -> impl Future<Output = ()> + Send + use<> {
+        let balancer = self.balancer("flows");
+        let mut counter = FlowCounter {
+            fleet: self.clone(),
+            flows: flows.clone(),
+            addresses: BTreeMap::new(),
+        };
+
+        async move {
+            loop {
+                if counter.has_all_flows() {
+                    balancer.report_all(counter.count());
+                }
+                sleep(COUNT_INTERVAL).await;
+            }
+        }
+    }
+}
+
+struct FlowCounter {
+    fleet: Fleet,
+    flows: Conntrack,
+    /// Each backend's addresses, and its former ones that still have flows.
+    addresses: BTreeMap<String, BTreeSet<SocketAddr>>,
+}
+
+impl FlowCounter {
+    /// Whether the table has applied the state with which the node has synced.
+    fn has_all_flows(&self) -> bool {
+        let driver = self.fleet.0.driver();
+        self.fleet.is_synced()
+            && driver.is_some_and(|driver| driver.has_applied_sync() || !driver.is_synced())
+    }
+
+    /// Reads the orders, then the states and then the flows. So no flow begins after its count.
+    fn count(&mut self) -> BalancerView {
+        let orders = self
+            .fleet
+            .drains()
+            .all()
+            .into_values()
+            .flat_map(|drain| drain.orders);
+        let mut report = BalancerView {
+            read_after: Some(orders.map(|order| order.id).collect()),
+            ..BalancerView::default()
+        };
+
+        let mut earlier = std::mem::take(&mut self.addresses);
+        for (name, view) in self.fleet.look_at_all() {
+            // A backend that was just picked has no flow yet.
+            let picked = self.fleet.0.requests.program.counted(&name).unwrap_or(0);
+
+            let mut addresses = earlier.remove(&name).unwrap_or_default();
+            addresses.retain(|address| self.flows.count(*address) > 0);
+            addresses.extend(self.listed_addresses(&view));
+            if addresses.is_empty() {
+                continue;
+            }
+
+            let flows: usize = addresses
+                .iter()
+                .map(|address| self.flows.count(*address))
+                .sum();
+            let carried = Carried {
+                open: (flows as u64).max(picked.min(1)),
+                obeys: view.drain.is_some() && view.state != BackendState::Ready,
+            };
+            report.carried.insert(name.clone(), carried);
+            self.addresses.insert(name, addresses);
+        }
+
+        report
+    }
+
+    fn listed_addresses(&self, view: &BackendView) -> Vec<SocketAddr> {
+        let text = view.entry.address.as_ref();
+        let found = text.and_then(|text| Names::new(&self.fleet).lookup(text));
+        found.unwrap_or_default()
+    }
+}
