@@ -57,15 +57,13 @@ pub(super) struct Bridge {
     queries: Option<LoadQueries>,
     /// Keeps a booting balancer from starting.
     unwritten: Option<watch::Receiver<()>>,
-    /// A [`Self::refresh`] has returned the desired state.
-    has_had_state: bool,
+    start: StartPhase,
     leaving: Option<watch::Receiver<()>>,
     /// The node is leaving, so the others will keep the next report.
     pub(super) is_last_look: bool,
     /// The queries that the driver has not taken yet.
     asked: Vec<LoadQuery>,
     continuity: Option<Continuity>,
-    has_resolved: bool,
     /// When the desired state was last known, or the agent started.
     known_at: Instant,
     /// The number of the balancer's servers.
@@ -82,6 +80,15 @@ pub(super) struct Bridge {
     /// The time that the last reading and its report took; `None` until the first.
     took: Option<Duration>,
     logged: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StartPhase {
+    /// The first lookup of a backend's name is pending.
+    Resolving,
+    Resolved,
+    /// A [`Bridge::refresh`] has returned the desired state.
+    Done,
 }
 
 /// The backends of a balancer's own configuration, by pool and name.
@@ -119,7 +126,7 @@ impl Bridge {
             name: balancer.as_ref().map_or(name, Balancer::name).into(),
             queries: balancer.as_ref().map(Balancer::load_queries),
             unwritten: is_steering.then(|| node.unwritten.subscribe()),
-            has_had_state: false,
+            start: StartPhase::Resolving,
             leaving: Some(node.leaving.subscribe()),
             is_last_look: false,
             balancer,
@@ -130,7 +137,6 @@ impl Bridge {
             desired: DesiredState::default(),
             asked: Vec::new(),
             continuity: file.map(Continuity::new),
-            has_resolved: false,
             known_at: clock::now(),
             size: 0,
             pools: OwnPools::new(),
@@ -205,12 +211,14 @@ impl Bridge {
         };
         // A restart must not drop the backends whose first lookup is pending. Later lookups delay
         // nothing.
-        self.has_resolved |= self.desired.unresolved.is_empty();
-        if !(is_intact && self.has_resolved) {
+        if self.start == StartPhase::Resolving && self.desired.unresolved.is_empty() {
+            self.start = StartPhase::Resolved;
+        }
+        if !is_intact || self.start == StartPhase::Resolving {
             return None;
         }
         self.known_at = clock::now();
-        self.has_had_state = true;
+        self.start = StartPhase::Done;
         let has_changed = std::mem::take(&mut self.desired.has_changed);
         // The floor may let a held order on a scope pass at any time.
         Some(has_changed || !self.scopes.held.is_empty())
@@ -531,7 +539,7 @@ impl Bridge {
 
     /// Lets a booting balancer start, if the driver has had the desired state for its files.
     pub(super) fn allow_boot(&mut self) {
-        if self.has_had_state {
+        if self.start == StartPhase::Done {
             self.unwritten = None;
         }
     }
