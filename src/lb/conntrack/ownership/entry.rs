@@ -29,9 +29,10 @@ pub(super) struct NodeClaim {
     pub(super) claim: Claim,
     /// The full read of the store in which the claim was last seen.
     pub(super) reading: u32,
-    pub(super) received_at: ShortMoment,
-    /// When it expired while its node could not be heard: the node may still carry the flow.
-    pub(super) expired: Option<ShortMoment>,
+    /// When it arrived, or expired.
+    pub(super) changed_at: ShortMoment,
+    /// It expired while its node could not be heard: the node may still carry the flow.
+    pub(super) is_expired: bool,
 }
 
 /// The use that the packet path has made of a flow's lease.
@@ -45,9 +46,9 @@ pub(super) enum RevokedLease {
 /// Local state of a flow that this node claims.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LocalClaim {
-    pub(super) since: Moment,
+    pub(super) since: ShortMoment,
     /// When a packet was seen last.
-    pub(super) seen: Moment,
+    pub(super) seen: ShortMoment,
     pub(super) sharing: Sharing,
     /// A lease may have counted further packets.
     pub(super) has_lease: bool,
@@ -64,16 +65,16 @@ pub(super) enum Sharing {
     Queued {
         is_stored: bool,
     },
-    Written(Moment),
+    Written(ShortMoment),
     /// Read back after a restart, with no packet since: the claim ends when its record does.
-    Resumed(Moment),
+    Resumed(ShortMoment),
 }
 
 impl LocalClaim {
-    pub(super) const fn new(now: Moment, sharing: Sharing) -> Self {
+    pub(super) fn new(now: Moment, sharing: Sharing) -> Self {
         Self {
-            since: now,
-            seen: now,
+            since: now.into(),
+            seen: now.into(),
             sharing,
             has_lease: false,
         }
@@ -92,7 +93,7 @@ impl LocalClaim {
 
     pub(super) const fn shared(&self) -> Option<Moment> {
         if let Sharing::Written(at) | Sharing::Resumed(at) = self.sharing {
-            Some(at)
+            Some(at.get())
         } else {
             None
         }
@@ -197,7 +198,7 @@ impl FlowEntry {
 
         if let Some(own) = &mut self.own {
             own.has_lease = false;
-            own.seen = own.seen.max(seen.unwrap_or_default());
+            own.seen = own.seen.max(seen.unwrap_or_default().into());
         }
         seen.map_or(RevokedLease::Unused, |_| RevokedLease::Used)
     }

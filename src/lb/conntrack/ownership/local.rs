@@ -106,7 +106,7 @@ impl Flows {
         let Some(own) = &mut entry.own else {
             return false;
         };
-        own.seen = now;
+        own.seen = now.into();
         if let Sharing::Resumed(at) = own.sharing {
             own.sharing = Sharing::Written(at);
         }
@@ -162,7 +162,7 @@ impl Flows {
                 claim.closed = true;
             }
             if let Some(own) = &mut entry.own {
-                own.seen = now;
+                own.seen = now.into();
             }
         });
         self.queue_write(*key, now);
@@ -207,8 +207,8 @@ impl Flows {
             node: self.live.me.clone(),
             claim,
             reading: self.reading,
-            received_at: now.into(),
-            expired: None,
+            changed_at: now.into(),
+            is_expired: false,
         };
 
         let mut is_new = false;

@@ -144,7 +144,7 @@ impl Flows {
             }
 
             let lease = self.revoke_lease(key);
-            self.own_of_mut(key)?.sharing = Sharing::Written(now);
+            self.own_of_mut(key)?.sharing = Sharing::Written(now.into());
             value = self
                 .entries
                 .get(key)?

@@ -65,11 +65,12 @@ impl Flows {
 
         let claim = highest.claim.succeeding();
         let owner = highest.node.clone();
-        let free_at = highest.received_at.get() + self.rules.ttl / KEEPS_FOR_PART;
+        let is_expired = highest.is_expired;
+        let free_at = highest.changed_at.get() + self.rules.ttl / KEEPS_FOR_PART;
 
         if !self.is_alive(&owner) {
             self.promote(*key, claim, now, changes);
-        } else if now >= free_at {
+        } else if is_expired || now >= free_at {
             self.take_over(*key, claim, now, changes);
         } else if let Some(entry) = self.entries.get_mut(key) {
             entry.wants_flow = true;

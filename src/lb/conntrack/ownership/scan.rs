@@ -77,7 +77,7 @@ impl Flows {
     }
 
     fn should_share(&self, own: &LocalClaim, now: Moment) -> bool {
-        !matches!(own.sharing, Sharing::Local { .. }) || now >= own.since + self.rules.min_age
+        !matches!(own.sharing, Sharing::Local { .. }) || now >= own.since.get() + self.rules.min_age
     }
 
     fn revise(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {

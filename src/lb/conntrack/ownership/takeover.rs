@@ -123,7 +123,7 @@ impl Flows {
         if own.is_some_and(|own| !own.is_resumed()) || self.withdrawn.contains(&key) {
             return;
         }
-        self.put_own(&key, claim, Sharing::Resumed(now), now, changes);
+        self.put_own(&key, claim, Sharing::Resumed(now.into()), now, changes);
         self.schedule(key, now + self.rules.ttl / REFRESHES);
         self.resolve(&key, now, changes);
         // A restarted process does not forward the flow yet, so it is notified as after a takeover.
@@ -162,8 +162,8 @@ impl Flows {
             node: node.clone(),
             claim,
             reading: self.reading,
-            received_at: now.into(),
-            expired: None,
+            changed_at: now.into(),
+            is_expired: false,
         };
         self.change(&key, changes, |entry| entry.put(known));
         true
@@ -235,7 +235,7 @@ impl Flows {
         if let Some(superseded) = entry
             .claims
             .iter()
-            .find(|known| known.expired.is_some() && known.node != *owner)
+            .find(|known| known.is_expired && known.node != *owner)
         {
             let node = superseded.node.clone();
             self.drop_claim(key, &node, now, changes);
@@ -352,7 +352,8 @@ impl Flows {
             return;
         };
         if let Some(known) = entry.claims.iter_mut().find(|known| known.node == *node) {
-            known.expired = Some(now.into());
+            known.changed_at = now.into();
+            known.is_expired = true;
             self.schedule(*key, now + self.rules.ttl * EXPIRED_KEPT);
         }
     }
@@ -375,10 +376,8 @@ impl Flows {
     }
 
     fn is_over(&self, known: &NodeClaim, now: Moment) -> bool {
-        let Some(expired) = known.expired else {
-            return false;
-        };
-        self.is_alive(&known.node) || now >= expired.get() + self.rules.ttl * EXPIRED_KEPT
+        let kept_until = known.changed_at.get() + self.rules.ttl * EXPIRED_KEPT;
+        known.is_expired && (self.is_alive(&known.node) || now >= kept_until)
     }
 
     fn note_handover(&mut self, key: FlowKey, handover: Handover) {
@@ -408,7 +407,7 @@ impl Flows {
 
         let ConntrackRules { ttl, min_age, .. } = self.rules;
         let Some(own) = self.own_of(key) else { return };
-        let end = own.seen + ttl;
+        let end = own.seen.get() + ttl;
         if now >= end {
             self.expire(key, changes);
             return;
@@ -417,8 +416,8 @@ impl Flows {
         let refresh = ttl / REFRESHES;
         let share_at = own
             .shared()
-            .map_or(own.since + min_age, |shared| shared + refresh);
-        if now >= share_at && own.shared().is_none_or(|shared| own.seen > shared) {
+            .map_or(own.since.get() + min_age, |shared| shared + refresh);
+        if now >= share_at && own.shared().is_none_or(|shared| own.seen.get() > shared) {
             self.queue_write(*key, now);
         }
         let next = if share_at > now {
