@@ -51,6 +51,9 @@ pub struct Diagnosis {
     pub cluster: Option<String>,
     /// The certificate's expiry.
     pub not_after: Option<SystemTime>,
+    /// The subject and the expiry of each trust anchor in `tls.ca`. Whoever gets a node's name from
+    /// one of them, or from any authority below it, can join.
+    pub anchors: Vec<(String, SystemTime)>,
 }
 
 impl Diagnosis {
@@ -141,6 +144,7 @@ impl Diagnosis {
             node_id,
             cluster,
             not_after,
+            anchors: identity.as_ref().map(Identity::anchors).unwrap_or_default(),
         }
     }
 
@@ -156,6 +160,7 @@ impl Diagnosis {
             node_id: None,
             cluster: None,
             not_after: None,
+            anchors: Vec::new(),
         }
     }
 }

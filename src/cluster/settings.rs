@@ -54,8 +54,8 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns [`Error::Identity`] if the identity names another node, is not currently valid, or
-    /// has an older revocation list than the previous one. The old identity stays in use, and an
-    /// event reports the failure.
+    /// has an older revocation list than the previous one and neither a later certificate nor other
+    /// roots. The old identity stays in use, and an event reports the failure.
     ///
     /// # Examples
     /// ```

@@ -94,6 +94,8 @@ pub(crate) struct Running {
     pub(super) seed_census: Mutex<SeedCensus>,
     pub(super) unverified: Mutex<UnverifiedNodes>,
     pub(super) signing_warnings: Mutex<Repeats>,
+    /// Log back-off for records that are signed under an untrusted root.
+    pub(super) unknown_signer_warnings: Mutex<Repeats>,
     decisions: DecisionLog,
     pub(super) saving: Saving,
     pub(super) fallback: OnceLock<Fallback>,

@@ -117,6 +117,14 @@ impl Authorities {
         &self.anchors
     }
 
+    /// The subject and the expiry of each anchor.
+    pub(super) fn anchor_names(&self) -> Vec<(String, SystemTime)> {
+        self.roots
+            .iter()
+            .map(|root| (x509::name(&root.subject), root.not_after))
+            .collect()
+    }
+
     /// Whether a root itself signed a certificate.
     #[cfg(feature = "authority")]
     pub(super) fn has_root_of(&self, certificate: &Facts) -> bool {

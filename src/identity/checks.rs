@@ -3,8 +3,8 @@
 use std::time::SystemTime;
 
 use super::{
-    ALLOW_ISSUERS, Identity, ListInForce, Policy, RejectionKind, Role, Trust, constraints, crl,
-    file::fault, x509,
+    ALLOW_ISSUERS, Identity, ListInForce, Policy, Rejection, RejectionKind, Role, Trust,
+    constraints, crl, faulty_issuer, file::fault, x509,
 };
 use crate::Error;
 
@@ -81,14 +81,15 @@ impl Identity {
                     "peers that trust the same CA file would refuse it: {}",
                     rejection.reason
                 );
-                return Err(fault(what(), text, self.remedy_for(rejection.kind)));
+                return Err(fault(what(), text, self.remedy_for(&rejection)));
             }
         }
         Ok(())
     }
 
-    fn remedy_for(&self, rejection: RejectionKind) -> String {
-        let remedy = match rejection {
+    fn remedy_for(&self, rejection: &Rejection) -> String {
+        let remedy = match rejection.kind {
+            _ if rejection.is_of_intermediate => faulty_issuer::REMEDY,
             RejectionKind::Constraints => constraints::REMEDY,
             RejectionKind::Revoked if self.is_enrolled() => "enrol again with a new token",
             RejectionKind::Revoked => "issue a new certificate, with a new key",
@@ -155,7 +156,12 @@ impl Identity {
         crl::refuse_older(&self.lists(), &current.lists())
     }
 
-    pub(super) fn check_same_node(&self, current: &Self) -> Result<(), Error> {
+    /// Whether this identity brings a later certificate or other roots than `current`.
+    pub(crate) fn is_renewal_of(&self, current: &Self) -> bool {
+        self.own.not_before > current.own.not_before || self.roots != current.roots
+    }
+
+    pub(crate) fn check_same_node(&self, current: &Self) -> Result<(), Error> {
         if self.own.rule != current.own.rule {
             let remedy = "load it with the rule that the node runs with, or restart the node";
             return Err(fault(

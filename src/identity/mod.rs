@@ -19,6 +19,7 @@ mod device;
 #[cfg(feature = "authority")]
 pub(crate) mod enrolment;
 pub(crate) mod examine;
+mod faulty_issuer;
 pub(crate) mod file;
 mod in_force;
 mod key;
@@ -241,6 +242,13 @@ impl Identity {
 
     pub(crate) fn roots(&self) -> &[CertificateDer<'static>] {
         &self.roots
+    }
+
+    /// The subject and the expiry of each authority at which a peer's chain may end.
+    pub(crate) fn anchors(&self) -> Vec<(String, SystemTime)> {
+        authorities::Authorities::new(&self.roots)
+            .map(|authorities| authorities.anchor_names())
+            .unwrap_or_default()
     }
 
     pub(crate) fn crls(&self) -> &[Arc<RevocationList>] {

@@ -212,14 +212,13 @@ impl Trust {
         let Some(chain) = decode_chain(chain) else {
             return false;
         };
-        let unknown = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
         let is_named = self.name_in(&chain[0]).is_ok_and(|name| {
             name.cluster == self.cluster() && name.node.is_none_or(|named| named == *node)
         });
         is_named
             && self
                 .judge(&chain, Role::Writer, ANY_TIME)
-                .is_err_and(|rejection| rejection.error == unknown)
+                .is_err_and(|rejection| rejection.finds_no_root())
     }
 }
 

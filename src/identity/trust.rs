@@ -16,6 +16,7 @@ use super::{
     constraints,
     crl::{self, RevocationList},
     crypto::{algorithm, provider},
+    faulty_issuer,
     file::fault,
     name_rule::NameRule,
     rights::ChainGrants,
@@ -74,6 +75,25 @@ pub(crate) struct Rejection {
     pub(crate) error: rustls::Error,
     /// One escaped line for the log.
     pub(crate) reason: String,
+    /// The leaf is valid, and the fault is in an intermediate authority.
+    pub(super) is_of_intermediate: bool,
+}
+
+impl Rejection {
+    /// Whether the chain may be valid below a root that is not trusted here.
+    ///
+    /// webpki finds issuers by name. If a trusted root has the name of the chain's own, as after a
+    /// rotation, it reports a signature that does not fit that root's key.
+    pub(super) const fn finds_no_root(&self) -> bool {
+        matches!(
+            self.error,
+            rustls::Error::InvalidCertificate(
+                CertificateError::UnknownIssuer
+                    | CertificateError::BadSignature
+                    | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
+            )
+        )
+    }
 }
 
 /// The counter under which a rejection is reported.
@@ -223,6 +243,7 @@ impl Trust {
                 kind: RejectionKind::NoCertificate,
                 error: rustls::Error::NoCertificatesPresented,
                 reason: "the peer sent no certificate".into(),
+                is_of_intermediate: false,
             });
         };
         self.validate_path(leaf, issuers, role, now, name)
@@ -282,6 +303,9 @@ impl Trust {
                 let reason = constraints::explain(name, &issuers, self.authorities.limits());
                 Refusal::new(RejectionKind::Constraints, other(&reason), reason)
             }
+            error if may_be_of_intermediate(&error) => {
+                self.locate(Refusal::from_webpki(error, role), &end, issuers, role, now)
+            }
             error => Refusal::from_webpki(error, role),
         })?;
         check_purpose(&path.leaf, role)?;
@@ -294,6 +318,32 @@ impl Trust {
             ));
         }
         Ok(path)
+    }
+
+    /// Moves the blame for a handshake's refusal to the intermediates, if the leaf is valid.
+    fn locate(
+        &self,
+        refusal: Refusal,
+        end: &EndEntityCert<'_>,
+        issuers: &[CertificateDer<'_>],
+        role: Role,
+        now: UnixTime,
+    ) -> Refusal {
+        let usage = match role {
+            Role::Dialled => KeyUsage::server_auth(),
+            Role::Dialler => KeyUsage::client_auth(),
+            Role::Signer | Role::Writer => return refusal,
+        };
+
+        let issuers = self.authorities.with_intermediates(issuers);
+        let Some(names) = faulty_issuer::above_valid_leaf(end, &issuers, now, usage) else {
+            return refusal;
+        };
+        Refusal {
+            reason: format!("the intermediate {names} is at fault: {}", refusal.reason),
+            is_of_intermediate: true,
+            ..refusal
+        }
     }
 
     /// Checks path, validity, purpose and revocation. Returns the longest-lived path.
@@ -459,6 +509,7 @@ struct Refusal {
     kind: RejectionKind,
     error: CertificateError,
     reason: String,
+    is_of_intermediate: bool,
 }
 
 impl Refusal {
@@ -467,6 +518,7 @@ impl Refusal {
             kind,
             error,
             reason,
+            is_of_intermediate: false,
         }
     }
 
@@ -480,6 +532,7 @@ impl Refusal {
             kind: self.kind,
             error,
             reason: format!("certificate {whose}: {}", self.reason),
+            is_of_intermediate: self.is_of_intermediate,
         }
     }
 
@@ -509,7 +562,7 @@ impl Refusal {
                 "no certificate authority trusted here issued it; if an intermediate one did, its certificate must follow in the same file".into(),
             ),
             E::CertRevoked => {
-                (RejectionKind::Revoked, CertificateError::Revoked, "its authority has revoked it".into())
+                (RejectionKind::Revoked, CertificateError::Revoked, "its authority has revoked it, or an issuer of it is revoked".into())
             }
             E::UnknownRevocationStatus => (
                 RejectionKind::NoList,
@@ -519,7 +572,7 @@ impl Refusal {
             E::InvalidSignatureForPublicKey => (
                 RejectionKind::UnknownIssuer,
                 CertificateError::BadSignature,
-                "it names an authority trusted here, which did not sign it".into(),
+                "it names an authority trusted here, which did not sign it; if that authority has a new key, tls.ca needs both of its certificates".into(),
             ),
             E::RequiredEkuNotFoundContext(context) => purpose(&context, role),
             E::MaximumPathDepthExceeded => {
@@ -546,7 +599,7 @@ impl Refusal {
             }
             E::UnsupportedSignatureAlgorithmForPublicKeyContext(context) => {
                 let reason = format!(
-                    "its issuer's key is of a kind not accepted for {}",
+                    "its issuer's key is of a kind not accepted for {}, or another authority of that name signed it",
                     algorithm(&context.signature_algorithm_id)
                 );
                 let error = CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext {
@@ -565,12 +618,28 @@ impl Refusal {
                 (RejectionKind::Malformed, CertificateError::Other(OtherError(Arc::new(error))), reason)
             }
         };
-        Self {
-            kind,
-            error,
-            reason,
-        }
+        Self::new(kind, error, reason)
     }
+}
+
+/// Whether webpki reports this fault alike for the leaf and for an intermediate, and its reason
+/// speaks of one certificate.
+const fn may_be_of_intermediate(error: &webpki::Error) -> bool {
+    use webpki::Error as E;
+
+    matches!(
+        error,
+        E::BadDer
+            | E::BadDerTime
+            | E::ExtensionValueInvalid
+            | E::MalformedExtensions
+            | E::RequiredEkuNotFoundContext(_)
+            | E::SignatureAlgorithmMismatch
+            | E::TrailingData(_)
+            | E::UnsupportedCertVersion
+            | E::UnsupportedCriticalExtension
+            | E::UnsupportedSignatureAlgorithmContext(_)
+    )
 }
 
 fn clocks(what: &str, edge: UnixTime, now: UnixTime) -> String {

@@ -283,7 +283,7 @@ impl Recorder for Lister {
 
 /// The counters that keep their meaning. The others are diagnostic, and have only their `# HELP`
 /// lines.
-const STABLE_COUNTERS: [&str; 17] = [
+const STABLE_COUNTERS: [&str; 18] = [
     "phalanx_claims_forged_total",
     "phalanx_conflicts_total",
     "phalanx_deaths_total",
@@ -297,6 +297,7 @@ const STABLE_COUNTERS: [&str; 17] = [
     "phalanx_records_accepted_total",
     "phalanx_records_forged_total",
     "phalanx_records_refused_total",
+    "phalanx_records_unknown_total",
     "phalanx_refutations_total",
     "phalanx_signed_twice_total",
     "phalanx_suspicions_total",

@@ -20,6 +20,7 @@ use crate::{
     net::{
         ChannelLanes, Closed, ConnectionInfo, Shared, ack_timeout::SilenceDetector,
         budget::Budgets, close, congestion::Congestion, path::FrameArrivals,
+        renewal::OwnCertificate,
     },
     util::{clock, sync::lock},
     wire::{
@@ -43,6 +44,10 @@ pub(crate) struct Conn {
     pub(super) not_after: Mutex<SystemTime>,
     /// The identity generation under which it was verified.
     pub(crate) generation: u64,
+    /// The certificate in force when the handshake began.
+    pub(super) own_certificate: OwnCertificate,
+    /// This node has a newer certificate, and `renewal` is replacing the connection.
+    pub(super) is_outdated: AtomicBool,
     pub(crate) messages: MessageQueue,
     pub(crate) directs: Directs,
     /// Limits the peer's concurrent streams, other than direct messages.
@@ -59,9 +64,10 @@ pub(crate) struct Conn {
 }
 
 impl Conn {
-    pub(crate) fn new(
+    pub(super) fn new(
         shared: &Shared,
         admission: Admission,
+        own_certificate: OwnCertificate,
         introduction: &Introduction,
         dialled: bool,
         connection: quinn::Connection,
@@ -79,6 +85,8 @@ impl Conn {
             connection,
             not_after: Mutex::new(admission.not_after),
             generation: admission.generation,
+            own_certificate,
+            is_outdated: AtomicBool::new(false),
             messages: MessageQueue::default(),
             directs: Directs::new(),
             streams: Semaphore::new(limits::STREAMS_OPEN_MAX as usize),
@@ -109,6 +117,13 @@ impl Conn {
             shared.counters.streams_paused.one();
             sleep_until(until).await;
         }
+    }
+
+    /// Whether either node has renewed its certificate between the handshakes of the two.
+    pub(super) fn has_other_certificates(&self, other: &Self) -> bool {
+        let peer_end = *lock(&self.not_after);
+        let other_peer_end = *lock(&other.not_after);
+        !self.own_certificate.is_same(other.own_certificate) || peer_end != other_peer_end
     }
 
     pub(super) fn is_open(&self) -> bool {

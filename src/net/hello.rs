@@ -31,7 +31,9 @@ use crate::{
         frame::{self, FrameFault},
         handshake,
         progress::on_path,
-        reachability, stream,
+        reachability,
+        renewal::OwnCertificate,
+        stream,
     },
     util::{clock, sync::lock},
     wire::{
@@ -79,6 +81,7 @@ async fn admit(
     incoming: Incoming,
     unvalidated: Option<OwnedSemaphorePermit>,
 ) -> Result<NodeId, Closed> {
+    let own_certificate = OwnCertificate::in_force(shared);
     let connection = handshake::accept(shared, incoming)
         .await
         .map_err(|_| Closed::ours(CloseCode::TOO_SLOW, "the handshake did not end within 5 s"))?
@@ -87,7 +90,7 @@ async fn admit(
         lock(&shared.gate).prove(connection.remote_address().ip(), clock::monotonic());
     }
     drop(unvalidated);
-    let welcomed = welcome(shared, &connection).await;
+    let welcomed = welcome(shared, &connection, own_certificate).await;
     if let Err(closed) = &welcomed {
         close::close(&connection, closed);
     }
@@ -123,7 +126,11 @@ fn result<T>(ended: &Result<T, Closed>) -> &'static str {
         .map_or_else(|closed| closed.cause.label(), |_| "admitted")
 }
 
-async fn welcome(shared: &Arc<Shared>, connection: &Connection) -> Result<NodeId, Closed> {
+async fn welcome(
+    shared: &Arc<Shared>,
+    connection: &Connection,
+    own_certificate: OwnCertificate,
+) -> Result<NodeId, Closed> {
     let (certificate, admission) = identify(shared, connection, Role::Dialler)?;
     let (mut send, introduction) =
         timeout(on_path(HELLO, connection), read_hello(shared, connection))
@@ -142,7 +149,14 @@ async fn welcome(shared: &Arc<Shared>, connection: &Connection) -> Result<NodeId
     }
     shared.host.before_hello(connection.remote_address());
     let answer = encode(&shared.host.introduce(Some(&introduction.node_id)))?;
-    let conn = Conn::new(shared, admission, &introduction, false, connection.clone());
+    let conn = Conn::new(
+        shared,
+        admission,
+        own_certificate,
+        &introduction,
+        false,
+        connection.clone(),
+    );
     shared.admit(&conn, introduction)?;
     shared.counters.accepted.one();
     // A failed write means that the connection is gone, which its task will notice.
@@ -471,6 +485,7 @@ async fn dial_once(
         return Err(Closed::lost(obstacle.text));
     }
     let patience = shared.far_dials.patience(address, patience);
+    let own_certificate = OwnCertificate::in_force(shared);
     let handshake = handshake::connect(shared, &endpoint, address, patience)
         .map_err(|error| Closed::lost(error.to_string()))?;
     let connection = answer(shared, address, patience, handshake)
@@ -482,7 +497,7 @@ async fn dial_once(
     } else {
         None
     };
-    let entered = enter(shared, &connection, expected).await;
+    let entered = enter(shared, &connection, own_certificate, expected).await;
     if own_dial.is_some_and(|dial| dial.came_in()) {
         return Ok(shared.config.node_id.clone());
     }
@@ -524,6 +539,7 @@ async fn answer<R>(
 async fn enter(
     shared: &Arc<Shared>,
     connection: &Connection,
+    own_certificate: OwnCertificate,
     expected: Option<&NodeId>,
 ) -> Result<NodeId, Closed> {
     let (certificate, admission) = identify(shared, connection, Role::Dialled)?;
@@ -558,7 +574,14 @@ async fn enter(
         return Err(wrong_peer(expected, &peer));
     }
     vet(shared, &certificate, &introduction, connection).await?;
-    let conn = Conn::new(shared, admission, &introduction, true, connection.clone());
+    let conn = Conn::new(
+        shared,
+        admission,
+        own_certificate,
+        &introduction,
+        true,
+        connection.clone(),
+    );
     shared.admit(&conn, introduction)?;
     shared.notify_host();
     Ok(peer)

@@ -6,7 +6,7 @@
 //! (failed dials).
 //!
 //! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`,
-//! `ack_timeout`, `path`, `port_probe`.
+//! `renewal` (after a new certificate), `ack_timeout`, `path`, `port_probe`.
 //!
 //! Traffic: `datagram`, `stream` and `direct`, built on `frame` and `progress`, limited by
 //! `budget`, `congestion` and `shaper`, and counted in `stats`.
@@ -38,6 +38,7 @@ mod pool;
 mod port_probe;
 mod progress;
 pub(crate) mod reachability;
+mod renewal;
 mod serve;
 mod sessions;
 mod shaper;
@@ -666,6 +667,11 @@ impl Shared {
         conn.path()
     }
 
+    /// Whether this node's connection stays if both nodes have dialled at once.
+    fn keeps_own_dial(&self, peer: &NodeId) -> bool {
+        self.config.node_id < *peer
+    }
+
     fn endpoint(&self) -> Option<Endpoint> {
         lock(&self.endpoint).clone()
     }
@@ -766,12 +772,14 @@ async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
     }
 }
 
-/// Closes connections whose certificates have expired.
+/// Closes connections whose certificates have expired, and replaces those with an outdated one.
 async fn expire(shared: Arc<Shared>) {
     loop {
         let now = clock::wall_now();
         let mut next = EXPIRY_CHECK;
         let conns = lock(&shared.pool).all();
+        renewal::replace_outdated(&shared, &conns);
+
         for conn in conns {
             let end = *lock(&conn.not_after);
             match end.duration_since(now) {

@@ -22,7 +22,7 @@ const WAITING_MAX: usize = 64;
 const WAITING_BYTES_MAX: usize = 256 * 1024;
 
 /// The longest a dial can take. Connections further apart were not dialled simultaneously.
-const DIAL_MAX: Duration = Duration::from_secs(8);
+pub(super) const DIAL_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Default)]
 pub(crate) struct ConnectionPool {

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use quinn::{AcceptBi, ConnectionError, RecvStream, SendStream};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{
     Error, NodeId,
@@ -28,6 +28,16 @@ const LINGER: Duration = Duration::from_millis(500);
 const LINGER_FOREIGN: Duration = Duration::from_secs(5);
 /// The longest extra wait for direct messages and exchanges in progress.
 const LINGER_DIRECT: Duration = Duration::from_secs(60);
+
+/// How long a replaced connection stays open.
+#[derive(Clone, Copy)]
+enum Linger {
+    No,
+    /// This long, and up to `LINGER_DIRECT` more for its requests.
+    For(Duration),
+    /// Until its requests have finished, since it works and only a certificate was renewed.
+    UntilIdle,
+}
 
 /// Events queued for the host, and whether a task is delivering them. One task at a time keeps them
 /// in order.
@@ -79,7 +89,7 @@ impl Shared {
     ) -> Result<(), Closed> {
         endpoint::welcome(&conn.connection);
         let mut pool = lock(&self.pool);
-        let we_keep_ours = self.config.node_id < conn.peer;
+        let we_keep_ours = self.keeps_own_dial(&conn.peer);
         let connected = HostEvent::Connected(Arc::clone(conn), Box::new(introduction));
         let (event, over) = match pool.insert(conn, we_keep_ours)? {
             Inserted::First => (connected, None),
@@ -90,23 +100,28 @@ impl Shared {
                 );
                 self.events
                     .add(HostEvent::Disconnected(conn.peer.clone(), closed.clone()));
-                (connected, Some((old, closed, Duration::ZERO)))
+                (connected, Some((old, closed, Linger::No)))
             }
             Inserted::Duplicate(loser) => {
                 self.counters.duplicates.one();
                 let closed =
                     Closed::ours(CloseCode::DUPLICATE_CONNECTION, "one connection is enough");
-                let wait = if we_keep_ours { LINGER } else { LINGER_FOREIGN };
+                let linger = if loser.has_other_certificates(conn) {
+                    Linger::UntilIdle
+                } else {
+                    Linger::For(if we_keep_ours { LINGER } else { LINGER_FOREIGN })
+                };
                 (
                     HostEvent::Serve(Arc::clone(conn)),
-                    Some((loser, closed, wait)),
+                    Some((loser, closed, linger)),
                 )
             }
         };
         self.events.add(event);
         let surplus = pool.surplus(self.connections_max.load(Relaxed), Some(conn.id));
         // Only the connection just replaced may linger. Older ones have had their time and would
-        // tie up resources.
+        // tie up resources. One from before this node's renewal is still finishing its requests if
+        // both ends have dialled at once.
         let kept = [
             pool.current(&conn.peer),
             over.as_ref().map(|(goes, ..)| Arc::clone(goes)),
@@ -118,14 +133,17 @@ impl Shared {
             Vec::new()
         };
         drop(pool);
-        for other in older.iter().filter(|other| !is_kept(other)) {
+        let is_surplus = |other: &&Arc<Conn>| {
+            !is_kept(other) && other.own_certificate.is_same(conn.own_certificate)
+        };
+        for other in older.iter().filter(is_surplus) {
             other.close(Closed::ours(
                 CloseCode::DUPLICATE_CONNECTION,
                 "two newer ones stand",
             ));
         }
-        if let Some((goes, closed, wait)) = over {
-            self.close_later(goes, closed, wait);
+        if let Some((goes, closed, linger)) = over {
+            self.close_later(goes, closed, linger);
         }
         self.evict(&surplus);
         self.admitted.notify_one();
@@ -146,16 +164,21 @@ impl Shared {
     }
 
     /// Closes a connection that another has replaced, unless it is needed again by then.
-    fn close_later(self: &Arc<Self>, conn: Arc<Conn>, closed: Closed, wait: Duration) {
+    fn close_later(self: &Arc<Self>, conn: Arc<Conn>, closed: Closed, linger: Linger) {
         let shared = Arc::clone(self);
         self.spawn(async move {
-            if !wait.is_zero() {
-                tokio::time::sleep(wait).await;
-                let end = clock::monotonic() + LINGER_DIRECT;
-                while !conn.directs.is_idle() && conn.is_open() && clock::monotonic() < end {
-                    tokio::time::sleep(LINGER).await;
+            match linger {
+                Linger::No => {}
+                Linger::For(wait) => {
+                    sleep(wait).await;
+                    let _ = timeout(LINGER_DIRECT, until_idle(&conn)).await;
+                }
+                Linger::UntilIdle => {
+                    sleep(LINGER_FOREIGN).await;
+                    until_idle(&conn).await;
                 }
             }
+
             let needed = lock(&shared.pool)
                 .current(&conn.peer)
                 .is_some_and(|current| current.id == conn.id);
@@ -271,6 +294,12 @@ impl Shared {
             %node, %peer, zone = conn.zone, code, name, reason, by_peer, "connection closed"
         );
         self.notify_host();
+    }
+}
+
+async fn until_idle(conn: &Conn) {
+    while !conn.directs.is_idle() && conn.is_open() {
+        sleep(LINGER).await;
     }
 }
 

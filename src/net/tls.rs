@@ -1,7 +1,11 @@
 //! Configures rustls: TLS 1.3 only, mutual authentication, no early data. `identity::Trust`
 //! verifies the chains.
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    hash::{BuildHasher as _, RandomState},
+    sync::{Arc, Mutex},
+};
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::{
@@ -23,7 +27,7 @@ use crate::{
     Error,
     identity::{self, Device, InForce, Peer, Rejection, RejectionKind, Role},
     net::unix_now,
-    types::error::OneLine,
+    util::{clock, log_backoff::Faults, shown::one_line, sync::lock},
 };
 
 /// The wire version, as the handshake negotiates it.
@@ -37,6 +41,9 @@ pub(crate) const SERVER_NAME: &str = "phalanx.cluster";
 /// Gives rustls the current identity.
 pub(crate) struct Tls {
     in_force: InForce,
+    /// Log back-off for refusals, by a hash of the refused chain.
+    refusals: Mutex<Faults<u64>>,
+    hasher: RandomState,
     /// The handshakes in which a peer signed, which a resumed one skips.
     #[cfg(test)]
     pub(super) full_handshakes: std::sync::atomic::AtomicUsize,
@@ -46,6 +53,8 @@ impl Tls {
     pub(crate) fn new(in_force: InForce) -> Arc<Self> {
         Arc::new(Self {
             in_force,
+            refusals: Mutex::default(),
+            hasher: RandomState::new(),
             #[cfg(test)]
             full_handshakes: 0.into(),
         })
@@ -73,6 +82,25 @@ impl Tls {
         role: Role,
     ) -> Result<Peer, Rejection> {
         self.in_force.get().trust.judge(chain, role, unix_now())
+    }
+
+    /// Logs the certificate and the cause, which the failed handshake's error lacks.
+    fn log_refusal(&self, chain: &[CertificateDer<'_>], rejection: &Rejection) {
+        let reason = one_line(&rejection.reason);
+        let chain_hash = self.hasher.hash_one(chain);
+        let times = lock(&self.refusals).note(chain_hash, clock::monotonic());
+
+        if let Some(times) = times {
+            tracing::warn!(
+                reason,
+                times,
+                advice =
+                    "if that node is yours, run `phalanx doctor` at both, and compare their tls.ca",
+                "a certificate was refused"
+            );
+        } else {
+            tracing::debug!(reason, "a certificate was refused");
+        }
     }
 
     pub(crate) fn client_config(self: &Arc<Self>) -> Result<QuicClientConfig, Error> {
@@ -131,7 +159,7 @@ impl HandshakeSide for Tls {
             // before reading any data.
             Err(rejection) if rejection.kind == RejectionKind::Cluster => Ok(()),
             Err(rejection) => {
-                tracing::debug!(reason = %OneLine(&rejection.reason), "a certificate was refused");
+                self.log_refusal(chain, &rejection);
                 Err(rejection.error)
             }
         }

@@ -51,6 +51,11 @@ pub(crate) enum Output {
     },
     /// A peer signs other types than this node, so the two exchange no records of those types.
     SigningDiffers(NodeId),
+    /// A record was refused because its writer's root is not trusted. Reported once for each.
+    UnknownSigner {
+        writer: NodeId,
+        state_type: StateType,
+    },
     /// The node is synced with a restored state of this age, older than deletions are remembered,
     /// that no peer has checked.
     OldState(Duration),

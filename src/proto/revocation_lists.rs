@@ -66,6 +66,8 @@ struct Asked {
     /// it.
     arriving: Option<Time>,
     times: u32,
+    /// It has replaced a request to the same peer, whose answer may still come.
+    follows_another: bool,
     /// The number of pieces received, and their bytes. Each piece renews the request.
     pieces: u32,
     bytes: Vec<u8>,
@@ -79,6 +81,7 @@ impl Asked {
             last: now.time,
             arriving: None,
             times: 1,
+            follows_another: false,
             pieces: 0,
             bytes: Vec::new(),
         }
@@ -283,10 +286,14 @@ impl Lists {
     fn request(&mut self, cx: &mut Context, peer: &NodeId, head: &ListHead) {
         self.asked.retain(|_, asked| asked.is_open(cx.now));
         // Retries run on a timer. If each advertisement renewed the request, one peer could shut
-        // out all others.
-        let is_asked = self.asked.contains_key(&(head.issuer, peer.clone()));
+        // out all others. But a request for a list that has arrived meanwhile holds up nothing.
+        let is_unmet = |asked: &Asked| self.is_newer(head.issuer, &asked.promised);
+        let is_asked = self
+            .asked
+            .get(&(head.issuer, peer.clone()))
+            .is_some_and(is_unmet);
         let is_awaited = |((issuer, _), asked): (&(u64, NodeId), &Asked)| {
-            *issuer == head.issuer && cx.now.time.since(asked.first) < WAIT
+            *issuer == head.issuer && cx.now.time.since(asked.first) < WAIT && is_unmet(asked)
         };
         let is_distrusted = self
             .distrusted
@@ -299,8 +306,13 @@ impl Lists {
         {
             return;
         }
-        let asked = Asked::new(head.age.clone(), cx.now);
-        self.asked.insert((head.issuer, peer.clone()), asked);
+
+        let key = (head.issuer, peer.clone());
+        let asked = Asked {
+            follows_another: self.asked.contains_key(&key),
+            ..Asked::new(head.age.clone(), cx.now)
+        };
+        self.asked.insert(key, asked);
         cx.send_part(
             peer,
             kind::NEED_LIST,
@@ -349,6 +361,11 @@ impl Lists {
     pub(super) fn on_piece(&mut self, cx: &mut Context, peer: &NodeId, piece: &ListPiece) {
         let issuer = piece.issuer;
         let key = (piece.issuer, peer.clone());
+        if self.is_late_answer(&key, |held| held.age == piece.age) {
+            cx.io.counters.lists_known += 1;
+            return;
+        }
+
         let is_next = self
             .asked
             .get(&key)
@@ -396,7 +413,13 @@ impl Lists {
 
     /// Passes a list to the host, but only if it was requested from this peer.
     pub(super) fn on_list(&mut self, cx: &mut Context, peer: &NodeId, offer: TheList) {
-        let asked = self.asked.remove(&(offer.issuer, peer.clone()));
+        let key = (offer.issuer, peer.clone());
+        if self.is_late_answer(&key, |held| held.bytes == offer.list) {
+            cx.io.counters.lists_known += 1;
+            return;
+        }
+
+        let asked = self.asked.remove(&key);
         let Some(Asked { promised, .. }) = asked.filter(|asked| asked.is_open(cx.now)) else {
             cx.io.counters.lists_unasked += 1;
             return;
@@ -406,6 +429,15 @@ impl Lists {
             return;
         }
         self.pass_to_host(cx, peer, offer.issuer, promised, offer.list);
+    }
+
+    /// Whether a peer sends the list in force while a newer one is requested from it. That answers
+    /// an earlier request, so the later one stays open.
+    fn is_late_answer(&self, request: &(u64, NodeId), is_sent: impl Fn(&List) -> bool) -> bool {
+        let Some((asked, held)) = self.asked.get(request).zip(self.held.get(&request.0)) else {
+            return false;
+        };
+        asked.follows_another && held.age < asked.promised && is_sent(held)
     }
 
     fn pass_to_host(&self, cx: &mut Context, peer: &NodeId, issuer: u64, age: Bytes, bytes: Bytes) {

@@ -3,6 +3,7 @@
 
 #[cfg(unix)]
 mod mounted;
+mod renewals;
 
 use std::{
     collections::BTreeMap,

@@ -435,3 +435,88 @@ mod slow {
         assert!(connected(&member, "stays"));
     }
 }
+
+#[test]
+fn doctor_names_the_anchors_and_the_intermediate_that_is_at_fault() {
+    let Some(openssl) = OpenSsl::new() else {
+        return;
+    };
+    openssl.issue("root", "root", AUTHORITY);
+    for (issuer, extension) in [
+        ("sound", ""),
+        ("policies", "certificatePolicies=critical,2.5.29.32.0"),
+        ("servers", "extendedKeyUsage=serverAuth"),
+    ] {
+        openssl.issue(issuer, "root", &format!("{AUTHORITY}{extension}\n"));
+    }
+
+    let desk = Desk::new();
+    let doctor = |issuer: &str, trusted: &[&str]| {
+        openssl.node("a", issuer, "");
+        desk.write("ca.pem", openssl.read(trusted));
+        desk.write(
+            "cert.pem",
+            openssl.read(&["a.pem", &format!("{issuer}.pem")]),
+        );
+        fs::copy(openssl.path("a.key"), desk.path("key.pem")).unwrap();
+        desk.write(
+            "a.toml",
+            "[cluster]\nenabled = true\nbind-address = '127.0.0.1'\nbind-port = 0\n\
+             tls = { ca = 'ca.pem', cert = 'cert.pem', key = 'key.pem' }\n",
+        );
+        desk.run_line("doctor --config a.toml").out
+    };
+
+    let said = doctor("sound", &["sound.pem", "root.pem"]);
+    assert!(said.contains("trusts \"CN=root\""), "{said}");
+    assert!(!said.contains("CN=sound"), "{said}");
+
+    for issuer in ["policies", "servers"] {
+        let said = doctor(issuer, &["root.pem"]);
+        let blame = format!("the intermediate \"CN={issuer}\" is at fault");
+        assert!(said.contains(&blame), "{said}");
+
+        let said = doctor(issuer, &[&format!("{issuer}.pem")]);
+        assert!(said.contains("no faults found"), "the remedy works: {said}");
+    }
+}
+
+#[test]
+fn openssl_accepts_our_certificates_by_its_strict_rules() {
+    let Some(openssl) = OpenSsl::new() else {
+        return;
+    };
+    let desk = Desk::new();
+    for line in [
+        "ca init edge",
+        "node issue lb-1 --out lb-1",
+        "issuer create fra --address 127.0.0.1:7947 --out fra",
+    ] {
+        assert_eq!(desk.run_line(line).code, Some(0), "{line}");
+    }
+
+    let path = |file: &str| desk.path(file).display().to_string();
+    let roots = path("lb-1/ca.pem");
+    for file in ["lb-1/cert.pem", "fra/issuer.pem"] {
+        openssl.run(&["verify", "-x509_strict", "-CAfile", &roots, &path(file)]);
+    }
+}
+
+#[tokio::test]
+async fn the_warning_of_a_refusal_names_the_certificate_and_the_cause_once() {
+    let desk = Desk::new();
+    let member = desk.start("lb-1", &[]).await;
+    let stranger = Mint::new("other").certificate("spiffe://edge/node/lb-2", |_| {});
+
+    for _ in 0..3 {
+        knock(member.address.parse().unwrap(), Some(&stranger), ALPN).await;
+    }
+
+    let log = desk.log("lb-1");
+    let is_warning = |line: &&str| {
+        line.contains("WARN")
+            && line.contains("node/lb-2")
+            && line.contains("no certificate authority trusted here")
+    };
+    assert_eq!(log.lines().filter(is_warning).count(), 1, "{log}");
+}

@@ -3,6 +3,7 @@
 use std::{env, fs, mem, net::SocketAddr, path::Path, process::Command};
 
 use phalanx::{Identity, Inspected};
+use serde_json::{Value, json};
 use tokio::net::TcpSocket;
 
 use crate::support::{
@@ -83,6 +84,76 @@ async fn nodes_with_certificates_from_vault_form_a_cluster_and_shut_out_a_revoke
     a_plain_role_takes_no_grant_from_the_caller(&vault);
     a_role_grants_only_under_an_intermediate_with_the_grant(&vault);
     an_expired_operator_is_revoked_only_with_its_intermediate(&vault);
+}
+
+#[tokio::test]
+#[ignore = "needs Vault; `.ci/release services` runs it"]
+async fn a_rotation_of_vaults_authorities_cuts_no_connection() {
+    const HEADING: &str = "Rotating the authorities";
+
+    let desk = Desk::new();
+    let Some(mut vault) = Vault::start(&desk).await else {
+        return skip("vault is not installed");
+    };
+    vault.follow("The authorities", "lb-1", ROOT_TOKEN);
+    for node in NODES {
+        vault.follow("A role and a policy for each node", node, ROOT_TOKEN);
+        vault.start_agent(node);
+    }
+    let one = vault.start_node("lb-1", &[]).await;
+    let two = vault.start_node("lb-2", &[&one.address]).await;
+    let agents = [&one, &two];
+    until("they meet", || desk.status(&one, &NODES) == ["alive"; 2]).await;
+
+    vault.run(&vault.nth_block(HEADING, 0, "lb-1"));
+    until_all_trust(&desk, 2).await;
+    vault.run(&vault.nth_block(HEADING, 1, "lb-1"));
+
+    for (node, agent) in NODES.into_iter().zip(agents) {
+        let replaced = count(&desk, agent, "/net/closed/duplicate-connection");
+        vault.renew_now(node);
+        until("the connection is replaced", || {
+            count(&desk, agent, "/net/closed/duplicate-connection") > replaced
+        })
+        .await;
+    }
+
+    let reloads = agents.map(|agent| count(&desk, agent, "/identity/renewals"));
+    vault.run(&vault.nth_block(HEADING, 2, "lb-1"));
+    until_all_trust(&desk, 1).await;
+    for (agent, reloads) in agents.into_iter().zip(reloads) {
+        until("the node has loaded that", || {
+            count(&desk, agent, "/identity/renewals") > reloads
+        })
+        .await;
+    }
+
+    for agent in agents {
+        assert_eq!(desk.status(agent, &NODES), ["alive"; 2]);
+        let stats = &desk.json(agent, &["stats"])["stats"];
+        assert_eq!(stats["net"]["refused"], json!({}), "{stats}");
+        assert!(
+            stats["net"]["closed"]["no-longer-trusted"].is_null(),
+            "{stats}"
+        );
+        assert_eq!(stats["gossip"]["counters"]["claims_forged"], 0, "{stats}");
+    }
+}
+
+/// A counter of `stats`, or 0 if it has not counted anything yet.
+fn count(desk: &Desk, agent: &Agent, path: &str) -> u64 {
+    let stats = &desk.json(agent, &["stats"])["stats"];
+    stats.pointer(path).and_then(Value::as_u64).unwrap_or(0)
+}
+
+async fn until_all_trust(desk: &Desk, roots: usize) {
+    for node in NODES {
+        until(&format!("doctor names {roots} roots at {node}"), || {
+            let said = desk.run_line(&format!("doctor --config {node}.toml")).out;
+            said.matches("trusts \"CN=edge root\"").count() == roots
+        })
+        .await;
+    }
 }
 
 /// A script that writes a new key with its chain to `issued.pem`.
@@ -207,6 +278,14 @@ impl<'a> Vault<'a> {
         self.spawn(&format!("{node}.vault"), &["agent", "-config", &file]);
     }
 
+    /// Restarts a node's Vault Agent without its certificate. Expects the agents in the order of
+    /// `NODES`.
+    fn renew_now(&mut self, node: &str) {
+        drop(self.processes.remove(1));
+        fs::remove_file(self.desk.path(&format!("{node}/node.pem"))).unwrap();
+        self.start_agent(node);
+    }
+
     /// Starts phalanx once Vault Agent has rendered the node's files.
     async fn start_node(&self, node: &str, seeds: &[&str]) -> Agent {
         for file in ["ca.pem", "node.pem", "crl.pem"].map(|file| format!("{node}/{file}")) {
@@ -258,10 +337,14 @@ impl<'a> Vault<'a> {
 
     /// Returns the code block under a heading of the page, with this node's id and directory.
     fn block(&self, heading: &str, node: &str) -> String {
+        self.nth_block(heading, 0, node)
+    }
+
+    fn nth_block(&self, heading: &str, index: usize, node: &str) -> String {
         let (_, section) = PAGE.split_once(&format!("\n## {heading}\n")).unwrap();
         let (_language, code) = section
             .split("```")
-            .nth(1)
+            .nth(2 * index + 1)
             .unwrap()
             .split_once('\n')
             .unwrap();

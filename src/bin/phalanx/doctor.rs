@@ -4,6 +4,7 @@
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
+    time::SystemTime,
 };
 
 use phalanx::{Config, Diagnosis, Inspected, NodeId};
@@ -46,6 +47,7 @@ pub(crate) fn doctor(config: &Path) -> Report {
         node_id,
         cluster,
         not_after,
+        anchors,
         ..
     } = diagnosis;
     warnings.extend(further);
@@ -85,6 +87,7 @@ pub(crate) fn doctor(config: &Path) -> Report {
             utc(end)
         ));
     }
+    report = report.lines(anchors.iter().map(describe_anchor));
     let mut listed = Vec::new();
     for of_node in &faults {
         listed.push(json!({
@@ -102,6 +105,10 @@ pub(crate) fn doctor(config: &Path) -> Report {
         .field("node_id", node_id.as_ref().map(NodeId::as_str))
         .field("cluster", cluster)
         .field("not_after", not_after.map(utc))
+        .field(
+            "anchors",
+            anchors.iter().map(anchor_as_json).collect::<Vec<_>>(),
+        )
         .field("running", running.is_some());
     if is_sound {
         let next = if running.is_some() {
@@ -117,6 +124,17 @@ pub(crate) fn doctor(config: &Path) -> Report {
             shell(config)
         ))
         .no()
+}
+
+fn describe_anchor((subject, end): &(String, SystemTime)) -> String {
+    format!(
+        "  trusts {subject:?} until {}: it and every CA below it can admit nodes",
+        utc(*end)
+    )
+}
+
+fn anchor_as_json((subject, end): &(String, SystemTime)) -> serde_json::Value {
+    json!({ "subject": subject, "not_after": utc(*end) })
 }
 
 /// The address of the configured node, if it is running: its agent says so, or the process on its

@@ -34,7 +34,7 @@ impl ClientAccess {
             Action::Read => Ok(()),
             Action::Manage if self == Self::Full => Ok(()),
             Action::Manage => Err(READ_ONLY.into()),
-            Action::Write(state_type) if is_order(request) && state_type != FORGETS => {
+            Action::Write(state_type) if is_order(request) => {
                 self.check_write(state_type, cluster)?;
                 roles::check_obeyed(cluster, state_type)
             }

@@ -260,6 +260,7 @@ impl CheckedCore {
             | Output::OldState(_)
             | Output::Unverified { .. }
             | Output::SigningDiffers(_)
+            | Output::UnknownSigner { .. }
             | Output::Founded
             | Output::Orders(_)
             | Output::Decided(_)

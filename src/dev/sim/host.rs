@@ -352,6 +352,7 @@ impl World {
             | Output::Decided(_)
             | Output::Unverified { .. }
             | Output::SigningDiffers(_)
+            | Output::UnknownSigner { .. }
             | Output::Founded
             | Output::Forgotten(_)
             | Output::Arrived { .. } => {}

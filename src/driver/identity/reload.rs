@@ -91,17 +91,32 @@ fn list_stats(identity: &Identity) -> Vec<ListStats> {
 struct Reloaded {
     identity: Identity,
     closed: usize,
+    /// Why one of the given revocation lists was left out.
+    outdated_list: Option<Error>,
 }
 
 impl Reloaded {
     fn log(&self) {
-        let Self { identity, closed } = self;
+        let Self {
+            identity,
+            closed,
+            outdated_list,
+        } = self;
         tracing::info!(
             target: "phalanx::driver::identity_reload",
             closed,
             %identity,
             "a new identity is in force"
         );
+
+        if let Some(error) = outdated_list {
+            tracing::warn!(
+                target: "phalanx::driver::identity_reload",
+                error = %OneLine(error),
+                advice = "replace the file of tls.crl",
+                "the new identity has an outdated revocation list"
+            );
+        }
     }
 }
 
@@ -194,9 +209,16 @@ impl Driver {
         new: Identity,
         policy: Policy,
     ) -> Result<Reloaded, Error> {
+        let mut outdated_list = None;
         if let Some(given) = &settings.given {
-            new.check_successor(given)?;
+            new.check_same_node(given)?;
+            // An outdated list never comes into force, so it need not hold up a renewal.
+            match new.check_successor(given) {
+                Err(error) if new.is_renewal_of(given) => outdated_list = Some(error),
+                checked => checked?,
+            }
         }
+
         let identity = match &settings.identity {
             // Keep lists from peers that are newer than the operator's.
             Some(current) => new.clone().with_lists_of(current),
@@ -217,7 +239,11 @@ impl Driver {
         settings.set_identity(identity.clone());
         settings.renewals.taken += 1;
         settings.renewals.last = Some(clock::wall_now());
-        Ok(Reloaded { identity, closed })
+        Ok(Reloaded {
+            identity,
+            closed,
+            outdated_list,
+        })
     }
 
     pub(in crate::driver) fn renewal_stats(&self, now: SystemTime) -> IdentityStats {

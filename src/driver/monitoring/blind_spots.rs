@@ -1,10 +1,10 @@
-//! Names the parts of its cluster that a node may not see: silent seeds, nodes whose claims it
-//! cannot verify, and peers that sign other types.
+//! Names the parts of its cluster that a node may not see: silent seeds, nodes whose claims or
+//! records it cannot verify, and peers that sign other types.
 
-use crate::NodeId;
 use crate::driver::running::Running;
 use crate::types::error::OneLine;
 use crate::util::{clock, sync::lock};
+use crate::{NodeId, StateType};
 
 impl Running {
     pub(in crate::driver) fn warn_of_unverified(&self, peer: &NodeId, reason: &str) {
@@ -17,6 +17,22 @@ impl Running {
             nodes,
             advice = "give all nodes the same authorities and revocation lists; until then, this node does not see that one",
             "peers list a node whose claim cannot be verified here"
+        );
+    }
+
+    pub(in crate::driver) fn warn_of_unknown_signer(&self, writer: &NodeId, of: &StateType) {
+        let Some(times) = lock(&self.unknown_signer_warnings).note(clock::monotonic()) else {
+            return;
+        };
+
+        tracing::warn!(
+            target: "phalanx::driver::log",
+            node = %self.node_id,
+            %writer,
+            state_type = %of,
+            times,
+            advice = "write those records again at a running node, or put the old root back into tls.ca",
+            "this node lacks records that its peers have, because it does not trust the root under which they were signed"
         );
     }
 

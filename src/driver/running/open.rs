@@ -124,6 +124,7 @@ impl Running {
             seed_census: Mutex::default(),
             unverified: Mutex::default(),
             signing_warnings: Mutex::default(),
+            unknown_signer_warnings: Mutex::default(),
             decisions: DecisionLog::default(),
             saving: Saving::default(),
             fallback: OnceLock::new(),

@@ -185,6 +185,9 @@ impl Running {
                 }
             }
             Output::SigningDiffers(peer) => lines.push(move || self.warn_of_signing(&peer)),
+            Output::UnknownSigner { writer, state_type } => {
+                lines.push(move || self.warn_of_unknown_signer(&writer, &state_type));
+            }
             Output::Founded => {
                 let silent = lock(&self.seed_census).on_founded(&core.protocol);
                 if let Some(silent) = silent {

@@ -132,6 +132,7 @@ impl Authority {
         );
         params.subject_alt_names = vec![uri(&format!("spiffe://{}/issuer/{name}", self.cluster))?];
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.use_authority_key_identifier_extension = true; // RFC 5280 §4.2.1.1
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = new_key()?;
         let issuer = Issuer::new(

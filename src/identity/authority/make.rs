@@ -125,10 +125,11 @@ pub(in crate::identity) fn parameters(validity: Validity) -> Result<CertificateP
 
 /// Completes the parameters of a node's certificate.
 pub(in crate::identity) fn of_node(
-    params: CertificateParams,
+    mut params: CertificateParams,
     name: &SpiffeName,
     subject: DistinguishedName,
 ) -> Result<CertificateParams, Error> {
+    params.use_authority_key_identifier_extension = true; // RFC 5280 §4.2.1.1
     let purposes = [
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,

@@ -373,3 +373,20 @@ fn the_current_certificate_of_a_renewed_intermediate_is_sent() {
         judged(&trusting(&[&root]), &sent).unwrap();
     }
 }
+
+#[test]
+fn a_chain_below_a_former_root_of_the_same_name_is_unknown_and_verifies_nothing() {
+    let former = edition(&KeyPair::generate().unwrap(), "root", |_| {});
+    let signer = Signer::new(&former.identity(|_| {}));
+    let (chain, signature) = (signer.chain(), signer.sign(b"m").unwrap());
+
+    for algorithm in [&PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ED25519] {
+        let key = KeyPair::generate_for(algorithm).unwrap();
+        let here = trusting(&[&edition(&key, "root", |_| {})]);
+
+        assert!(here.is_of_unknown_root(&id("a"), &chain), "{algorithm:?}");
+        assert!(!here.is_of_unknown_root(&id("b"), &chain));
+        assert!(!here.has_issued(&id("a"), &chain));
+        assert!(!here.verify_claim((&id("a"), None), &chain, b"m", &signature));
+    }
+}

@@ -12,8 +12,8 @@ use super::signing::{KeyBackoff, signed_message};
 use super::{slow_key::SigningQueue, writer_chains::WriterChains};
 use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::{
-    Context, CoreCrypto, Members, Now, ProtoCounters, Protocol, ProtocolConfig, Store, Time,
-    output::CoreDecision, store::Alike,
+    Context, CoreCrypto, Members, Now, Output, ProtoCounters, Protocol, ProtocolConfig, Store,
+    Time, output::CoreDecision, store::Alike,
 };
 use crate::wire::{Chain, Proof, RecordBatch, WireRecord, codec, limits};
 use crate::{EventData, EventKind, NodeId, StateType, util::small_map::SmallMap};
@@ -247,6 +247,10 @@ impl Protocol {
                         .note_record(from, batch.entry_key(), record.seq, self.cx.now.time);
                 if is_new {
                     self.cx.io.counters.records_unknown += 1;
+                    self.cx.io.outputs.push_back(Output::UnknownSigner {
+                        writer: source.clone(),
+                        state_type: of.clone(),
+                    });
                 }
             }
             // Nodes in `report` still store the reports of runs with roles off.

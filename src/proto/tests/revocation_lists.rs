@@ -162,6 +162,22 @@ fn only_a_newer_crl_of_a_trusted_issuer_is_requested_from_one_peer_at_a_time() {
 }
 
 #[test]
+fn a_second_crl_does_not_wait_behind_a_request_that_another_peer_has_met() {
+    let mut a = of_three();
+    a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
+    a.take_lists(vec![list(8)], at(2));
+    drain(&mut a);
+
+    a.handle_message(&id("b"), &heads(&[(1, 9)]), at(3));
+    assert_eq!(told(&drain(&mut a), kind::NEED_LIST), ["b"]);
+
+    a.handle_message(&id("b"), &brought(8), at(4));
+    assert_eq!(handed(&drain(&mut a)), [], "the first answer is late");
+    a.handle_message(&id("b"), &brought(9), at(5));
+    assert_eq!(handed(&drain(&mut a)), [list(9)]);
+}
+
+#[test]
 fn endless_crl_advertisements_do_not_shut_out_other_peers() {
     let mut a = of_three();
     a.take_lists(vec![list(7)], at(1));

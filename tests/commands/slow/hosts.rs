@@ -127,11 +127,17 @@ async fn a_member_with_roles_off_is_named_and_its_orders_are_no_success() {
         })
         .await;
     }
-    let refusal = desk.fails(&lax, &["backends", "add", "web-1", "127.0.0.1:1"], 3);
-    assert!(
-        refusal.contains("would ignore the order: issuer-fra"),
-        "{refusal}"
-    );
+    let orders: [&[&str]; 2] = [
+        &["backends", "add", "web-1", "127.0.0.1:1"],
+        &["forget", "issuer-fra"],
+    ];
+    for order in orders {
+        let refusal = desk.fails(&lax, order, 3);
+        assert!(
+            refusal.contains("would ignore the order: issuer-fra"),
+            "{refusal}"
+        );
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,36 @@
+//! Finds out whether a chain's fault is in an intermediate authority. webpki reports a fault
+//! without the certificate that has it, and a new leaf cannot mend an intermediate.
+
+use rustls::pki_types::{CertificateDer, UnixTime};
+use webpki::{EndEntityCert, KeyUsage};
+
+use super::{crypto::provider, x509};
+
+/// The remedy for such a fault.
+pub(super) const REMEDY: &str = "a new certificate of the node cannot help; have that authority's \
+     certificate issued again, or put it into tls.ca in place of the root";
+
+/// Names the intermediates, if the leaf is valid below one of them. That costs at most one check of
+/// a signature for each.
+pub(super) fn above_valid_leaf(
+    leaf: &EndEntityCert<'_>,
+    intermediates: &[CertificateDer<'_>],
+    now: UnixTime,
+    usage: KeyUsage,
+) -> Option<String> {
+    let anchors: Vec<_> = intermediates
+        .iter()
+        .filter_map(|issuer| webpki::anchor_from_trusted_cert(issuer).ok())
+        .collect();
+    let algorithms = provider().signature_verification_algorithms.all;
+    leaf.verify_for_usage(algorithms, &anchors, &[], now, usage, None, None)
+        .ok()?;
+
+    let names: Vec<_> = intermediates
+        .iter()
+        .filter_map(|issuer| x509::facts(issuer).ok())
+        .filter(|issuer| issuer.subject != issuer.issuer)
+        .map(|issuer| format!("{:?}", x509::name(&issuer.subject)))
+        .collect();
+    (!names.is_empty()).then(|| names.join(" or "))
+}

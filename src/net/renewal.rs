@@ -1,0 +1,116 @@
+//! Replaces a node's connections after it has loaded a new certificate.
+//!
+//! A connection keeps the certificates of its handshake, and is cut when one of them expires. So a
+//! node that has renewed dials each peer again. The rule for duplicate connections then closes the
+//! old one, once its requests have finished.
+
+use std::{
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, SystemTime},
+};
+
+use tokio::time::{sleep, sleep_until};
+
+use crate::{
+    net::{Shared, conn::Conn, hello, pool::DIAL_MAX},
+    util::{clock, sync::lock},
+    wire::limits::HANDSHAKE,
+};
+
+/// The shortest wait before a dial. If the peer renews meanwhile, one handshake serves both.
+const FIRST_WAIT: Duration = Duration::from_secs(1);
+/// The mean time between two of a node's dials, unless its old certificate ends too soon for that.
+const SPACING: Duration = Duration::from_secs(1);
+/// The longest wait after a failed dial, apart from the spacing.
+const WAIT_MAX: Duration = Duration::from_secs(600);
+/// The shortest wait. A certificate that leaves less time than that hurries no dial.
+const WAIT_MIN: Duration = Duration::from_millis(100);
+/// The two ends of a connection admit it at most this far apart.
+const ADMISSION_GAP: Duration = Duration::from_secs(1);
+
+/// The certificate that this node shows in a handshake.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OwnCertificate {
+    chain_hash: u64,
+    end: SystemTime,
+}
+
+impl OwnCertificate {
+    pub(super) fn in_force(shared: &Shared) -> Self {
+        let identity = &shared.tls.in_force().get().identity;
+        let mut hasher = DefaultHasher::new();
+        identity.chain().hash(&mut hasher);
+
+        Self {
+            chain_hash: hasher.finish(),
+            end: identity.not_after(),
+        }
+    }
+
+    pub(super) const fn is_same(self, other: Self) -> bool {
+        self.chain_hash == other.chain_hash
+    }
+
+    /// The longest wait that leaves time for more dials before the certificate ends.
+    fn wait_limit(self) -> Duration {
+        let left = self.end.duration_since(clock::wall_now());
+        match left.map(|left| left / 4) {
+            Ok(limit) if limit >= WAIT_MIN => limit,
+            _ => Duration::MAX,
+        }
+    }
+}
+
+/// Starts to replace those connections that show an earlier certificate of this node.
+pub(super) fn replace_outdated(shared: &Arc<Shared>, conns: &[Arc<Conn>]) {
+    let in_force = OwnCertificate::in_force(shared);
+    let spread = SPACING.saturating_mul(u32::try_from(conns.len()).unwrap_or(u32::MAX));
+
+    for conn in conns {
+        if !conn.own_certificate.is_same(in_force) && !conn.is_outdated.swap(true, Relaxed) {
+            shared.spawn(replace(Arc::clone(shared), Arc::clone(conn), spread));
+        }
+    }
+}
+
+/// Dials the peer at a random time within `spread`, and again until the connection has ended. A
+/// failure changes nothing: the peer may not trust the new certificate yet.
+async fn replace(shared: Arc<Shared>, conn: Arc<Conn>, spread: Duration) {
+    // Of two young connections in opposite directions, the pool may keep the older one.
+    if !conn.dialled && !shared.keeps_own_dial(&conn.peer) {
+        sleep_until(conn.since + DIAL_MAX + ADMISSION_GAP).await;
+    }
+
+    let mut rng = fastrand::Rng::with_seed(clock::entropy());
+    let mut wait = FIRST_WAIT;
+    loop {
+        let limit = conn.own_certificate.wait_limit();
+        let delay = wait.min(limit) + spread.min(limit).mul_f64(rng.f64());
+        tokio::select! {
+            biased;
+            _ = conn.connection.closed() => return,
+            () = sleep(delay) => {}
+        }
+
+        dial_if_in_use(&shared, &conn).await;
+        wait = WAIT_MAX.min(wait * 2);
+    }
+}
+
+async fn dial_if_in_use(shared: &Arc<Shared>, conn: &Conn) {
+    let peer = &conn.peer;
+    let has_begun = {
+        let mut pool = lock(&shared.pool);
+        let is_in_use = pool.open(peer).is_some_and(|open| open.id == conn.id);
+        is_in_use && pool.begin_redial(peer)
+    };
+    if !has_begun {
+        return;
+    }
+
+    // A NAT or a stateful firewall passes packets to this address, whichever end has dialled.
+    let address = conn.connection.remote_address();
+    let dialled = hello::dial(shared, address, Some(peer), HANDSHAKE).await;
+    shared.dial_ended(peer, address, dialled.err());
+}
