@@ -102,6 +102,14 @@ pub struct CircuitView {
 }
 
 impl CircuitView {
+    /// The time to live of a recovery report; `None` unless the circuit is half-open. The report
+    /// must outlast the open breakers, since a node that is gone cannot withdraw its own.
+    fn recovery_ttl(&self) -> Option<Duration> {
+        let periods = self.opinions.iter().map(|opinion| opinion.breaker.period);
+        let ttl = periods.fold(RECOVERED, Duration::max);
+        (self.state == CircuitState::HalfOpen).then_some(ttl)
+    }
+
     pub(super) fn lets_pass(&self, node: &NodeId) -> bool {
         match self.state {
             CircuitState::Closed => true,
@@ -129,7 +137,8 @@ impl CircuitView {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub enum CircuitRule {
-    /// The most severe breaker decides: open beats half-open beats closed. The default.
+    /// The most severe breaker decides: open beats half-open beats closed. But a later
+    /// [trial](CircuitBreakers::half_open) passes an open breaker. The default.
     #[default]
     MostSevere,
     /// Open if at least this many breakers are open; half-open if this many are open or half-open.
@@ -178,8 +187,8 @@ impl CircuitRule {
 /// costs some of them each time.
 const HALF_OPEN: Duration = Duration::from_secs(30);
 
-/// Time to live of a recovery report. A half-open breaker that outlasts it counts again, and causes
-/// another trial.
+/// The least time to live of a recovery report. A half-open breaker that outlasts it counts again,
+/// and causes another trial.
 const RECOVERED: Duration = Duration::from_secs(60);
 
 pub(crate) struct Circuits(pub(crate) CircuitRule);
@@ -423,18 +432,16 @@ impl CircuitBreakers {
     pub fn recovered(&self, target: impl AsRef<str>) -> bool {
         self.0.act(|logic, now, changes| {
             let target = target.as_ref();
-            let state = logic
-                .views()
-                .look(target, |view| view.map(|view| view.state));
-            let is_half_open = state == Some(CircuitState::HalfOpen);
-            if is_half_open {
-                let recovery = Breaker {
-                    recovered: true,
-                    ..Breaker::without_period(CircuitState::Closed)
-                };
-                logic.report(target, recovery, Some(now + RECOVERED), changes);
-            }
-            is_half_open
+            let Some(lasts) = logic.views().look(target, |view| view?.recovery_ttl()) else {
+                return false;
+            };
+
+            let recovery = Breaker {
+                recovered: true,
+                ..Breaker::without_period(CircuitState::Closed)
+            };
+            logic.report(target, recovery, Some(now + lasts), changes);
+            true
         })
     }
 

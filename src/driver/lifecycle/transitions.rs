@@ -17,21 +17,24 @@ pub(crate) enum Transition<'a> {
     /// The node starts, and owns this upgrade socket.
     #[cfg(unix)]
     TakeOver(&'a Path),
-    /// Another process has asked for the node at this socket.
+    /// Another process has asked for the node. Records that the hook writes are still passed on.
+    #[cfg(unix)]
+    BeforeHandOver,
+    /// The node takes no more writes, and goes to the process that has asked at this socket.
     #[cfg(unix)]
     HandOver(&'a Path),
 }
 
 impl Transition<'_> {
-    /// Whether this process is about to lose the node, so that its later writes reach nobody.
+    /// Whether this process is about to lose the node, and this is its last chance to write.
     pub(crate) const fn ends_run(self) -> bool {
         match self {
             Self::Start(_) => false,
             Self::Leave => true,
             #[cfg(unix)]
-            Self::TakeOver(_) => false,
+            Self::TakeOver(_) | Self::HandOver(_) => false,
             #[cfg(unix)]
-            Self::HandOver(_) => true,
+            Self::BeforeHandOver => true,
         }
     }
 }
@@ -81,6 +84,8 @@ impl Driver {
         match transition {
             Transition::Start(runtime) => transitions.runtime = runtime.cloned(),
             Transition::Leave => {}
+            #[cfg(unix)]
+            Transition::BeforeHandOver => {}
             #[cfg(unix)]
             Transition::TakeOver(socket) => transitions.socket = Some(socket.into()),
             #[cfg(unix)]

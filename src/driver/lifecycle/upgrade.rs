@@ -436,6 +436,8 @@ impl Driver {
     /// for the refusal.
     fn accept_request(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
         let port = self.wanted_port(request, run)?;
+        self.announce(Transition::BeforeHandOver);
+
         let has_begun = self.lifecycle.begin_hand_over(run.run_id);
         if has_begun {
             Ok(port)

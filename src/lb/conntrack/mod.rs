@@ -304,10 +304,15 @@ impl Conntrack {
         clippy::must_use_candidate,
         reason = "most callers know that it is new"
     )]
-    pub fn insert(&self, key: FlowKey, flow: Flow) -> bool {
-        self.0
-            .table
-            .act(|logic, now, changes| logic.insert(key.plain(), flow, now, changes))
+    pub fn insert(&self, key: FlowKey, mut flow: Flow) -> bool {
+        let key = key.plain();
+        self.0.table.act(|logic, now, changes| {
+            // The owner would contest a copy whose last packet is old.
+            if logic.would_redirect(&key, &flow) {
+                flow.last_seen = flow.last_seen.max(clock::wall_now());
+            }
+            logic.insert(key, flow, now, changes)
+        })
     }
 
     /// Replaces a flow's data after packets have arrived. It takes the flow over, or returns

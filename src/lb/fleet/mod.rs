@@ -573,6 +573,8 @@ impl Inner {
             #[cfg(unix)]
             Transition::TakeOver(socket) => self.ask_predecessors(socket),
             #[cfg(unix)]
+            Transition::BeforeHandOver => self.host.flush_all(),
+            #[cfg(unix)]
             Transition::HandOver(socket) => self.answer_successors(socket),
         }
     }

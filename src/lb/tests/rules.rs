@@ -271,15 +271,20 @@ fn a_node_that_was_cut_off_keeps_out_of_use_what_it_found_dead_until_it_has_chec
 }
 
 #[test]
-fn the_more_severe_of_two_breakers_counts_whichever_came_first() {
+fn the_more_severe_of_two_breakers_counts_unless_the_later_one_is_a_trial() {
     use CircuitState::{Closed, HalfOpen, Open};
-    for (a, b, both) in [
+    for (earlier, later, both) in [
         (Open, Closed, Open),
+        (Closed, Open, Open),
         (HalfOpen, Closed, HalfOpen),
-        (Open, HalfOpen, Open),
+        (Closed, HalfOpen, HalfOpen),
+        (HalfOpen, Open, Open),
+        (Open, HalfOpen, HalfOpen),
     ] {
-        assert_eq!(circuits(CircuitRule::MostSevere, &[(1, a), (2, b)]), both);
-        assert_eq!(circuits(CircuitRule::MostSevere, &[(2, b), (1, a)]), both);
+        for [first, second] in [[1, 2], [2, 1]] {
+            let reports = [(first, earlier), (second, later)];
+            assert_eq!(circuits(CircuitRule::MostSevere, &reports), both);
+        }
     }
 }
 
@@ -436,7 +441,7 @@ fn the_node_that_half_opened_a_circuit_sends_the_trial() {
 }
 
 #[test]
-fn a_successful_trial_closes_only_earlier_half_open_breakers() {
+fn a_successful_trial_closes_only_earlier_breakers() {
     use CircuitState::{Closed, HalfOpen, Open};
     let say = |table: &mut Observations<Circuits>, value, version, node| {
         let change = put(StateType::CIRCUIT_BREAKER, "b", value, version, node);
@@ -482,9 +487,10 @@ fn a_successful_trial_closes_only_earlier_half_open_breakers() {
     );
     assert_eq!(
         say(&mut table, breaker(Open), 2, 3),
-        Open,
-        "an open one was not tried"
+        Closed,
+        "an earlier open one was tried too"
     );
+    assert_eq!(say(&mut table, breaker(Open), 7, 3), Open);
 }
 
 #[test]

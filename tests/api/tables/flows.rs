@@ -37,8 +37,13 @@ fn backend_at(flows: &Conntrack, number: u16) -> Option<SocketAddr> {
 async fn with_flows(count: u16) -> Result<(TestCluster, Vec<Conntrack>), Error> {
     let cluster = TestCluster::start(3).await?;
     let flows = attached(&cluster, Conntrack::attach);
+
+    // A flow's times are those of the wall clock, which paused time does not move.
+    let mut flow = Flow::new(Some(web(1)));
+    flow.created -= secs(10);
+    flow.last_seen = flow.created;
     for number in 0..count {
-        flows[0].insert(client(number), Flow::new(Some(web(1))));
+        flows[0].insert(client(number), flow.clone());
     }
 
     let are_shared = || {
@@ -160,7 +165,6 @@ async fn a_copy_without_packets_neither_moves_nor_ends_a_flow_after_a_partition(
     let (cluster, flows) = with_flows(3).await?;
     cluster.partition(&[&[0], &[1, 2]]);
     sleep(secs(20)).await;
-    std::thread::sleep(Duration::from_millis(2_100)); // a flow's times are those of the wall clock
 
     flows[0].update(&client(0), Flow::new(Some(web(2))));
     flows[0].remove(&client(1));
@@ -195,6 +199,47 @@ async fn a_stop_passes_on_every_flow_and_every_end() -> Result<(), Error> {
     cluster[0].stop().await?;
     sleep(secs(3)).await;
     assert_eq!((flows[1].count(web(1)), flows[1].count(web(2))), (0, 1_000));
+    Ok(())
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn a_take_over_passes_on_young_flows() -> Result<(), Error> {
+    use crate::support::{
+        nodes::{authority, node},
+        wait::until,
+    };
+
+    let authority = authority();
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("upgrade");
+    let mut rules = phalanx::lb::ConntrackRules::default();
+    rules.min_age = rules.ttl;
+
+    let old = phalanx::Cluster::new(node(&authority, "lb", &[]))?;
+    let old_flows = Conntrack::attach_with(&old, rules)?;
+    old.take_over(&socket).await?;
+    for number in 0..500 {
+        old_flows.insert(client(number), Flow::new(Some(web(1))));
+    }
+
+    let new = phalanx::Cluster::new(node(&authority, "lb", &[]))?;
+    let new_flows = Conntrack::attach(&new)?;
+    new.take_over(&socket).await?;
+    until("it has them", || new_flows.count(web(1)) == 500).await;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_insert_of_an_old_copy_with_a_new_backend_holds() -> Result<(), Error> {
+    let (_cluster, flows) = with_flows(1).await?;
+    flows[0].seen(&client(0), 1, 100);
+    let mut copy = flows[1].lookup(&client(0)).unwrap().flow;
+    copy.nat = Some(web(2));
+
+    assert!(flows[1].insert(client(0), copy));
+    sleep(secs(3)).await;
+    assert!(flows.iter().all(|table| table.count(web(2)) == 1));
     Ok(())
 }
 
@@ -282,5 +327,22 @@ async fn a_trial_passes_breakers_that_were_open_before_it_and_its_success_closes
     assert!(circuits[0].recovered("web-1"));
     sleep(secs(120)).await;
     assert_eq!(states(), [CircuitState::Closed; 3]);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recovery_outlasts_the_open_breaker_of_a_node_that_is_gone() -> Result<(), Error> {
+    let mut cluster = TestCluster::start(3).await?;
+    let circuits = attached(&cluster, CircuitBreakers::attach);
+    circuits[1].open("web-1", 1.0, secs(600))?;
+    sleep(secs(1)).await;
+    cluster.crash(1);
+
+    circuits[0].half_open("web-1")?;
+    assert!(circuits[0].recovered("web-1"));
+    for _ in 0..12 {
+        sleep(secs(60)).await;
+        assert!(circuits[0].may_pass("web-1") && circuits[2].may_pass("web-1"));
+    }
     Ok(())
 }

@@ -44,6 +44,12 @@ impl Flows {
         true
     }
 
+    /// Whether inserting `flow` would give another node's flow a new backend.
+    pub(crate) fn would_redirect(&self, key: &FlowKey, flow: &Flow) -> bool {
+        let highest = self.entries.get(key).and_then(|entry| entry.highest(key));
+        highest.is_some_and(|known| known.node != self.live.me && known.claim.flow.nat != flow.nat)
+    }
+
     /// Updates a flow after packets, taking it over if its owner is silent; `false` if this node
     /// does not carry it.
     pub(crate) fn update(
