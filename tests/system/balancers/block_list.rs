@@ -1,8 +1,9 @@
 //! The recipe of docs/block-list.md, with 15,000 bans at a real HAProxy and a real nginx.
 
 use std::{
-    io::{Read as _, Write as _},
+    io::{self, Read as _, Write as _},
     net::SocketAddr,
+    os::unix::net::UnixStream,
     time::{Duration, Instant},
 };
 
@@ -93,7 +94,11 @@ async fn feed(host: &Host, options: &[&str]) -> Process {
 
 /// Runs an order, and returns the time until the balancer does or does not serve the client.
 async fn effect_of(host: &Host, order: &[&str], client: &str, is_served: bool) -> Duration {
-    assert_ne!(serves(host.program.front, client), is_served);
+    // For a moment after a reload, nginx's old workers accept too.
+    until("the order will change something", || {
+        serves(host.program.front, client) != is_served
+    })
+    .await;
     let started_at = Instant::now();
 
     host.run(order);
@@ -166,6 +171,15 @@ async fn haproxy_follows_the_list_without_a_reload() {
     ];
     let _script = feed(&host, &options).await;
     let slowest = live_with_the_list(&mut host).await;
+
+    let mut socket = UnixStream::connect(host.desk.path("haproxy.sock")).unwrap();
+    writeln!(socket, "del map {} 127.0.1.0/24", map.display()).unwrap();
+    assert_eq!(io::read_to_string(socket).unwrap().trim(), "");
+    until("a ban that was lifted by hand returns", || {
+        !serves(host.program.front, "127.0.1.9")
+    })
+    .await;
+
     println!(
         "block list: with {BANS} bans, the slowest of six orders took {slowest:.0?} at HAProxy"
     );
