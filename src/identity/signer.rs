@@ -12,7 +12,7 @@ use rustls::{
 use webpki::EndEntityCert;
 
 use super::{
-    CHAIN_LEN_MAX, CHAIN_MAX, Identity, Role, Trust,
+    CHAIN_LEN_MAX, CHAIN_MAX, Identity, RejectionKind, Role, Trust,
     authorities::encoded_len,
     device::{Device, KeyUse, SignResult},
     file::fault,
@@ -175,6 +175,12 @@ impl Trust {
             Some(Err(rejection)) => rejection.reason,
             Some(Ok(_)) => "its certificate is for another node or zone".into(),
         }
+    }
+
+    /// The kind of fault for which `verify_claim` refuses a readable chain.
+    pub(crate) fn rejection_of_claim(&self, chain: &[u8]) -> Option<RejectionKind> {
+        let judged = self.judge(&decode_chain(chain)?, Role::Signer, ANY_TIME);
+        judged.err().map(|rejection| rejection.kind)
     }
 
     /// Whether `chain` leads to the roots and names `node`, which a shared certificate never does.

@@ -11,6 +11,14 @@ pub(crate) struct ChainTerm {
     pub(crate) renew_by_ms: u64,
 }
 
+/// The reason why a chain that leads to a trusted root signs no claims.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CrlRefusal {
+    Revoked,
+    /// A list is required, and may still arrive.
+    NoList,
+}
+
 /// A revocation list in force.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct List {
@@ -67,6 +75,11 @@ pub(crate) trait CoreCrypto: Send + Sync {
     /// Whether `chain` names `node` but leads to no trusted root, as after a root rotation.
     fn is_of_unknown_root(&self, _node: &NodeId, _chain: &[u8]) -> bool {
         false
+    }
+
+    /// The reason why the revocation lists make `verify` refuse `chain`, if they do.
+    fn crl_refusal(&self, _chain: &[u8]) -> Option<CrlRefusal> {
+        None
     }
 
     /// The validity of an already verified chain.

@@ -57,7 +57,7 @@ pub use self::io::counters::{MemberExplanation, ProtoCounters};
 pub(crate) use self::io::samples::Sample;
 pub(crate) use self::{
     config::{ProtocolConfig, Signed},
-    crypto::{ChainTerm, CoreCrypto},
+    crypto::{ChainTerm, CoreCrypto, CrlRefusal},
     membership::{own::epoch::EPOCH_STEP_MAX_MS, table::claims::AHEAD_MAX_MS},
     output::Output,
     records::{precheck::SignedRecords, registers::Presence, signatures::VerifiedSignatures},

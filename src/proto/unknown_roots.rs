@@ -35,8 +35,9 @@ struct Refused {
 }
 
 impl UnknownRoots {
-    /// Counts a refused claim as forged, unless it is correctly signed under an untrusted root.
-    /// Such a claim is remembered, and counted once.
+    /// Counts a refused claim as forged, unless an honest peer may have relayed it. That peer may
+    /// have other revocation lists or other roots. A claim under an untrusted root is remembered,
+    /// and counted once.
     pub(super) fn count_refused_claim(
         &mut self,
         io: &mut Io,
@@ -45,13 +46,15 @@ impl UnknownRoots {
         now: Now,
     ) {
         let id = &claim.body.node_id;
-        if !(claim.names_chain()
-            && crypto.is_of_unknown_root(id, claim.chain)
-            && claim.is_by_key(crypto))
-        {
+        let is_signed = || claim.names_chain() && claim.is_by_key(crypto);
+
+        if crypto.is_of_unknown_root(id, claim.chain) && is_signed() {
+            let is_new = self.note_chain((id.clone(), claim.signed.chain_hash), now.time);
+            io.counters.claims_unknown += u64::from(is_new);
+        } else if crypto.crl_refusal(claim.chain).is_some() && claim.was_signed(crypto) {
+            io.counters.claims_refused += 1;
+        } else {
             io.counters.claims_forged += 1;
-        } else if self.note_chain((id.clone(), claim.signed.chain_hash), now.time) {
-            io.counters.claims_unknown += 1;
         }
     }
 

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::{
     Identity, NodeId,
-    identity::{self, InForce},
-    proto::{self, ChainTerm, CoreCrypto},
+    identity::{self, InForce, RejectionKind},
+    proto::{self, ChainTerm, CoreCrypto, CrlRefusal},
     types::grants::SignerRights,
     util::sync::lock,
 };
@@ -108,6 +108,14 @@ impl CoreCrypto for IdentityCrypto {
 
     fn is_of_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {
         self.in_force.get().trust.is_of_unknown_root(node, chain)
+    }
+
+    fn crl_refusal(&self, chain: &[u8]) -> Option<CrlRefusal> {
+        match self.in_force.get().trust.rejection_of_claim(chain)? {
+            RejectionKind::Revoked => Some(CrlRefusal::Revoked),
+            RejectionKind::NoList => Some(CrlRefusal::NoList),
+            _ => None,
+        }
     }
 
     fn term(&self, chain: &[u8]) -> Option<ChainTerm> {

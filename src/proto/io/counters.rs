@@ -106,7 +106,7 @@ counters! {
         pub refutations: u64,
         /// Times this process woke up more than 100 ms late.
         pub late_wakeups: u64,
-        /// Membership claims refused as undecodable or over a limit.
+        /// Membership claims refused as undecodable, over a limit, or by the revocation lists.
         pub claims_refused: u64,
         /// Membership claims dropped by the sender's rate limit. Push-pull delivers them later.
         pub claims_over_budget: u64,

@@ -7,7 +7,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::NodeId;
 use crate::proto::membership::table::{claims::signed_message, stored_claim::chain_hash};
-use crate::proto::{CoreCrypto, Now, Output, Protocol, ProtocolConfig, Time};
+use crate::proto::{CoreCrypto, CrlRefusal, Now, Output, Protocol, ProtocolConfig, Time};
 use crate::wire::{ClaimBody, SignedClaim, hello::VERSION_MAX};
 
 pub(crate) fn id(name: &str) -> NodeId {
@@ -67,6 +67,10 @@ impl CoreCrypto for Seal {
 
     fn trusts_issuer(&self, issuer: u64) -> bool {
         issuer < 2
+    }
+
+    fn crl_refusal(&self, chain: &[u8]) -> Option<CrlRefusal> {
+        chain.ends_with(b"#revoked").then_some(CrlRefusal::Revoked)
     }
 
     fn is_of_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {

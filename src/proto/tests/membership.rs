@@ -8,9 +8,12 @@ use crate::{
     Error, EventKind, NodeStatus, ProbeOutcome, StateType,
     proto::{
         Now, Output, Protocol,
-        membership::table::claims::{ClaimOrigin, ClaimOutcome},
+        membership::table::{
+            claims::{ClaimOrigin, ClaimOutcome, signed_message},
+            stored_claim::chain_hash,
+        },
         revocation_lists::ListVerdict,
-        testing::support::*,
+        testing::{fixtures::seal, support::*},
     },
     wire::{
         CloseCode, Judgement, codec,
@@ -21,6 +24,19 @@ use crate::{
         },
     },
 };
+
+/// A claim of `b`, signed with a revoked certificate of `signer`.
+pub(super) fn revoked_claim(change: impl FnOnce(&mut ClaimBody), signer: &str) -> SignedClaim {
+    let body = claim(change, signer).body;
+    let chain = format!("{signer}#revoked");
+    let signature = seal(&chain, &signed_message("edge", &body)).to_be_bytes();
+    SignedClaim {
+        body,
+        signature: Bytes::copy_from_slice(&signature),
+        chain_hash: chain_hash(chain.as_bytes()),
+        chain: Some(chain.into()),
+    }
+}
 
 /// A claim of `b`, signed by `signer`.
 pub(super) fn claim(change: impl FnOnce(&mut ClaimBody), signer: &str) -> SignedClaim {

@@ -2,29 +2,20 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use crate::{
     EventData, EventKind, NodeId, NodeStatus,
-    proto::{
-        Output, Protocol,
-        membership::table::{
-            claims::{ClaimOrigin, signed_message},
-            stored_claim::chain_hash,
-        },
-        testing::{fixtures::seal, support::*},
-    },
+    proto::{Output, Protocol, membership::table::claims::ClaimOrigin, testing::support::*},
     wire::{
         CloseCode, StreamEvent, StreamId,
         codec::{self, Packet},
         message::{
-            ClaimBody, ExchangeOpen, MemberRow, Nack, RowStatus, SignedClaim, Solicit, Span,
-            SpreadHead, Wants, kind,
+            ExchangeOpen, MemberRow, Nack, RowStatus, SignedClaim, Solicit, Span, SpreadHead,
+            Wants, kind,
         },
     },
 };
 
-use super::membership::{a_knowing_b, claim, run, status, tell};
+use super::membership::{a_knowing_b, claim, revoked_claim, run, status, tell};
 
 /// Has `c` send `a` a row of `b` with this status in a push-pull, then its claim.
 fn told_on_a_stream(a: &mut Protocol, epochs: u64, standing: RowStatus, ms: u64) {
@@ -206,19 +197,19 @@ fn an_announcement_by_another_node_suppresses_ours() {
 }
 
 #[test]
+fn a_joiner_lists_a_revoked_node_as_dead_that_its_peer_still_lists_as_alive() {
+    let (mut a, mut c) = (core("a"), core("c"));
+    connect(&mut a, &mut c, at(0));
+
+    let revoked = revoked_claim(|_| {}, "b");
+    tell_on_a_stream(&mut a, config("b").epoch, RowStatus::Alive, &revoked, 10);
+
+    assert_eq!(a.node(&id("b")).unwrap().status, NodeStatus::Dead);
+}
+
+#[test]
 fn the_last_claim_of_a_revoked_node_is_stored_without_reviving_it() {
-    let revoked = |epoch, left| {
-        let change = |body: &mut ClaimBody| (body.epoch, body.left) = (epoch, left);
-        let (signed, chain) = (claim(change, "b"), Bytes::from_static(b"b#revoked"));
-        let signature = seal("b#revoked", &signed_message("edge", &signed.body)).to_be_bytes();
-        let signature = Bytes::copy_from_slice(&signature);
-        SignedClaim {
-            signature,
-            chain_hash: chain_hash(&chain),
-            chain: Some(chain),
-            ..signed
-        }
-    };
+    let revoked = |epoch, left| revoked_claim(|body| (body.epoch, body.left) = (epoch, left), "b");
     let mut a = a_knowing_b(0);
     a.sync_state.set_synced();
     run(&mut a, 40); // flush earlier updates

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::membership::{a_knowing_b, claim, status, tell};
+use super::membership::{a_knowing_b, claim, revoked_claim, status, tell};
 use crate::{
     proto::testing::support::{at, connect, core, drain, id, sent},
     wire::message::SignedClaim,
@@ -51,6 +51,24 @@ fn a_claim_signed_under_an_unknown_root_is_not_forged_and_counts_once() {
         (a.counters().claims_forged, a.counters().claims_unknown),
         (2, 1)
     );
+}
+
+#[test]
+fn a_genuine_claim_of_a_revoked_node_is_refused_and_not_forged() {
+    let (mut a, mut c) = (core("a"), core("c"));
+    connect(&mut a, &mut c, at(0));
+
+    let genuine = revoked_claim(|_| {}, "b");
+    tell(&mut a, &genuine, 1);
+    assert_eq!((a.counters().claims_forged, status(&a)), (0, None));
+
+    let altered = SignedClaim {
+        signature: Bytes::from_static(b"12345678"),
+        ..genuine
+    };
+    tell(&mut a, &altered, 2);
+    tell(&mut a, &revoked_claim(|_| {}, "d"), 3);
+    assert_eq!((a.counters().claims_forged, status(&a)), (2, None));
 }
 
 #[test]

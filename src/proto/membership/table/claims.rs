@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{members::MEMBERS_MAX, stored_claim::chain_hash};
 use crate::proto::membership::links::rejoin::plan_absent_dials;
-use crate::proto::{Context, CoreCrypto, Member, Members, Now, Protocol, Time};
+use crate::proto::{Context, CoreCrypto, CrlRefusal, Member, Members, Now, Protocol, Time};
 use crate::wire::{Accusation, ClaimBody, NeedClaim, RowStatus, SignedClaim, codec, kind, limits};
 use crate::{EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 
@@ -165,7 +165,7 @@ impl ClaimCheck<'_> {
     }
 
     /// Whether the signature is valid if expiry, revocation and zone are ignored.
-    fn was_signed(&self, crypto: &dyn CoreCrypto) -> bool {
+    pub(in crate::proto) fn was_signed(&self, crypto: &dyn CoreCrypto) -> bool {
         self.names_chain()
             && crypto.has_issued(&self.body.node_id, self.chain)
             && self.is_by_key(crypto)
@@ -307,18 +307,29 @@ impl Protocol {
         ClaimOutcome::News
     }
 
-    /// Stores the last claim of a revoked node that the sender reports dead or left. This never
-    /// revives the node, but without it member tables would differ until the node is forgotten.
+    /// Stores the last claim of a revoked node from a push-pull. This never revives the node, but
+    /// without it member tables would differ until the node is forgotten.
     fn on_revoked_claim(
         &mut self,
         body: ClaimBody,
         signed: &SignedClaim,
         chain: &Bytes,
-        standing: RowStatus,
-        age: Duration,
+        mut standing: RowStatus,
+        mut age: Duration,
     ) -> ClaimOutcome {
         let now = self.cx.now;
-        let is_gone = standing.is_gone_unsigned() || body.left;
+        let mut is_gone = standing.is_gone_unsigned() || body.left;
+
+        // The sender is about to declare it dead. Until then this node would miss the member, whose
+        // balancer may still run.
+        let member = self.cx.members.get(&body.node_id);
+        let is_missed = member.is_none_or(|member| member.status == NodeStatus::Left);
+        if !is_gone && is_missed && self.crypto.crl_refusal(chain) == Some(CrlRefusal::Revoked) {
+            standing = RowStatus::Dead;
+            age = Duration::ZERO;
+            is_gone = true;
+        }
+
         if !is_gone
             || self.cx.members.is_live(&body.node_id)
             || self.cx.members.len() >= MEMBERS_MAX
