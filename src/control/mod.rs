@@ -382,10 +382,12 @@ impl Service {
         self.cluster().view() == ClusterView::Connected && self.cluster().driver().is_synced()
     }
 
-    /// Whether the records are only this node's own writes, since no peer has sent its state yet.
+    /// Whether the records are only this node's own writes: it has not synced, nor saved a state.
     fn lacks_state(&self) -> bool {
-        let has_state = self.cluster().is_synced() || self.fleet().is_ok_and(Fleet::is_synced);
-        self.cluster().is_running() && !has_state
+        let cluster = self.cluster();
+        let is_synced = cluster.is_synced() || self.fleet().is_ok_and(Fleet::is_synced);
+        let has_saved_state = cluster.driver().fallback().is_some();
+        cluster.is_running() && !is_synced && !has_saved_state
     }
 
     /// Whether this node has not had its cluster's state since it started, and so cannot know which

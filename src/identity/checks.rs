@@ -31,6 +31,19 @@ impl Identity {
         warnings
     }
 
+    /// The names of the trusted authorities that have signed none of its revocation lists.
+    pub(crate) fn roots_without_list(&self) -> Vec<String> {
+        let roots = self.roots.iter().filter_map(|root| x509::facts(root).ok());
+        roots
+            .filter(|root| {
+                let signers = std::slice::from_ref(root);
+                let mut lists = self.crls.iter();
+                lists.all(|list| ListInForce::of(list, signers).is_none())
+            })
+            .map(|root| x509::name(&root.subject))
+            .collect()
+    }
+
     /// Checks that a node may start with this identity: it is valid at `now`, and its own roots
     /// accept it.
     pub(crate) fn check_usable(&self, policy: Policy, now: SystemTime) -> Result<(), Error> {

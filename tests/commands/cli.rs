@@ -726,7 +726,7 @@ fn the_commands_of_the_page_run_as_they_stand() {
         .filter_map(|line| line.strip_prefix("phalanx "))
         .map(|line| line.split('#').next().unwrap().trim())
         .collect();
-    assert_eq!(commands.len(), 14, "{commands:?}");
+    assert_eq!(commands.len(), 15, "{commands:?}");
     for command in commands {
         desk.succeeds(command);
     }

@@ -22,6 +22,7 @@ impl Config {
         {
             warnings.extend(left_out(&files));
         }
+        warnings.extend(identity.and_then(|identity| self.missing_lists(identity)));
         warnings.extend(self.misspelt_types());
         warnings.extend(self.unfilled());
         let elsewhere =
@@ -70,6 +71,22 @@ impl Config {
             );
         }
         warnings
+    }
+
+    /// Warns of a new root whose CRL was forgotten. An enrolled node gets its lists from others.
+    fn missing_lists(&self, identity: &Identity) -> Option<String> {
+        if !self.tls.crl_required || identity.is_enrolled() {
+            return None;
+        }
+
+        let roots = identity.roots_without_list();
+        (!roots.is_empty()).then(|| {
+            format!(
+                "tls.crl-required is on, and tls.crl has no list of {}: this node refuses that \
+                 authority's nodes until a peer sends one; publish a new list",
+                shown::listed(&roots)
+            )
+        })
     }
 
     /// Warns of names in `sign-types` that resemble built-in types, and of `guard-types` without

@@ -32,6 +32,8 @@ use crate::{
 const CAUSE_MAX: usize = 160;
 /// A longer part becomes a headline without its names and causes.
 const HEADLINE_MAX: usize = 60;
+/// Such a node cannot know which members and balancers exist.
+const UNSYNCED: &str = "this node has not synced with its cluster yet";
 
 /// The facts from which a summary is made.
 #[derive(Default)]
@@ -138,6 +140,9 @@ fn summarise(cluster: &Cluster, fleet: Option<&Fleet>, census: Option<BackendCen
             .collect(),
         ..Seen::default()
     };
+    if seen.blind_spots.is_empty() && !cluster.is_synced() {
+        seen.blind_spots.push(UNSYNCED.into());
+    }
     if let Some(fleet) = fleet {
         seen.add_fleet(cluster, fleet);
     }

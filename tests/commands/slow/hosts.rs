@@ -490,6 +490,41 @@ fn a_new_root_names_the_tokens_that_it_ends() {
 }
 
 #[test]
+fn a_new_root_asks_for_its_crl_and_doctor_misses_that() {
+    let desk = office();
+    desk.line("node issue ops --out ops", 0);
+    desk.line("crl publish --out crl.pem", 0);
+    desk.write(
+        "ops.toml",
+        "[cluster]\nenabled = true\nbind-address = '127.0.0.1'\nbind-port = 0\n[cluster.tls]\n\
+         ca = 'ca/ca.pem'\ncert = 'ops/cert.pem'\nkey = 'ops/key.pem'\n\
+         crl = 'crl.pem'\ncrl-required = true\n",
+    );
+    let misses_list = || {
+        desk.line("doctor --config ops.toml", 0)
+            .contains("tls.crl has no list of")
+    };
+    assert!(!misses_list());
+
+    assert!(desk.line("ca rotate begin", 0).contains("crl publish"));
+    assert!(misses_list());
+
+    desk.line("crl publish --out crl.pem", 0);
+    assert!(!misses_list());
+}
+
+#[tokio::test]
+async fn the_summary_of_a_node_that_has_not_synced_warns() {
+    let desk = Desk::new();
+    let settings = format!("bind-port = 0\nseeds = ['{}']", reserved_udp_port());
+    desk.configure("lb-1", &settings, "");
+    let agent = desk.start_configured("lb-1").await;
+
+    let summary = &desk.json(&agent, &["top"])["summary"];
+    assert_eq!(summary["level"], "warn", "{summary}");
+}
+
+#[test]
 fn doctor_names_an_issuer_that_does_not_answer() {
     let desk = office();
     create_issuer(&desk, "fra", "");

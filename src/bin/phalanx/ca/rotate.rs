@@ -30,6 +30,7 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
         .line(format!("  {waiting} certificates are under the old root; from now on the new one issues"))
         .lines(old_tokens(&authority))
         .next(format!("copy {} to tls.ca of every node, and reload their identities", shell(&bundle)))
+        .next(publish_step(dir))
         .next("only then, for each node: phalanx node renew ID --out DIR, or node csr and node sign")
         .next_if(
             has_issuers,
@@ -86,13 +87,17 @@ pub(crate) fn finish(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
     .line(format!("  {}  the new root alone", ca.display()))
     .lines(ended_tokens)
     .next(format!("copy {} to tls.ca of every node", shell(&ca)))
-    .next(format!(
-        "phalanx crl publish --out crl.pem{}   (if nodes have a tls.crl)",
-        dir_option(dir)
-    ))
+    .next(publish_step(dir))
     .field("ca", ca.display().to_string())
     .field("rotating", false)
     .field("waiting", Vec::<Value>::new()))
+}
+
+fn publish_step(dir: &Path) -> String {
+    format!(
+        "phalanx crl publish --out crl.pem{}   (if nodes have a tls.crl)",
+        dir_option(dir)
+    )
 }
 
 fn old_tokens(authority: &Authority) -> Vec<String> {
