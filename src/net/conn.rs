@@ -19,8 +19,8 @@ use crate::{
     NodeId,
     net::{
         ChannelLanes, Closed, ConnectionInfo, Shared, ack_timeout::SilenceDetector,
-        budget::Budgets, close, congestion::Congestion, path::FrameArrivals,
-        renewal::OwnCertificate,
+        budget::Budgets, close, congestion::Congestion, own_certificate::OwnCertificate,
+        path::FrameArrivals,
     },
     util::{clock, sync::lock},
     wire::{

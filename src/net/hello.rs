@@ -30,10 +30,9 @@ use crate::{
         conn::{Admission, Conn, peer_chain},
         frame::{self, FrameFault},
         handshake,
+        own_certificate::OwnCertificate,
         progress::on_path,
-        reachability,
-        renewal::OwnCertificate,
-        stream,
+        reachability, stream,
     },
     util::{clock, sync::lock},
     wire::{

@@ -6,7 +6,7 @@
 //! (failed dials).
 //!
 //! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`,
-//! `renewal` (after a new certificate), `ack_timeout`, `path`, `port_probe`.
+//! `own_certificate` and `renewal` (after a new one), `ack_timeout`, `path`, `port_probe`.
 //!
 //! Traffic: `datagram`, `stream` and `direct`, built on `frame` and `progress`, limited by
 //! `budget`, `congestion` and `shaper`, and counted in `stats`.
@@ -32,6 +32,7 @@ mod hello;
 mod initial_filter;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod memory;
+mod own_certificate;
 mod own_dials;
 mod path;
 mod pool;

@@ -5,15 +5,14 @@
 //! old one, once its requests have finished.
 
 use std::{
-    hash::{DefaultHasher, Hash as _, Hasher as _},
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use tokio::time::{sleep, sleep_until};
 
 use crate::{
-    net::{Shared, conn::Conn, hello, pool::DIAL_MAX},
+    net::{Shared, conn::Conn, hello, own_certificate::OwnCertificate, pool::DIAL_MAX},
     util::{clock, sync::lock},
     wire::limits::HANDSHAKE,
 };
@@ -28,39 +27,6 @@ const WAIT_MAX: Duration = Duration::from_secs(600);
 const WAIT_MIN: Duration = Duration::from_millis(100);
 /// The two ends of a connection admit it at most this far apart.
 const ADMISSION_GAP: Duration = Duration::from_secs(1);
-
-/// The certificate that this node shows in a handshake.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct OwnCertificate {
-    chain_hash: u64,
-    end: SystemTime,
-}
-
-impl OwnCertificate {
-    pub(super) fn in_force(shared: &Shared) -> Self {
-        let identity = &shared.tls.in_force().get().identity;
-        let mut hasher = DefaultHasher::new();
-        identity.chain().hash(&mut hasher);
-
-        Self {
-            chain_hash: hasher.finish(),
-            end: identity.not_after(),
-        }
-    }
-
-    pub(super) const fn is_same(self, other: Self) -> bool {
-        self.chain_hash == other.chain_hash
-    }
-
-    /// The longest wait that leaves time for more dials before the certificate ends.
-    fn wait_limit(self) -> Duration {
-        let left = self.end.duration_since(clock::wall_now());
-        match left.map(|left| left / 4) {
-            Ok(limit) if limit >= WAIT_MIN => limit,
-            _ => Duration::MAX,
-        }
-    }
-}
 
 /// Starts to replace those connections that show an earlier certificate of this node.
 pub(super) fn replace_outdated(shared: &Arc<Shared>, conns: &[Arc<Conn>]) {
@@ -85,7 +51,7 @@ async fn replace(shared: Arc<Shared>, conn: Arc<Conn>, spread: Duration) {
     let mut rng = fastrand::Rng::with_seed(clock::entropy());
     let mut wait = FIRST_WAIT;
     loop {
-        let limit = conn.own_certificate.wait_limit();
+        let limit = wait_limit(conn.own_certificate);
         let delay = wait.min(limit) + spread.min(limit).mul_f64(rng.f64());
         tokio::select! {
             biased;
@@ -113,4 +79,13 @@ async fn dial_if_in_use(shared: &Arc<Shared>, conn: &Conn) {
     let address = conn.connection.remote_address();
     let dialled = hello::dial(shared, address, Some(peer), HANDSHAKE).await;
     shared.dial_ended(peer, address, dialled.err());
+}
+
+/// The longest wait that leaves time for more dials before a certificate ends.
+fn wait_limit(certificate: OwnCertificate) -> Duration {
+    let left = certificate.end.duration_since(clock::wall_now());
+    match left.map(|left| left / 4) {
+        Ok(limit) if limit >= WAIT_MIN => limit,
+        _ => Duration::MAX,
+    }
 }

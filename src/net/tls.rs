@@ -94,8 +94,7 @@ impl Tls {
             tracing::warn!(
                 reason,
                 times,
-                advice =
-                    "if that node is yours, run `phalanx doctor` at both, and compare their tls.ca",
+                advice = "if that node is yours, run `phalanx doctor` there and here",
                 "a certificate was refused"
             );
         } else {

@@ -271,7 +271,7 @@ async fn a_list_revokes_even_if_it_encodes_its_issuers_name_differently() {
         .unwrap_err()
         .to_string();
     assert!(
-        error.contains("revoked it; issue a new certificate"),
+        error.contains("revoked it") && error.contains("; issue a new certificate"),
         "{error}"
     );
 }

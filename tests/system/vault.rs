@@ -136,7 +136,7 @@ async fn a_rotation_of_vaults_authorities_cuts_no_connection() {
             stats["net"]["closed"]["no-longer-trusted"].is_null(),
             "{stats}"
         );
-        assert_eq!(stats["gossip"]["counters"]["claims_forged"], 0, "{stats}");
+        assert_eq!(stats["gossip"]["claims_forged"], 0, "{stats}");
     }
 }
 

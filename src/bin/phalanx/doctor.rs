@@ -7,7 +7,7 @@ use std::{
     time::SystemTime,
 };
 
-use phalanx::{Config, Diagnosis, Inspected, NodeId};
+use phalanx::{Config, ConfigFault, Diagnosis, Inspected, NodeId};
 use serde_json::json;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
@@ -88,15 +88,7 @@ pub(crate) fn doctor(config: &Path) -> Report {
         ));
     }
     report = report.lines(anchors.iter().map(describe_anchor));
-    let mut listed = Vec::new();
-    for of_node in &faults {
-        listed.push(json!({
-            "key": of_node.key, "value": of_node.value, "fault": of_node.fault, "remedy": of_node.remedy,
-        }));
-    }
-    for fault in &of_agent {
-        listed.push(json!({ "key": "agent", "value": "", "fault": fault, "remedy": "" }));
-    }
+    let listed = faults_as_json(&faults, &of_agent);
     let is_sound = listed.is_empty();
     let report = report
         .field("config", name.to_string())
@@ -124,6 +116,19 @@ pub(crate) fn doctor(config: &Path) -> Report {
             shell(config)
         ))
         .no()
+}
+
+fn faults_as_json(of_node: &[ConfigFault], of_agent: &[String]) -> Vec<serde_json::Value> {
+    let mut listed = Vec::new();
+    for fault in of_node {
+        listed.push(json!({
+            "key": fault.key, "value": fault.value, "fault": fault.fault, "remedy": fault.remedy,
+        }));
+    }
+    for fault in of_agent {
+        listed.push(json!({ "key": "agent", "value": "", "fault": fault, "remedy": "" }));
+    }
+    listed
 }
 
 fn describe_anchor((subject, end): &(String, SystemTime)) -> String {

@@ -66,8 +66,8 @@ fn a_request_whose_extensions_nobody_knows_is_signed_all_the_same() {
     );
     assert_eq!(
         x509::parse(&der).unwrap().extensions().len(),
-        3,
-        "two usages, the one name"
+        4,
+        "two usages, the one name, and the authority's key identifier"
     );
 }
 

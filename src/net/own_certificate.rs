@@ -1,0 +1,32 @@
+//! Identifies the certificate that this node has shown on a connection.
+
+use std::{
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    time::SystemTime,
+};
+
+use crate::net::Shared;
+
+/// The certificate that this node shows in a handshake.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OwnCertificate {
+    chain_hash: u64,
+    pub(super) end: SystemTime,
+}
+
+impl OwnCertificate {
+    pub(super) fn in_force(shared: &Shared) -> Self {
+        let identity = &shared.tls.in_force().get().identity;
+        let mut hasher = DefaultHasher::new();
+        identity.chain().hash(&mut hasher);
+
+        Self {
+            chain_hash: hasher.finish(),
+            end: identity.not_after(),
+        }
+    }
+
+    pub(super) const fn is_same(self, other: Self) -> bool {
+        self.chain_hash == other.chain_hash
+    }
+}
