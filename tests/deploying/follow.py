@@ -22,6 +22,7 @@ import nginx
 import package
 import pods
 import reboots
+from balancers import start_balancer
 from hosts import Failed, Host, at_once, boot_all, expect, isolated, until
 from pages import Page
 from traffic import ALL, Clients, all_use, get, start_backends
@@ -63,7 +64,6 @@ class Deployment:
         self.old, self.new = sorted(packages.iterdir())
         self.desk, self.operator = hosts["workstation"], hosts["ops-fra"]
         self.balancers = [host for host in first_hosts if host.name.startswith("lb-")]
-        self.nginx_hosts = [hosts["lb-4"], hosts["lb-8"]]
         self.fleet = [self.operator, hosts["ops-lon"], hosts["issuer-fra"], hosts["issuer-lon"], *self.balancers]
 
     def follow(self) -> None:
@@ -87,7 +87,7 @@ class Deployment:
         self.page.follow("Afterwards")
         until("web-1 is back", lambda: all_use(ALL, self.balancers))
         self.page.finish()
-        reboots.check(self.hosts, [self.balancers[1], self.nginx_hosts[0]])
+        reboots.check(self.hosts, [self.hosts["lb-2"], self.hosts["lb-4"]])
         self.settle("ok")
         pods.follow(Page("docs/containers.md", [self.desk]), self.hosts)
         later.troubleshoot(self.hosts)
@@ -99,19 +99,7 @@ class Deployment:
 
     def start_balancers(self) -> None:
         start_backends()
-        sections, site = (block.split("```")[0] for block in self.page.text.split("```text\n")[1:3])
-
-        def start(host: Host) -> None:
-            if host in self.nginx_hosts:
-                host.path("/etc/nginx/sites-available/shop").write_text(site)
-                host.sh("cd /etc/nginx/sites-enabled; rm default; ln -s ../sites-available/shop")
-                host.sh("systemctl add-wants multi-user.target nginx; systemctl start nginx")
-            else:
-                with host.path("/etc/haproxy/haproxy.cfg").open("a") as config:
-                    config.write(sections)
-                host.sh("systemctl add-wants multi-user.target haproxy; systemctl start haproxy")
-
-        at_once([*self.balancers, self.newcomer], start)
+        at_once([*self.balancers, self.newcomer], lambda host: start_balancer(host, self.page.text))
 
     def prepare(self) -> None:
         shutil.copy(self.old, self.desk.path("."))

@@ -28,9 +28,9 @@ def expect(holds: object, what: str) -> None:
         raise Failed(f"expected: {what}")
 
 
-def until(what: str, holds: Callable[[], object]) -> None:
+def until(what: str, holds: Callable[[], object], limit: float = LIMIT) -> None:
     """Waits for a condition. A command that fails counts as "not yet"."""
-    end = time.monotonic() + LIMIT
+    end = time.monotonic() + limit
     while True:
         try:
             return expect(holds(), what)

@@ -9,8 +9,9 @@ from hosts import ROOT, Host, expect, until
 STATE = "systemctl show --value --property ActiveState phalanx-agent"
 
 
-def build(out: Path, revision: int) -> None:
-    binary = ["--binary", os.environ["PHALANX"]] if os.environ.get("PHALANX") else []
+def build(out: Path, revision: int, variable: str = "PHALANX") -> None:
+    """Packages the program that the variable names, or else a release build."""
+    binary = ["--binary", os.environ[variable]] if os.environ.get(variable) else []
     subprocess.check_call([ROOT / "contrib/debian/build", *binary, "--out", out, "--revision", str(revision)])
 
 

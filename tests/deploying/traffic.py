@@ -15,8 +15,11 @@ REQUESTS_MAX = 5_000  # of each client
 
 
 class Backend(BaseHTTPRequestHandler):
+    def name(self) -> str:
+        return BACKENDS[self.connection.getsockname()[0]]
+
     def do_GET(self) -> None:
-        name = BACKENDS[self.connection.getsockname()[0]]
+        name = self.name()
         if self.path == "/slow":
             time.sleep(0.3)  # so that drains and reloads meet open requests
         self.wfile.write(f"HTTP/1.0 200 OK\r\nContent-Length: {len(name)}\r\n\r\n{name}".encode())
@@ -30,14 +33,14 @@ class Server(ThreadingTCPServer):
         """HAProxy's checks reset their connections. The clients notice any other error."""
 
 
-def start_backends() -> None:
+def start_backends(handler: type[Backend] = Backend) -> None:
     for address in BACKENDS:
         run("ip", "address", "add", f"{address}/8", "dev", "switch")
-    threading.Thread(target=Server(("", 80), Backend).serve_forever, daemon=True).start()
+    threading.Thread(target=Server(("", 80), handler).serve_forever, daemon=True).start()
 
 
-def get(host: Host, port: int, path: str) -> str:
-    connection = HTTPConnection(host.address, port, timeout=LIMIT)
+def get(host: Host, port: int, path: str, timeout: float = LIMIT) -> str:
+    connection = HTTPConnection(host.address, port, timeout=timeout)
     try:
         connection.request("GET", path)
         response = connection.getresponse()
