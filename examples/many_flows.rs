@@ -173,11 +173,16 @@ async fn until(is_so: impl Fn() -> bool) {
     }
 }
 
+/// The bytes of all nodes' QUIC packets.
 fn bytes_sent(nodes: &[Cluster]) -> u64 {
-    nodes
-        .iter()
-        .map(|node| node.stats().gossip.counters.bytes_sent)
-        .sum()
+    let mut bytes = 0;
+    for node in nodes {
+        for peer in nodes {
+            let connection = node.explain(&peer.node_id()).and_then(|it| it.connection);
+            bytes += connection.map_or(0, |connection| connection.bytes_sent);
+        }
+    }
+    bytes
 }
 
 fn resident_bytes() -> Fallible<u64> {
