@@ -1,14 +1,17 @@
 """The events that begin at the workstation, each by the commands of docs/hosts.md or docs/certificates.md."""
 
+import time
 from functools import partial
 
 from balancers import kind_of
 from hosts import Host, until
 from later import copy_folder, install_anew
 from life_events import BALANCERS, Event
-from life_fleet import Fleet, is_synced
+from life_fleet import ZONES, Fleet, is_synced
+from life_history import Fact
 from pages import Page
 
+CATCH_UP_TIME = 6  # seconds for a reload of nginx, and for the WebSockets that were open
 INSTALL = "install -m 600 -o phalanx"
 PUBLISH = "phalanx crl publish --with-issuers --out crl.pem; mkdir -p outbox; cp crl.pem outbox/"
 CERTIFIED = ["ops-fra", "ops-lon", "issuer-fra", "issuer-lon", "issuer-ams"]  # these have a `tls.crl`
@@ -109,18 +112,24 @@ def publish_crl(event: Event) -> None:
 def revoke_and_readmit(event: Event) -> None:
     fleet = event.fleet
     host = event.host(BALANCERS)
-    zone = "fra" if host.name < "lb-5" else "lon"
-    with fleet.holding(host):
+    with fleet.history.during(Fact.REVOKED, host.name):
         event.say(f"{host.name} is revoked")
         fleet.desk.sh(f"phalanx node revoke {host.name}")
-    publish_crl(event)
-    event.pause(5, 25)
+        publish_crl(event)
+        event.pause(5, 25)
+        readmit(event, host)
 
+
+def readmit(event: Event, host: Host) -> None:
+    fleet = event.fleet
+    zone = "fra" if host.address.startswith(ZONES["fra"]) else "lon"
     event.say(f"{host.name} gets a new token")
     fleet.desk.sh(f"rm -f {host.name}/token; phalanx token {host.name} --zone {zone} --out {host.name}/token")
     owner = "-m 600" if kind_of(host) == "nginx" else "-m 640 -g phalanx"
     fleet.install(host, host.name, f"install {owner} token /etc/phalanx/")
-    until(f"{host.name} is readmitted", lambda: is_alive_at(fleet.hosts[f"ops-{zone}"], host))
+
+    until(f"{host.name} is readmitted", lambda: is_alive_at(fleet.hosts[f"ops-{zone}"], host) and is_synced(host))
+    time.sleep(CATCH_UP_TIME)
 
 
 def is_alive_at(node: Host, member: Host) -> bool:

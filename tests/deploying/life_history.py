@@ -15,6 +15,7 @@ class Fact(Enum):
     DRAINED = "a strict drain of a backend has succeeded, and nobody has tried to cancel it"
     CUT_OFF = "a host hears no host that is not cut off with it"
     OWN_UPSTREAM = "an nginx may run without the generated file"
+    REVOKED = "a node's peers may refuse it"
     LAST_RELEASE = "a host's agent is that of the last release"
 
 

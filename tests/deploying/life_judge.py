@@ -42,9 +42,19 @@ def check_drains(fleet: Fleet) -> None:
 
 
 def is_excused(history: History, sender: str, at: float, drained: Span) -> bool:
-    """drain-proof.md: "A deploy that removes the `include` undoes the drains that had succeeded before it"."""
-    deploys = history.find(Fact.OWN_UPSTREAM, sender)
-    return any(deploy.covers(at, at) and drained.start < deploy.start + RELOAD_TIME for deploy in deploys)
+    """The limits that drain-proof.md states."""
+    # "A deploy that removes the `include` undoes the drains that had succeeded before it."
+    for deploy in history.find(Fact.OWN_UPSTREAM, sender):
+        if deploy.covers(at, at) and drained.start < deploy.start + RELOAD_TIME:
+            return True
+
+    # "If no peer admits the agent within about 8 s, the balancer starts with the files that it had."
+    for down in history.find(Fact.DOWN, sender):
+        has_missed_drain = down.covers(drained.start, drained.start)
+        revocations = history.find(Fact.REVOKED, sender)
+        if has_missed_drain and any(revoked.covers(min(down.end, at), at) for revoked in revocations):
+            return True
+    return False
 
 
 def check_requests(fleet: Fleet) -> None:
