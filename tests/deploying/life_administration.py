@@ -83,7 +83,10 @@ def add_zone(event: Event) -> None:
     with fleet.cutting_off("ams"):
         event.say("ams starts behind its firewall")
         for host, script in zip(hosts, [start_issuer, start_operator, start_balancer], strict=True):
-            fleet.install(host, host.name, script)
+            copy_folder(fleet.desk, host.name, host)
+            # Each command has its own time limit, since the balancer's start waits a minute for the state.
+            for command in script.splitlines():
+                host.sh(command)
             fleet.nodes.append(host)
         event.pause(10, 30)
 
