@@ -55,7 +55,10 @@ def follow(page: Page, hosts: dict[str, Host]) -> None:
     until("a restarted agent syncs", lambda: json.loads(pods[0].sh(info))["info"]["synced"])
     expect(json.loads(pods[0].sh(info))["info"]["node_id"] == ids[0] != ids[1], "each pod keeps an id of its own")
     at_once(pods, lambda pod: stop_pod(pod, spec))
-    operator.sh("phalanx drain web-3 --wait 30 --strict; phalanx undrain web-2 web-3")
+    said = operator.sh("phalanx drain web-3 --wait 30 --strict; phalanx undrain web-2 web-3")
+    for node in ids:
+        expect(node in said, f"the drain names the departed {node}: {said}")
+        operator.sh(f"phalanx forget {node}")
     print("ok  two pods enrol, obey a drain and leave", flush=True)
 
 
