@@ -274,7 +274,8 @@ fn answer(
 
     let path = request.uri().path();
     let is_download = path == "/download" || path.ends_with("/Watch");
-    counts.requests.fetch_add(1, SeqCst);
+    let is_check = path == "/health"; // a drained backend is still checked
+    counts.requests.fetch_add((!is_check).into(), SeqCst);
     counts.downloads.fetch_add(is_download.into(), SeqCst);
     let (response, first, last) = if path.starts_with("/grpc") {
         let trailers = HeaderMap::from_iter([("grpc-status".parse()?, 0.into())]);
