@@ -277,14 +277,8 @@ impl SimFleet {
             let balancer = match &mut host.balancer {
                 Some(balancer) if balancer.tables.pid == pid => balancer,
                 last => {
-                    // In one fleet of four, connections expire while their balancer is away.
-                    let ttl = Duration::from_secs(if (world.seed / 4).is_multiple_of(4) {
-                        60
-                    } else {
-                        600
-                    });
                     let is_terse = world.rng.u32(..6) > 0;
-                    let tables = Tables::new(&host.id, pid, ttl, now);
+                    let tables = Tables::new(&host.id, pid, flow_ttl(world), now);
                     let memory = last
                         .as_ref()
                         .and_then(|last| last.tables.fleet.steering.memory());
@@ -338,4 +332,10 @@ fn flow_key(number: u16) -> FlowKey {
         ([192, 0, 2, 1], 1_000 + number).into(),
         ([203, 0, 113, 1], 443).into(),
     )
+}
+
+/// In one fleet of four, connections expire while their balancer is away.
+const fn flow_ttl(world: &World) -> Duration {
+    let is_short = (world.seed / 4).is_multiple_of(4);
+    Duration::from_secs(if is_short { 60 } else { 600 })
 }

@@ -17,7 +17,7 @@ pub(crate) const KNOWN_BY: Duration = Duration::from_secs(5);
 /// The limit for an idle drain without faults: balancers that lack the backend take a minute, and
 /// so do vanished ones.
 pub(crate) const DRAINED_BY: Duration = Duration::from_secs(180);
-/// How long a connection may have no owner, or two.
+/// How long a connection may have two owners.
 pub(crate) const OWNED_BY: Duration = Duration::from_secs(3);
 /// A node that loses all peers at once needs 46 s to declare them dead, and doubts that for a
 /// minute.
@@ -132,9 +132,17 @@ pub(crate) fn drains(calm: Duration) -> Result<(), String> {
     Ok(())
 }
 
-/// A connection must have one owner: the balancer that gets its packets.
-pub(crate) fn carried(owners: usize, is_there: bool, routed: Duration) -> Result<(), String> {
-    if routed > OWNED_BY && !(owners == 1 && is_there) {
+/// A connection must have one owner: the balancer that gets its packets. The previous owner keeps it
+/// for a tenth of the time to live, from the arrival of its claim.
+pub(crate) fn carried(
+    owners: usize,
+    is_there: bool,
+    routed: Duration,
+    ttl: Duration,
+) -> Result<(), String> {
+    let is_doubled = owners > 1 && routed > OWNED_BY;
+    let is_elsewhere = !is_there && routed > KNOWN_BY + ttl / 10;
+    if is_doubled || is_elsewhere {
         return Err(format!(
             "it has {owners} owners after {routed:?}, the one that gets its packets among them: {is_there}"
         ));

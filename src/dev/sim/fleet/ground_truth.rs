@@ -444,6 +444,7 @@ impl SimFleet {
             owners,
             carries(&self.hosts[to]),
             Duration::from_micros(routed),
+            super::flow_ttl(world),
         )
     }
 }
