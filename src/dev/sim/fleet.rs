@@ -9,6 +9,8 @@ mod balancer;
 mod check;
 mod circuit;
 mod ground_truth;
+#[cfg(test)]
+mod known_faults;
 mod plans;
 mod tables;
 #[cfg(test)]

@@ -378,7 +378,8 @@ fn the_current_certificate_of_a_renewed_intermediate_is_sent() {
 fn a_chain_below_a_former_root_of_the_same_name_is_unknown_and_verifies_nothing() {
     let former = edition(&KeyPair::generate().unwrap(), "root", |_| {});
     let signer = Signer::new(&former.identity(|_| {}));
-    let (chain, signature) = (signer.chain(), signer.sign(b"m").unwrap());
+    let chain = signer.chain();
+    let signature = signer.sign(b"m").unwrap();
 
     for algorithm in [&PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ED25519] {
         let key = KeyPair::generate_for(algorithm).unwrap();
