@@ -82,14 +82,14 @@ pub struct ZoneStats {
 impl ZoneStats {
     pub(crate) fn of<'a>(
         nodes: impl Iterator<Item = &'a NodeInfo>,
-        lost: &BTreeSet<Option<String>>,
+        unreachable_zones: &BTreeSet<Option<String>>,
     ) -> BTreeMap<String, Self> {
         let mut zones: BTreeMap<String, Self> = BTreeMap::new();
         for node in nodes {
             let zone = zones
                 .entry(node.zone.clone().unwrap_or_default())
                 .or_default();
-            zone.unreachable = lost.contains(&node.zone);
+            zone.unreachable = unreachable_zones.contains(&node.zone);
             match node.status {
                 NodeStatus::Alive => zone.alive_count += 1,
                 NodeStatus::Suspect => zone.suspected_count += 1,

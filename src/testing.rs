@@ -127,24 +127,24 @@ impl TestCluster {
             nodes: Vec::new(),
             parts: Mutex::default(),
         };
-        for number in 0..nodes {
+        for index in 0..nodes {
             let config = Config {
                 enabled: true,
-                bind_address: address(number).ip(),
+                bind_address: address(index).ip(),
                 bind_port: PORT,
-                seeds: (0..number.min(2))
+                seeds: (0..index.min(2))
                     .map(|seed| address(seed).to_string())
                     .collect(),
-                identity: Some(authority.issue(&NodeId::new(format!("n{number}"))?)?),
+                identity: Some(authority.issue(&NodeId::new(format!("n{index}"))?)?),
                 ..Config::default()
             };
-            let node = Cluster::new(configure(number, config))?;
+            let node = Cluster::new(configure(index, config))?;
             node.start().await?;
             cluster.nodes.push(node);
         }
         cluster
-            .until("all see all", |all| {
-                all.iter().all(|node| node.cluster_size() == nodes)
+            .until("all see all", |members| {
+                members.iter().all(|node| node.cluster_size() == nodes)
             })
             .await;
         // Otherwise chance would decide whether the survivors of an early crash can found the
@@ -156,14 +156,14 @@ impl TestCluster {
     }
 
     /// Partitions the network by node index. Nodes that are not listed form one more partition.
-    pub fn partition(&self, parts: &[&[usize]]) {
-        let mut part_of = BTreeMap::new();
-        for (part, nodes) in (1_u8..).zip(parts) {
-            for number in *nodes {
-                part_of.insert(*number, part);
+    pub fn partition(&self, partitions: &[&[usize]]) {
+        let mut partition_by_node = BTreeMap::new();
+        for (partition, nodes) in (1_u8..).zip(partitions) {
+            for index in *nodes {
+                partition_by_node.insert(*index, partition);
             }
         }
-        self.divide(part_of);
+        self.divide(partition_by_node);
     }
 
     /// Removes all partitions.
@@ -171,17 +171,17 @@ impl TestCluster {
         self.divide(BTreeMap::new());
     }
 
-    fn divide(&self, parts: BTreeMap<usize, u8>) {
+    fn divide(&self, partitions: BTreeMap<usize, u8>) {
         let running = self
             .nodes
             .iter()
             .enumerate()
             .filter(|(_, node)| node.is_running());
-        for (number, _) in running {
+        for (index, _) in running {
             self.network
-                .group(address(number), parts.get(&number).copied().unwrap_or(0));
+                .group(address(index), partitions.get(&index).copied().unwrap_or(0));
         }
-        *lock(&self.parts) = parts;
+        *lock(&self.parts) = partitions;
     }
 
     /// Delays the packets between zones, which are given by node index, by `one_way`. Other packets
@@ -211,12 +211,12 @@ impl TestCluster {
     /// packets wait for a link, and further ones are dropped. The rate includes the headers of IP
     /// and UDP; at a rate of 0 nothing passes.
     pub fn limit_rate(&self, zones: &[&[usize]], bits_per_second: u64) {
-        let mut zone_of = BTreeMap::new();
+        let mut zone_by_address = BTreeMap::new();
         for (zone, nodes) in zones.iter().enumerate() {
-            zone_of.extend(nodes.iter().map(|node| (address(*node), zone)));
+            zone_by_address.extend(nodes.iter().map(|node| (address(*node), zone)));
         }
         self.network
-            .set_bottleneck(Bottleneck::new(zone_of, bits_per_second, QUEUE));
+            .set_bottleneck(Bottleneck::new(zone_by_address, bits_per_second, QUEUE));
     }
 
     /// Sets the packet loss, in percent.
@@ -225,24 +225,24 @@ impl TestCluster {
     }
 
     /// Stops a node as if its host had lost power, without notice to its peers.
-    pub fn crash(&mut self, number: usize) {
-        self.network.unplug(address(number));
-        self.nodes[number].driver().crash();
+    pub fn crash(&mut self, index: usize) {
+        self.network.unplug(address(index));
+        self.nodes[index].driver().crash();
     }
 
     /// Starts a crashed or stopped node, in the partition currently assigned to it.
     ///
     /// # Errors
     /// Fails like [`Cluster::start`].
-    pub async fn restart(&mut self, number: usize) -> Result<(), Error> {
+    pub async fn restart(&mut self, index: usize) -> Result<(), Error> {
         memory::enter(&self.network);
-        let part = lock(&self.parts).get(&number).copied().unwrap_or(0);
-        self.network.group(address(number), part);
-        let node = &self.nodes[number];
+        let partition = lock(&self.parts).get(&index).copied().unwrap_or(0);
+        self.network.group(address(index), partition);
+        let node = &self.nodes[index];
         let mut config = node.config();
         if config.seeds.is_empty() && self.nodes.len() > 1 {
             // The first node has no seeds, and would found a new cluster without them.
-            let others = (0..self.nodes.len()).filter(|other| *other != number);
+            let others = (0..self.nodes.len()).filter(|other| *other != index);
             config.seeds = others
                 .take(2)
                 .map(|other| address(other).to_string())
@@ -257,13 +257,20 @@ impl TestCluster {
     ///
     /// # Panics
     /// Panics after ten minutes of virtual time, with `what` in the message.
-    pub async fn until(&self, what: &str, mut is_so: impl FnMut(&[Cluster]) -> bool) -> Duration {
-        let begun: Instant = crate::util::clock::monotonic();
-        while !is_so(&self.nodes) {
-            assert!(begun.elapsed() < LIMIT, "condition not met in time: {what}");
+    pub async fn until(
+        &self,
+        label: &str,
+        mut condition: impl FnMut(&[Cluster]) -> bool,
+    ) -> Duration {
+        let started_at: Instant = crate::util::clock::monotonic();
+        while !condition(&self.nodes) {
+            assert!(
+                started_at.elapsed() < LIMIT,
+                "condition not met in time: {label}"
+            );
             sleep(Duration::from_millis(1)).await;
         }
-        begun.elapsed()
+        started_at.elapsed()
     }
 }
 
@@ -281,8 +288,8 @@ impl Deref for TestCluster {
     }
 }
 
-fn address(number: usize) -> SocketAddr {
-    let host = u8::try_from(number + 1).unwrap_or(u8::MAX);
+fn address(index: usize) -> SocketAddr {
+    let host = u8::try_from(index + 1).unwrap_or(u8::MAX);
     (Ipv4Addr::new(10, 0, 0, host), PORT).into()
 }
 
@@ -388,7 +395,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_handler_may_ask_others_and_one_that_never_answers_is_given_up() {
         let cluster = TestCluster::start(3).await.unwrap();
-        let [to_one, to_two] = [1, 2].map(|number: usize| cluster[number].node_id());
+        let [to_one, to_two] = [1, 2].map(|index: usize| cluster[index].node_id());
         let (asks, limit) = (cluster[1].clone(), Duration::from_secs(5));
         cluster[2]
             .on_message("weight", |_, _| async { Ok("7") })

@@ -118,9 +118,10 @@ impl Cluster {
         to: &NodeId,
         channel: &str,
         message: impl Into<Bytes>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, Error> {
-        self.deliver(to, channel, true, message.into(), limit).await
+        self.deliver(to, channel, true, message.into(), timeout)
+            .await
     }
 
     /// Serialises a value, and sends it to an [`on_value`](Self::on_value) handler as
@@ -151,10 +152,10 @@ impl Cluster {
         to: &NodeId,
         channel: &str,
         value: &(impl Serialize + ?Sized),
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<A, Error> {
         let value = Value::encode(value)?.into_bytes();
-        Value::from_bytes(self.request(to, channel, value, limit).await?)?.decode()
+        Value::from_bytes(self.request(to, channel, value, timeout).await?)?.decode()
     }
 
     /// Calls `handler` with the sender and payload of each message on a channel. Its answer or
@@ -263,7 +264,7 @@ impl Cluster {
         channel: &str,
         wants_answer: bool,
         message: Bytes,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Bytes, Error> {
         check_channel(channel)?;
         if message.len() > limits::DIRECT_LEN_MAX {
@@ -279,7 +280,7 @@ impl Cluster {
             channel: channel.into(),
             wants_answer,
         };
-        self.driver().deliver(to, head, message, limit).await
+        self.driver().deliver(to, head, message, timeout).await
     }
 }
 

@@ -69,11 +69,11 @@ impl Diagnosis {
     #[must_use]
     pub fn of_file(path: impl AsRef<Path>) -> Self {
         let path = path.as_ref();
-        let (config, mut faults) = match Config::load_leniently(path, std::env::vars_os()) {
+        let (config, mut errors) = match Config::load_leniently(path, std::env::vars_os()) {
             Ok(read) => read,
             Err(error) => return Self::unreadable(path, &error),
         };
-        let is_readable = faults.is_empty();
+        let is_readable = errors.is_empty();
         let config = config.with_default_files();
         let (
             mut more,
@@ -89,7 +89,7 @@ impl Diagnosis {
         if !is_readable {
             more.retain(|fault| fault.value != "none"); // a missing key may be the misspelt one
         }
-        add_unreported(&mut faults, more);
+        add_unreported(&mut errors, more);
         if config.enabled
             && let Some(dir) = &config.state_dir
         {
@@ -104,7 +104,7 @@ impl Diagnosis {
         #[cfg(feature = "authority")]
         if let Some(pending) = &enrolment {
             let (key, value) = config.token_setting();
-            faults.extend(
+            errors.extend(
                 trial::refusal_of_token(&pending.newcomer)
                     .map(|error| as_fault(key, &value, &error)),
             );
@@ -116,15 +116,15 @@ impl Diagnosis {
             );
         } else if identity.is_none()
             && config.enabled
-            && faults.iter().all(|fault| !is_of_token(fault))
+            && errors.iter().all(|fault| !is_of_token(fault))
         {
-            add_faults_in_files(&config, &mut faults);
+            add_faults_in_files(&config, &mut errors);
         }
         if let Some(identity) = &identity {
-            add_findings_of_identity(&config, identity, &mut faults, &mut warnings);
+            add_findings_of_identity(&config, identity, &mut errors, &mut warnings);
         }
         if config.enabled {
-            faults.extend(unbindable(SocketAddr::new(
+            errors.extend(unbindable(SocketAddr::new(
                 config.bind_address,
                 config.bind_port,
             )));
@@ -139,7 +139,7 @@ impl Diagnosis {
             .map(|identity| identity.cluster_name().to_owned());
         let not_after = identity.as_ref().map(Identity::not_after);
         Self {
-            faults,
+            faults: errors,
             warnings,
             node_id,
             cluster,
@@ -149,13 +149,13 @@ impl Diagnosis {
     }
 
     fn unreadable(path: &Path, error: &Error) -> Self {
-        let faults = vec![as_fault(
+        let errors = vec![as_fault(
             "configuration",
             &path.display().to_string(),
             error,
         )];
         Self {
-            faults,
+            faults: errors,
             warnings: Vec::new(),
             node_id: None,
             cluster: None,
@@ -169,7 +169,7 @@ impl Diagnosis {
 fn add_findings_of_identity(
     config: &Config,
     identity: &Identity,
-    faults: &mut Vec<ConfigFault>,
+    errors: &mut Vec<ConfigFault>,
     warnings: &mut Vec<String>,
 ) {
     let cert = config
@@ -194,7 +194,7 @@ fn add_findings_of_identity(
     } else {
         refusal
     };
-    faults.extend(refusal.map(|error| as_fault("tls.cert", &cert, &error)));
+    errors.extend(refusal.map(|error| as_fault("tls.cert", &cert, &error)));
 
     warnings.extend(expiry_warnings(identity));
     if identity.is_enrolled()
@@ -204,12 +204,12 @@ fn add_findings_of_identity(
     }
     #[cfg(feature = "authority")]
     if identity.is_enrolled() {
-        add_findings_of_issuers(config, identity, faults, warnings);
+        add_findings_of_issuers(config, identity, errors, warnings);
     }
 }
 
 /// Checks each file that has no reported fault yet.
-fn add_faults_in_files(config: &Config, faults: &mut Vec<ConfigFault>) {
+fn add_faults_in_files(config: &Config, errors: &mut Vec<ConfigFault>) {
     type Look<'a> = &'a dyn Fn(&Path) -> Option<Error>;
     let tls = &config.tls;
     let rule = config.name_rule();
@@ -221,14 +221,14 @@ fn add_faults_in_files(config: &Config, faults: &mut Vec<ConfigFault>) {
         ("tls.key", &tls.key, &examine::fault_in_key),
         ("tls.crl", &tls.crl, &examine::fault_in_lists),
     ];
-    for (key, path, look) in files {
+    for (key, path, check) in files {
         let Some(path) = path.as_deref() else {
             continue;
         };
-        if faults.iter().any(|fault| fault.key == key) {
+        if errors.iter().any(|error| error.key == key) {
             continue;
         }
-        faults.extend(look(path).map(|error| as_fault(key, &path.display().to_string(), &error)));
+        errors.extend(check(path).map(|error| as_fault(key, &path.display().to_string(), &error)));
     }
 }
 
@@ -237,18 +237,18 @@ fn add_faults_in_files(config: &Config, faults: &mut Vec<ConfigFault>) {
 fn add_findings_of_issuers(
     config: &Config,
     identity: &Identity,
-    faults: &mut Vec<ConfigFault>,
+    errors: &mut Vec<ConfigFault>,
     warnings: &mut Vec<String>,
 ) {
     let Some(cert) = &config.tls.cert else { return };
     let roles = Contacts::beside(cert).check_roles(config.roles).err();
-    faults.extend(roles.map(|error| as_fault("roles", "\"off\"", &error)));
+    errors.extend(roles.map(|error| as_fault("roles", "\"off\"", &error)));
     let Some(refusal) = trial::refusal_of_certificate(identity, cert, &config.new_token_remedy())
     else {
         return;
     };
     if identity.not_after() < clock::wall_now() && !config.has_valid_token() {
-        faults.push(as_fault("tls.cert", &cert.display().to_string(), &refusal));
+        errors.push(as_fault("tls.cert", &cert.display().to_string(), &refusal));
     } else {
         warnings.push(refusal.to_string());
     }
@@ -265,8 +265,8 @@ fn expiry_warnings(identity: &Identity) -> Vec<String> {
 }
 
 /// Whether a fault is that of a token, so that the node's files are not expected to exist.
-fn is_of_token(fault: &ConfigFault) -> bool {
-    matches!(fault.key.as_str(), "tls.token-file" | "PHALANX_TOKEN")
+fn is_of_token(error: &ConfigFault) -> bool {
+    matches!(error.key.as_str(), "tls.token-file" | "PHALANX_TOKEN")
 }
 
 /// Warns if an enrolled node could not replace its certificate's file.
@@ -332,8 +332,8 @@ fn unbindable(address: SocketAddr) -> Option<ConfigFault> {
             "check address and port",
         ),
     };
-    let fault = format!("cannot listen on {address}: {source}");
-    Some(ConfigFault::new(key, value, fault, remedy))
+    let reason = format!("cannot listen on {address}: {source}");
+    Some(ConfigFault::new(key, value, reason, remedy))
 }
 
 /// Warns of seeds to which this host has no route.
@@ -341,10 +341,10 @@ fn out_of_reach(config: &Config) -> Vec<String> {
     let (told, found) = mpsc::channel();
     for seed in config.seeds.iter().take(SEEDS_MAX) {
         let seed = seed.clone();
-        let bound = config.bind_address;
+        let bind_address = config.bind_address;
         let told = told.clone();
         // On a thread, because name resolution has no timeout.
-        thread::spawn(move || told.send(seed_out_of_reach(&seed, bound)));
+        thread::spawn(move || told.send(seed_out_of_reach(&seed, bind_address)));
     }
     drop(told);
     let end = clock::monotonic() + SEEDS_LOOK;
@@ -357,10 +357,10 @@ fn out_of_reach(config: &Config) -> Vec<String> {
 }
 
 /// Warns of a seed if each of its addresses has a lasting obstacle. A closed port is none.
-fn seed_out_of_reach(seed: &str, bound: IpAddr) -> Option<String> {
+fn seed_out_of_reach(seed: &str, bind_address: IpAddr) -> Option<String> {
     let addresses = seed.to_socket_addrs().ok()?;
     let obstacles: Vec<_> = addresses
-        .map(|to| reachability::obstacle_now(bound, to))
+        .map(|to| reachability::obstacle_now(bind_address, to))
         .collect();
     if obstacles
         .iter()
@@ -374,11 +374,11 @@ fn seed_out_of_reach(seed: &str, bound: IpAddr) -> Option<String> {
 
 /// Warns if `advertise-address` gives a loopback, unless the cluster is meant for one host.
 fn advertised_loopback(config: &Config, advertise: Advertise, seeds: Vec<Seed>) -> Option<String> {
-    let bound = config.bind_address;
+    let bind_address = config.bind_address;
     let is_elsewhere = |seed: &Seed| matches!(seed, Seed::Address(seed) if !is_loopback(seed.ip()));
     // By `Config::warnings`.
     let is_reported = matches!(advertise.host, Host::Ip(_)) && seeds.iter().any(is_elsewhere);
-    if is_loopback(bound) || is_reported {
+    if is_loopback(bind_address) || is_reported {
         return None;
     }
     let has_seeds_file = config.seeds_file.is_some();
@@ -388,7 +388,7 @@ fn advertised_loopback(config: &Config, advertise: Advertise, seeds: Vec<Seed>) 
         let (ip, is_deliberate) = match &advertise.host {
             Host::Ip(ip) => (Some(*ip), true),
             Host::Name(name) => (
-                Advertise::best_of(ips_of(name), bound, None),
+                Advertise::best_of(ips_of(name), bind_address, None),
                 name == "localhost",
             ),
         };
@@ -433,7 +433,7 @@ fn ips_of(name: &str) -> impl Iterator<Item = IpAddr> {
 
 /// Converts an error into a fault of `key`.
 fn as_fault(key: &str, value: &str, error: &Error) -> ConfigFault {
-    let (fault, remedy) = match error {
+    let (reason, remedy) = match error {
         Error::Identity {
             what,
             fault,
@@ -443,7 +443,7 @@ fn as_fault(key: &str, value: &str, error: &Error) -> ConfigFault {
         Error::File { source, remedy, .. } => (source.to_string(), remedy.clone()),
         other => (other.to_string(), "correct it".into()),
     };
-    ConfigFault::new(key, value, fault, remedy)
+    ConfigFault::new(key, value, reason, remedy)
 }
 
 #[cfg(all(test, unix))]

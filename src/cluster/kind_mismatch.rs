@@ -17,16 +17,20 @@ impl Cluster {
     }
 
     /// Refuses a type that differs from a provider's or a map's only in its kind.
-    pub(super) fn check_kind(&self, of: &StateType) -> Result<(), Error> {
-        match self.declared_type(of.as_str()) {
-            Some(declared) if declared != *of => Err(declared.missed()),
+    pub(super) fn check_kind(&self, state_type: &StateType) -> Result<(), Error> {
+        match self.declared_type(state_type.as_str()) {
+            Some(declared) if declared != *state_type => Err(declared.missed()),
             _ => Ok(()),
         }
     }
 
     /// Refuses a call about a record that exists, but only under the other kind.
-    pub(super) fn check_kind_of_record(&self, of: &StateType, key: &str) -> Result<(), Error> {
-        let Some(other) = self.read(|core| core.other_kind(of)) else {
+    pub(super) fn check_kind_of_record(
+        &self,
+        state_type: &StateType,
+        key: &str,
+    ) -> Result<(), Error> {
+        let Some(other) = self.read(|core| core.other_kind(state_type)) else {
             return Ok(());
         };
         if self.get(&other, key).is_some() {

@@ -105,8 +105,8 @@ impl Cluster {
     /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(example())?;
     /// # Ok::<(), phalanx::Error>(())
     /// ```
-    pub async fn wait_synced(&self, limit: Duration) -> Result<Synced, Error> {
-        self.driver().wait_synced(limit).await
+    pub async fn wait_synced(&self, timeout: Duration) -> Result<Synced, Error> {
+        self.driver().wait_synced(timeout).await
     }
 
     /// Returns whether [`wait_synced`](Self::wait_synced) would succeed at once. Use this as a load
@@ -153,23 +153,23 @@ impl Cluster {
     /// - [`Error::Config`] with every invalid address.
     /// - [`Error::NotRunning`] if the node is not running.
     pub async fn join(&self, addresses: &[String]) -> Result<usize, Error> {
-        let mut faults = Vec::new();
+        let mut errors = Vec::new();
         let mut seeds = Vec::new();
         for address in addresses {
             match Seed::parse(address) {
                 Ok(seed) => seeds.push(seed),
-                Err((fault, remedy)) => {
-                    faults.push(ConfigFault::new(
+                Err((reason, remedy)) => {
+                    errors.push(ConfigFault::new(
                         "address",
                         shown::quoted(address),
-                        fault,
+                        reason,
                         remedy,
                     ));
                 }
             }
         }
-        if !faults.is_empty() {
-            return Err(Error::Config { faults });
+        if !errors.is_empty() {
+            return Err(Error::Config { faults: errors });
         }
         self.driver().join(seeds).await
     }

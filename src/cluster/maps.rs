@@ -33,9 +33,9 @@ impl Cluster {
     where
         T: Serialize + DeserializeOwned + Send + Sync + 'static,
     {
-        let of = StateType::shared(name);
-        self.check_map(&of)?;
-        Map::open(&self.0.maps, self.driver(), of)
+        let state_type = StateType::shared(name);
+        self.check_map(&state_type)?;
+        Map::open(&self.0.maps, self.driver(), state_type)
     }
 
     /// Opens a map in which each node writes its own entries. They are the records of
@@ -51,18 +51,18 @@ impl Cluster {
     where
         T: Serialize + DeserializeOwned + Send + Sync + 'static,
     {
-        let of = StateType::per_node(name);
-        self.check_map(&of)?;
-        NodeMap::open(&self.0.maps, self.driver(), of)
+        let state_type = StateType::per_node(name);
+        self.check_map(&state_type)?;
+        NodeMap::open(&self.0.maps, self.driver(), state_type)
     }
 
-    fn check_map(&self, of: &StateType) -> Result<(), Error> {
-        check_type(of)?;
-        if of.is_reserved() {
+    fn check_map(&self, state_type: &StateType) -> Result<(), Error> {
+        check_type(state_type)?;
+        if state_type.is_reserved() {
             return Err(Error::ReservedName {
-                name: of.to_string(),
+                name: state_type.to_string(),
             });
         }
-        self.check_kind(of)
+        self.check_kind(state_type)
     }
 }

@@ -95,7 +95,7 @@ impl Cluster {
 
 fn check_type(state_type: &StateType) -> Result<(), Error> {
     let name = state_type.as_str();
-    let fault = if name.is_empty() {
+    let reason = if name.is_empty() {
         "it is empty".into()
     } else if name.len() > limits::TYPE_LEN_MAX {
         format!("it has {} bytes", name.len())
@@ -106,6 +106,6 @@ fn check_type(state_type: &StateType) -> Result<(), Error> {
     };
     Err(Error::InvalidStateType {
         name: shown::beginning(name, limits::TYPE_LEN_MAX),
-        fault,
+        fault: reason,
     })
 }

@@ -97,13 +97,13 @@ impl Cluster {
         value: Value,
         options: Options,
     ) -> Result<Option<SyncableState>, Error> {
-        let mut missed = None;
-        let written = self.driver().command(|protocol, now| {
-            missed = protocol.other_kind(state_type);
+        let mut other_kind = None;
+        let result = self.driver().command(|protocol, now| {
+            other_kind = protocol.other_kind(state_type);
             protocol.broadcast(state_type, key, value, options, now)
         });
-        self.warn_of_kind(missed);
-        written.transpose()
+        self.warn_of_kind(other_kind);
+        result.transpose()
     }
 
     /// Writes a record as [`broadcast`](Self::broadcast) does, with a time to live or with priority
@@ -166,10 +166,10 @@ impl Cluster {
         state_type: impl Into<StateType>,
         key: impl Into<String>,
         value: &(impl Serialize + ?Sized),
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Spread, Error> {
         let (state_type, key, value) = self.checked(state_type.into(), key.into(), value)?;
-        let (_, confirmation) = self.write_confirmed(&state_type, &key, value, limit)?;
+        let (_, confirmation) = self.write_confirmed(&state_type, &key, value, timeout)?;
         confirmation.holders_of_record().await.map(Spread::from)
     }
 
@@ -179,17 +179,17 @@ impl Cluster {
         state_type: &StateType,
         key: &str,
         value: Value,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(SyncableState, Confirmation<'_>), Error> {
-        let mut missed = None;
-        let written = self
+        let mut other_kind = None;
+        let result = self
             .driver()
-            .write_and_confirm(state_type, key, limit, |protocol, now| {
-                missed = protocol.other_kind(state_type);
+            .write_and_confirm(state_type, key, timeout, |protocol, now| {
+                other_kind = protocol.other_kind(state_type);
                 protocol.broadcast(state_type, key, value, Options::default(), now)
             });
-        self.warn_of_kind(missed);
-        written
+        self.warn_of_kind(other_kind);
+        result
     }
 
     /// Asks every alive node that shares the type whether it stores the record under `key`, until
@@ -227,14 +227,14 @@ impl Cluster {
         &self,
         state_type: impl Into<StateType>,
         key: impl AsRef<str>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Holders, Error> {
         let state_type = state_type.into();
         let key = key.as_ref();
         self.check_key(&state_type, key)?;
         self.check_kind_of_record(&state_type, key)?;
 
-        let confirmation = self.driver().confirm(&state_type, key, limit)?;
+        let confirmation = self.driver().confirm(&state_type, key, timeout)?;
         confirmation.holders_of_record().await
     }
 
@@ -299,10 +299,10 @@ impl Cluster {
     pub async fn broadcast_many_flushed(
         &self,
         states: Vec<SyncableState>,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<usize, Error> {
         self.check_many(&states)?;
-        self.driver().broadcast_many_flushed(states, limit).await
+        self.driver().broadcast_many_flushed(states, timeout).await
     }
 
     fn check_many(&self, states: &[SyncableState]) -> Result<(), Error> {
@@ -379,9 +379,9 @@ impl Cluster {
     /// Returns the current record under `key`. For a per-node type, that is this node's record.
     #[must_use]
     pub fn get(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
-        let (record, missed) =
+        let (record, other_kind) =
             self.read(|core| (core.get(state_type, key), core.other_kind(state_type)));
-        self.warn_of_kind(missed);
+        self.warn_of_kind(other_kind);
         record
     }
 

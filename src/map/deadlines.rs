@@ -22,19 +22,19 @@ impl<T> Default for Deadlines<T> {
 
 impl<T> Deadlines<T> {
     /// Replaces a key's deadline. Returns whether it is now the first.
-    pub(super) fn set(&mut self, key: &str, at: Moment, task: T) -> bool {
+    pub(super) fn set(&mut self, key: &str, deadline: Moment, payload: T) -> bool {
         self.clear(key);
-        let is_first = self.next().is_none_or(|next| at < next);
+        let is_earliest = self.next().is_none_or(|next| deadline < next);
         let key = SmolStr::new(key);
-        self.by_time.insert((at, key.clone()), task);
-        self.by_key.insert(key, at);
-        is_first
+        self.by_time.insert((deadline, key.clone()), payload);
+        self.by_key.insert(key, deadline);
+        is_earliest
     }
 
     pub(super) fn clear(&mut self, key: &str) -> Option<T> {
         self.get(key)?; // an empty table hashes no key for this
-        let (key, at) = self.by_key.remove_entry(key)?;
-        self.by_time.remove(&(at, key))
+        let (key, deadline) = self.by_key.remove_entry(key)?;
+        self.by_time.remove(&(deadline, key))
     }
 
     pub(super) fn get(&self, key: &str) -> Option<Moment> {
@@ -42,7 +42,9 @@ impl<T> Deadlines<T> {
     }
 
     pub(super) fn next(&self) -> Option<Moment> {
-        self.by_time.first_key_value().map(|((at, _), _)| *at)
+        self.by_time
+            .first_key_value()
+            .map(|((deadline, _), _)| *deadline)
     }
 
     pub(super) fn pop_due(&mut self, now: Moment) -> Option<(SmolStr, T)> {
@@ -50,8 +52,8 @@ impl<T> Deadlines<T> {
             .by_time
             .first_entry()
             .filter(|first| first.key().0 <= now)?;
-        let ((_, key), task) = first.remove_entry();
+        let ((_, key), payload) = first.remove_entry();
         self.by_key.remove(&key);
-        Some((key, task))
+        Some((key, payload))
     }
 }

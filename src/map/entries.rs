@@ -39,7 +39,7 @@ pub(super) trait TypedEntries: Any + Send + Sync {
     /// Applies a change unless the map has a later one. Returns the value that has lost, to be
     /// dropped outside the locks.
     fn apply(&self, change: RowChange<'_>) -> Option<AnyEntry>;
-    fn drop_rows_below(&self, number: u64);
+    fn drop_rows_below(&self, sequence: u64);
     /// Shows and hides entries by the present members.
     fn follow_members(&self) {}
     fn unreadable(&self) -> usize;
@@ -98,9 +98,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for MapEntries<T>
         Some(self.set(change.key, change.row.typed(), change.source)?)
     }
 
-    fn drop_rows_below(&self, number: u64) {
-        for key in (0..SHARDS).flat_map(|shard| self.rows.keys_in(shard, number)) {
-            discard(self.set(&key, MapRow::empty(number), RowSource::Queue));
+    fn drop_rows_below(&self, sequence: u64) {
+        for key in (0..SHARDS).flat_map(|shard| self.rows.keys_in(shard, sequence)) {
+            discard(self.set(&key, MapRow::empty(sequence), RowSource::Queue));
         }
     }
 
@@ -126,10 +126,10 @@ impl<V> MapEntries<V> {
         self.unreadable.load(Relaxed)
     }
 
-    pub(super) fn count_unreadable(&self, was_so: bool, is_so: bool) {
-        if is_so && !was_so {
+    pub(super) fn count_unreadable(&self, was_unreadable: bool, is_unreadable: bool) {
+        if is_unreadable && !was_unreadable {
             self.unreadable.fetch_add(1, Relaxed);
-        } else if was_so && !is_so {
+        } else if was_unreadable && !is_unreadable {
             self.unreadable.fetch_sub(1, Relaxed);
         }
     }

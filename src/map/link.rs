@@ -86,8 +86,8 @@ impl FeedLink {
             }
             _ => self.threads.run_task(boxed(serve_as_task(work))),
         };
-        if let Some(job) = spawned.map_err(|source| Error::NoThread { source })? {
-            self.job.get_or_init(|| job);
+        if let Some(job_id) = spawned.map_err(|source| Error::NoThread { source })? {
+            self.job.get_or_init(|| job_id);
         }
         Ok(())
     }
@@ -120,22 +120,22 @@ impl FeedLink {
 fn serve(mut work: Box<FeedWork>) {
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     let mut cx = Context::from_waker(&waker);
-    while let ControlFlow::Continue(rest) = work(&mut cx) {
-        match rest {
-            Some(rest) => std::thread::park_timeout(rest),
+    while let ControlFlow::Continue(delay) = work(&mut cx) {
+        match delay {
+            Some(delay) => std::thread::park_timeout(delay),
             None => std::thread::park(),
         }
     }
 }
 
 async fn serve_as_task(mut work: Box<FeedWork>) {
-    while let ControlFlow::Continue(rest) = poll_fn(|cx| Poll::Ready(work(cx))).await {
+    while let ControlFlow::Continue(delay) = poll_fn(|cx| Poll::Ready(work(cx))).await {
         // The future is pending once. The task is polled again only after it was woken.
         let mut sleeps = Some(Poll::Pending);
         let woken = poll_fn(|_| sleeps.take().unwrap_or(Poll::Ready(())));
-        match rest {
+        match delay {
             Some(Duration::ZERO) => tokio::task::yield_now().await,
-            Some(rest) => _ = timeout(rest, woken).await,
+            Some(delay) => _ = timeout(delay, woken).await,
             None => woken.await,
         }
     }

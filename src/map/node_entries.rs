@@ -87,9 +87,10 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
     /// Shows or hides a row. The caller has the value that this replaces, so none is dropped here.
     fn show(&self, node: &NodeId, key: &str, stored: &mut NodeRow<T>, members: &Membership) {
         let is_visible = stored.epoch >= first_epoch(members, node);
-        let is_counted = is_visible && stored.row.is_unreadable();
-        self.shown.count_unreadable(stored.is_counted, is_counted);
-        stored.is_counted = is_counted;
+        let is_counted_unreadable = is_visible && stored.row.is_unreadable();
+        self.shown
+            .count_unreadable(stored.is_counted, is_counted_unreadable);
+        stored.is_counted = is_counted_unreadable;
 
         let value = if is_visible {
             stored.row.value.as_ref()
@@ -115,7 +116,7 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
 
     /// Reviews some rows, and drops those below a number. Returns their values, or `None` once all
     /// are done.
-    fn review_slice(&self, below: u64) -> Option<Vec<AnyEntry>> {
+    fn review_slice(&self, min_sequence: u64) -> Option<Vec<AnyEntry>> {
         let writers = &mut *lock(&self.writers);
         writers.update_members();
         let (node, done) = writers.unreviewed.pop_first()?;
@@ -126,8 +127,8 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         let mut outdated = Vec::new();
         let mut values = Vec::new();
         for (key, stored) in rest.into_iter().flatten().take(SLICE) {
-            if stored.row.number < below {
-                let old = std::mem::replace(&mut stored.row, MapRow::empty(below));
+            if stored.row.number < min_sequence {
+                let old = std::mem::replace(&mut stored.row, MapRow::empty(min_sequence));
                 values.extend(old.value.map(|value| value as AnyEntry));
                 outdated.push(key.clone());
             }
@@ -140,8 +141,8 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         Some(values)
     }
 
-    fn review(&self, below: u64) {
-        while let Some(values) = self.review_slice(below) {
+    fn review(&self, min_sequence: u64) {
+        while let Some(values) = self.review_slice(min_sequence) {
             discard(values);
         }
     }
@@ -182,7 +183,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
         Some(row.value?)
     }
 
-    fn drop_rows_below(&self, number: u64) {
+    fn drop_rows_below(&self, sequence: u64) {
         let mut writers = lock(&self.writers);
         writers.unreviewed = writers
             .rows
@@ -190,7 +191,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
             .map(|node| (node.clone(), SmolStr::default()))
             .collect();
         drop(writers);
-        self.review(number);
+        self.review(sequence);
     }
 
     fn follow_members(&self) {

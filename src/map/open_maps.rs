@@ -39,10 +39,12 @@ impl OpenMaps {
     pub(super) fn open<E: TypedEntries>(
         &self,
         driver: &Arc<Driver>,
-        of: StateType,
-        empty: impl Fn() -> E,
+        state_type: StateType,
+        new_entries: impl Fn() -> E,
     ) -> Result<(ReplicaHandle, Arc<E>), Error> {
-        let replica = self.find_or_add(driver, (of, TypeId::of::<E>()), &|| Arc::new(empty()))?;
+        let replica = self.find_or_add(driver, (state_type, TypeId::of::<E>()), &|| {
+            Arc::new(new_entries())
+        })?;
         replica.fill(driver);
         let entries: Arc<dyn Any + Send + Sync> = replica.entries().clone();
         Ok((
@@ -58,32 +60,34 @@ impl OpenMaps {
         let maps = read(&self.replicas);
         let found = maps
             .iter()
-            .find(|((of, _), map)| of.as_str() == name && map.replica.is_in_use());
-        found.map(|((of, _), _)| of.clone())
+            .find(|((state_type, _), map)| state_type.as_str() == name && map.replica.is_in_use());
+        found.map(|((state_type, _), _)| state_type.clone())
     }
 
     fn find_or_add(
         &self,
         driver: &Arc<Driver>,
         id: (StateType, TypeId),
-        empty: &dyn Fn() -> Arc<dyn TypedEntries>,
+        new_entries: &dyn Fn() -> Arc<dyn TypedEntries>,
     ) -> Result<ReplicaHandle, Error> {
         // A handle is made under the lock, so that its map is not closed meanwhile.
-        if let Some(open) = read(&self.replicas).get(&id) {
-            return Ok(ReplicaHandle::new(&open.replica));
+        if let Some(map) = read(&self.replicas).get(&id) {
+            return Ok(ReplicaHandle::new(&map.replica));
         }
 
-        let of = id.0.clone();
-        driver.read_core(|core| check_kind(core, &of)).transpose()?;
+        let state_type = id.0.clone();
+        driver
+            .read_core(|core| check_kind(core, &state_type))
+            .transpose()?;
         let link = self.start_thread(driver)?;
 
         let mut replicas = write(&self.replicas);
-        let last = replicas.values().map(|open| open.number).max();
-        let open = replicas.entry(id).or_insert_with(|| OpenMap {
-            replica: Replica::new(driver, link, of, empty()),
-            number: last.map_or(0, |last| last + 1),
+        let last_sequence = replicas.values().map(|open| open.number).max();
+        let map = replicas.entry(id).or_insert_with(|| OpenMap {
+            replica: Replica::new(driver, link, state_type, new_entries()),
+            number: last_sequence.map_or(0, |last| last + 1),
         });
-        let handle = ReplicaHandle::new(&open.replica);
+        let handle = ReplicaHandle::new(&map.replica);
 
         // The thread does this too, but a node that was never started has none.
         close_idle(driver, &mut replicas);
@@ -91,8 +95,8 @@ impl OpenMaps {
     }
 
     fn start_thread(&self, driver: &Arc<Driver>) -> Result<Arc<FeedLink>, Error> {
-        let mut started = lock(&self.link);
-        if let Some(link) = &*started {
+        let mut link_slot = lock(&self.link);
+        if let Some(link) = &*link_slot {
             return Ok(Arc::clone(link));
         }
         let link = Arc::new(FeedLink::new(driver));
@@ -102,7 +106,7 @@ impl OpenMaps {
             FeedThread::Own("phalanx-map"),
             Box::new(move |cx| work(&own, &replicas, cx)),
         )?;
-        Ok(Arc::clone(started.insert(link)))
+        Ok(Arc::clone(link_slot.insert(link)))
     }
 }
 
@@ -112,8 +116,8 @@ impl Drop for OpenMaps {
             link.close();
         }
         let replicas = std::mem::take(&mut *write(&self.replicas));
-        for open in replicas.values() {
-            open.replica.entries().close();
+        for map in replicas.values() {
+            map.replica.entries().close();
         }
     }
 }
@@ -122,32 +126,32 @@ impl Drop for OpenMaps {
 fn close_idle(driver: &Driver, replicas: &mut Replicas) {
     let idle: BTreeSet<_> = replicas
         .values()
-        .filter(|open| open.replica.is_idle())
-        .map(|open| open.number)
+        .filter(|map| map.replica.is_idle())
+        .map(|map| map.number)
         .collect();
     let Some(&last_closed) = idle.iter().nth_back(IDLE_MAX) else {
         return;
     };
 
-    replicas.retain(|_, open| {
-        let stays = open.number > last_closed || !idle.contains(&open.number);
+    replicas.retain(|_, map| {
+        let stays = map.number > last_closed || !idle.contains(&map.number);
         if !stays {
-            open.replica.close(driver);
+            map.replica.close(driver);
         }
         stays
     });
 }
 
 /// Serves the maps in turn, until none has work.
-fn work(link: &FeedLink, open: &RwLock<Replicas>, cx: &std::task::Context<'_>) -> NextTurn {
+fn work(link: &FeedLink, open_maps: &RwLock<Replicas>, cx: &std::task::Context<'_>) -> NextTurn {
     link.set_waker(cx);
     while !link.is_closed()
         && let Some(driver) = link.driver()
     {
         // A decoder runs without this lock.
-        let replicas: Vec<_> = read(open)
+        let replicas: Vec<_> = read(open_maps)
             .values()
-            .map(|open| Arc::clone(&open.replica))
+            .map(|map| Arc::clone(&map.replica))
             .collect();
         let due = replicas
             .iter()
@@ -155,7 +159,7 @@ fn work(link: &FeedLink, open: &RwLock<Replicas>, cx: &std::task::Context<'_>) -
             .min();
 
         if replicas.iter().filter(|replica| replica.is_idle()).count() > IDLE_MAX {
-            close_idle(&driver, &mut write(open));
+            close_idle(&driver, &mut write(open_maps));
         }
 
         let rest = due.map(|due| due.saturating_sub(link.now()));

@@ -132,10 +132,10 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
         &self,
         key: &str,
         value: &T,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Spread, Error> {
         self.insert(key, value)?;
-        self.replica.confirm(key, limit).await
+        self.replica.confirm(key, timeout).await
     }
 
     /// Removes this node's value under a key, if it has one. Other nodes keep theirs.
@@ -149,10 +149,14 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
     pub(crate) fn open(
         maps: &OpenMaps,
         driver: &Arc<Driver>,
-        of: StateType,
+        state_type: StateType,
     ) -> Result<Self, Error> {
-        let (replica, typed) = maps.open(driver, of, || NodeEntries::new(driver.members()))?;
-        Ok(Self { replica, typed })
+        let (replica, entries) =
+            maps.open(driver, state_type, || NodeEntries::new(driver.members()))?;
+        Ok(Self {
+            replica,
+            typed: entries,
+        })
     }
 }
 

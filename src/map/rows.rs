@@ -30,8 +30,8 @@ pub(super) struct Expiry(u64);
 impl Expiry {
     pub(super) const NEVER: Self = Self(u64::MAX);
 
-    pub(super) fn at(moment: Moment) -> Self {
-        u64::try_from(moment.as_micros()).map_or(Self::NEVER, Self)
+    pub(super) fn at(time: Moment) -> Self {
+        u64::try_from(time.as_micros()).map_or(Self::NEVER, Self)
     }
 
     #[inline]
@@ -50,9 +50,9 @@ pub(super) enum RowSource {
 }
 
 impl<V: ?Sized> MapRow<V> {
-    pub(super) fn empty(number: u64) -> Self {
+    pub(super) fn empty(sequence: u64) -> Self {
         Self {
-            number,
+            number: sequence,
             hash: None,
             value: None,
             expiry: Expiry::NEVER,
@@ -134,23 +134,23 @@ struct Expiries(Vec<Expiry>);
 
 impl Expiries {
     #[inline]
-    fn get(&self, place: usize) -> Expiry {
-        self.0.get(place).copied().unwrap_or(Expiry::NEVER)
+    fn get(&self, index: usize) -> Expiry {
+        self.0.get(index).copied().unwrap_or(Expiry::NEVER)
     }
 
     #[inline]
-    fn set(&mut self, place: usize, expiry: Expiry) {
-        if let Some(stored) = self.0.get_mut(place) {
+    fn set(&mut self, index: usize, expiry: Expiry) {
+        if let Some(stored) = self.0.get_mut(index) {
             *stored = expiry;
         } else if expiry != Expiry::NEVER {
-            self.0.resize(place, Expiry::NEVER);
+            self.0.resize(index, Expiry::NEVER);
             self.0.push(expiry);
         }
     }
 
     /// Moves the expiry of the last row into the place of a removed one.
-    fn swap_remove(&mut self, place: usize, last: usize) {
-        self.set(place, self.get(last));
+    fn swap_remove(&mut self, index: usize, last: usize) {
+        self.set(index, self.get(last));
         self.0.truncate(last);
     }
 }
@@ -198,42 +198,42 @@ impl<V> Rows<V> {
     pub(super) fn swap_if_later(&self, key: &str, row: &mut MapRow<V>, source: RowSource) -> bool {
         let (hash, shard) = self.0.place(key);
         let shard = &mut *write(shard);
-        let stays = row.stays(source);
+        let leaves_row = row.stays(source);
         let (head, indexed, expiries) = shard.find_or_add(hash, key);
-        let place = indexed.place as usize;
+        let head_index = indexed.place as usize;
         let mut stored = MapRow {
             number: head.number,
             hash: head.hash,
             value: indexed.value.take(),
-            expiry: expiries.get(place),
+            expiry: expiries.get(head_index),
         };
 
         let is_swapped = stored.swap_if_later(row, source);
-        let is_shown = stored.value.is_some();
+        let has_value = stored.value.is_some();
         head.number = stored.number;
         head.hash = stored.hash;
         indexed.value = stored.value;
-        expiries.set(place, stored.expiry);
+        expiries.set(head_index, stored.expiry);
         if !is_swapped {
             return false;
         }
 
-        shard.shown += usize::from(is_shown);
+        shard.shown += usize::from(has_value);
         shard.shown -= usize::from(row.value.is_some());
-        if !stays {
-            shard.remove(place, |key| self.0.place(key).0);
+        if !leaves_row {
+            shard.remove(head_index, |key| self.0.place(key).0);
         }
         true
     }
 
     pub(super) fn all(&self) -> BTreeMap<String, Arc<V>> {
-        let mut all = BTreeMap::new();
+        let mut entries = BTreeMap::new();
         for shard in self.0.all() {
             // Sorted after the lock: a writer that waits for it holds up the readers.
             let rows = read(shard).copy();
-            all.extend(rows.into_iter().map(|(key, value)| (key.into(), value)));
+            entries.extend(rows.into_iter().map(|(key, value)| (key.into(), value)));
         }
-        all
+        entries
     }
 
     pub(super) fn len(&self) -> usize {
@@ -245,12 +245,12 @@ impl<V> Rows<V> {
     }
 
     /// The keys of a shard's rows whose numbers are below a limit.
-    pub(super) fn keys_in(&self, shard: usize, below: u64) -> Vec<SmolStr> {
+    pub(super) fn keys_in(&self, shard: usize, sequence_limit: u64) -> Vec<SmolStr> {
         let shard = read(&self.0.all()[shard]);
         shard
             .heads
             .iter()
-            .filter(|head| head.number < below)
+            .filter(|head| head.number < sequence_limit)
             .map(|head| head.key.clone())
             .collect()
     }
@@ -277,10 +277,10 @@ impl<V> RowShard<V> {
     }
 
     fn copy(&self) -> Vec<(SmolStr, Arc<V>)> {
-        let key_at = |place: u32| self.heads[place as usize].key.clone();
+        let key_at = |head_index: u32| self.heads[head_index as usize].key.clone();
         self.index
             .iter()
-            .filter_map(|it| Some((key_at(it.place), it.value.clone()?)))
+            .filter_map(|indexed| Some((key_at(indexed.place), indexed.value.clone()?)))
             .collect()
     }
 
@@ -290,16 +290,16 @@ impl<V> RowShard<V> {
         hash: u64,
         key: &str,
     ) -> (&mut RowHead, &mut IndexedValue<V>, &mut Expiries) {
-        let half = hash as u32;
-        let has_key = |it: &IndexedValue<V>| {
-            it.half == half && self.heads[it.place as usize].key.as_str() == key
+        let short_hash = hash as u32;
+        let has_key = |indexed: &IndexedValue<V>| {
+            indexed.half == short_hash && self.heads[indexed.place as usize].key.as_str() == key
         };
-        let entry = self
-            .index
-            .entry(doubled(half), has_key, |it| doubled(it.half));
+        let entry = self.index.entry(doubled(short_hash), has_key, |indexed| {
+            doubled(indexed.half)
+        });
         let indexed = entry
             .or_insert(IndexedValue {
-                half,
+                half: short_hash,
                 place: self.heads.len() as u32,
                 value: None,
             })
@@ -316,34 +316,34 @@ impl<V> RowShard<V> {
     }
 
     /// Removes a row, and moves the last head into its place.
-    fn remove(&mut self, place: usize, hash_of: impl Fn(&str) -> u64) {
-        let hash_of = |head: &RowHead| doubled(hash_of(&head.key) as u32);
-        let removed = self.heads.swap_remove(place);
+    fn remove(&mut self, head_index: usize, hash_key: impl Fn(&str) -> u64) {
+        let hash_of = |head: &RowHead| doubled(hash_key(&head.key) as u32);
+        let removed = self.heads.swap_remove(head_index);
         let len = self.heads.len();
-        self.expiries.swap_remove(place, len);
-        if let Ok(entry) = self
-            .index
-            .find_entry(hash_of(&removed), |it| it.place as usize == place)
-        {
+        self.expiries.swap_remove(head_index, len);
+        if let Ok(entry) = self.index.find_entry(hash_of(&removed), |indexed| {
+            indexed.place as usize == head_index
+        }) {
             entry.remove();
         }
-        if let Some(moved) = self.heads.get(place)
+        if let Some(moved) = self.heads.get(head_index)
             && let Some(indexed) = self
                 .index
-                .find_mut(hash_of(moved), |it| it.place as usize == len)
+                .find_mut(hash_of(moved), |indexed| indexed.place as usize == len)
         {
-            indexed.place = place as u32;
+            indexed.place = head_index as u32;
         }
         if len < self.heads.capacity() / 8 {
             self.heads.shrink_to(2 * len);
             self.expiries.0.shrink_to(2 * len);
-            self.index.shrink_to(2 * len, |it| doubled(it.half));
+            self.index
+                .shrink_to(2 * len, |indexed| doubled(indexed.half));
         }
     }
 }
 
 /// A hash table uses both the highest and the lowest bits of a hash.
 #[inline]
-fn doubled(half: u32) -> u64 {
-    u64::from(half) << 32 | u64::from(half)
+fn doubled(short_hash: u32) -> u64 {
+    u64::from(short_hash) << 32 | u64::from(short_hash)
 }

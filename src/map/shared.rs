@@ -172,10 +172,10 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
         &self,
         key: &str,
         value: &T,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Spread, Error> {
         self.insert(key, value)?;
-        self.replica.confirm(key, limit).await
+        self.replica.confirm(key, timeout).await
     }
 
     /// Gives an entry `ttl` to live from now, for a sliding expiry. Returns whether this node has
@@ -236,17 +236,17 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     ///
     /// - [`Error::TooManyConfirmations`], immediately, while 1,024 confirmations are running.
     /// - [`Error::NotRunning`] if the node stops during the wait.
-    pub async fn remove_confirmed(&self, key: &str, limit: Duration) -> Result<Spread, Error> {
+    pub async fn remove_confirmed(&self, key: &str, timeout: Duration) -> Result<Spread, Error> {
         self.remove(key)?;
-        self.replica.confirm(key, limit).await
+        self.replica.confirm(key, timeout).await
     }
 
     pub(crate) fn open(
         maps: &OpenMaps,
         driver: &Arc<Driver>,
-        of: StateType,
+        state_type: StateType,
     ) -> Result<Self, Error> {
-        let (replica, entries) = maps.open(driver, of, MapEntries::default)?;
+        let (replica, entries) = maps.open(driver, state_type, MapEntries::default)?;
         Ok(Self { replica, entries })
     }
 }

@@ -165,15 +165,15 @@ impl Meter {
     pub(crate) fn record(&self, samples: &[Sample]) {
         for sample in samples {
             match *sample {
-                Sample::RoundTrip(took) => self.round_trip.record(took),
-                Sample::Spread(took) => self.latency.record(took),
+                Sample::RoundTrip(elapsed) => self.round_trip.record(elapsed),
+                Sample::Spread(elapsed) => self.latency.record(elapsed),
                 Sample::Exchange {
-                    took,
+                    took: elapsed,
                     sent,
                     received,
                 } => {
                     let [duration, to_peer, from_peer] = &self.exchange;
-                    duration.record(took);
+                    duration.record(elapsed);
                     to_peer.record(bytes(sent));
                     from_peer.record(bytes(received));
                 }
@@ -183,23 +183,23 @@ impl Meter {
 
     /// Records the time of a merge; `way` says whether a message or an exchange brought the
     /// records.
-    pub(crate) fn applied(&self, way: &'static str, took: Duration) {
-        histogram!(APPLY, "node_id" => self.node_id.clone(), "way" => way).record(took);
+    pub(crate) fn applied(&self, path: &'static str, elapsed: Duration) {
+        histogram!(APPLY, "node_id" => self.node_id.clone(), "way" => path).record(elapsed);
     }
 
-    pub(crate) fn handshake(&self, dialled: bool, result: &'static str, took: Duration) {
+    pub(crate) fn handshake(&self, dialled: bool, result: &'static str, elapsed: Duration) {
         let direction = if dialled { "outbound" } else { "inbound" };
         let node_id = self.node_id.clone();
         histogram!(HANDSHAKE, "node_id" => node_id, "direction" => direction, "result" => result)
-            .record(took);
+            .record(elapsed);
     }
 }
 
 /// Records the time a provider took to apply a batch.
-pub(crate) fn applied(node_id: &NodeId, state_type: &StateType, took: Duration) {
+pub(crate) fn applied(node_id: &NodeId, state_type: &StateType, elapsed: Duration) {
     let node_id = node_id.to_string();
     let state_type = state_type.to_string();
-    histogram!(PROVIDER_APPLY, "node_id" => node_id, "type" => state_type).record(took);
+    histogram!(PROVIDER_APPLY, "node_id" => node_id, "type" => state_type).record(elapsed);
 }
 
 #[expect(

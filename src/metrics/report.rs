@@ -34,45 +34,45 @@ pub(crate) struct Reporter {
 impl Reporter {
     /// Reports to the current recorder. Repeats the descriptions, since it may have been installed
     /// late.
-    pub(crate) fn update(&mut self, stats: &Stats, levels: &Levels) {
+    pub(crate) fn update(&mut self, stats: &Stats, values: &Levels) {
         self.node_id = stats.membership.node_id.to_string();
         self.count_protocol(stats);
         self.count_net(stats);
         self.count_rest(stats);
         self.measure_members(stats);
         self.measure_identity(stats);
-        self.measure_levels(stats, levels);
-        for (name, unit, about) in HISTOGRAMS {
+        self.measure_levels(stats, values);
+        for (name, unit, description) in HISTOGRAMS {
             with_recorder(|recorder| {
-                recorder.describe_histogram(name.into(), Some(unit), about.into());
+                recorder.describe_histogram(name.into(), Some(unit), description.into());
             });
         }
         self.drop_gone();
     }
 
     fn count_protocol(&mut self, stats: &Stats) {
-        stats.gossip.counters.for_each(|field, about, value| {
+        stats.gossip.counters.for_each(|field, description, value| {
             if !LEVELS.contains(&field) {
                 let name = counter_name("phalanx", field);
-                describe_counter(&name, about);
+                describe_counter(&name, description);
                 self.count(&name, &[], value);
             }
         });
     }
 
     fn count_net(&mut self, stats: &Stats) {
-        stats.net.for_each(|field, about, value| {
+        stats.net.for_each(|field, description, value| {
             let name = counter_name("phalanx_net", field);
-            describe_counter(&name, about);
+            describe_counter(&name, description);
             self.count(&name, &[], value);
         });
         let refused = "Connections refused by either side.";
         let closed = "Established connections that ended.";
-        for (name, about, causes) in [
+        for (name, description, causes) in [
             ("phalanx_net_refused_total", refused, &stats.net.refused),
             ("phalanx_net_closed_total", closed, &stats.net.closed),
         ] {
-            describe_counter(name, about);
+            describe_counter(name, description);
             for (reason, count) in causes {
                 self.count(name, &[("reason", reason)], *count);
             }
@@ -81,7 +81,7 @@ impl Reporter {
 
     fn count_rest(&mut self, stats: &Stats) {
         let identity = &stats.identity;
-        for (name, about, value) in [
+        for (name, description, value) in [
             (
                 "phalanx_identity_looks_total",
                 "Checks of watched certificate files.",
@@ -108,7 +108,7 @@ impl Reporter {
                 stats.handler_panics,
             ),
         ] {
-            describe_counter(name, about);
+            describe_counter(name, description);
             self.count(name, &[], value);
         }
         let counts: [(&str, &str, Count); 6] = [
@@ -129,9 +129,9 @@ impl Reporter {
                 |of| of.quarantined,
             ),
         ];
-        for (field, about, count) in counts {
+        for (field, description, count) in counts {
             let name = counter_name("phalanx_provider", field);
-            describe_counter(&name, about);
+            describe_counter(&name, description);
             for (state_type, provider) in &stats.providers {
                 self.count(&name, &[("type", state_type)], count(provider));
             }
@@ -150,18 +150,18 @@ impl Reporter {
             "1 while no node of the zone answers.",
         );
         let mut members = SmallMap::<_, usize>::new();
-        let mut lost = SmallMap::<_, bool>::new();
-        for (zone, of) in &stats.membership.zones {
+        let mut is_unreachable = SmallMap::<_, bool>::new();
+        for (zone, zone_stats) in &stats.membership.zones {
             let zone = self.zones.bounded(zone);
             for (status, count) in [
-                (NodeStatus::Alive, of.alive_count),
-                (NodeStatus::Suspect, of.suspected_count),
-                (NodeStatus::Dead, of.dead_count),
-                (NodeStatus::Left, of.left_count),
+                (NodeStatus::Alive, zone_stats.alive_count),
+                (NodeStatus::Suspect, zone_stats.suspected_count),
+                (NodeStatus::Dead, zone_stats.dead_count),
+                (NodeStatus::Left, zone_stats.left_count),
             ] {
                 *members.entry((zone, status.as_str())).or_default() += count;
             }
-            *lost.entry(zone).or_default() |= of.unreachable;
+            *is_unreachable.entry(zone).or_default() |= zone_stats.unreachable;
         }
         for ((zone, status), count) in members {
             self.measure(
@@ -170,18 +170,18 @@ impl Reporter {
                 count,
             );
         }
-        for (zone, lost) in lost {
+        for (zone, is_unreachable) in is_unreachable {
             self.measure(
                 "phalanx_zone_unreachable",
                 &[("zone", zone)],
-                usize::from(lost),
+                usize::from(is_unreachable),
             );
         }
     }
 
     fn measure_identity(&mut self, stats: &Stats) {
         let identity = &stats.identity;
-        for (name, about, time) in [
+        for (name, description, time) in [
             (
                 "phalanx_certificate_expiry_timestamp_seconds",
                 "Expiry of the node's certificate.",
@@ -203,13 +203,13 @@ impl Reporter {
                 identity.last_renewal,
             ),
         ] {
-            describe_gauge(name, Unit::Seconds, about);
+            describe_gauge(name, Unit::Seconds, description);
             self.measure(name, &[], time.map_or(0, unix_seconds));
         }
         let lists = &identity.revocation_lists;
         let stale = lists.iter().filter(|list| list.stale).count();
         let entries = lists.iter().map(|list| list.entries).sum();
-        for (name, about, value) in [
+        for (name, description, value) in [
             (
                 "phalanx_revocation_lists",
                 "Revocation lists in force.",
@@ -226,16 +226,16 @@ impl Reporter {
                 entries,
             ),
         ] {
-            describe_gauge(name, Unit::Count, about);
+            describe_gauge(name, Unit::Count, description);
             self.measure(name, &[], value);
         }
     }
 
-    fn measure_levels(&mut self, stats: &Stats, levels: &Levels) {
+    fn measure_levels(&mut self, stats: &Stats, values: &Levels) {
         let score = usize::try_from(stats.gossip.counters.health_score).unwrap_or(usize::MAX);
         let running = usize::from(stats.gossip.running);
-        let isolated = usize::from(levels.is_isolated);
-        for (name, unit, about, value) in [
+        let isolated = usize::from(values.is_isolated);
+        for (name, unit, description, value) in [
             (
                 "phalanx_running",
                 Unit::Count,
@@ -258,23 +258,23 @@ impl Reporter {
                 "phalanx_connections",
                 Unit::Count,
                 "Connections to peers.",
-                levels.connections,
+                values.connections,
             ),
             (
                 "phalanx_unspread_bytes",
                 Unit::Bytes,
                 "Local writes not yet sent; the limit is 16 MiB.",
-                levels.unspread_bytes,
+                values.unspread_bytes,
             ),
         ] {
-            describe_gauge(name, unit, about);
+            describe_gauge(name, unit, description);
             self.measure(name, &[], value);
         }
-        self.measure_store(levels);
-        self.measure_queues(stats, levels);
+        self.measure_store(values);
+        self.measure_queues(stats, values);
     }
 
-    fn measure_store(&mut self, levels: &Levels) {
+    fn measure_store(&mut self, values: &Levels) {
         describe_gauge(
             "phalanx_records",
             Unit::Count,
@@ -292,14 +292,14 @@ impl Reporter {
             "Records that a map of this node cannot decode.",
         );
         let mut sums = SmallMap::<_, usize>::new();
-        for (of, size) in levels.sizes.iter().filter(|(_, size)| size.bytes > 0) {
+        for (of, size) in values.sizes.iter().filter(|(_, size)| size.bytes > 0) {
             let of = self.types.bounded(of.as_str());
             *sums.entry(("phalanx_records", of)).or_default() += size.records;
             *sums.entry(("phalanx_tombstones", of)).or_default() += size.tombstones;
             *sums.entry(("phalanx_stored_bytes", of)).or_default() += size.bytes;
             sums.entry(("phalanx_unreadable_entries", of)).or_default();
         }
-        for (of, count) in &levels.unreadable {
+        for (of, count) in &values.unreadable {
             *sums
                 .entry((
                     "phalanx_unreadable_entries",
@@ -312,16 +312,17 @@ impl Reporter {
         }
     }
 
-    fn measure_queues(&mut self, stats: &Stats, levels: &Levels) {
-        let now = "Length of an internal queue; the longest, if each peer or reader has one.";
-        let longest = "Peak queue length in the last one to two minutes.";
-        describe_gauge("phalanx_queue_length", Unit::Count, now);
-        describe_gauge("phalanx_queue_length_max", Unit::Count, longest);
+    fn measure_queues(&mut self, stats: &Stats, values: &Levels) {
+        let length_help =
+            "Length of an internal queue; the longest, if each peer or reader has one.";
+        let peak_help = "Peak queue length in the last one to two minutes.";
+        describe_gauge("phalanx_queue_length", Unit::Count, length_help);
+        describe_gauge("phalanx_queue_length_max", Unit::Count, peak_help);
         for Queue {
             name,
             length,
             longest,
-        } in &levels.queues
+        } in &values.queues
         {
             self.measure("phalanx_queue_length", &[("queue", name)], *length);
             self.measure("phalanx_queue_length_max", &[("queue", name)], *longest);
@@ -343,9 +344,9 @@ impl Reporter {
     fn count(&mut self, name: &str, labels: Labels<'_>, value: u64) {
         let last = self.counters.entry(series(name, labels)).or_default();
         // The node's counters restart at zero with each run.
-        let grown = value.checked_sub(*last).unwrap_or(value);
+        let increase = value.checked_sub(*last).unwrap_or(value);
         *last = value;
-        counter!(name.to_owned(), self.labels(labels)).increment(grown);
+        counter!(name.to_owned(), self.labels(labels)).increment(increase);
     }
 
     fn measure(&mut self, name: &str, labels: Labels<'_>, value: usize) {
@@ -373,8 +374,9 @@ impl Reporter {
     }
 
     fn labels(&self, labels: Labels<'_>) -> Vec<Label> {
-        let own = [("node_id", self.node_id.as_str())];
-        own.iter()
+        let node_label = [("node_id", self.node_id.as_str())];
+        node_label
+            .iter()
             .chain(labels)
             .map(|(key, value)| Label::new(*key, (*value).to_owned()))
             .collect()
@@ -410,29 +412,33 @@ fn series(name: &str, labels: Labels<'_>) -> Series {
 /// Names a counter by the Prometheus convention: the unit comes last, before `total`.
 fn counter_name(prefix: &str, field: &str) -> String {
     match field.split_once("bytes_") {
-        Some((of, done)) => format!("{prefix}_{of}{done}_bytes_total"),
+        Some((before, after)) => format!("{prefix}_{before}{after}_bytes_total"),
         None => format!("{prefix}_{field}_total"),
     }
 }
 
-fn describe_counter(name: &str, about: &'static str) {
+fn describe_counter(name: &str, description: &'static str) {
     let unit = if name.ends_with("_bytes_total") {
         Unit::Bytes
     } else {
         Unit::Count
     };
     with_recorder(|recorder| {
-        recorder.describe_counter(name.to_owned().into(), Some(unit), about.trim().into());
+        recorder.describe_counter(
+            name.to_owned().into(),
+            Some(unit),
+            description.trim().into(),
+        );
     });
 }
 
-fn describe_gauge(name: &'static str, unit: Unit, about: &'static str) {
-    with_recorder(|recorder| recorder.describe_gauge(name.into(), Some(unit), about.into()));
+fn describe_gauge(name: &'static str, unit: Unit, description: &'static str) {
+    with_recorder(|recorder| recorder.describe_gauge(name.into(), Some(unit), description.into()));
 }
 
 fn unix_seconds(time: SystemTime) -> usize {
     time.duration_since(UNIX_EPOCH)
         .ok()
-        .and_then(|since| since.as_secs().try_into().ok())
+        .and_then(|since_epoch| since_epoch.as_secs().try_into().ok())
         .unwrap_or(0)
 }

@@ -76,12 +76,12 @@ fn numbered() -> (Stats, Levels) {
         subscriber_panics: next().into(),
         handler_panics: next().into(),
     };
-    let held = usize::try_from(stats.gossip.counters.records_held).unwrap();
-    let levels = Levels {
+    let record_count = usize::try_from(stats.gossip.counters.records_held).unwrap();
+    let gauges = Levels {
         sizes: vec![(
             StateType::HEALTH,
             TypeSize {
-                records: held,
+                records: record_count,
                 tombstones: next() as usize,
                 bytes: next() as usize,
             },
@@ -96,19 +96,23 @@ fn numbered() -> (Stats, Levels) {
         connections: next() as usize,
         is_isolated: true,
     };
-    (stats, levels)
+    (stats, gauges)
 }
 
 /// Collects every number outside the configuration, by its JSON path.
-fn numbers(value: &Value, path: &str, found: &mut BTreeMap<String, u64>) {
+fn numbers(value: &Value, path: &str, numbers_by_path: &mut BTreeMap<String, u64>) {
     match value {
-        Value::Number(number) => drop(found.insert(path.to_owned(), number.as_u64().unwrap())),
+        Value::Number(number) => {
+            drop(numbers_by_path.insert(path.to_owned(), number.as_u64().unwrap()))
+        }
         Value::Object(fields) => {
             for (name, value) in fields.iter().filter(|(name, _)| *name != "config") {
-                numbers(value, &format!("{path}.{name}"), found);
+                numbers(value, &format!("{path}.{name}"), numbers_by_path);
             }
         }
-        Value::Array(items) => items.iter().for_each(|item| numbers(item, path, found)),
+        Value::Array(items) => items
+            .iter()
+            .for_each(|item| numbers(item, path, numbers_by_path)),
         _ => {}
     }
 }
@@ -119,35 +123,36 @@ fn numbers(value: &Value, path: &str, found: &mut BTreeMap<String, u64>) {
     reason = "whole numbers, and small ones"
 )]
 fn reported(snapshotter: &Snapshotter) -> BTreeMap<String, u64> {
-    let values = snapshotter
-        .snapshot()
-        .into_vec()
-        .into_iter()
-        .map(|(key, _, about, value)| {
-            assert!(about.is_some(), "{key:?} is not described");
-            let labels: Vec<_> = key
-                .key()
-                .labels()
-                .map(|label| format!("{}={}", label.key(), label.value()))
-                .collect();
-            let value = match value {
-                DebugValue::Counter(count) => count,
-                DebugValue::Gauge(level) => level.into_inner() as u64,
-                DebugValue::Histogram(_) => 0,
-            };
-            (
-                format!("{}{{{}}}", key.key().name(), labels.join(",")),
-                value,
-            )
-        });
+    let values =
+        snapshotter
+            .snapshot()
+            .into_vec()
+            .into_iter()
+            .map(|(key, _, description, value)| {
+                assert!(description.is_some(), "{key:?} is not described");
+                let labels: Vec<_> = key
+                    .key()
+                    .labels()
+                    .map(|label| format!("{}={}", label.key(), label.value()))
+                    .collect();
+                let value = match value {
+                    DebugValue::Counter(count) => count,
+                    DebugValue::Gauge(level) => level.into_inner() as u64,
+                    DebugValue::Histogram(_) => 0,
+                };
+                (
+                    format!("{}{{{}}}", key.key().name(), labels.join(",")),
+                    value,
+                )
+            });
     values.collect()
 }
 
 #[test]
 fn every_number_of_stats_is_reported() {
-    let (recorder, mut report) = (DebuggingRecorder::new(), Reporter::default());
-    let (stats, levels) = numbered();
-    metrics::with_local_recorder(&recorder, || report.update(&stats, &levels));
+    let (recorder, mut reporter) = (DebuggingRecorder::new(), Reporter::default());
+    let (stats, gauges) = numbered();
+    metrics::with_local_recorder(&recorder, || reporter.update(&stats, &gauges));
     let reported: BTreeSet<_> = reported(&recorder.snapshotter()).into_values().collect();
     let mut expected = BTreeMap::new();
     numbers(&serde_json::to_value(&stats).unwrap(), "", &mut expected);
@@ -158,14 +163,14 @@ fn every_number_of_stats_is_reported() {
         .filter(|(_, number)| !reported.contains(*number))
         .collect();
     assert!(missing.is_empty(), "{missing:?}");
-    let queue = &levels.queues[0];
-    let (_, size) = levels.sizes[0];
-    let of_store = [size.tombstones, size.bytes, levels.unreadable[0].1];
+    let queue = &gauges.queues[0];
+    let (_, size) = gauges.sizes[0];
+    let of_store = [size.tombstones, size.bytes, gauges.unreadable[0].1];
     for level in [
-        levels.unspread_bytes,
+        gauges.unspread_bytes,
         queue.length,
         queue.longest,
-        levels.connections,
+        gauges.connections,
     ]
     .into_iter()
     .chain(of_store)
@@ -176,11 +181,11 @@ fn every_number_of_stats_is_reported() {
 
 #[test]
 fn counters_report_increments_across_a_restart() {
-    let (recorder, mut report) = (DebuggingRecorder::new(), Reporter::default());
-    let (mut stats, levels) = numbered();
+    let (recorder, mut reporter) = (DebuggingRecorder::new(), Reporter::default());
+    let (mut stats, gauges) = numbered();
     let mut counted = |probes| {
         stats.gossip.counters.probes = probes;
-        metrics::with_local_recorder(&recorder, || report.update(&stats, &levels));
+        metrics::with_local_recorder(&recorder, || reporter.update(&stats, &gauges));
         reported(&recorder.snapshotter())["phalanx_probes_total{node_id=a}"] // a snapshot resets it
     };
     assert_eq!(counted(5), 5);
@@ -192,16 +197,16 @@ fn counters_report_increments_across_a_restart() {
 
 #[test]
 fn stale_gauges_fall_to_zero_and_label_values_are_bounded() {
-    let (recorder, mut report) = (
+    let (recorder, mut reporter) = (
         PrometheusBuilder::new().build_recorder(),
         Reporter::default(),
     );
-    let (mut stats, levels) = numbered();
+    let (mut stats, gauges) = numbered();
     let zone = stats.membership.zones["fra"];
     for round in 0..100 {
         stats.membership.zones =
             BTreeMap::from([(format!("z{round}"), zone), (format!("y{round}"), zone)]);
-        metrics::with_local_recorder(&recorder, || report.update(&stats, &levels));
+        metrics::with_local_recorder(&recorder, || reporter.update(&stats, &gauges));
     }
     let page = recorder.handle().render();
     let alive = page
@@ -222,13 +227,13 @@ struct Lister(Mutex<BTreeMap<String, Listed>>);
 type Listed = (&'static str, String, BTreeSet<String>);
 
 impl Lister {
-    fn describe(&self, key: &KeyName, kind: &'static str, about: &SharedString) {
+    fn describe(&self, key: &KeyName, kind: &'static str, description: &SharedString) {
         self.0
             .lock()
             .unwrap()
             .entry(key.as_str().into())
             .or_default()
-            .1 = about.to_string();
+            .1 = description.to_string();
         self.0
             .lock()
             .unwrap()
@@ -253,16 +258,16 @@ impl Lister {
 }
 
 impl Recorder for Lister {
-    fn describe_counter(&self, key: KeyName, _: Option<Unit>, about: SharedString) {
-        self.describe(&key, "Counters", &about);
+    fn describe_counter(&self, key: KeyName, _: Option<Unit>, description: SharedString) {
+        self.describe(&key, "Counters", &description);
     }
 
-    fn describe_gauge(&self, key: KeyName, _: Option<Unit>, about: SharedString) {
-        self.describe(&key, "Gauges", &about);
+    fn describe_gauge(&self, key: KeyName, _: Option<Unit>, description: SharedString) {
+        self.describe(&key, "Gauges", &description);
     }
 
-    fn describe_histogram(&self, key: KeyName, _: Option<Unit>, about: SharedString) {
-        self.describe(&key, "Histograms", &about);
+    fn describe_histogram(&self, key: KeyName, _: Option<Unit>, description: SharedString) {
+        self.describe(&key, "Histograms", &description);
     }
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
@@ -308,24 +313,24 @@ const STABLE_COUNTERS: [&str; 18] = [
 fn table() -> String {
     let recorder = Lister::default();
     metrics::with_local_recorder(&recorder, || {
-        let (stats, levels) = numbered();
-        Reporter::default().update(&stats, &levels);
+        let (stats, gauges) = numbered();
+        Reporter::default().update(&stats, &gauges);
         let node_id = &stats.membership.node_id;
         let meter = Meter::new(node_id);
         meter.handshake(true, "admitted", Duration::ZERO);
         meter.applied("message", Duration::ZERO);
         applied(node_id, &StateType::HEALTH, Duration::ZERO);
     });
-    let listed = recorder.0.into_inner().unwrap();
+    let descriptions = recorder.0.into_inner().unwrap();
     for name in STABLE_COUNTERS {
-        assert!(listed.contains_key(name), "{name} is promised");
+        assert!(descriptions.contains_key(name), "{name} is promised");
     }
     let mut table = String::new();
     for section in ["Gauges", "Histograms", "Counters"] {
         writeln!(table, "\n## {section}\n\n| name | meaning |\n|---|---|").unwrap();
-        for (name, (kind, about, labels)) in &listed {
+        for (name, (kind, description, labels)) in &descriptions {
             assert!(
-                !kind.is_empty() && !about.is_empty(),
+                !kind.is_empty() && !description.is_empty(),
                 "{name} is not described"
             );
             let is_stable = *kind != "Counters" || STABLE_COUNTERS.contains(&name.as_str());
@@ -340,8 +345,8 @@ fn table() -> String {
                 } else {
                     format!("{{{labels}}}")
                 };
-                let about = about.trim_end_matches('.').replace('|', "\\|");
-                writeln!(table, "| `{name}{labels}` | {about} |").unwrap();
+                let description = description.trim_end_matches('.').replace('|', "\\|");
+                writeln!(table, "| `{name}{labels}` | {description} |").unwrap();
             }
         }
     }
@@ -350,14 +355,14 @@ fn table() -> String {
 
 #[test]
 fn the_table_of_the_documentation_is_complete() {
-    let begin = "<!-- generated by src/metrics/tests.rs -->\n";
+    let marker = "<!-- generated by src/metrics/tests.rs -->\n";
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/metrics.md");
     let page = fs::read_to_string(&path).unwrap();
     let (head, _) = page
-        .split_once(begin)
+        .split_once(marker)
         .expect("the page marks where its tables begin");
-    let expected = format!("{head}{begin}{}", table());
-    if std::env::var_os("METRICS_TABLE").is_some_and(|what| what == "write") {
+    let expected = format!("{head}{marker}{}", table());
+    if std::env::var_os("METRICS_TABLE").is_some_and(|mode| mode == "write") {
         fs::write(&path, &expected).unwrap();
     } else {
         assert!(

@@ -164,8 +164,8 @@ impl BuiltIn {
 mod tests {
     use super::*;
 
-    fn yes_or_no(fact: bool) -> &'static str {
-        if fact { "yes" } else { "no" }
+    fn yes_or_no(condition: bool) -> &'static str {
+        if condition { "yes" } else { "no" }
     }
 
     fn in_words(writer: Writer) -> String {
@@ -183,19 +183,19 @@ mod tests {
         }
     }
 
-    fn in_the_manual(of: BuiltIn) -> String {
+    fn in_the_manual(built_in: BuiltIn) -> String {
         let cells = [
-            format!("`{}`", of.name()),
-            if of.is_per_node() {
+            format!("`{}`", built_in.name()),
+            if built_in.is_per_node() {
                 "per-node"
             } else {
                 "shared"
             }
             .into(),
-            in_words(of.writer()),
-            yes_or_no(of.is_signed()).into(),
-            format!("{:?}", of.priority()).to_lowercase(),
-            yes_or_no(of.is_internal()).into(),
+            in_words(built_in.writer()),
+            yes_or_no(built_in.is_signed()).into(),
+            format!("{:?}", built_in.priority()).to_lowercase(),
+            yes_or_no(built_in.is_internal()).into(),
         ];
         format!("| {} |", cells.join(" | "))
     }
@@ -216,8 +216,11 @@ mod tests {
 
     #[test]
     fn a_guarded_type_is_shared_and_signed() {
-        for of in BuiltIn::ALL.iter().filter(|of| of.is_guarded()) {
-            assert!(of.is_signed() && !of.is_per_node(), "{of:?}");
+        for built_in in BuiltIn::ALL.iter().filter(|built_in| built_in.is_guarded()) {
+            assert!(
+                built_in.is_signed() && !built_in.is_per_node(),
+                "{built_in:?}"
+            );
         }
     }
 }

@@ -12,8 +12,8 @@ const NAME_LEN: usize = 32;
 /// How long a target's name may be, so that its orders' keys can be written.
 pub(crate) const TARGET_LEN_MAX: usize = limits::KEY_LEN_MAX - NAME_LEN - 1;
 
-pub(crate) fn name_of(chance: (u64, u64)) -> String {
-    format!("{:016x}{:016x}", chance.0, chance.1)
+pub(crate) fn name_of(random_bits: (u64, u64)) -> String {
+    format!("{:016x}{:016x}", random_bits.0, random_bits.1)
 }
 
 pub(crate) fn key_of(target: &str, name: &str) -> String {

@@ -551,8 +551,8 @@ impl DirectFault {
     }
 }
 
-const fn arrived(may: bool) -> &'static str {
-    if may {
+const fn arrived(may_have_arrived: bool) -> &'static str {
+    if may_have_arrived {
         "may have arrived, and be handled"
     } else {
         "has not arrived"
@@ -560,13 +560,13 @@ const fn arrived(may: bool) -> &'static str {
 }
 
 /// Formats a count of faults, then one per line.
-fn listed(faults: &[ConfigFault]) -> String {
+fn listed(errors: &[ConfigFault]) -> String {
     let count = format!(
         "{} fault{}:",
-        faults.len(),
-        if faults.len() == 1 { "" } else { "s" }
+        errors.len(),
+        if errors.len() == 1 { "" } else { "s" }
     );
-    faults
+    errors
         .iter()
         .fold(count, |text, fault| text + "\n  " + &fault.to_string())
 }
@@ -574,13 +574,13 @@ fn listed(faults: &[ConfigFault]) -> String {
 /// Formats a count of changes that need a restart, then one per line.
 fn kept(changes: &[ConfigChange]) -> String {
     let plural = if changes.len() == 1 { "" } else { "s" };
-    let count = format!(
+    let heading = format!(
         "{} setting{plural} cannot change while the node runs:",
         changes.len()
     );
     changes
         .iter()
-        .fold(count, |text, change| text + "\n  " + &change.to_string())
+        .fold(heading, |text, change| text + "\n  " + &change.to_string())
 }
 
 /// An applied or requested change of a setting.
@@ -659,11 +659,11 @@ impl ConfigFault {
     pub(crate) fn new(
         key: impl Into<String>,
         value: impl std::fmt::Display,
-        fault: impl Into<String>,
+        reason: impl Into<String>,
         remedy: impl Into<String>,
     ) -> Self {
         let [key, value, fault, remedy] =
-            [key.into(), value.to_string(), fault.into(), remedy.into()].map(shown::whole);
+            [key.into(), value.to_string(), reason.into(), remedy.into()].map(shown::whole);
         Self {
             key,
             value,

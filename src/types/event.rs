@@ -269,10 +269,10 @@ impl fmt::Display for ClusterEvent {
             EventData::None => Ok(()),
             EventData::Member { cause, info } => write!(f, " at {}: {cause}", info.address),
             EventData::State { record, removed } => {
-                let what = if *removed { " removed" } else { "" };
+                let suffix = if *removed { " removed" } else { "" };
                 write!(
                     f,
-                    " {}/{:?} version {}{what}",
+                    " {}/{:?} version {}{suffix}",
                     record.state_type, record.key, record.version
                 )
             }

@@ -164,11 +164,11 @@ impl Grants {
     }
 }
 
-fn invalid(word: &str, fault: &str, remedy: &str) -> Error {
+fn invalid(word: &str, reason: &str, remedy: &str) -> Error {
     let what = format!("grant {}", shown::quoted(word));
     Error::Identity {
         what,
-        fault: fault.into(),
+        fault: reason.into(),
         remedy: remedy.into(),
         source: None,
     }
@@ -176,9 +176,9 @@ fn invalid(word: &str, fault: &str, remedy: &str) -> Error {
 
 /// Collects the union.
 impl FromIterator<Self> for Grants {
-    fn from_iter<I: IntoIterator<Item = Self>>(all: I) -> Self {
+    fn from_iter<I: IntoIterator<Item = Self>>(iter: I) -> Self {
         let mut types = BTreeSet::new();
-        for grants in all {
+        for grants in iter {
             if grants.is_operator {
                 return grants;
             }

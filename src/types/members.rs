@@ -97,11 +97,11 @@ impl Membership {
     /// Returns the member with this id, if it is alive or suspect.
     #[must_use]
     pub fn get(&self, node: &NodeId) -> Option<&LiveMember> {
-        let place = self
+        let index = self
             .members
             .binary_search_by(|member| member.node_id.cmp(node))
             .ok()?;
-        Some(&self.members[place])
+        Some(&self.members[index])
     }
 
     /// Returns the number of members.
@@ -170,7 +170,7 @@ impl Membership {
         let can_work = |member: &LiveMember| !member.is_in_lost_zone && is_eligible(member);
         match &self.jobs {
             JobShare::Nothing => false,
-            JobShare::OwnedBy(me) => self.owner_where(job, can_work) == Some(me),
+            JobShare::OwnedBy(local_id) => self.owner_where(job, can_work) == Some(local_id),
             JobShare::All => true,
         }
     }

@@ -47,9 +47,9 @@ impl NodeId {
         let id = id.into();
         match fault_in(&id) {
             None => Ok(Self::of_checked(id.into())),
-            Some(fault) => Err(Error::InvalidNodeId {
+            Some(reason) => Err(Error::InvalidNodeId {
                 id: shown::beginning(&id, NODE_ID_LEN_MAX + 1),
-                fault,
+                fault: reason,
             }),
         }
     }
@@ -72,11 +72,11 @@ impl NodeId {
     }
 
     fn of_checked(text: Arc<str>) -> Self {
-        let mut head = [0; HEAD_LEN];
+        let mut prefix = [0; HEAD_LEN];
         let len = text.len().min(HEAD_LEN);
-        head[..len].copy_from_slice(&text.as_bytes()[..len]);
+        prefix[..len].copy_from_slice(&text.as_bytes()[..len]);
         Self {
-            head: u64::from_be_bytes(head),
+            head: u64::from_be_bytes(prefix),
             text,
         }
     }
@@ -336,8 +336,8 @@ impl NodeInfo {
 pub(crate) fn days_left(end: SystemTime, now: SystemTime) -> i64 {
     let days = |span: Duration| i64::try_from(span.as_secs() / 86_400).unwrap_or(i64::MAX - 1);
     match end.duration_since(now) {
-        Ok(left) => days(left),
-        Err(since) => -1 - days(since.duration()),
+        Ok(remaining) => days(remaining),
+        Err(overdue) => -1 - days(overdue.duration()),
     }
 }
 
@@ -387,7 +387,7 @@ mod tests {
         for good in ["a", "lb-1.fra", "A_b-9", "...", &"x".repeat(128)] {
             assert_eq!(NodeId::new(good).unwrap().as_str(), good);
         }
-        for (bad, says) in [
+        for (bad, expected) in [
             ("", "empty"),
             (".", "relative path"),
             ("..", "relative path"),
@@ -396,7 +396,7 @@ mod tests {
             ("a/b", "'/'"),
         ] {
             let error = NodeId::new(bad).unwrap_err().to_string();
-            assert!(error.contains(says), "{bad:?}: {error}");
+            assert!(error.contains(expected), "{bad:?}: {error}");
         }
         assert!(
             NodeId::new("x".repeat(129))

@@ -114,33 +114,36 @@ pub struct ReviewedOrder {
 
 impl RolesStatus {
     /// Finds the obstacles in the members' roles, as the node `me` sees them.
-    pub(crate) fn find_obstacles(&mut self, me: &NodeId, is_synced: bool) {
-        let own_types = self.members.get(me).map(|own| &own.guard_types);
-        let is_on = |member: &MemberRole| member.roles > Some(Roles::Off);
-        let mut found = Vec::new();
+    pub(crate) fn find_obstacles(&mut self, local_id: &NodeId, is_synced: bool) {
+        let local_types = self.members.get(local_id).map(|local| &local.guard_types);
+        let has_roles_on = |member: &MemberRole| member.roles > Some(Roles::Off);
+        let mut blockers = Vec::new();
         if !is_synced {
-            found.push("this node is not synced, so it may not know all members and orders".into());
+            blockers
+                .push("this node is not synced, so it may not know all members and orders".into());
         }
         if !self
             .members
             .values()
             .any(|member| member.is_live && member.grants.is_operator())
         {
-            found.push(
+            blockers.push(
                 "no operator is alive; start an agent whose certificate has that grant".into(),
             );
         }
         let by_member = [
             (
-                self.ids_where(|member| member.is_live && !is_on(member)),
+                self.ids_where(|member| member.is_live && !has_roles_on(member)),
                 "roles are off, or the version is older; upgrade, and restart with roles = \"report\"",
             ),
             (
-                self.ids_where(|member| !member.is_live && !is_on(member)),
+                self.ids_where(|member| !member.is_live && !has_roles_on(member)),
                 "dead, and may return with roles off; restart with roles = \"report\", or forget the node",
             ),
             (
-                self.ids_where(|member| is_on(member) && Some(&member.guard_types) != own_types),
+                self.ids_where(|member| {
+                    has_roles_on(member) && Some(&member.guard_types) != local_types
+                }),
                 "guard-types differs from this node's; use the same list on all nodes",
             ),
             (
@@ -148,12 +151,12 @@ impl RolesStatus {
                 "some orders lack an operator's valid signature; wait until an operator has adopted them",
             ),
         ];
-        for (ids, obstacle) in by_member {
+        for (ids, blocker) in by_member {
             if !ids.is_empty() {
-                found.push(format!("{ids}: {obstacle}"));
+                blockers.push(format!("{ids}: {blocker}"));
             }
         }
-        self.obstacles = found;
+        self.obstacles = blockers;
     }
 
     /// The ids of the members that meet a condition, separated by commas.

@@ -340,13 +340,13 @@ impl Value {
 
     /// The contents, if the value is a MessagePack `bin`.
     fn byte_string(&self) -> Option<Bytes> {
-        let head = match self.0.first()? {
+        let header_len = match self.0.first()? {
             0xc4 => 2,
             0xc5 => 3,
             0xc6 => 5,
             _ => return None,
         };
-        Some(self.0.slice(head..))
+        Some(self.0.slice(header_len..))
     }
 
     /// Wraps bytes that must be one whole MessagePack value.
@@ -413,7 +413,7 @@ impl Value {
             return Self(Bytes::copy_from_slice(bytes)).decode();
         }
         let decoded = Self::readable(bytes)
-            .or_else(|readable| rmp_serde::from_slice(bytes).map_err(|_| readable));
+            .or_else(|first_error| rmp_serde::from_slice(bytes).map_err(|_| first_error));
         decoded.map_err(|source| Error::Decode {
             source: source.into(),
         })

@@ -93,13 +93,13 @@ impl Replica {
         if self.take_turn(driver, &mut progress) {
             return Some(Moment::ZERO);
         }
-        let Some((number, Some(end))) = progress.earlier_run else {
+        let Some((sequence, Some(end))) = progress.earlier_run else {
             return own_work;
         };
         if self.link.now() < end {
             return Some(own_work.map_or(end, |due| due.min(end)));
         }
-        progress.earlier_run = Some((number, None));
+        progress.earlier_run = Some((sequence, None));
         if driver.run_id().is_some() {
             self.end_earlier_run(&mut progress);
         }
@@ -117,13 +117,13 @@ impl Replica {
                 continue;
             }
 
-            let Some((number, input)) = self.queue.pop() else {
+            let Some((sequence, input)) = self.queue.pop() else {
                 return false;
             };
             if !matches!(input, MapInput::Changes(_)) {
                 budget -= 1;
             }
-            self.take_input(driver, progress, number, input);
+            self.take_input(driver, progress, sequence, input);
         }
         true
     }
@@ -132,13 +132,13 @@ impl Replica {
         &self,
         driver: &Driver,
         progress: &mut QueueProgress,
-        number: u64,
+        sequence: u64,
         input: MapInput,
     ) {
         match input {
             MapInput::Changes(queued) => {
                 progress.unfinished = Some(PartialBatch {
-                    number,
+                    number: sequence,
                     queued,
                     applied: 0,
                 });
@@ -155,14 +155,16 @@ impl Replica {
                 }
                 self.end_read(progress);
             }
-            MapInput::NewStore if self.of.is_per_node() => self.entries.drop_rows_below(number),
+            MapInput::NewStore if self.of.is_per_node() => self.entries.drop_rows_below(sequence),
             MapInput::NewStore => {
-                progress.earlier_run = Some((number, Some(self.link.now() + PATIENCE)));
+                progress.earlier_run = Some((sequence, Some(self.link.now() + PATIENCE)));
             }
             MapInput::Synced => self.end_earlier_run(progress),
             MapInput::Members => self.entries.follow_members(),
-            MapInput::Mark(mark) if progress.has_lagged => progress.later_marks.push(mark),
-            MapInput::Mark(mark) if progress.reading_since.is_some() => progress.marks.push(mark),
+            MapInput::Mark(barrier) if progress.has_lagged => progress.later_marks.push(barrier),
+            MapInput::Mark(barrier) if progress.reading_since.is_some() => {
+                progress.marks.push(barrier)
+            }
             MapInput::Mark(_) => {}
         }
         if progress.has_lagged && progress.reading_since.is_none() {
@@ -173,8 +175,8 @@ impl Replica {
         }
     }
 
-    fn read_page(&self, driver: &Driver, progress: &mut QueueProgress, first: u32) {
-        let has_store = self.queue.read_page(driver, first);
+    fn read_page(&self, driver: &Driver, progress: &mut QueueProgress, start: u32) {
+        let has_store = self.queue.read_page(driver, start);
         if !has_store {
             self.end_read(progress);
         }
@@ -207,24 +209,24 @@ impl Replica {
             .map(|index| self.decode(&batch, index))
             .collect();
         let count = changes.len();
-        let unreadable = changes
+        let unreadable_key = changes
             .iter()
             .find(|change| change.row.is_unreadable())
             .map(|change| change.key);
 
         let mut replaced = Vec::new();
-        let mut own = lock(&self.own);
+        let mut local_writes = lock(&self.own);
         for change in changes {
             replaced.extend(self.entries.apply(change));
         }
         if end == len {
             self.queue.note_applied();
-            self.drop_empty_rows(&mut own, batch.number);
+            self.drop_empty_rows(&mut local_writes, batch.number);
         }
-        drop(own);
+        drop(local_writes);
         discard(replaced);
 
-        if let Some(key) = unreadable {
+        if let Some(key) = unreadable_key {
             self.warn_unreadable(progress, key);
         }
         if end < len {

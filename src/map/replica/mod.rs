@@ -50,13 +50,13 @@ impl Replica {
     pub(super) fn new(
         driver: &Driver,
         link: Arc<FeedLink>,
-        of: StateType,
+        state_type: StateType,
         entries: Arc<dyn TypedEntries>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this: &Weak<Self>| Self {
             link,
-            queue: driver.map_queues().add(of.clone(), this.clone()),
-            of,
+            queue: driver.map_queues().add(state_type.clone(), this.clone()),
+            of: state_type,
             me: driver.node_id(),
             entries,
             hasher: RandomState::new(),
@@ -106,7 +106,7 @@ impl Replica {
 }
 
 /// Refuses a name whose records in the store are all of the other kind.
-pub(super) fn check_kind(core: &Core, of: &StateType) -> Result<(), Error> {
-    core.other_kind(of)
+pub(super) fn check_kind(core: &Core, state_type: &StateType) -> Result<(), Error> {
+    core.other_kind(state_type)
         .map_or(Ok(()), |other| Err(other.missed()))
 }

@@ -55,9 +55,9 @@ impl Replica {
         limits::check_key(key)?;
         let entry = self.entries.decode(value.as_bytes())?;
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
-        let mut own = lock(&self.own);
+        let mut local_writes = lock(&self.own);
         let mut lease = None;
-        let (write, number) = if driver.is_enabled() {
+        let (write, sequence) = if driver.is_enabled() {
             lease = (self.of.is_per_node() && options.ttl.is_none()).then(|| lease_of(&driver));
             self.store(
                 &driver,
@@ -75,11 +75,11 @@ impl Replica {
                     epoch: LOCAL_EPOCH,
                     version: 0,
                 },
-                self.write_locally(&mut own, key, options.ttl),
+                self.write_locally(&mut local_writes, key, options.ttl),
             )
         };
         let row = MapRow {
-            number,
+            number: sequence,
             hash: Some(self.hash_of(write.version, write.value.as_bytes())),
             value: Some(entry),
             expiry: options.ttl.map_or(Expiry::NEVER, |ttl| {
@@ -93,16 +93,17 @@ impl Replica {
             source: RowSource::Program,
             row,
         });
-        own.renewals.clear(key);
+        local_writes.renewals.clear(key);
         if let Some(lease) = lease {
             let is_first =
-                own.renewals
+                local_writes
+                    .renewals
                     .set(key, self.link.now() + lease / RENEWALS_PER_LEASE, write);
             if is_first {
                 self.link.wake();
             }
         }
-        drop(own);
+        drop(local_writes);
         drop(replaced);
         Ok(())
     }
@@ -110,22 +111,22 @@ impl Replica {
     pub(in crate::map) fn remove(&self, key: &str) -> Result<(), Error> {
         limits::check_key(key)?;
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
-        let mut own = lock(&self.own);
-        let number = if driver.is_enabled() {
+        let mut local_writes = lock(&self.own);
+        let sequence = if driver.is_enabled() {
             let erased = driver.command(|core, now| {
                 check_kind(core, &self.of)?;
-                let (erased, number) = self.queue.without_echo(|| core.erase(&self.of, key, now));
-                erased.map(|()| number)
+                let (erased, sequence) = self.queue.without_echo(|| core.erase(&self.of, key, now));
+                erased.map(|()| sequence)
             });
             erased.ok_or(Error::NotRunning)??
         } else {
-            self.write_locally(&mut own, key, None)
+            self.write_locally(&mut local_writes, key, None)
         };
-        own.renewals.clear(key);
-        let replaced = self.clear_row(key, number, RowSource::Program);
-        own.empty_rows.push_back((number, key.into()));
-        self.drop_empty_rows(&mut own, 0);
-        drop(own);
+        local_writes.renewals.clear(key);
+        let replaced = self.clear_row(key, sequence, RowSource::Program);
+        local_writes.empty_rows.push_back((sequence, key.into()));
+        self.drop_empty_rows(&mut local_writes, 0);
+        drop(local_writes);
         drop(replaced);
         Ok(())
     }
@@ -158,7 +159,7 @@ impl Replica {
             self.touch_locally(key, ttl);
             return Ok(());
         }
-        let touched = driver.command(|core, now| {
+        let result = driver.command(|core, now| {
             let Some(write) = core.as_store().prolongation(&self.of, key, ttl, now) else {
                 return Ok(());
             };
@@ -174,14 +175,14 @@ impl Replica {
             )
             .map(drop)
         });
-        touched.ok_or(Error::NotRunning)?
+        result.ok_or(Error::NotRunning)?
     }
 
     /// Waits until the other nodes have the last write to a key.
     pub(in crate::map) async fn confirm(
         &self,
         key: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Spread, Error> {
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
         if !driver.is_enabled() {
@@ -191,7 +192,7 @@ impl Replica {
             });
         }
 
-        let confirmation = driver.confirm(&self.of, key, limit)?;
+        let confirmation = driver.confirm(&self.of, key, timeout)?;
         confirmation.holders_of_last_write().await.map(Spread::from)
     }
 
@@ -203,9 +204,9 @@ impl Replica {
         value: Value,
         options: Options,
     ) -> Result<(OwnWrite, u64), Error> {
-        let written = driver.command(|core, now| {
+        let result = driver.command(|core, now| {
             check_kind(core, &self.of)?;
-            let (record, number) = self
+            let (record, sequence) = self
                 .queue
                 .without_echo(|| core.broadcast(&self.of, key, value, options, now));
             let SyncableState { value, version, .. } = record?;
@@ -215,47 +216,48 @@ impl Replica {
                     epoch: core.as_store().epoch(),
                     version,
                 },
-                number,
+                sequence,
             ))
         });
-        written.ok_or(Error::NotRunning)?
+        result.ok_or(Error::NotRunning)?
     }
 
-    fn clear_row(&self, key: &str, number: u64, source: RowSource) -> Option<AnyEntry> {
+    fn clear_row(&self, key: &str, sequence: u64, source: RowSource) -> Option<AnyEntry> {
         self.entries.apply(RowChange {
             key,
             node: &self.me,
             epoch: 0,
             source,
-            row: MapRow::empty(number),
+            row: MapRow::empty(sequence),
         })
     }
 
     /// Drops the rows of removals that the queue has passed, given the number of the batch that was
     /// just applied.
-    pub(super) fn drop_empty_rows(&self, own: &mut OwnWrites, applied: u64) {
-        let passed = if self.queue.has_unapplied() {
-            applied
+    pub(super) fn drop_empty_rows(&self, local_writes: &mut OwnWrites, applied_sequence: u64) {
+        let queue_position = if self.queue.has_unapplied() {
+            applied_sequence
         } else {
             u64::MAX
         };
-        let count = own
+        let count = local_writes
             .empty_rows
-            .partition_point(|(number, _)| *number < passed);
-        for (number, key) in own.empty_rows.drain(..count) {
-            self.clear_row(&key, number, RowSource::Queue);
+            .partition_point(|(sequence, _)| *sequence < queue_position);
+        for (sequence, key) in local_writes.empty_rows.drain(..count) {
+            self.clear_row(&key, sequence, RowSource::Queue);
         }
     }
 
     /// Expires local entries, and renews some leases. Returns the time at which more is due.
     pub(super) fn tend_own_entries(&self, driver: &Driver) -> Option<Moment> {
         self.expire_local();
-        let mut own = lock(&self.own);
-        self.renew_leases(driver, &mut own.renewals);
-        own.expiries
+        let mut local_writes = lock(&self.own);
+        self.renew_leases(driver, &mut local_writes.renewals);
+        local_writes
+            .expiries
             .next()
             .into_iter()
-            .chain(own.renewals.next())
+            .chain(local_writes.renewals.next())
             .min()
     }
 
@@ -273,7 +275,7 @@ impl Replica {
             urgent: false,
         };
         driver.command(|core, now| {
-            for (key, mut own) in due {
+            for (key, mut local_writes) in due {
                 // An expiry keeps the version. Any other write or removal ends the lease, and so
                 // does a restart.
                 let store = core.as_store();
@@ -282,17 +284,18 @@ impl Replica {
                 if !is_of_this_run
                     || store
                         .last_write(&self.of, &key)
-                        .is_none_or(|last| last.version != own.version)
+                        .is_none_or(|last| last.version != local_writes.version)
                 {
                     continue;
                 }
                 let mut pause = RETRY;
-                if let Ok(record) = core.broadcast(&self.of, &key, own.value.clone(), options, now)
+                if let Ok(record) =
+                    core.broadcast(&self.of, &key, local_writes.value.clone(), options, now)
                 {
-                    own.version = record.version;
+                    local_writes.version = record.version;
                     pause = lease / RENEWALS_PER_LEASE;
                 }
-                renewals.set(&key, moment + pause, own);
+                renewals.set(&key, moment + pause, local_writes);
             }
         });
     }
@@ -314,52 +317,55 @@ impl Replica {
     fn expire_due(&self) {
         let now = self.link.now();
         let mut expired = Vec::new();
-        let mut own = lock(&self.own);
-        while let Some((key, number)) = own.expiries.pop_due(now) {
+        let mut local_writes = lock(&self.own);
+        while let Some((key, sequence)) = local_writes.expiries.pop_due(now) {
             // The node may have joined a cluster since. A record from there has a higher number,
             // and stays.
-            expired.extend(self.clear_row(&key, number, RowSource::Queue));
+            expired.extend(self.clear_row(&key, sequence, RowSource::Queue));
         }
-        self.publish_next_expiry(&own);
-        drop(own);
+        self.publish_next_expiry(&local_writes);
+        drop(local_writes);
         discard(expired);
     }
 
     /// Sets the expiry of a local write, and returns the number of that write.
-    fn write_locally(&self, own: &mut OwnWrites, key: &str, ttl: Option<Duration>) -> u64 {
-        let number = self.queue.next_number();
-        own.expiries.clear(key);
+    fn write_locally(&self, local_writes: &mut OwnWrites, key: &str, ttl: Option<Duration>) -> u64 {
+        let sequence = self.queue.next_number();
+        local_writes.expiries.clear(key);
         if let Some(ttl) = ttl {
-            let is_first = own
-                .expiries
-                .set(key, self.link.now().saturating_add(ttl), number);
+            let is_first =
+                local_writes
+                    .expiries
+                    .set(key, self.link.now().saturating_add(ttl), sequence);
             if is_first {
                 self.link.wake();
             }
         }
-        self.publish_next_expiry(own);
-        number
+        self.publish_next_expiry(local_writes);
+        sequence
     }
 
     fn touch_locally(&self, key: &str, ttl: Duration) {
         let now = self.link.now();
-        let mut own = lock(&self.own);
-        let left = own
+        let mut local_writes = lock(&self.own);
+        let left = local_writes
             .expiries
             .get(key)
             .map_or(Duration::ZERO, |end| end.saturating_sub(now));
         if !left.is_zero()
             && is_worth_prolonging(left, ttl)
-            && let Some(number) = own.expiries.clear(key)
+            && let Some(sequence) = local_writes.expiries.clear(key)
         {
-            own.expiries.set(key, now.saturating_add(ttl), number);
-            self.publish_next_expiry(&own);
+            local_writes
+                .expiries
+                .set(key, now.saturating_add(ttl), sequence);
+            self.publish_next_expiry(&local_writes);
         }
     }
 
-    fn publish_next_expiry(&self, own: &OwnWrites) {
+    fn publish_next_expiry(&self, local_writes: &OwnWrites) {
         self.next_expiry
-            .store(own.expiries.next().map_or(NEVER, micros), Relaxed);
+            .store(local_writes.expiries.next().map_or(NEVER, micros), Relaxed);
     }
 }
 
@@ -367,6 +373,6 @@ fn lease_of(driver: &Driver) -> Duration {
     driver.dead_node_reclaim().clamp(LEASE_MIN, LEASE_MAX)
 }
 
-fn micros(moment: Moment) -> u64 {
-    u64::try_from(moment.as_micros()).unwrap_or(NEVER)
+fn micros(time: Moment) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(NEVER)
 }

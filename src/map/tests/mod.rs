@@ -84,7 +84,7 @@ async fn maps_and_members_are_read_while_the_core_is_locked() {
 async fn an_entry_with_nothing_to_prolong_is_touched_while_the_core_is_locked() {
     const IDLE: Duration = Duration::from_secs(1_800);
     let nodes = TestCluster::start(2).await.unwrap();
-    let [sessions, remote] = [0, 1].map(|number| nodes[number].map("sessions").unwrap());
+    let [sessions, remote] = [0, 1].map(|index| nodes[index].map("sessions").unwrap());
     let options = WriteOptions::new().with_ttl(IDLE);
     sessions.insert_with("own", &1, options.clone()).unwrap();
     sessions.insert("permanent", &1).unwrap();
@@ -96,8 +96,8 @@ async fn an_entry_with_nothing_to_prolong_is_touched_while_the_core_is_locked() 
         let answer = nodes[0].driver().read_core(|_| {
             scope.spawn(|| {
                 let keys = ["own", "remote", "permanent", "absent"];
-                let found = keys.map(|key| sessions.touch(key, IDLE).unwrap());
-                sender.send(found).unwrap();
+                let is_present = keys.map(|key| sessions.touch(key, IDLE).unwrap());
+                sender.send(is_present).unwrap();
             });
             answers.recv_timeout(Duration::from_secs(60))
         });

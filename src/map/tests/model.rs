@@ -196,29 +196,30 @@ impl Program {
 /// Writes keys that other threads and nodes write too, and one key of its own, which it must read
 /// back.
 fn write_at_random(node: &Cluster, seed: u64) {
-    let mut program = Program::open(node);
+    let mut app = Program::open(node);
     let mut rng = fastrand::Rng::with_seed(seed);
-    let own = format!("own-{seed}");
+    let private_key = format!("own-{seed}");
     for number in 0..400 {
         let key = rng.u32(number / 8..number / 8 + 4).to_string();
         let ttl = Duration::from_millis(rng.u64(..50));
         match rng.u8(..10) {
-            0 => program.prices.insert(&key, &number).unwrap(),
-            1 => program
+            0 => app.prices.insert(&key, &number).unwrap(),
+            1 => app
                 .prices
                 .insert_with(&key, &number, WriteOptions::new().with_ttl(ttl))
                 .unwrap(),
-            2 => program.prices.remove(&key).unwrap(),
-            3 => _ = program.prices.touch(&key, ttl).unwrap(),
+            2 => app.prices.remove(&key).unwrap(),
+            3 => _ = app.prices.touch(&key, ttl).unwrap(),
             4 => _ = node.broadcast("prices", key, "text").unwrap(),
-            5 => program.online.insert(&key, &(0, number)).unwrap(),
-            6 => program.online.remove(&key).unwrap(),
-            7 => program.insert(node, &own, (0, number), None),
-            8 => program.read(10),
+            5 => app.online.insert(&key, &(0, number)).unwrap(),
+            6 => app.online.remove(&key).unwrap(),
+            7 => app.insert(node, &private_key, (0, number), None),
+            8 => app.read(10),
             _ => {
                 // The removal overtakes this in the queue.
-                node.broadcast("prices", own.clone(), &number).unwrap();
-                program.remove(node, &own);
+                node.broadcast("prices", private_key.clone(), &number)
+                    .unwrap();
+                app.remove(node, &private_key);
             }
         }
     }
@@ -226,60 +227,62 @@ fn write_at_random(node: &Cluster, seed: u64) {
 
 async fn run(steps: Vec<(usize, u32, Step)>) {
     let mut nodes = TestCluster::start(NODES).await.unwrap();
-    let mut programs: Vec<_> = nodes.iter().map(Program::open).collect();
+    let mut apps: Vec<_> = nodes.iter().map(Program::open).collect();
     let mut runs: BTreeMap<_, _> = nodes.iter().map(|node| (node.node_id(), 0)).collect();
-    for (number, (at, first, step)) in (1..).zip(steps) {
-        let node = nodes[at].clone();
+    for (step_number, (index, first_key, step)) in (1..).zip(steps) {
+        let node = nodes[index].clone();
         if !node.is_running() {
             assert!(matches!(
-                programs[at].prices.insert("0", &0),
+                apps[index].prices.insert("0", &0),
                 Err(Error::NotRunning)
             ));
-            runs.insert(node.node_id(), number);
-            nodes.restart(at).await.unwrap();
+            runs.insert(node.node_id(), step_number);
+            nodes.restart(index).await.unwrap();
         }
         match step {
             Step::Insert { keys, ttl } => {
-                for key in first..first + keys {
-                    programs[at].insert(
+                for key in first_key..first_key + keys {
+                    apps[index].insert(
                         &node,
                         &key.to_string(),
-                        (runs[&node.node_id()], number),
+                        (runs[&node.node_id()], step_number),
                         ttl,
                     );
                 }
             }
             Step::Remove { keys } => {
-                for key in first..first + keys {
-                    programs[at].remove(&node, &key.to_string());
+                for key in first_key..first_key + keys {
+                    apps[index].remove(&node, &key.to_string());
                 }
             }
             Step::Touch { ttl } => {
-                _ = programs[at]
+                _ = apps[index]
                     .prices
-                    .touch(&first.to_string(), Duration::from_secs(ttl))
+                    .touch(&first_key.to_string(), Duration::from_secs(ttl))
                     .unwrap();
             }
             Step::WriteUnreadable => {
-                _ = node.broadcast("prices", first.to_string(), "text").unwrap();
+                _ = node
+                    .broadcast("prices", first_key.to_string(), "text")
+                    .unwrap();
             }
-            Step::Read { items } => programs[at].read(items),
+            Step::Read { items } => apps[index].read(items),
             Step::Reopen => {
-                drop(programs.remove(at));
-                programs.insert(at, Program::open(&node));
+                drop(apps.remove(index));
+                apps.insert(index, Program::open(&node));
             }
-            Step::CutOff => nodes.partition(&[&[at]]),
+            Step::CutOff => nodes.partition(&[&[index]]),
             Step::Heal => nodes.heal(),
-            Step::Crash => nodes.crash(at),
+            Step::Crash => nodes.crash(index),
             Step::Stop => node.stop().await.unwrap(),
             Step::Wait { millis } => sleep(Duration::from_millis(millis)).await,
         }
     }
     nodes.heal();
-    for at in 0..NODES {
-        if !nodes[at].is_running() {
-            runs.insert(nodes[at].node_id(), u32::MAX);
-            nodes.restart(at).await.unwrap();
+    for index in 0..NODES {
+        if !nodes[index].is_running() {
+            runs.insert(nodes[index].node_id(), u32::MAX);
+            nodes.restart(index).await.unwrap();
         }
     }
     nodes
@@ -288,13 +291,12 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
         })
         .await;
     sleep(Duration::from_secs(60)).await;
-    for (program, node) in programs.iter_mut().zip(nodes.iter()) {
-        assert_eq!(program.difference(node, &runs), None, "{node:?}");
+    for (app, node) in apps.iter_mut().zip(nodes.iter()) {
+        assert_eq!(app.difference(node, &runs), None, "{node:?}");
     }
     assert!(
-        programs
-            .iter()
-            .all(|program| program.prices.entries() == programs[0].prices.entries())
+        apps.iter()
+            .all(|app| app.prices.entries() == apps[0].prices.entries())
     );
 }
 
@@ -315,7 +317,7 @@ mod slow {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn maps_and_their_copies_equal_the_store_after_threads_have_raced() {
         let nodes = real_nodes(NODES).await;
-        let mut programs: Vec<_> = nodes.iter().map(Program::open).collect();
+        let mut apps: Vec<_> = nodes.iter().map(Program::open).collect();
         let runs = nodes.iter().map(|node| (node.node_id(), 0)).collect();
         let rounds = if crate::dev::cases::all() { 10 } else { 3 };
         for round in 0..rounds {
@@ -324,11 +326,11 @@ mod slow {
                     scope.spawn(move || write_at_random(node, seed));
                 }
             });
-            let begun = crate::util::clock::monotonic();
-            for (program, node) in programs.iter_mut().zip(&nodes) {
-                while let Some(copy) = program.difference(node, &runs) {
+            let started_at = crate::util::clock::monotonic();
+            for (app, node) in apps.iter_mut().zip(&nodes) {
+                while let Some(copy) = app.difference(node, &runs) {
                     assert!(
-                        begun.elapsed() < Duration::from_secs(60),
+                        started_at.elapsed() < Duration::from_secs(60),
                         "{copy} of {node:?} in round {round}"
                     );
                     sleep(Duration::from_millis(10)).await;

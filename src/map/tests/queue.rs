@@ -47,9 +47,9 @@ fn allocations(has_map: bool) -> [u64; 2] {
 
 #[test]
 fn a_map_adds_under_two_allocations_for_each_key() {
-    for (with, without) in allocations(true).into_iter().zip(allocations(false)) {
-        println!("{KEYS} keys take {with} allocations with a map, and {without} without");
-        assert!(with < without + 2 * u64::from(KEYS));
+    for (with_map, without_map) in allocations(true).into_iter().zip(allocations(false)) {
+        println!("{KEYS} keys take {with_map} allocations with a map, and {without_map} without");
+        assert!(with_map < without_map + 2 * u64::from(KEYS));
     }
 }
 
@@ -61,12 +61,12 @@ async fn a_map_that_falls_far_behind_has_a_bounded_queue_and_reads_the_store_aga
     for key in 0..2_000 {
         pages.insert(&key.to_string(), &String::new()).unwrap();
     }
-    let held = allocation_counter::measure(|| {
+    let memory = allocation_counter::measure(|| {
         for len in 200_000..=200_100 {
             node.broadcast("pages", "0", &"x".repeat(len)).unwrap();
         }
     });
-    assert!(held.bytes_current < 8 << 20, "{held:?}");
+    assert!(memory.bytes_current < 8 << 20, "{memory:?}");
     node.remove("pages", "1").unwrap();
     pages.remove("2").unwrap();
     pages.insert("own", &String::new()).unwrap();
@@ -107,10 +107,11 @@ async fn a_turn_has_the_same_records_of_one_batch_as_of_many() {
     let nodes = TestCluster::start(1).await.unwrap();
     let node = &nodes[0];
     let maps = OpenMaps::default();
-    let [(one, of_one), (many, of_many)] = ["one", "many"].map(|name| {
-        maps.open(node.driver(), name.into(), MapEntries::<u32>::default)
-            .unwrap()
-    });
+    let [(single_batch, single_entries), (many_batches, many_entries)] =
+        ["one", "many"].map(|name| {
+            maps.open(node.driver(), name.into(), MapEntries::<u32>::default)
+                .unwrap()
+        });
 
     let record = |key: u32| {
         let value = Value::encode(&key).unwrap();
@@ -129,9 +130,12 @@ async fn a_turn_has_the_same_records_of_one_batch_as_of_many() {
     }
 
     for len in [256, 512, 768, 1_000] {
-        one.work(node.driver());
-        many.work(node.driver());
-        assert_eq!([of_one.rows().len(), of_many.rows().len()], [len; 2]);
+        single_batch.work(node.driver());
+        many_batches.work(node.driver());
+        assert_eq!(
+            [single_entries.rows().len(), many_entries.rows().len()],
+            [len; 2]
+        );
     }
 }
 

@@ -84,7 +84,7 @@ impl Error {
             Self::Unreachable { .. } | Self::NoKeeper { .. } => ErrorKind::Unreachable,
             Self::Timeout { .. } => ErrorKind::TimedOut,
             Self::Overloaded { .. } | Self::TooManyConfirmations { .. } => ErrorKind::Overloaded,
-            Self::Direct { fault, .. } => fault.kind(),
+            Self::Direct { fault: error, .. } => error.kind(),
         }
     }
 }
