@@ -1,12 +1,12 @@
 //! Cluster membership and shared state for load balancers: SWIM failure detection and replicated
 //! records, over QUIC with mutual TLS.
 //!
-//! A node runs inside your program, identified by its certificate; there is no server and no
+//! A node runs inside your application, identified by its certificate; there is no server and no
 //! leader. Every node has the member list and all shared state, so reads are served from memory.
 //!
 //! # Where to start
 //!
-//! | in any program, to | use |
+//! | in any application, to | use |
 //! |---|---|
 //! | configure a node | [`Config::with_identity`] in code, or [`Config::load`] for a file |
 //! | start and stop it | [`Cluster::start`], [`Cluster::wait_synced`], [`Cluster::stop`] |
@@ -110,8 +110,8 @@ pub use self::{
         provider::SeedSource,
     },
 };
-// The paths that the names of `certs`, `state` and `stats` have had since their release. They stay
-// for good.
+// The items of `certs`, `state` and `stats` were first released under these paths, so the paths
+// stay permanently.
 #[cfg(feature = "authority")]
 #[doc(hidden)]
 pub use self::identity::{
@@ -174,7 +174,7 @@ pub mod state {
     //! | write | [`Cluster::broadcast`](crate::Cluster::broadcast), or [`write`](crate::Cluster::write) with [`WriteOptions`] |
     //! | read | [`Cluster::get`](crate::Cluster::get), [`states`](crate::Cluster::states) |
     //! | follow changes | [`Cluster::watch`](crate::Cluster::watch) |
-    //! | replicate a table that the program keeps | [`StateProvider`] |
+    //! | replicate a table that the application keeps | [`StateProvider`] |
 
     pub use crate::{
         driver::StateStream,
@@ -196,7 +196,7 @@ pub mod stats {
     //!
     //! A node logs through `tracing`. The manual explains the levels, and the fields of a warning.
     //!
-    //! Programs can rely on the following lines and spans. All have the field `node`. Lines and
+    //! Applications can rely on the following lines and spans. All have the field `node`. Lines and
     //! spans about a peer add `peer`, and its `zone` if it has one.
     //!
     //! | target, level | line or span | further fields |
@@ -214,7 +214,7 @@ pub mod stats {
     //!
     //! An agent also logs each order and its end at level `info`, and `phalanx events` lists them
     //! with the kind `order`. Their fields are `what`, `who`, `node_id`, `why`, `timestamp` and
-    //! `text`. An agent that starts does not log the orders that it finds in force.
+    //! `text`. An agent that starts does not log the orders that are already active.
 
     pub use crate::{
         driver::{CloseInfo, Explanation},
@@ -248,7 +248,7 @@ pub mod for_command {
         cluster.driver().ended_or_renamed().await;
     }
 
-    /// The metrics that the agent shares with programs.
+    /// The metrics that the agent shares with applications that embed a node.
     #[cfg(feature = "agent")]
     pub mod gauges {
         pub use crate::lb::gauges::{FleetGauge, SERIES_MAX, of_fleet, of_pools};

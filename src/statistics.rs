@@ -26,7 +26,7 @@ pub struct Stats {
     pub membership: MembershipStats,
     /// Protocol counters.
     pub gossip: GossipStats,
-    /// The current configuration. An identity given by the program is not serialised.
+    /// The current configuration. An identity supplied by the application is not serialised.
     pub config: Config,
     /// Each provider, by the name of its type.
     pub providers: BTreeMap<String, ProviderStats>,
@@ -86,10 +86,10 @@ impl ZoneStats {
     ) -> BTreeMap<String, Self> {
         let mut zones: BTreeMap<String, Self> = BTreeMap::new();
         for node in nodes {
-            let zone = zones
-                .entry(node.zone.clone().unwrap_or_default())
-                .or_default();
+            let name = node.zone.clone().unwrap_or_default();
+            let zone = zones.entry(name).or_default();
             zone.unreachable = unreachable_zones.contains(&node.zone);
+
             match node.status {
                 NodeStatus::Alive => zone.alive_count += 1,
                 NodeStatus::Suspect => zone.suspected_count += 1,
@@ -126,7 +126,7 @@ pub struct IdentityStats {
     pub revocation_lists: Vec<ListStats>,
 }
 
-/// A revocation list in force.
+/// An active revocation list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct ListStats {
@@ -136,7 +136,8 @@ pub struct ListStats {
     pub entries: usize,
     /// When the next list is due, if stated.
     pub next_update: Option<SystemTime>,
-    /// Whether the next list is overdue. This one still applies, but may lack recent revocations.
+    /// Whether the next list is overdue. This one still applies, but may be missing recent
+    /// revocations.
     pub stale: bool,
 }
 
@@ -167,7 +168,7 @@ pub struct GossipStats {
     pub running: bool,
     /// How many providers are registered.
     pub provider_count: usize,
-    /// The configuration in force.
+    /// The current configuration.
     pub config: Config,
     /// The protocol's counters.
     #[serde(flatten)]

@@ -1,7 +1,8 @@
-//! Clusters for the tests of your program.
+//! Clusters for the tests of your application.
 //!
-//! They consist of whole nodes, with certificates and QUIC. The network is in memory and time is
-//! paused, so a simulated minute takes milliseconds. This module needs the feature `testing`.
+//! A test cluster consists of complete nodes, with certificates and QUIC. The network is in memory
+//! and time is paused, so a simulated minute takes milliseconds. This module needs the feature
+//! `testing`.
 //!
 //! # Examples
 //! ```
@@ -55,20 +56,21 @@ use crate::{
 };
 
 const PORT: u16 = 7946;
-/// The packets that wait for a limited link: the usual length of a queue on Linux.
+/// The maximum number of packets that wait for a limited link: the usual length of a queue on
+/// Linux.
 const QUEUE: usize = 1_000;
 /// The virtual time limit of `until`.
 const LIMIT: Duration = Duration::from_secs(600);
-/// The wait for a node's initial sync. A lone node whose seeds do not answer is never synced.
+/// The time limit for a node's initial sync. A lone node whose seeds do not answer is never synced.
 const SYNC_LIMIT: Duration = Duration::from_secs(15);
 
 /// A cluster of nodes `n0`, `n1` and so on, which dereferences to a slice of [`Cluster`]s.
 ///
 /// Needs the feature `testing`.
 ///
-/// It needs a current-thread runtime, which is the default of `#[tokio::test]`. It is fast only
-/// with paused time. Network faults come from a fixed seed, but the nodes, QUIC and TLS draw their
-/// own random numbers, so two runs can differ in their timing.
+/// The cluster needs a current-thread runtime, which is the default of `#[tokio::test]`. It is fast
+/// only with paused time. Network faults come from a fixed seed, but the nodes, QUIC and TLS draw
+/// their own random numbers, so two runs can differ in their timing.
 ///
 /// Until it is dropped, every node that starts on its thread is on its network, and has no real
 /// socket.
@@ -78,7 +80,7 @@ const SYNC_LIMIT: Duration = Duration::from_secs(15);
 ///
 /// The wall clock is the machine's and barely advances during a test. All nodes therefore look
 /// freshly started, and compare their state more often than they later would. They share one
-/// version clock, so the later write always wins. Probes follow paused time, so a crash is found
+/// version clock, so the later write always wins. Probes follow paused time, so a crash is detected
 /// as quickly as in a real cluster.
 pub struct TestCluster {
     network: Arc<Network>,
@@ -112,41 +114,49 @@ impl TestCluster {
         nodes: usize,
         configure: impl Fn(usize, Config) -> Config,
     ) -> Result<Self, Error> {
-        let single = Handle::try_current()
-            .is_ok_and(|of| of.runtime_flavor() == RuntimeFlavor::CurrentThread);
+        let is_single_threaded = Handle::try_current()
+            .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::CurrentThread);
         assert!(
-            single,
+            is_single_threaded,
             "a test cluster needs a tokio runtime with one thread, as #[tokio::test] makes it"
         );
+
         let authority = Authority::generate("test")?;
         let network = Network::new(7, Weather::default());
         memory::enter(&network);
-        let _clocks = TestClocks::enter(); // the nodes keep them
+        // The nodes keep these clocks after the guard is dropped.
+        let _clocks = TestClocks::enter();
         let mut cluster = Self {
             network,
             nodes: Vec::new(),
             parts: Mutex::default(),
         };
+
         for index in 0..nodes {
+            let seeds = (0..index.min(2))
+                .map(|seed| address(seed).to_string())
+                .collect();
+            let node_id = NodeId::new(format!("n{index}"))?;
             let config = Config {
                 enabled: true,
                 bind_address: address(index).ip(),
                 bind_port: PORT,
-                seeds: (0..index.min(2))
-                    .map(|seed| address(seed).to_string())
-                    .collect(),
-                identity: Some(authority.issue(&NodeId::new(format!("n{index}"))?)?),
+                seeds,
+                identity: Some(authority.issue(&node_id)?),
                 ..Config::default()
             };
+
             let node = Cluster::new(configure(index, config))?;
             node.start().await?;
             cluster.nodes.push(node);
         }
+
         cluster
             .until("all see all", |members| {
                 members.iter().all(|node| node.cluster_size() == nodes)
             })
             .await;
+
         // Otherwise chance would decide whether the survivors of an early crash can found the
         // cluster.
         for node in &cluster.nodes {
@@ -163,6 +173,7 @@ impl TestCluster {
                 partition_by_node.insert(*index, partition);
             }
         }
+
         self.divide(partition_by_node);
     }
 
@@ -172,15 +183,13 @@ impl TestCluster {
     }
 
     fn divide(&self, partitions: BTreeMap<usize, u8>) {
-        let running = self
-            .nodes
-            .iter()
-            .enumerate()
-            .filter(|(_, node)| node.is_running());
-        for (index, _) in running {
-            self.network
-                .group(address(index), partitions.get(&index).copied().unwrap_or(0));
+        for (index, node) in self.nodes.iter().enumerate() {
+            if node.is_running() {
+                let partition = partitions.get(&index).copied().unwrap_or(0);
+                self.network.group(address(index), partition);
+            }
         }
+
         *lock(&self.parts) = partitions;
     }
 
@@ -188,20 +197,20 @@ impl TestCluster {
     /// take a millisecond. Nodes that are not listed form one more zone. Replaces the delays of an
     /// earlier call, and leaves [`Config::zone`] alone.
     pub fn delay(&self, zones: &[&[usize]], one_way: Duration) {
-        let zone = |node: usize| zones.iter().position(|zone| zone.contains(&node));
-        let count = zones
-            .iter()
-            .copied()
-            .flatten()
+        let zone_of = |node: usize| zones.iter().position(|zone| zone.contains(&node));
+
+        // A zone may list a node that has not been started.
+        let listed_nodes = zones.iter().copied().flatten();
+        let node_count = listed_nodes
             .map(|node| node + 1)
             .fold(self.nodes.len(), usize::max);
-        let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
-        let apart = pairs.filter(|(from, to)| zone(*from) != zone(*to));
-        self.network.set_latencies(
-            apart
-                .map(|(from, to)| ((address(from), address(to)), one_way))
-                .collect(),
-        );
+
+        let latencies = (0..node_count)
+            .flat_map(|from| (0..node_count).map(move |to| (from, to)))
+            .filter(|(from, to)| zone_of(*from) != zone_of(*to))
+            .map(|(from, to)| ((address(from), address(to)), one_way))
+            .collect();
+        self.network.set_latencies(latencies);
     }
 
     /// Limits the rate between zones, which are given as for [`delay`](Self::delay). Replaces the
@@ -215,8 +224,9 @@ impl TestCluster {
         for (zone, nodes) in zones.iter().enumerate() {
             zone_by_address.extend(nodes.iter().map(|node| (address(*node), zone)));
         }
-        self.network
-            .set_bottleneck(Bottleneck::new(zone_by_address, bits_per_second, QUEUE));
+
+        let bottleneck = Bottleneck::new(zone_by_address, bits_per_second, QUEUE);
+        self.network.set_bottleneck(bottleneck);
     }
 
     /// Sets the packet loss, in percent.
@@ -238,6 +248,7 @@ impl TestCluster {
         memory::enter(&self.network);
         let partition = lock(&self.parts).get(&index).copied().unwrap_or(0);
         self.network.group(address(index), partition);
+
         let node = &self.nodes[index];
         let mut config = node.config();
         if config.seeds.is_empty() && self.nodes.len() > 1 {
@@ -249,6 +260,7 @@ impl TestCluster {
                 .collect();
             node.update_config(config)?;
         }
+
         node.start().await?;
         Ok(())
     }
@@ -256,7 +268,7 @@ impl TestCluster {
     /// Waits for a condition and returns the virtual time that took.
     ///
     /// # Panics
-    /// Panics after ten minutes of virtual time, with `what` in the message.
+    /// Panics after ten minutes of virtual time, with `label` in the message.
     pub async fn until(
         &self,
         label: &str,
@@ -319,32 +331,36 @@ mod tests {
             ..cluster[0].config()
         };
         drop(cluster);
+
         let node = Cluster::new(config).unwrap();
         let address = node.start().await.unwrap().unwrap().address;
-        assert!(address.port() != 0 && std::net::UdpSocket::bind(address).is_err());
+
+        assert_ne!(address.port(), 0);
+        assert!(std::net::UdpSocket::bind(address).is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_limited_rate_delays_a_value_only_between_zones() {
         let cluster = TestCluster::start(3).await.unwrap();
         cluster.limit_rate(&[&[2]], 800_000);
+
         cluster[0]
             .broadcast("routes", "large", &"x".repeat(200_000))
             .unwrap();
         let near = cluster
             .until("the neighbour has it", |nodes| has(&nodes[1], "large"))
             .await;
-        let far = near
-            + cluster
-                .until("the other zone has it", |nodes| has(&nodes[2], "large"))
-                .await;
-        assert!(
-            near.as_millis() < 200 && (2..10).contains(&far.as_secs()),
-            "{near:?}, {far:?}"
-        );
+        let further_delay = cluster
+            .until("the other zone has it", |nodes| has(&nodes[2], "large"))
+            .await;
+        let far = near + further_delay;
+
+        assert!(near.as_millis() < 200, "{near:?}, {far:?}");
+        assert!((2..10).contains(&far.as_secs()), "{near:?}, {far:?}");
     }
 
-    /// Among three nodes, a fixed target can leave a survivor that hears nobody and doubts itself.
+    /// Among three nodes, a fixed probe target can leave a survivor that gets no answer at all, and
+    /// so doubts its own health.
     #[tokio::test(start_paused = true)]
     async fn a_crash_is_found_as_quickly_as_in_a_real_cluster() {
         for victim in (0..3).cycle().take(24) {
@@ -352,9 +368,11 @@ mod tests {
             let id = cluster[victim].node_id();
             cluster.crash(victim);
 
-            let is_dead =
-                |nodes: &[Cluster]| nodes.iter().filter(|node| node.is_dead(&id)).count() == 2;
-            let elapsed = cluster.until("both know of its death", is_dead).await;
+            let elapsed = cluster
+                .until("both know of its death", |nodes| {
+                    nodes.iter().filter(|node| node.is_dead(&id)).count() == 2
+                })
+                .await;
 
             // A period until a probe fails, three for the suspicion, and the timeouts of both.
             assert!(elapsed < Duration::from_secs(6), "{elapsed:?}");
@@ -363,11 +381,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_lone_node_whose_seed_is_missing_starts_unsynced() {
-        let configure = |_, config| Config {
+        let cluster = TestCluster::start_with(1, |_, config| Config {
             seeds: vec![address(9).to_string()],
             ..config
-        };
-        let cluster = TestCluster::start_with(1, configure).await.unwrap();
+        })
+        .await
+        .unwrap();
+
         assert!(!cluster[0].is_synced());
     }
 
@@ -375,13 +395,16 @@ mod tests {
     async fn a_node_comes_back_where_it_was_cut_off() {
         let mut cluster = TestCluster::start(3).await.unwrap();
         cluster.partition(&[&[0, 1], &[2]]);
+
         cluster.crash(1);
         cluster.restart(1).await.unwrap();
+
         cluster[0].broadcast("routes", "web", "backend-3").unwrap();
         cluster
             .until("it has its neighbour", |nodes| has(&nodes[1], "web"))
             .await;
         assert!(!has(&cluster[2], "web"));
+
         cluster.crash(1);
         cluster.heal();
         cluster.restart(1).await.unwrap();
@@ -395,30 +418,32 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_handler_may_ask_others_and_one_that_never_answers_is_given_up() {
         let cluster = TestCluster::start(3).await.unwrap();
-        let [to_one, to_two] = [1, 2].map(|index: usize| cluster[index].node_id());
-        let (asks, limit) = (cluster[1].clone(), Duration::from_secs(5));
+        let proxy_id = cluster[1].node_id();
+        let origin_id = cluster[2].node_id();
+        let timeout = Duration::from_secs(5);
+
+        // The proxy's handler forwards each request to the origin.
         cluster[2]
             .on_message("weight", |_, _| async { Ok("7") })
             .unwrap();
-        let ask = move |_, _| {
-            let (asks, to_two) = (asks.clone(), to_two.clone());
-            async move { Ok(asks.request(&to_two, "weight", "", limit).await?) }
-        };
-        cluster[1].on_message("weight", ask).unwrap();
-        assert_eq!(
-            cluster[0]
-                .request(&to_one, "weight", "", limit)
-                .await
-                .unwrap(),
-            "7"
-        );
+        let proxy = cluster[1].clone();
+        cluster[1]
+            .on_message("weight", move |_, _| {
+                let proxy = proxy.clone();
+                let origin_id = origin_id.clone();
+                async move { Ok(proxy.request(&origin_id, "weight", "", timeout).await?) }
+            })
+            .unwrap();
+
+        let answer = cluster[0].request(&proxy_id, "weight", "", timeout).await;
+        assert_eq!(answer.unwrap(), "7");
+
         cluster[1]
             .on_message("never", |_, _| std::future::pending::<Result<&str, _>>())
             .unwrap();
-        let error = cluster[0]
-            .request(&to_one, "never", "", limit)
-            .await
-            .unwrap_err();
+
+        let answer = cluster[0].request(&proxy_id, "never", "", timeout).await;
+        let error = answer.unwrap_err();
         assert!(error.to_string().contains("5s"), "{error}");
     }
 
@@ -432,8 +457,11 @@ mod tests {
                 nodes[1].is_dead(&nodes[0].node_id())
             })
             .await;
+
         cluster.restart(0).await.unwrap();
-        assert!(cluster[0].wait_synced(LIMIT).await.unwrap().peers > 0);
+        let synced = cluster[0].wait_synced(LIMIT).await.unwrap();
+
+        assert!(synced.peers > 0);
         assert!(has(&cluster[0], "web"));
     }
 }

@@ -1,5 +1,5 @@
-//! The methods of `Cluster` for direct messages between programs. Validates arguments and delegates
-//! to the driver.
+//! The methods of `Cluster` for direct messages between applications. They validate arguments and
+//! delegate to the driver.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
     wire::{direct, limits},
 };
 
-/// How long [`Cluster::send`] waits for its receipt.
+/// How long [`Cluster::send`] waits for the peer to accept the message.
 const SEND_MAX: Duration = Duration::from_secs(10);
 
 /// # Direct messages
@@ -75,16 +75,16 @@ impl Cluster {
         message: impl Into<Bytes>,
     ) -> Result<(), Error> {
         self.deliver(to, channel, false, message.into(), SEND_MAX)
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
     }
 
-    /// Sends a message and waits up to `limit` for the handler's answer.
+    /// Sends a message and waits up to `timeout` for the handler's answer.
     ///
     /// Dropping the future cancels the request, unless the handler has already been called.
     ///
     /// # Errors
-    /// Fails like [`send`](Self::send), with `limit` as the time limit, and also if the handler
+    /// Fails like [`send`](Self::send), with `timeout` as the time limit, and also if the handler
     /// fails. A retry is safe unless
     /// [`DirectFault::may_have_arrived`](crate::DirectFault::may_have_arrived) returns true.
     ///
@@ -155,7 +155,8 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<A, Error> {
         let value = Value::encode(value)?.into_bytes();
-        Value::from_bytes(self.request(to, channel, value, timeout).await?)?.decode()
+        let answer = self.request(to, channel, value, timeout).await?;
+        Value::from_bytes(answer)?.decode()
     }
 
     /// Calls `handler` with the sender and payload of each message on a channel. Its answer or
@@ -184,13 +185,15 @@ impl Cluster {
         A: Into<Bytes>,
     {
         check_channel(channel)?;
+
         let handler = Arc::new(handler);
-        let work = move |from, bytes| -> Work {
-            // Called inside the future, so that a panic before the first await is contained too.
+        let work = Box::new(move |from, bytes| -> Work {
+            // The handler is called inside the future, so that a panic before its first await is
+            // contained too.
             let handler = Arc::clone(&handler);
             Box::pin(async move { handler(from, bytes).await.map(Into::into) })
-        };
-        self.driver().handle_channel(channel, Box::new(work))
+        });
+        self.driver().handle_channel(channel, work)
     }
 
     /// Registers a handler as [`on_message`](Self::on_message) does, but decodes each message and
@@ -268,14 +271,13 @@ impl Cluster {
     ) -> Result<Bytes, Error> {
         check_channel(channel)?;
         if message.len() > limits::DIRECT_LEN_MAX {
-            let what = "length of a direct message in bytes";
-            let size = message.len();
             return Err(Error::TooLarge {
-                what,
-                size,
+                what: "length of a direct message in bytes",
+                size: message.len(),
                 limit: limits::DIRECT_LEN_MAX,
             });
         }
+
         let head = direct::Head {
             channel: channel.into(),
             wants_answer,
@@ -288,6 +290,7 @@ fn check_channel(name: &str) -> Result<(), Error> {
     if direct::is_channel(name) {
         return Ok(());
     }
+
     Err(Error::InvalidChannel {
         name: shown::beginning(name, limits::CHANNEL_LEN_MAX),
     })

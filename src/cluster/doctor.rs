@@ -22,11 +22,12 @@ use crate::{
 #[cfg(feature = "authority")]
 use crate::{driver::identity::enrolment::trial, identity::enrolment::contacts::Contacts};
 
-/// The most seeds checked, and the time allowed for it.
+/// The maximum number of seeds that are checked.
 const SEEDS_MAX: usize = 32;
+/// The time limit of each check that resolves names.
 const SEEDS_LOOK: Duration = Duration::from_secs(3);
 
-/// The faults and warnings of a configuration file.
+/// The errors and warnings of a configuration file.
 ///
 /// # Examples
 /// ```
@@ -41,9 +42,9 @@ const SEEDS_LOOK: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Diagnosis {
-    /// The faults that would prevent a start.
+    /// The errors that would prevent a start.
     pub faults: Vec<ConfigFault>,
-    /// Settings that are valid but probably unintended, or about to become faults.
+    /// Settings that are valid but probably unintended, or about to become errors.
     pub warnings: Vec<String>,
     /// The node that the certificate names.
     pub node_id: Option<NodeId>,
@@ -60,9 +61,9 @@ impl Diagnosis {
     /// Runs the checks of [`Config::load`], `Cluster::new` and `Cluster::start` on a file and the
     /// `PHALANX_*` environment variables, continuing past the first failure.
     ///
-    /// It asks a node's issuers whether they would take its token or renew its certificate, which
-    /// can take five seconds. Only a real start shows whether seeds answer, and whether another
-    /// node uses the same id.
+    /// This method asks a node's issuers whether they would accept its token or renew its
+    /// certificate, which can take five seconds. Only a real start shows whether seeds answer, and
+    /// whether another node uses the same id.
     ///
     /// # Examples
     /// See [`Diagnosis`].
@@ -70,26 +71,27 @@ impl Diagnosis {
     pub fn of_file(path: impl AsRef<Path>) -> Self {
         let path = path.as_ref();
         let (config, mut errors) = match Config::load_leniently(path, std::env::vars_os()) {
-            Ok(read) => read,
+            Ok(loaded) => loaded,
             Err(error) => return Self::unreadable(path, &error),
         };
         let is_readable = errors.is_empty();
+
         let config = config.with_default_files();
-        let (
-            mut more,
-            Checked {
-                identity,
-                enrolment,
-                mut warnings,
-                advertise,
-                seeds,
-                ..
-            },
-        ) = config.examine();
+        let (mut setting_errors, checked) = config.examine();
+        let Checked {
+            identity,
+            enrolment,
+            mut warnings,
+            advertise,
+            seeds,
+            ..
+        } = checked;
         if !is_readable {
-            more.retain(|fault| fault.value != "none"); // a missing key may be the misspelt one
+            // A key that is reported as missing may be the misspelt one.
+            setting_errors.retain(|error| error.value != "none");
         }
-        add_unreported(&mut errors, more);
+        add_unreported(&mut errors, setting_errors);
+
         if config.enabled
             && let Some(dir) = &config.state_dir
         {
@@ -101,61 +103,51 @@ impl Diagnosis {
         if !config.enabled && is_readable {
             warnings.push("enabled = false: a start does nothing, and returns None".into());
         }
+
         #[cfg(feature = "authority")]
         if let Some(pending) = &enrolment {
             let (key, value) = config.token_setting();
-            errors.extend(
-                trial::refusal_of_token(&pending.newcomer)
-                    .map(|error| as_fault(key, &value, &error)),
-            );
+            if let Some(refusal) = trial::refusal_of_token(&pending.newcomer) {
+                errors.push(as_fault(key, &value, &refusal));
+            }
         }
+
         if enrolment.is_some() {
             warnings.push(
                 "the node has no valid certificate yet, and enrols with its token when it starts"
                     .into(),
             );
-        } else if identity.is_none()
-            && config.enabled
-            && errors.iter().all(|fault| !is_of_token(fault))
-        {
+        } else if identity.is_none() && config.enabled && !errors.iter().any(is_of_token) {
             add_faults_in_files(&config, &mut errors);
         }
         if let Some(identity) = &identity {
             add_findings_of_identity(&config, identity, &mut errors, &mut warnings);
         }
+
         if config.enabled {
-            errors.extend(unbindable(SocketAddr::new(
-                config.bind_address,
-                config.bind_port,
-            )));
+            let address = SocketAddr::new(config.bind_address, config.bind_port);
+            errors.extend(unbindable(address));
             warnings.extend(out_of_reach(&config));
-            warnings.extend(
-                advertise.and_then(|advertise| advertised_loopback(&config, advertise, seeds)),
-            );
+            if let Some(advertise) = advertise {
+                warnings.extend(advertised_loopback(&config, advertise, seeds));
+            }
         }
-        let node_id = identity.as_ref().and_then(Identity::node_id);
-        let cluster = identity
-            .as_ref()
-            .map(|identity| identity.cluster_name().to_owned());
-        let not_after = identity.as_ref().map(Identity::not_after);
+
+        let identity = identity.as_ref();
         Self {
             faults: errors,
             warnings,
-            node_id,
-            cluster,
-            not_after,
-            anchors: identity.as_ref().map(Identity::anchors).unwrap_or_default(),
+            node_id: identity.and_then(Identity::node_id),
+            cluster: identity.map(|identity| identity.cluster_name().to_owned()),
+            not_after: identity.map(Identity::not_after),
+            anchors: identity.map(Identity::anchors).unwrap_or_default(),
         }
     }
 
     fn unreadable(path: &Path, error: &Error) -> Self {
-        let errors = vec![as_fault(
-            "configuration",
-            &path.display().to_string(),
-            error,
-        )];
+        let path = path.display().to_string();
         Self {
-            faults: errors,
+            faults: vec![as_fault("configuration", &path, error)],
             warnings: Vec::new(),
             node_id: None,
             cluster: None,
@@ -172,13 +164,8 @@ fn add_findings_of_identity(
     errors: &mut Vec<ConfigFault>,
     warnings: &mut Vec<String>,
 ) {
-    let cert = config
-        .tls
-        .cert
-        .as_deref()
-        .unwrap_or(Path::new("none"))
-        .display()
-        .to_string();
+    let cert_path = config.tls.cert.as_deref().unwrap_or(Path::new("none"));
+    let cert = cert_path.display().to_string();
 
     // An enrolled node renews an expired certificate when it starts.
     let now = if identity.is_enrolled() {
@@ -187,6 +174,7 @@ fn add_findings_of_identity(
         clock::wall_now()
     };
     let refusal = identity.check_usable(config.tls.policy(), now).err();
+
     // A revoked node enrols again when it starts.
     #[cfg(feature = "authority")]
     let refusal = if identity.is_revoked(now) && config.has_valid_token() {
@@ -194,7 +182,9 @@ fn add_findings_of_identity(
     } else {
         refusal
     };
-    errors.extend(refusal.map(|error| as_fault("tls.cert", &cert, &error)));
+    if let Some(refusal) = refusal {
+        errors.push(as_fault("tls.cert", &cert, &refusal));
+    }
 
     warnings.extend(expiry_warnings(identity));
     if identity.is_enrolled()
@@ -208,31 +198,37 @@ fn add_findings_of_identity(
     }
 }
 
-/// Checks each file that has no reported fault yet.
+/// Checks each file that has no reported error yet.
 fn add_faults_in_files(config: &Config, errors: &mut Vec<ConfigFault>) {
-    type Look<'a> = &'a dyn Fn(&Path) -> Option<Error>;
+    type FileCheck<'a> = &'a dyn Fn(&Path) -> Option<Error>;
+
     let tls = &config.tls;
     let rule = config.name_rule();
-    let files: [(&str, &Option<PathBuf>, Look<'_>); 4] = [
+    let check_certificate = |path: &Path| examine::fault_in_certificate(path, rule.as_ref());
+    let files: [(&str, &Option<PathBuf>, FileCheck<'_>); 4] = [
         ("tls.ca", &tls.ca, &examine::fault_in_ca),
-        ("tls.cert", &tls.cert, &|path| {
-            examine::fault_in_certificate(path, rule.as_ref())
-        }),
+        ("tls.cert", &tls.cert, &check_certificate),
         ("tls.key", &tls.key, &examine::fault_in_key),
         ("tls.crl", &tls.crl, &examine::fault_in_lists),
     ];
+
     for (key, path, check) in files {
         let Some(path) = path.as_deref() else {
             continue;
         };
+
         if errors.iter().any(|error| error.key == key) {
             continue;
         }
-        errors.extend(check(path).map(|error| as_fault(key, &path.display().to_string(), &error)));
+
+        if let Some(error) = check(path) {
+            errors.push(as_fault(key, &path.display().to_string(), &error));
+        }
     }
 }
 
-/// Reports what an enrolled node's issuers have said, or say now.
+/// Checks an enrolled node against its issuers' saved answers, and asks them whether they would
+/// renew its certificate.
 #[cfg(feature = "authority")]
 fn add_findings_of_issuers(
     config: &Config,
@@ -241,12 +237,16 @@ fn add_findings_of_issuers(
     warnings: &mut Vec<String>,
 ) {
     let Some(cert) = &config.tls.cert else { return };
-    let roles = Contacts::beside(cert).check_roles(config.roles).err();
-    errors.extend(roles.map(|error| as_fault("roles", "\"off\"", &error)));
-    let Some(refusal) = trial::refusal_of_certificate(identity, cert, &config.new_token_remedy())
-    else {
+
+    if let Err(error) = Contacts::beside(cert).check_roles(config.roles) {
+        errors.push(as_fault("roles", "\"off\"", &error));
+    }
+
+    let remedy = config.new_token_remedy();
+    let Some(refusal) = trial::refusal_of_certificate(identity, cert, &remedy) else {
         return;
     };
+
     if identity.not_after() < clock::wall_now() && !config.has_valid_token() {
         errors.push(as_fault("tls.cert", &cert.display().to_string(), &refusal));
     } else {
@@ -257,14 +257,15 @@ fn add_findings_of_issuers(
 /// The expiry warnings that a running node would give.
 fn expiry_warnings(identity: &Identity) -> Vec<String> {
     let now = clock::wall_now();
-    let due = identity
+    identity
         .endings()
         .iter()
-        .filter(|ending| ending.term.phase(now).0 != Phase::Good);
-    due.map(|ending| ending.explain(identity, now)).collect()
+        .filter(|expiry| expiry.term.phase(now).0 != Phase::Good)
+        .map(|expiry| expiry.explain(identity, now))
+        .collect()
 }
 
-/// Whether a fault is that of a token, so that the node's files are not expected to exist.
+/// Whether an error concerns the token, in which case the node's files are not expected to exist.
 fn is_of_token(error: &ConfigFault) -> bool {
     matches!(error.key.as_str(), "tls.token-file" | "PHALANX_TOKEN")
 }
@@ -272,6 +273,7 @@ fn is_of_token(error: &ConfigFault) -> bool {
 /// Warns if an enrolled node could not replace its certificate's file.
 fn unrenewable(cert: &Path) -> Option<String> {
     let error = try_writing(&cert.with_file_name("doctor.new")).err()?;
+
     Some(format!(
         "tls.cert = {}: the node cannot save its renewals there ({error})",
         shown::path(cert)
@@ -284,13 +286,14 @@ fn unwritable(dir: &Path) -> Option<String> {
     if !dir.exists() {
         return None;
     }
+
     Some(format!(
         "state-dir = {}: nothing can be written there ({error}), so nothing is saved for the next start",
         shown::path(dir)
     ))
 }
 
-/// Creates an empty file of a new name beside `probe`, and removes it.
+/// Creates an empty file with a new name beside `probe`, and removes it.
 fn try_writing(probe: &Path) -> std::io::Result<()> {
     Replacement::anew(probe, 0o600).map(drop)
 }
@@ -304,10 +307,15 @@ fn seeds_file_warnings(path: &Path) -> Vec<String> {
         Err(Error::File { source, .. }) => return vec![format!("seeds-file = {name}: {source}")],
         Err(error) => return vec![error.to_string()],
     };
-    let fault = |line: Result<_, String>| line.err().map(|fault| format!("{name} {fault}"));
-    lines.into_iter().filter_map(fault).collect()
+
+    lines
+        .into_iter()
+        .filter_map(Result::err)
+        .map(|reason| format!("{name} {reason}"))
+        .collect()
 }
 
+/// Binds the address briefly, and returns the error if that fails.
 fn unbindable(address: SocketAddr) -> Option<ConfigFault> {
     let source = UdpSocket::bind(address).err()?;
     let (key, value, remedy) = match source.kind() {
@@ -332,83 +340,110 @@ fn unbindable(address: SocketAddr) -> Option<ConfigFault> {
             "check address and port",
         ),
     };
+
     let reason = format!("cannot listen on {address}: {source}");
     Some(ConfigFault::new(key, value, reason, remedy))
 }
 
 /// Warns of seeds to which this host has no route.
 fn out_of_reach(config: &Config) -> Vec<String> {
-    let (told, found) = mpsc::channel();
+    let (sender, results) = mpsc::channel();
     for seed in config.seeds.iter().take(SEEDS_MAX) {
         let seed = seed.clone();
         let bind_address = config.bind_address;
-        let told = told.clone();
-        // On a thread, because name resolution has no timeout.
-        thread::spawn(move || told.send(seed_out_of_reach(&seed, bind_address)));
+        let sender = sender.clone();
+        // Each seed gets a thread, because name resolution has no timeout.
+        thread::spawn(move || sender.send(seed_out_of_reach(&seed, bind_address)));
     }
-    drop(told);
-    let end = clock::monotonic() + SEEDS_LOOK;
-    let next = || {
-        found
-            .recv_timeout(end.saturating_duration_since(clock::monotonic()))
-            .ok()
-    };
-    std::iter::from_fn(next).flatten().collect()
+    drop(sender);
+
+    let deadline = clock::monotonic() + SEEDS_LOOK;
+    let mut warnings = Vec::new();
+    loop {
+        let remaining = deadline.saturating_duration_since(clock::monotonic());
+        let Ok(warning) = results.recv_timeout(remaining) else {
+            return warnings;
+        };
+        warnings.extend(warning);
+    }
 }
 
-/// Warns of a seed if each of its addresses has a lasting obstacle. A closed port is none.
+/// Warns of a seed if each of its addresses has a lasting blocker. A closed port does not count as
+/// a blocker.
 fn seed_out_of_reach(seed: &str, bind_address: IpAddr) -> Option<String> {
     let addresses = seed.to_socket_addrs().ok()?;
-    let obstacles: Vec<_> = addresses
-        .map(|to| reachability::obstacle_now(bind_address, to))
+    let blockers: Vec<_> = addresses
+        .map(|address| reachability::obstacle_now(bind_address, address))
         .collect();
-    if obstacles
+
+    let may_be_reachable = blockers
         .iter()
-        .any(|obstacle| obstacle.as_ref().is_none_or(|obstacle| obstacle.is_absence))
-    {
+        .any(|blocker| blocker.as_ref().is_none_or(|blocker| blocker.is_absence));
+    if may_be_reachable {
         return None;
     }
-    let last = obstacles.last()?.as_ref()?;
+
+    let last = blockers.last()?.as_ref()?;
     Some(format!("seeds = {}: {}", shown::quoted(seed), last.text))
 }
 
 /// Warns if `advertise-address` gives a loopback, unless the cluster is meant for one host.
 fn advertised_loopback(config: &Config, advertise: Advertise, seeds: Vec<Seed>) -> Option<String> {
     let bind_address = config.bind_address;
-    let is_elsewhere = |seed: &Seed| matches!(seed, Seed::Address(seed) if !is_loopback(seed.ip()));
-    // By `Config::warnings`.
-    let is_reported = matches!(advertise.host, Host::Ip(_)) && seeds.iter().any(is_elsewhere);
+
+    // `Config::warnings` already reports this case.
+    let is_reported = matches!(advertise.host, Host::Ip(_)) && seeds.iter().any(is_remote_address);
     if is_loopback(bind_address) || is_reported {
         return None;
     }
+
+    // The check runs on a thread, because name resolution has no timeout.
     let has_seeds_file = config.seeds_file.is_some();
-    let (sender, found) = mpsc::channel();
-    // On a thread, because name resolution has no timeout.
+    let (sender, result) = mpsc::channel();
     thread::spawn(move || {
-        let (ip, is_deliberate) = match &advertise.host {
-            Host::Ip(ip) => (Some(*ip), true),
-            Host::Name(name) => (
-                Advertise::best_of(ips_of(name), bind_address, None),
-                name == "localhost",
-            ),
-        };
-        let is_one_host = || is_deliberate && !has_seeds_file && seeds.iter().all(is_loopback_seed);
-        sender.send(ip.filter(|ip| is_loopback(*ip) && !is_one_host()))
+        let loopback = unintended_loopback(&advertise.host, bind_address, &seeds, has_seeds_file);
+        sender.send(loopback)
     });
-    let setting = format!(
-        "advertise-address = {}",
-        shown::quoted(config.advertise_address.as_deref()?)
-    );
-    let Ok(loopback) = found.recv_timeout(SEEDS_LOOK) else {
+
+    let configured_address = config.advertise_address.as_deref()?;
+    let setting = format!("advertise-address = {}", shown::quoted(configured_address));
+    let Ok(loopback) = result.recv_timeout(SEEDS_LOOK) else {
         return Some(format!(
             "{setting}: it was not checked, since DNS does not answer"
         ));
     };
+
     Some(format!(
         "{setting}: other hosts cannot reach the loopback {}, so the node advertises a detected address to them; remove \
          the setting, or give it an address that they can reach",
         loopback?
     ))
+}
+
+/// Returns the loopback address to which `host` resolves, unless the cluster is meant for one host.
+fn unintended_loopback(
+    host: &Host,
+    bind_address: IpAddr,
+    seeds: &[Seed],
+    has_seeds_file: bool,
+) -> Option<IpAddr> {
+    let (ip, is_deliberate) = match host {
+        Host::Ip(ip) => (*ip, true),
+        Host::Name(name) => {
+            let ip = Advertise::best_of(ips_of(name), bind_address, None)?;
+            (ip, name == "localhost")
+        }
+    };
+    if !is_loopback(ip) {
+        return None;
+    }
+
+    let is_single_host = is_deliberate && !has_seeds_file && seeds.iter().all(is_loopback_seed);
+    if is_single_host { None } else { Some(ip) }
+}
+
+fn is_remote_address(seed: &Seed) -> bool {
+    matches!(seed, Seed::Address(address) if !is_loopback(address.ip()))
 }
 
 fn is_loopback_seed(seed: &Seed) -> bool {
@@ -431,15 +466,15 @@ fn ips_of(name: &str) -> impl Iterator<Item = IpAddr> {
         .map(|address| address.ip())
 }
 
-/// Converts an error into a fault of `key`.
+/// Converts an error into a configuration error of `key`.
 fn as_fault(key: &str, value: &str, error: &Error) -> ConfigFault {
     let (reason, remedy) = match error {
         Error::Identity {
-            what,
-            fault,
+            what: subject,
+            fault: defect,
             remedy,
             ..
-        } => (format!("{what}: {fault}"), remedy.clone()),
+        } => (format!("{subject}: {defect}"), remedy.clone()),
         Error::File { source, remedy, .. } => (source.to_string(), remedy.clone()),
         other => (other.to_string(), "correct it".into()),
     };
@@ -456,12 +491,10 @@ mod tests {
         let target = dir.path().join("target");
         std::fs::write(&target, "kept").unwrap();
         std::os::unix::fs::symlink(&target, dir.path().join("doctor.new")).unwrap();
+
         assert_eq!(unwritable(dir.path()), None);
         assert_eq!(std::fs::read_to_string(&target).unwrap(), "kept");
-        assert_eq!(
-            std::fs::read_dir(dir.path()).unwrap().count(),
-            2,
-            "nothing else is left"
-        );
+        let file_count = std::fs::read_dir(dir.path()).unwrap().count();
+        assert_eq!(file_count, 2, "nothing else is left");
     }
 }

@@ -1,8 +1,8 @@
-//! Notices calls that name a type with the wrong kind. A plain name always means a shared type, so
-//! it misses a per-node one.
+//! Detects calls that name a type with the wrong kind, shared or per-node. A plain name always
+//! means a shared type, so it misses a per-node one.
 //!
-//! Released programs may use one name for both kinds. So a call fails only if it clearly means the
-//! other kind, and is otherwise logged.
+//! Released applications may use one name for both kinds. So a call fails only if it clearly means
+//! the other kind, and is otherwise logged.
 
 use super::Cluster;
 use crate::util::{clock, sync::lock};
@@ -33,18 +33,22 @@ impl Cluster {
         let Some(other) = self.read(|core| core.other_kind(state_type)) else {
             return Ok(());
         };
+
         if self.get(&other, key).is_some() {
             return Err(other.missed());
         }
+
         self.warn_of_kind(Some(other));
         Ok(())
     }
 
     /// Logs that a call has missed the records of `other`, if there is such a type.
     pub(super) fn warn_of_kind(&self, other: Option<StateType>) {
-        let Some(other) = other.filter(|other| !other.is_reserved()) else {
+        let Some(other) = other else { return };
+        if other.is_reserved() {
             return;
-        };
+        }
+
         let times = lock(&self.0.wrong_kinds).note(other.clone(), clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(

@@ -17,7 +17,7 @@ impl Cluster {
     /// names, and does no other I/O.
     ///
     /// # Errors
-    /// Returns [`Error::Config`] with every fault of the configuration and of the certificate
+    /// Returns [`Error::Config`] with every error of the configuration and of the certificate
     /// files.
     ///
     /// # Examples
@@ -46,12 +46,12 @@ impl Cluster {
     /// answers.
     ///
     /// The threads of callbacks, providers, handlers and tables start with the first call, so a
-    /// program that forks must do so before it. Callbacks and tables get their threads even if
+    /// process that forks must do so before it. Callbacks and tables get their threads even if
     /// `enabled` is false.
     ///
     /// Returns `None` if `enabled` is false or the node is already starting or running. A stopped
     /// node can be started again: it keeps its subscriptions, providers and tags, and fetches the
-    /// state from its peers. Dropping the future cancels the start, and frees the port at once.
+    /// state from its peers. Dropping the future cancels the start, and frees the port immediately.
     ///
     /// The runtime must keep running. A runtime with a single thread runs only within `block_on`,
     /// and peers declare the node dead once that has returned.
@@ -66,9 +66,9 @@ impl Cluster {
     /// - [`Error::NoThread`] if a thread cannot be spawned.
     /// - [`Error::StoppedWhileStarting`] if [`stop`](Self::stop) was called meanwhile.
     ///
-    /// tokio reveals that a runtime lacks I/O or timers only by a panic. `start` catches it, but
-    /// the program's panic hook sees it first. With a hook that exits, or with `panic = "abort"`,
-    /// such a runtime ends the process.
+    /// tokio reveals that a runtime has no I/O or timers only by a panic. `start` catches it, but
+    /// the application's panic hook sees it first. With a hook that exits, or with
+    /// `panic = "abort"`, such a runtime ends the process.
     pub async fn start(&self) -> Result<Option<Started>, Error> {
         self.driver().start().await
     }
@@ -82,10 +82,10 @@ impl Cluster {
     /// never assumes that it is the first. After a [hand-over](Self::take_over), the inherited
     /// state is enough if no peer answers for 2 s.
     ///
-    /// [`is_synced`](Self::is_synced) checks without waiting, as does a `limit` of zero.
+    /// [`is_synced`](Self::is_synced) checks without waiting, as does a `timeout` of zero.
     ///
     /// # Errors
-    /// - [`Error::Timeout`] after `limit`.
+    /// - [`Error::Timeout`] after `timeout`.
     /// - [`Error::NotRunning`] if the node is not running or stops meanwhile.
     ///
     /// # Examples
@@ -109,8 +109,8 @@ impl Cluster {
         self.driver().wait_synced(timeout).await
     }
 
-    /// Returns whether [`wait_synced`](Self::wait_synced) would succeed at once. Use this as a load
-    /// balancer's readiness check.
+    /// Returns whether [`wait_synced`](Self::wait_synced) would succeed immediately. Use this as a
+    /// load balancer's readiness check.
     ///
     /// A node that is not running is not synced, and neither is one with `enabled = false`.
     #[must_use]
@@ -121,9 +121,10 @@ impl Cluster {
     /// Announces that the node leaves, sends the pending writes, and closes every connection.
     ///
     /// This takes at most about 4 s. A node with [`Limits`](crate::lb::Limits) first sends its
-    /// peers the buckets that they lack, which usually adds one round trip, and at most 10 s.
+    /// peers the buckets that they are missing, which usually adds one round trip, and at most 10
+    /// s.
     ///
-    /// It is safe to call this more than once, and every call returns once the node has stopped.
+    /// This method can be called more than once, and every call returns once the node has stopped.
     /// The stop continues if the future is dropped, and can be awaited on any executor.
     ///
     /// # Errors
@@ -159,28 +160,26 @@ impl Cluster {
             match Seed::parse(address) {
                 Ok(seed) => seeds.push(seed),
                 Err((reason, remedy)) => {
-                    errors.push(ConfigFault::new(
-                        "address",
-                        shown::quoted(address),
-                        reason,
-                        remedy,
-                    ));
+                    let value = shown::quoted(address);
+                    errors.push(ConfigFault::new("address", value, reason, remedy));
                 }
             }
         }
+
         if !errors.is_empty() {
             return Err(Error::Config { faults: errors });
         }
+
         self.driver().join(seeds).await
     }
 
-    /// Adds a source of seeds to the configured ones. It takes effect at once and lasts across
+    /// Adds a source of seeds to the configured ones. It takes effect immediately and lasts across
     /// restarts.
     pub fn add_seed_source(&self, source: Arc<dyn SeedSource>) {
         self.driver().add_seed_source(source);
     }
 
-    /// Starts the node in a program that upgrades gracefully. Call it in place of
+    /// Starts the node in an application that upgrades gracefully. Call it in place of
     /// [`start`](Self::start).
     ///
     /// If another process runs the node, this process takes the node over. It later hands the node
@@ -195,7 +194,7 @@ impl Cluster {
     /// and should call [`stop`](Self::stop) before it exits. If the new process fails to start, the
     /// old one resumes.
     ///
-    /// If both processes have a [`Fleet`](crate::lb::Fleet), the old process goes on obeying
+    /// If both processes have a [`Fleet`](crate::lb::Fleet), the old process continues to apply
     /// drains, and drains wait for its open requests. For that it listens at the path of `socket`,
     /// followed by `.old-` and six digits. It learns of no other change, so it keeps its last list
     /// of backends and their last health. If it does not count its requests, drains wait until it
@@ -223,8 +222,8 @@ impl Cluster {
 
     /// Waits until another process has [taken the node over](Self::take_over).
     ///
-    /// It returns at once if that has happened since the last start. It never returns if the node
-    /// stops without a hand-over. The future can be awaited on any executor.
+    /// This method returns immediately if that has happened since the last start. It never returns
+    /// if the node stops without a hand-over. The future can be awaited on any executor.
     ///
     /// # Examples
     /// ```

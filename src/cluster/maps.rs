@@ -39,7 +39,7 @@ impl Cluster {
     }
 
     /// Opens a map in which each node writes its own entries. They are the records of
-    /// [`StateType::per_node`] with this name. The notes on [`map`](Self::map) apply here too.
+    /// [`StateType::per_node`] with this name. The remarks on [`map`](Self::map) apply here too.
     ///
     /// # Errors
     /// Fails like [`map`](Self::map), except that it returns [`Error::WrongKind`] if this node
@@ -63,6 +63,7 @@ impl Cluster {
                 name: state_type.to_string(),
             });
         }
+
         self.check_kind(state_type)
     }
 }

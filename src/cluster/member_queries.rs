@@ -7,7 +7,7 @@ use crate::{NodeId, NodeInfo, NodeStatus, driver::Core};
 
 /// # Membership queries
 ///
-/// Most of these methods are shorthands for a look at [`members`](Self::members). Only `all_nodes`
+/// Most of these methods are shorthands for a query of [`members`](Self::members). Only `all_nodes`
 /// and `is_dead` also know the nodes that are no longer members.
 impl Cluster {
     /// Returns every known node. Nodes that are dead or have left are included until they are
@@ -29,11 +29,11 @@ impl Cluster {
     /// Returns the alive nodes in one [zone](crate::Config::zone).
     #[must_use]
     pub fn alive_nodes_in(&self, zone: &str) -> BTreeSet<NodeId> {
-        let members = self.members();
-        let there = members
+        self.members()
             .alive()
-            .filter(|member| member.zone.as_deref() == Some(zone));
-        there.map(|member| member.node_id.clone()).collect()
+            .filter(|member| member.zone.as_deref() == Some(zone))
+            .map(|member| member.node_id.clone())
+            .collect()
     }
 
     /// Returns how many nodes are believed alive, this one included.

@@ -102,8 +102,8 @@ impl Cluster {
     /// an unreachable zone.
     ///
     /// All nodes also drop its per-node records, such as its entries of a
-    /// [`NodeMap`](crate::NodeMap). That works even if the node has long gone from the member
-    /// lists. A node that returns with its records shares them again.
+    /// [`NodeMap`](crate::NodeMap). That works even if the node has long been removed from the
+    /// member lists. A node that returns with its records shares them again.
     ///
     /// # Errors
     /// - [`Error::NotForgettable`] if the node may be alive, or is unknown and has left no records.

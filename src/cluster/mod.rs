@@ -1,4 +1,4 @@
-//! `Cluster`, the public handle of a node. Validates arguments and delegates to the driver.
+//! `Cluster`, the public handle of a node. It validates arguments and delegates to the driver.
 
 pub(crate) mod doctor;
 mod kind_mismatch;
@@ -60,11 +60,11 @@ use crate::{
 #[derive(Clone)]
 pub struct Cluster(Arc<Handle>);
 
-/// Ends the node on drop.
+/// The state that all clones of a `Cluster` share. Dropping it ends the node.
 struct Handle {
     driver: Arc<Driver>,
     maps: OpenMaps,
-    /// The back-off of `warn_of_kind`.
+    /// Limits how often `warn_of_kind` logs each type.
     wrong_kinds: Mutex<Faults<StateType>>,
 }
 
@@ -88,6 +88,7 @@ impl Cluster {
         &self.0.driver
     }
 
+    /// Reads from the protocol core, or returns the default if the node has no core.
     fn read<R: Default>(&self, read: impl FnOnce(&Core) -> R) -> R {
         self.driver().read_core(read).unwrap_or_default()
     }
@@ -104,6 +105,7 @@ fn check_type(state_type: &StateType) -> Result<(), Error> {
     } else {
         return Ok(());
     };
+
     Err(Error::InvalidStateType {
         name: shown::beginning(name, limits::TYPE_LEN_MAX),
         fault: reason,

@@ -1,4 +1,4 @@
-//! The methods of `Cluster` that report how a node is doing.
+//! The methods of `Cluster` that report a node's statistics and health.
 
 use super::Cluster;
 use crate::{ClusterView, Explanation, NodeId, Stats, driver::Core};
@@ -36,8 +36,8 @@ impl Cluster {
     }
 
     /// Returns whether this node is connected to its cluster or cut off from most of it. While
-    /// isolated, a program can keep using its state but should be slower to act on it. A stopped
-    /// node reports `Connected`.
+    /// isolated, an application can keep using its state but should be slower to act on it. A
+    /// stopped node reports `Connected`.
     ///
     /// # Examples
     /// ```

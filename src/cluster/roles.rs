@@ -1,11 +1,11 @@
-//! The handle's methods for roles: who may give orders, and what is in the way of enforcing that.
+//! The methods of `Cluster` for roles: which nodes may give orders, and what blocks enforcement.
 
 use crate::{Cluster, Error, NodeId, RolesStatus, StateType};
 
 /// # Roles
 impl Cluster {
-    /// Returns each member's grants and setting of [`Roles`](crate::Roles), and the obstacles to
-    /// enforcing them.
+    /// Returns each member's grants and setting of [`Roles`](crate::Roles), and the problems that
+    /// block their enforcement.
     ///
     /// # Errors
     /// Returns [`Error::NotRunning`] if the node is not running.
@@ -30,7 +30,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Returns [`Error::Forbidden`] if roles are enforced, the type is guarded, and this node's
-    /// certificate lacks the grant.
+    /// certificate does not have the grant.
     ///
     /// # Examples
     /// ```
@@ -44,13 +44,14 @@ impl Cluster {
             .unwrap_or(Ok(()))
     }
 
-    /// Takes a peer's [disputed](RolesStatus::disputed) orders, writes them again in this node's
-    /// name, and returns their number. Name only a peer that you trust: whatever it holds becomes
+    /// Adopts a peer's [disputed](RolesStatus::disputed) orders, writes them again in this node's
+    /// name, and returns their number. Name only a peer that you trust: whatever it stores becomes
     /// an order. One call adopts up to 1 MiB of them.
     ///
     /// # Errors
-    /// - [`Error::Forbidden`] if roles are enforced, and this node lacks the grant for the write.
-    /// - [`Error::NotCompared`] if this node does not know which orders the peer holds.
+    /// - [`Error::Forbidden`] if roles are enforced, and this node does not have the grant for the
+    ///   write.
+    /// - [`Error::NotCompared`] if this node does not know which orders the peer stores.
     /// - [`Error::NotRunning`] if the node is not running.
     ///
     /// # Examples
@@ -66,8 +67,8 @@ impl Cluster {
             .ok_or(Error::NotRunning)?
     }
 
-    /// The node and the certificate's serial number that signed the record or tombstone under a
-    /// key.
+    /// Returns the signer of the record or tombstone under a key: the node, and its certificate's
+    /// serial number.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn signer_of(&self, state_type: &StateType, key: &str) -> Option<(NodeId, String)> {
         self.driver()

@@ -25,7 +25,7 @@ impl Cluster {
     /// in use stays, even if it was reloaded since.
     ///
     /// # Errors
-    /// - [`Error::Config`] with every fault, as from [`new`](Self::new).
+    /// - [`Error::Config`] with every error, as from [`new`](Self::new).
     /// - [`Error::NeedsRestart`] with every change that requires a stop.
     /// - The errors of `reload_identity`.
     ///
@@ -48,7 +48,7 @@ impl Cluster {
 
     /// Replaces the certificate, trust roots and revocation lists without a restart.
     ///
-    /// New handshakes use them at once, and peers that fail verification are disconnected. A
+    /// New handshakes use them immediately, and peers that fail verification are disconnected. A
     /// trusted CA's current list is kept if `identity` has none. This node's signed records
     /// ([`Config::sign`]) are signed and sent again, with unchanged versions.
     ///
@@ -69,7 +69,7 @@ impl Cluster {
         self.driver().reload_identity(identity)
     }
 
-    /// Makes this running node an issuer until it stops: it enrols hosts that show a
+    /// Makes this running node an issuer until it stops: it enrols hosts that present a
     /// [`Token`](crate::Token), and renews their certificates. `socket` must receive the packets
     /// for the issuer's address. Add [`Issuer::tag`](crate::Issuer::tag) to the node's tags. Run
     /// two issuers, on hosts that take no public traffic.
@@ -81,8 +81,8 @@ impl Cluster {
     ///
     /// # Errors
     /// - [`Error::NotRunning`] if the node is not running.
-    /// - [`Error::Identity`] if the node lacks the list or the directory, or if peers would refuse
-    ///   the issuer's certificates.
+    /// - [`Error::Identity`] if the node has no revocation list or no state directory, or if peers
+    ///   would refuse the issuer's certificates.
     /// - [`Error::File`] if the directory cannot be written.
     ///
     /// # Examples

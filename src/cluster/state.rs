@@ -16,7 +16,7 @@ use crate::{
 ///
 /// All shared state consists of records. A [`map`](Self::map) is the simpler way to use them. Use
 /// these methods to write batches, to see versions and writers, or to replicate a table that your
-/// program already has.
+/// application already has.
 impl Cluster {
     /// Writes a record with the next version and starts to spread it. Returns the record, or `None`
     /// if the node is not running.
@@ -34,7 +34,8 @@ impl Cluster {
     /// - [`Error::TypeDisabled`] if a `sync-*` setting has turned the type off.
     /// - [`Error::InvalidKey`] unless the key has 1 to 512 bytes.
     /// - The errors of [`Value::encode`].
-    /// - [`Error::Forbidden`] if roles are enforced, and this node lacks the grant for the write.
+    /// - [`Error::Forbidden`] if roles are enforced, and this node does not have the grant for the
+    ///   write.
     /// - [`Error::Unreadable`] if this node has a [table](crate::lb) and no provider for the type,
     ///   and the table cannot read the value.
     /// - [`Error::WrongKind`] if this node's provider or map of that name is per-node and the type
@@ -102,6 +103,7 @@ impl Cluster {
             other_kind = protocol.other_kind(state_type);
             protocol.broadcast(state_type, key, value, options, now)
         });
+
         self.warn_of_kind(other_kind);
         result.transpose()
     }
@@ -130,7 +132,7 @@ impl Cluster {
         self.broadcast_with(state_type, key, value, base)
     }
 
-    /// Writes a record as [`broadcast`](Self::broadcast) does, and then waits up to `limit` for
+    /// Writes a record as [`broadcast`](Self::broadcast) does, and then waits up to `timeout` for
     /// every alive node that shares the type to acknowledge the record. Returns which nodes did and
     /// which did not. A timeout is not an error.
     ///
@@ -182,22 +184,22 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<(SyncableState, Confirmation<'_>), Error> {
         let mut other_kind = None;
-        let result = self
-            .driver()
-            .write_and_confirm(state_type, key, timeout, |protocol, now| {
-                other_kind = protocol.other_kind(state_type);
-                protocol.broadcast(state_type, key, value, Options::default(), now)
-            });
+        let driver = self.driver();
+        let result = driver.write_and_confirm(state_type, key, timeout, |protocol, now| {
+            other_kind = protocol.other_kind(state_type);
+            protocol.broadcast(state_type, key, value, Options::default(), now)
+        });
+
         self.warn_of_kind(other_kind);
         result
     }
 
     /// Asks every alive node that shares the type whether it stores the record under `key`, until
-    /// all do or `limit` is over. For a per-node type this means the local node's record.
+    /// all do or `timeout` is over. For a per-node type this means the local node's record.
     ///
-    /// If the record was removed, the nodes that confirm the removal lack it, and the others count
-    /// as silent. If this node knows nothing of the key, it cannot ask. It then reports
-    /// immediately that it lacks the record itself, and that the others are silent.
+    /// If the record was removed, the nodes that confirm the removal are listed in `lacking`, and
+    /// the others count as silent. If this node knows nothing of the key, it cannot ask. It then
+    /// reports immediately that it is missing the record itself, and that the others are silent.
     ///
     /// # Errors
     /// - [`Error::NotRunning`] if the node is not running or stops during the wait.
@@ -245,9 +247,10 @@ impl Cluster {
     /// written in slices, so other writes may come between them.
     ///
     /// A shared record older than `tombstone-ttl-ms` may have been deleted since. It is written
-    /// only after the [initial sync](Self::wait_synced), and not at all if the cluster lacks its
-    /// key and has forgotten deletions of its type. A record's age follows from its version if that
-    /// came from [`next_version`](Self::next_version), and otherwise from its timestamp.
+    /// only after the [initial sync](Self::wait_synced), and not at all if the cluster does not
+    /// have its key and has forgotten deletions of its type. A record's age follows from its
+    /// version if that came from [`next_version`](Self::next_version), and otherwise from its
+    /// timestamp.
     ///
     /// # Errors
     /// After an error, nothing was written.
@@ -288,11 +291,11 @@ impl Cluster {
     /// network. Returns how many were accepted. To learn which nodes have a record, use
     /// [`holders`](Self::holders).
     ///
-    /// It writes slices of 512 records, so other writes may come between them. Dropping the future
-    /// skips the slices not yet written.
+    /// This method writes slices of 512 records, so other writes may come between them. Dropping
+    /// the future skips the slices not yet written.
     ///
     /// # Errors
-    /// - [`Error::Timeout`] after `limit`. It says how many records were written.
+    /// - [`Error::Timeout`] after `timeout`. It says how many records were written.
     /// - [`Error::NotRunning`] if the node is not running or stops during the wait.
     /// - The errors of [`broadcast_many`](Self::broadcast_many), except `Overloaded`. Nothing was
     ///   written then.
@@ -310,21 +313,21 @@ impl Cluster {
         for (index, record) in states.iter().enumerate() {
             self.check_key(&record.state_type, &record.key)?;
             if record.source_node != node_id {
-                let key = record.key.clone();
-                let source_node = record.source_node.clone();
                 return Err(Error::ForeignSource {
                     index,
-                    key,
-                    source_node,
+                    key: record.key.clone(),
+                    source_node: record.source_node.clone(),
                     node_id,
                 });
             }
+
             if !record.deleted {
                 self.check_kind(&record.state_type)?;
                 self.driver()
                     .check_for_table(&record.state_type, &record.key, &record.value)?;
             }
         }
+
         Ok(())
     }
 
@@ -334,7 +337,7 @@ impl Cluster {
     /// the sync completes.
     ///
     /// After the sync, removing an absent key writes nothing. So another node's earlier write that
-    /// is still on its way survives. [`Map::remove`](crate::Map::remove) has no such race.
+    /// is still in flight survives. [`Map::remove`](crate::Map::remove) has no such race.
     ///
     /// With a backend's name as the key, this also removes drain orders given through
     /// [`lb::Drains`](crate::lb::Drains).
@@ -342,7 +345,8 @@ impl Cluster {
     /// # Errors
     /// - The errors of [`broadcast`](Self::broadcast) for an invalid or disabled type, and for an
     ///   invalid key.
-    /// - [`Error::Forbidden`] if roles are enforced, and this node lacks the grant for the write.
+    /// - [`Error::Forbidden`] if roles are enforced, and this node does not have the grant for the
+    ///   write.
     /// - [`Error::WrongKind`] if the call names a shared type, but the record exists under a
     ///   per-node type of that name, or the reverse. A plain name means a shared type, unless it is
     ///   one of the constants of [`StateType`].
@@ -356,24 +360,30 @@ impl Cluster {
         self.check_key(&state_type, key)?;
         self.check_grant(&state_type)?;
         self.check_kind_of_record(&state_type, key)?;
-        let remove = |key: &str| {
-            self.driver()
-                .command(|protocol, now| protocol.remove_or_defer(&state_type, key, now))
-                .flatten()
-        };
-        let removed = remove(key);
+
+        let removed = self.remove_checked(&state_type, key);
         if removed.is_some() || state_type != StateType::DRAIN {
             return Ok(removed);
         }
-        let mut last = None;
+
+        // The key may name a backend, whose drain orders have keys of their own.
+        let mut last_removed = None;
         for order in self.states(&state_type) {
-            if drain_key::is_order_for(key, &order.key)
-                && let Some(removed) = remove(&order.key)
-            {
-                last = Some(removed);
+            if !drain_key::is_order_for(key, &order.key) {
+                continue;
+            }
+            if let Some(removed) = self.remove_checked(&state_type, &order.key) {
+                last_removed = Some(removed);
             }
         }
-        Ok(last)
+        Ok(last_removed)
+    }
+
+    /// Removes a record whose type and key have passed their checks.
+    fn remove_checked(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
+        self.driver()
+            .command(|protocol, now| protocol.remove_or_defer(state_type, key, now))
+            .flatten()
     }
 
     /// Returns the current record under `key`. For a per-node type, that is this node's record.
@@ -404,7 +414,7 @@ impl Cluster {
     /// Returns all live records of a type, from every node, in no particular order.
     ///
     /// The result is not a snapshot, because it is read page by page. [`for_each`](Self::for_each)
-    /// reads the same way, without holding all records at once.
+    /// reads the same way, without keeping all records in memory.
     #[must_use]
     pub fn states(&self, state_type: &StateType) -> Vec<SyncableState> {
         let mut states = Vec::new();
@@ -427,14 +437,16 @@ impl Cluster {
     /// # }
     /// ```
     pub fn for_each(&self, state_type: &StateType, mut visit: impl FnMut(SyncableState)) {
-        self.warn_of_kind(self.read(|core| core.other_kind(state_type)));
-        let mut next = Some(0);
-        while let Some(first) = next {
-            let (page, rest) = self.read(|protocol| protocol.states_from(state_type, first));
+        let other_kind = self.read(|core| core.other_kind(state_type));
+        self.warn_of_kind(other_kind);
+
+        let mut cursor = Some(0);
+        while let Some(start) = cursor {
+            let (page, next_start) = self.read(|core| core.states_from(state_type, start));
             for record in page {
                 visit(record);
             }
-            next = rest;
+            cursor = next_start;
         }
     }
 
@@ -478,7 +490,9 @@ impl Cluster {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn watch(&self, state_type: &StateType) -> StateStream {
-        self.warn_of_kind(self.read(|core| core.other_kind(state_type)));
+        let other_kind = self.read(|core| core.other_kind(state_type));
+        self.warn_of_kind(other_kind);
+
         self.driver().watch(state_type)
     }
 
@@ -541,6 +555,7 @@ impl Cluster {
         self.driver().next_version()
     }
 
+    /// Validates a write, and encodes its value.
     pub(crate) fn checked(
         &self,
         state_type: StateType,
@@ -549,7 +564,8 @@ impl Cluster {
     ) -> Result<(StateType, String, Value), Error> {
         self.check_key(&state_type, &key)?;
         self.check_kind(&state_type)?;
-        // Before any lock: it runs the caller's code.
+
+        // Encoding runs the caller's code, so it happens before any lock is taken.
         let value = Value::encode(value)?;
         self.driver().check_for_table(&state_type, &key, &value)?;
         Ok((state_type, key, value))

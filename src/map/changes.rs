@@ -8,7 +8,7 @@ use futures_core::Stream;
 use super::{entries::MapEntries, replica::ReplicaHandle};
 use crate::driver::StreamTurn;
 
-/// A stream of a map's present entries, followed by its changes.
+/// A stream of a map's current entries, followed by its changes.
 /// [`Map::changes`](crate::Map::changes) returns it.
 ///
 /// Each item is a key with its new value, or with `None` if it was removed or has expired. The
@@ -25,6 +25,7 @@ pub struct MapChanges<V> {
 impl<V> MapChanges<V> {
     pub(super) fn new(replica: &ReplicaHandle, entries: &Arc<MapEntries<V>>) -> Self {
         replica.expire_local();
+
         Self {
             replica: replica.clone(),
             entries: Arc::clone(entries),

@@ -1,4 +1,4 @@
-//! One deadline for each key, in the order of time.
+//! One deadline for each key, ordered by time.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -21,10 +21,11 @@ impl<T> Default for Deadlines<T> {
 }
 
 impl<T> Deadlines<T> {
-    /// Replaces a key's deadline. Returns whether it is now the first.
+    /// Replaces a key's deadline. Returns whether it is now the earliest.
     pub(super) fn set(&mut self, key: &str, deadline: Moment, payload: T) -> bool {
         self.clear(key);
         let is_earliest = self.next().is_none_or(|next| deadline < next);
+
         let key = SmolStr::new(key);
         self.by_time.insert((deadline, key.clone()), payload);
         self.by_key.insert(key, deadline);
@@ -32,7 +33,9 @@ impl<T> Deadlines<T> {
     }
 
     pub(super) fn clear(&mut self, key: &str) -> Option<T> {
-        self.get(key)?; // an empty table hashes no key for this
+        // Unlike `remove_entry`, `get` does not hash the key if the table is empty.
+        self.get(key)?;
+
         let (key, deadline) = self.by_key.remove_entry(key)?;
         self.by_time.remove(&(deadline, key))
     }
@@ -42,16 +45,18 @@ impl<T> Deadlines<T> {
     }
 
     pub(super) fn next(&self) -> Option<Moment> {
-        self.by_time
-            .first_key_value()
-            .map(|((deadline, _), _)| *deadline)
+        let ((deadline, _), _) = self.by_time.first_key_value()?;
+        Some(*deadline)
     }
 
+    /// Removes and returns the earliest entry, if its deadline has passed.
     pub(super) fn pop_due(&mut self, now: Moment) -> Option<(SmolStr, T)> {
-        let first = self
-            .by_time
-            .first_entry()
-            .filter(|first| first.key().0 <= now)?;
+        let first = self.by_time.first_entry()?;
+        let (deadline, _) = first.key();
+        if *deadline > now {
+            return None;
+        }
+
         let ((_, key), payload) = first.remove_entry();
         self.by_key.remove(&key);
         Some((key, payload))

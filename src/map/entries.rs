@@ -14,11 +14,11 @@ use super::sharded::SHARDS;
 use crate::util::sync::{guarded, lock};
 use crate::{Error, NodeId, Value, util::small_map::SmallMap};
 
-/// The keys that a new stream lists at once. It lists the others as it is read, so that it never
-/// holds up a writer.
+/// The number of keys that a new stream lists in one step. The stream lists the others as it is
+/// read, so that it never holds up a writer.
 const LISTED_AT_ONCE: usize = 1_024;
 
-/// A value of the program's type.
+/// A value of the application's type.
 pub(super) type AnyEntry = Arc<dyn Any + Send + Sync>;
 /// A key, and its value unless it was removed.
 pub(super) type KeyChange<V> = (String, Option<Arc<V>>);
@@ -26,25 +26,32 @@ pub(super) type KeyChange<V> = (String, Option<Arc<V>>);
 /// A new row for a record.
 pub(super) struct RowChange<'a> {
     pub(super) key: &'a str,
-    /// The writer.
+    /// The node that wrote the record.
     pub(super) node: &'a NodeId,
     pub(super) epoch: u64,
     pub(super) source: RowSource,
     pub(super) row: MapRow<dyn Any + Send + Sync>,
 }
 
-/// The part of a map that knows the program's type. The rest is compiled once for all types.
+/// The part of a map that knows the application's type. The rest is compiled once for all types.
 pub(super) trait TypedEntries: Any + Send + Sync {
     fn decode(&self, value: &[u8]) -> Result<AnyEntry, Error>;
-    /// Applies a change unless the map has a later one. Returns the value that has lost, to be
-    /// dropped outside the locks.
+
+    /// Applies a change unless the map has a later one. Returns the superseded value, to be dropped
+    /// outside the locks.
     fn apply(&self, change: RowChange<'_>) -> Option<AnyEntry>;
+
+    /// Drops the rows whose sequence numbers are below `sequence`.
     fn drop_rows_below(&self, sequence: u64);
-    /// Shows and hides entries by the present members.
+
+    /// Shows and hides entries according to the current members.
     fn follow_members(&self) {}
+
     fn unreadable(&self) -> usize;
+
     /// Whether there is no entry, not even a hidden or unreadable one.
     fn is_empty(&self) -> bool;
+
     /// Ends each stream once it is drained.
     fn close(&self);
 }
@@ -60,23 +67,32 @@ pub(super) struct MapEntries<V> {
 #[derive(Default)]
 struct Streams {
     by_id: SmallMap<u64, Unreported>,
-    /// The number of rows that have a value, which `Rows` can only tell by locking every shard.
+    /// The number of rows that have a value, which `Rows` could only count by locking every shard.
     entries: usize,
     last_id: u64,
     is_closed: bool,
 }
 
-/// The keys that one stream has yet to report. Their values are read when their turn comes.
+/// The keys that one stream has yet to report. A value is read only when its key is reported.
 #[derive(Default)]
 struct Unreported {
-    /// The first shard whose keys are not listed yet. Changes from there on need no note.
+    /// The first shard whose keys are not listed yet. Changes in that shard and in later ones need
+    /// not be queued.
     next_shard: usize,
+    /// The listed keys that the stream has yet to report as its initial entries.
     listed: Vec<SmolStr>,
-    /// Each changed key with its turn, and whether the reader may have a value for it.
-    changed: BTreeMap<SmolStr, (u64, bool)>,
+    changed: BTreeMap<SmolStr, PendingChange>,
+    /// The changed keys, in the order in which they will be reported.
     turns: BTreeMap<u64, SmolStr>,
     last_turn: u64,
     waker: Option<Waker>,
+}
+
+struct PendingChange {
+    /// The key's position in the order of reporting.
+    position: u64,
+    /// Whether the reader may have a value for the key.
+    was_present: bool,
 }
 
 impl<V> Default for MapEntries<V> {
@@ -95,12 +111,16 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for MapEntries<T>
     }
 
     fn apply(&self, change: RowChange<'_>) -> Option<AnyEntry> {
-        Some(self.set(change.key, change.row.typed(), change.source)?)
+        let superseded = self.set(change.key, change.row.typed(), change.source)?;
+        Some(superseded)
     }
 
     fn drop_rows_below(&self, sequence: u64) {
-        for key in (0..SHARDS).flat_map(|shard| self.rows.keys_in(shard, sequence)) {
-            discard(self.set(&key, MapRow::empty(sequence), RowSource::Queue));
+        for shard in 0..SHARDS {
+            for key in self.rows.keys_in(shard, sequence) {
+                let superseded = self.set(&key, MapRow::empty(sequence), RowSource::Queue);
+                discard(superseded);
+            }
         }
     }
 
@@ -136,32 +156,34 @@ impl<V> MapEntries<V> {
 
     /// Replaces or removes an entry, for a caller that orders the changes itself.
     pub(super) fn replace(&self, key: &str, value: Option<Arc<V>>) {
-        match value {
-            Some(_) => self.set(
-                key,
-                MapRow {
-                    value,
-                    ..MapRow::empty(0)
-                },
-                RowSource::Program,
-            ),
-            None => self.set(key, MapRow::empty(0), RowSource::Queue),
+        // A removal from the queue leaves no empty row behind.
+        let source = match value {
+            Some(_) => RowSource::Program,
+            None => RowSource::Queue,
         };
+        let row = MapRow {
+            value,
+            ..MapRow::empty(0)
+        };
+        self.set(key, row, source);
     }
 
-    /// Stores a row unless the key has a later one. Returns the value that has lost.
+    /// Stores a row unless the key has a later one. Returns the superseded value.
     fn set(&self, key: &str, mut row: MapRow<V>, source: RowSource) -> Option<Arc<V>> {
         let is_present = row.value.is_some();
         let is_unreadable = row.is_unreadable();
+
         let mut streams = lock(&self.streams);
         if !self.rows.swap_if_later(key, &mut row, source) {
             return row.value;
         }
 
+        // `row` now contains the previous row.
         let was_present = row.value.is_some();
         streams.entries += usize::from(is_present);
         streams.entries -= usize::from(was_present);
         self.count_unreadable(row.is_unreadable(), is_unreadable);
+
         for stream in streams.by_id.values_mut() {
             let is_listed =
                 stream.next_shard == SHARDS || self.rows.shard_of(key) < stream.next_shard;
@@ -169,6 +191,7 @@ impl<V> MapEntries<V> {
                 stream.note(key, was_present, is_present);
             }
         }
+
         row.value
     }
 
@@ -176,6 +199,7 @@ impl<V> MapEntries<V> {
         let mut streams = lock(&self.streams);
         let mut stream = Unreported::default();
         stream.list_keys(&self.rows);
+
         streams.last_id += 1;
         let id = streams.last_id;
         streams.by_id.insert(id, stream);
@@ -193,13 +217,16 @@ impl<V> MapEntries<V> {
         let Some(stream) = streams.by_id.get_mut(&id) else {
             return Poll::Ready(None);
         };
+
         let change = stream
             .next_present(&self.rows)
             .or_else(|| stream.next_changed(&self.rows));
+
         if change.is_none() && !is_closed {
             stream.waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
+
         Poll::Ready(change)
     }
 
@@ -215,24 +242,29 @@ impl<V> MapEntries<V> {
 impl Unreported {
     fn note(&mut self, key: &str, was_present: bool, is_present: bool) {
         match self.changed.get(key) {
-            // The key came and went unseen. Forgetting it bounds the memory of a reader that has
-            // stalled.
-            Some((_, false)) if !is_present => self.forget(key),
+            // The key was added and removed before the reader saw it. Forgetting it bounds the
+            // memory of a reader that has stalled.
+            Some(change) if !change.was_present && !is_present => self.forget(key),
             Some(_) => {}
             None => {
                 self.last_turn += 1;
+                let position = self.last_turn;
+                let change = PendingChange {
+                    position,
+                    was_present,
+                };
+
                 let key = SmolStr::new(key);
-                self.changed
-                    .insert(key.clone(), (self.last_turn, was_present));
-                self.turns.insert(self.last_turn, key);
+                self.changed.insert(key.clone(), change);
+                self.turns.insert(position, key);
                 self.wake();
             }
         }
     }
 
     fn forget(&mut self, key: &str) {
-        if let Some((turn, _)) = self.changed.remove(key) {
-            self.turns.remove(&turn);
+        if let Some(change) = self.changed.remove(key) {
+            self.turns.remove(&change.position);
         }
     }
 
@@ -243,12 +275,13 @@ impl Unreported {
         }
     }
 
-    /// The next of the entries with which the stream begins.
+    /// Returns the next of the entries with which the stream begins.
     fn next_present<V>(&mut self, rows: &Rows<V>) -> Option<KeyChange<V>> {
         loop {
             if self.listed.is_empty() {
                 self.list_keys(rows);
             }
+
             let key = self.listed.pop()?;
             self.forget(&key);
             if let Some(value) = rows.get(&key) {
@@ -270,7 +303,7 @@ impl Unreported {
     }
 }
 
-/// Drops values of the program, whose `Drop` may panic.
+/// Drops values of the application, whose `Drop` may panic.
 pub(super) fn discard<T>(values: T) {
     guarded("the drop of a map's value", || drop(values));
 }

@@ -19,9 +19,10 @@ use crate::Error;
 use crate::driver::{Driver, Threads, core_clock};
 use crate::util::{clock, task::boxed};
 
-/// Time since the follower was made.
+/// Monotonic time since the follower was created.
 pub(crate) type Moment = Duration;
-/// The longest sleep of a feed that nothing wakes, or the feed's end.
+/// The result of a feed's work: either the feed ends, or it sleeps until it is woken or the delay
+/// has passed.
 pub(crate) type NextTurn = ControlFlow<(), Option<Duration>>;
 type FeedWork = dyn FnMut(&mut Context<'_>) -> NextTurn + Send;
 
@@ -29,7 +30,7 @@ type FeedWork = dyn FnMut(&mut Context<'_>) -> NextTurn + Send;
 pub(crate) enum FeedThread {
     /// The node's background thread, which drains depend on.
     Shared,
-    /// A thread of this name, for work that runs a program's code or has no bound.
+    /// A thread of this name, for work that runs the application's code or has no bound.
     Own(&'static str),
 }
 
@@ -41,7 +42,7 @@ pub(crate) struct FeedLink {
     /// The runtime whose paused time is the cluster's, in a test.
     paused: Option<Handle>,
     waker: OnceLock<Waker>,
-    /// The feed's number, if it had to wait for its thread.
+    /// The id of the feed's job, if it had to wait for its thread.
     job: OnceLock<u64>,
     is_closed: AtomicBool,
 }
@@ -78,7 +79,7 @@ impl FeedLink {
         self.threads.have_begun()
     }
 
-    /// Calls `work` in the background whenever it is due, until it breaks.
+    /// Calls `work` in the background whenever it is due, until it returns `Break`.
     pub(crate) fn spawn(&self, thread: FeedThread, work: Box<FeedWork>) -> Result<(), Error> {
         let spawned = match thread {
             FeedThread::Own(name) if self.paused.is_none() => {
@@ -86,26 +87,28 @@ impl FeedLink {
             }
             _ => self.threads.run_task(boxed(serve_as_task(work))),
         };
-        if let Some(job_id) = spawned.map_err(|source| Error::NoThread { source })? {
+
+        let job_id = spawned.map_err(|source| Error::NoThread { source })?;
+        if let Some(job_id) = job_id {
             self.job.get_or_init(|| job_id);
         }
         Ok(())
     }
 
-    /// Keeps the feed's waker, which is the same each time, and returns whether it is new. The feed
-    /// calls this before it looks for work.
+    /// Stores the feed's waker, which is the same each time, and returns whether it is new. The
+    /// feed calls this before it looks for work.
     pub(crate) fn set_waker(&self, cx: &Context<'_>) -> bool {
         self.waker.set(cx.waker().clone()).is_ok()
     }
 
-    /// Has the feed ask the follower for its work and its next timeout again.
+    /// Wakes the feed, so that it asks the follower again for its work and its next timeout.
     pub(crate) fn wake(&self) {
         if let Some(waker) = self.waker.get() {
             waker.wake_by_ref();
         }
     }
 
-    /// Ends the feed after its current turn.
+    /// Ends the feed once its current work is done.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, SeqCst);
         self.wake();
@@ -120,6 +123,7 @@ impl FeedLink {
 fn serve(mut work: Box<FeedWork>) {
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     let mut cx = Context::from_waker(&waker);
+
     while let ControlFlow::Continue(delay) = work(&mut cx) {
         match delay {
             Some(delay) => std::thread::park_timeout(delay),
@@ -131,8 +135,9 @@ fn serve(mut work: Box<FeedWork>) {
 async fn serve_as_task(mut work: Box<FeedWork>) {
     while let ControlFlow::Continue(delay) = poll_fn(|cx| Poll::Ready(work(cx))).await {
         // The future is pending once. The task is polled again only after it was woken.
-        let mut sleeps = Some(Poll::Pending);
-        let woken = poll_fn(|_| sleeps.take().unwrap_or(Poll::Ready(())));
+        let mut first_poll = Some(Poll::Pending);
+        let woken = poll_fn(|_| first_poll.take().unwrap_or(Poll::Ready(())));
+
         match delay {
             Some(Duration::ZERO) => tokio::task::yield_now().await,
             Some(delay) => _ = timeout(delay, woken).await,

@@ -4,9 +4,10 @@
 //! store ──► the driver's queue ──► replica ──► entries ──► rows ──► Map, NodeMap, MapChanges
 //! ```
 //!
-//! A `replica` decodes the changes of one type, and makes the program's writes. `entries` tells the
-//! streams of them, and `node_entries` hides those of departed nodes. `open_maps` lists a node's
-//! maps, whose thread `link` runs. The tables of `lb` use `link` and `sharded` too.
+//! A `replica` decodes the changes of one type, and performs the application's writes. `entries`
+//! reports the changes to the streams, and `node_entries` hides the entries of departed nodes.
+//! `open_maps` lists a node's maps, and `link` runs their thread. The tables of `lb` use `link` and
+//! `sharded` too.
 
 mod changes;
 mod deadlines;

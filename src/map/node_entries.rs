@@ -1,6 +1,7 @@
-//! The entries of a `NodeMap`: the rows of all writers, and for each key the values that are shown.
+//! The entries of a `NodeMap`: the rows of all writers, and for each key the values that are
+//! visible.
 //!
-//! A row is shown while its writer is a member, in the epoch that wrote it.
+//! A row is visible while its writer is a member, in the epoch that wrote it.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -14,10 +15,10 @@ use super::rows::MapRow;
 use crate::util::{small_map::SmallMap, sync::lock};
 use crate::{Error, Membership, NodeId, Value};
 
-/// The epoch of an entry that was written without a cluster. It is shown although there are no
+/// The epoch of an entry that was written without a cluster. It is visible although there are no
 /// members.
 pub(super) const LOCAL_EPOCH: u64 = u64::MAX;
-/// The rows that are reviewed under one lock.
+/// The maximum number of rows that are refreshed under one lock.
 const SLICE: usize = 512;
 
 /// The values of one key, by the node that wrote each.
@@ -26,7 +27,7 @@ pub(super) type ByNode<T> = BTreeMap<NodeId, Arc<T>>;
 pub(super) struct NodeEntries<T> {
     /// Invariant: no entry is empty.
     pub(super) shown: Arc<MapEntries<ByNode<T>>>,
-    /// The answer for an absent key.
+    /// The shared result for an absent key.
     pub(super) nobody: Arc<ByNode<T>>,
     writers: Mutex<Writers<T>>,
 }
@@ -35,14 +36,14 @@ struct Writers<T> {
     /// Invariant: each node has a row.
     rows: SmallMap<NodeId, BTreeMap<SmolStr, NodeRow<T>>>,
     members: Membership,
-    /// The nodes whose rows are to be reviewed, each with the last key that is done.
+    /// The nodes whose rows must be refreshed, each with the last key that has been refreshed.
     unreviewed: SmallMap<NodeId, SmolStr>,
 }
 
 struct NodeRow<T> {
     row: MapRow<T>,
     epoch: u64,
-    /// It is among the unreadable entries of the map.
+    /// Whether the row is counted among the map's unreadable entries.
     is_counted: bool,
 }
 
@@ -51,6 +52,7 @@ impl<T> Writers<T> {
         let Some(members) = self.members.newer() else {
             return;
         };
+
         for node in self.rows.keys() {
             if first_epoch(&members, node) != first_epoch(&self.members, node) {
                 self.unreviewed.insert(node.clone(), SmolStr::default());
@@ -63,6 +65,7 @@ impl<T> Writers<T> {
         let Some(rows) = self.rows.get_mut(node) else {
             return;
         };
+
         rows.remove(key);
         if rows.is_empty() {
             self.rows.remove(node);
@@ -84,7 +87,8 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         }
     }
 
-    /// Shows or hides a row. The caller has the value that this replaces, so none is dropped here.
+    /// Shows or hides a row. The caller owns the value that this replaces, so no value is dropped
+    /// here.
     fn show(&self, node: &NodeId, key: &str, stored: &mut NodeRow<T>, members: &Membership) {
         let is_visible = stored.epoch >= first_epoch(members, node);
         let is_counted_unreadable = is_visible && stored.row.is_unreadable();
@@ -97,48 +101,54 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         } else {
             None
         };
-        let nodes = self
-            .shown
-            .rows()
-            .get(key)
-            .unwrap_or_else(|| Arc::clone(&self.nobody));
+        let visible_nodes = self.shown.rows().get(key);
+        let nodes = visible_nodes.unwrap_or_else(|| Arc::clone(&self.nobody));
         if nodes.get(node).map(Arc::as_ptr) == value.map(Arc::as_ptr) {
             return;
         }
+
         let mut nodes = Arc::unwrap_or_clone(nodes);
         match value {
             Some(value) => nodes.insert(node.clone(), Arc::clone(value)),
             None => nodes.remove(node),
         };
-        self.shown
-            .replace(key, (!nodes.is_empty()).then(|| Arc::new(nodes)));
+
+        if nodes.is_empty() {
+            self.shown.replace(key, None);
+        } else {
+            self.shown.replace(key, Some(Arc::new(nodes)));
+        }
     }
 
-    /// Reviews some rows, and drops those below a number. Returns their values, or `None` once all
-    /// are done.
+    /// Refreshes the visibility of some rows, and drops those below `min_sequence`. Returns the
+    /// dropped values, or `None` once all rows are refreshed.
     fn review_slice(&self, min_sequence: u64) -> Option<Vec<AnyEntry>> {
         let writers = &mut *lock(&self.writers);
         writers.update_members();
-        let (node, done) = writers.unreviewed.pop_first()?;
-        let rest = writers
-            .rows
-            .get_mut(&node)
-            .map(|rows| rows.range_mut((Excluded(done), Unbounded)));
-        let mut outdated = Vec::new();
-        let mut values = Vec::new();
-        for (key, stored) in rest.into_iter().flatten().take(SLICE) {
+
+        let (node, cursor) = writers.unreviewed.pop_first()?;
+        let Some(rows) = writers.rows.get_mut(&node) else {
+            return Some(Vec::new());
+        };
+
+        let mut outdated_keys = Vec::new();
+        let mut dropped_values = Vec::new();
+        let remaining_rows = rows.range_mut((Excluded(cursor), Unbounded));
+        for (key, stored) in remaining_rows.take(SLICE) {
             if stored.row.number < min_sequence {
                 let old = std::mem::replace(&mut stored.row, MapRow::empty(min_sequence));
-                values.extend(old.value.map(|value| value as AnyEntry));
-                outdated.push(key.clone());
+                dropped_values.extend(old.value.map(|value| value as AnyEntry));
+                outdated_keys.push(key.clone());
             }
+
             self.show(&node, key, stored, &writers.members);
             writers.unreviewed.insert(node.clone(), key.clone());
         }
-        for key in outdated {
+
+        for key in outdated_keys {
             writers.remove(&node, &key);
         }
-        Some(values)
+        Some(dropped_values)
     }
 
     fn review(&self, min_sequence: u64) {
@@ -153,25 +163,26 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
         Ok(Arc::new(Value::decode_readable::<T>(value)?))
     }
 
-    fn apply(
-        &self,
-        RowChange {
+    fn apply(&self, change: RowChange<'_>) -> Option<AnyEntry> {
+        let RowChange {
             key,
             node,
             epoch,
             source,
             row,
-        }: RowChange<'_>,
-    ) -> Option<AnyEntry> {
+        } = change;
         let mut row = row.typed();
+
         let writers = &mut *lock(&self.writers);
         writers.update_members();
+
         let rows = writers.rows.entry(node.clone()).or_default();
         let stored = rows.entry(key.into()).or_insert(NodeRow {
             row: MapRow::empty(0),
             epoch,
             is_counted: false,
         });
+
         if row.number >= stored.row.number {
             stored.epoch = epoch;
             stored.row.swap_if_later(&mut row, source);
@@ -180,6 +191,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
                 writers.remove(node, key);
             }
         }
+
         Some(row.value?)
     }
 
@@ -191,6 +203,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
             .map(|node| (node.clone(), SmolStr::default()))
             .collect();
         drop(writers);
+
         self.review(sequence);
     }
 
@@ -211,7 +224,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
     }
 }
 
-/// The epoch from which a node's rows are shown.
+/// The epoch from which a node's rows are visible.
 fn first_epoch(members: &Membership, node: &NodeId) -> u64 {
     members.get(node).map_or(LOCAL_EPOCH, |member| member.epoch)
 }

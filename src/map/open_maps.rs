@@ -15,16 +15,16 @@ use crate::driver::Driver;
 use crate::util::sync::{lock, read, write};
 use crate::{Error, StateType, util::small_map::SmallMap};
 
-/// The idle maps that stay open, for a program that opens an empty map for each request. Each has
-/// about 25 kB, and costs every write a comparison.
+/// The maximum number of idle maps that stay open, for an application that opens an empty map for
+/// each request. Each has about 25 kB, and costs every write a comparison.
 const IDLE_MAX: usize = 16;
 
-/// The maps by name and by the program's type.
+/// The maps by name and by the application's type.
 type Replicas = SmallMap<(StateType, TypeId), OpenMap>;
 
 struct OpenMap {
     replica: Arc<Replica>,
-    /// Higher than the numbers of the maps that were opened earlier.
+    /// Maps that were opened later have higher sequence numbers.
     number: u64,
 }
 
@@ -42,26 +42,26 @@ impl OpenMaps {
         state_type: StateType,
         new_entries: impl Fn() -> E,
     ) -> Result<(ReplicaHandle, Arc<E>), Error> {
-        let replica = self.find_or_add(driver, (state_type, TypeId::of::<E>()), &|| {
-            Arc::new(new_entries())
-        })?;
+        let id = (state_type, TypeId::of::<E>());
+        let replica = self.find_or_add(driver, id, &|| Arc::new(new_entries()))?;
         replica.fill(driver);
+
         let entries: Arc<dyn Any + Send + Sync> = replica.entries().clone();
-        Ok((
-            replica,
-            entries
-                .downcast()
-                .expect("a map is listed under the type of its entries"),
-        ))
+        let entries = entries
+            .downcast()
+            .expect("a map is listed under the type of its entries");
+        Ok((replica, entries))
     }
 
     /// The type of the map with this name, if that is in use.
     pub(crate) fn named(&self, name: &str) -> Option<StateType> {
         let maps = read(&self.replicas);
-        let found = maps
-            .iter()
-            .find(|((state_type, _), map)| state_type.as_str() == name && map.replica.is_in_use());
-        found.map(|((state_type, _), _)| state_type.clone())
+        for ((state_type, _), map) in maps.iter() {
+            if state_type.as_str() == name && map.replica.is_in_use() {
+                return Some(state_type.clone());
+            }
+        }
+        None
     }
 
     fn find_or_add(
@@ -82,7 +82,7 @@ impl OpenMaps {
         let link = self.start_thread(driver)?;
 
         let mut replicas = write(&self.replicas);
-        let last_sequence = replicas.values().map(|open| open.number).max();
+        let last_sequence = replicas.values().map(|map| map.number).max();
         let map = replicas.entry(id).or_insert_with(|| OpenMap {
             replica: Replica::new(driver, link, state_type, new_entries()),
             number: last_sequence.map_or(0, |last| last + 1),
@@ -99,14 +99,17 @@ impl OpenMaps {
         if let Some(link) = &*link_slot {
             return Ok(Arc::clone(link));
         }
+
         let link = Arc::new(FeedLink::new(driver));
-        let own = Arc::clone(&link);
+        let feed_link = Arc::clone(&link);
         let replicas = Arc::clone(&self.replicas);
         link.spawn(
             FeedThread::Own("phalanx-map"),
-            Box::new(move |cx| work(&own, &replicas, cx)),
+            Box::new(move |cx| work(&feed_link, &replicas, cx)),
         )?;
-        Ok(Arc::clone(link_slot.insert(link)))
+
+        *link_slot = Some(Arc::clone(&link));
+        Ok(link)
     }
 }
 
@@ -115,6 +118,7 @@ impl Drop for OpenMaps {
         if let Some(link) = &*lock(&self.link) {
             link.close();
         }
+
         let replicas = std::mem::take(&mut *write(&self.replicas));
         for map in replicas.values() {
             map.replica.entries().close();
@@ -134,38 +138,47 @@ fn close_idle(driver: &Driver, replicas: &mut Replicas) {
     };
 
     replicas.retain(|_, map| {
-        let stays = map.number > last_closed || !idle.contains(&map.number);
-        if !stays {
+        let should_close = map.number <= last_closed && idle.contains(&map.number);
+        if should_close {
             map.replica.close(driver);
         }
-        stays
+        !should_close
     });
 }
 
 /// Serves the maps in turn, until none has work.
 fn work(link: &FeedLink, open_maps: &RwLock<Replicas>, cx: &std::task::Context<'_>) -> NextTurn {
     link.set_waker(cx);
+
     while !link.is_closed()
         && let Some(driver) = link.driver()
     {
-        // A decoder runs without this lock.
+        // The list is copied, so that decoders run without its lock.
         let replicas: Vec<_> = read(open_maps)
             .values()
             .map(|map| Arc::clone(&map.replica))
             .collect();
-        let due = replicas
-            .iter()
-            .filter_map(|replica| replica.work(&driver))
-            .min();
 
-        if replicas.iter().filter(|replica| replica.is_idle()).count() > IDLE_MAX {
+        let mut next_deadline = None;
+        for replica in &replicas {
+            let Some(deadline) = replica.work(&driver) else {
+                continue;
+            };
+            if next_deadline.is_none_or(|earliest| deadline < earliest) {
+                next_deadline = Some(deadline);
+            }
+        }
+
+        let idle_count = replicas.iter().filter(|replica| replica.is_idle()).count();
+        if idle_count > IDLE_MAX {
             close_idle(&driver, &mut write(open_maps));
         }
 
-        let rest = due.map(|due| due.saturating_sub(link.now()));
-        if rest.is_none_or(|rest| !rest.is_zero()) {
-            return ControlFlow::Continue(rest);
+        let delay = next_deadline.map(|deadline| deadline.saturating_sub(link.now()));
+        if delay.is_none_or(|delay| !delay.is_zero()) {
+            return ControlFlow::Continue(delay);
         }
     }
+
     ControlFlow::Break(())
 }

@@ -14,15 +14,15 @@ use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 ///
 /// The map shows the entries that the [members](crate::Cluster::members) have written since they
 /// last started. A node's entries vanish when it dies, leaves or restarts, and return if it was
-/// only cut off. So a program writes its entries again after each start,
+/// only cut off. So an application writes its entries again after each start,
 /// [`take_over`](crate::Cluster::take_over) included. The map of a stopped node is empty.
 ///
 /// An entry without a time to live is stored as a lease, so that the records of departed nodes do
 /// not pile up. The lease lasts for `dead-node-reclaim-ms`, but at least a minute and at most an
-/// hour. The node sends each such entry again after a third of that time, even if the program has
-/// dropped the map.
+/// hour. The node sends each such entry again after a third of that time, even if the application
+/// has dropped the map.
 ///
-/// In all else it is like a [`Map`](crate::Map).
+/// Otherwise it behaves like a [`Map`](crate::Map).
 ///
 /// # Examples
 /// ```
@@ -119,8 +119,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
         value: &T,
         options: impl Into<WriteOptions>,
     ) -> Result<(), Error> {
-        self.replica
-            .insert(key, Value::encode_readable(value)?, options.into().base)
+        let value = Value::encode_readable(value)?;
+        self.replica.insert(key, value, options.into().base)
     }
 
     /// Writes this node's value, and waits for confirmations as

@@ -13,17 +13,17 @@ use crate::util::sync::{read, write};
 
 /// The state of one record in a map.
 pub(super) struct MapRow<V: ?Sized> {
-    /// The number of the change that has made it. The higher number wins.
+    /// The sequence number of the change that created this row. The higher number wins.
     pub(super) number: u64,
     /// Identifies the write, so that reading it again is no change. `None` for a removal.
     pub(super) hash: Option<NonZeroU64>,
     /// `None` also if the value does not decode.
     pub(super) value: Option<Arc<V>>,
-    /// The time at which the store will end the record.
+    /// The time at which the store will expire the record.
     pub(super) expiry: Expiry,
 }
 
-/// A `Moment` or none, in eight bytes.
+/// An optional `Moment`, packed into eight bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Expiry(u64);
 
@@ -40,12 +40,12 @@ impl Expiry {
     }
 }
 
-/// The way by which a change has reached a map.
+/// The path by which a change has reached a map.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RowSource {
     Queue,
-    /// The program's write overtakes the queue, so a removal leaves an empty row until the queue
-    /// has passed it.
+    /// The application's write overtakes the queue, so a removal leaves an empty row until the
+    /// queue has passed it.
     Program,
 }
 
@@ -68,17 +68,16 @@ impl<V: ?Sized> MapRow<V> {
         if other.number < self.number {
             return false;
         }
-        let is_repeated = self.value.is_some()
-            && other.hash.is_some()
-            && self.hash == other.hash
-            && source == RowSource::Queue;
-        if is_repeated {
+
+        let is_same_write = other.hash.is_some() && self.hash == other.hash;
+        if is_same_write && self.value.is_some() && source == RowSource::Queue {
             self.number = other.number;
             self.expiry = other.expiry;
-        } else {
-            std::mem::swap(self, other);
+            return false;
         }
-        !is_repeated
+
+        std::mem::swap(self, other);
+        true
     }
 
     /// Whether the change leaves a row.
@@ -103,8 +102,8 @@ impl MapRow<dyn Any + Send + Sync> {
 
 pub(super) struct Rows<V>(Sharded<RwLock<RowShard<V>>>);
 
-/// A row has two parts, so that only the smaller one has the gaps of a hash table. That grows
-/// without hashing a key again.
+/// Each row is split into an `IndexedValue` and a `RowHead`, so that only the smaller part pays for
+/// the empty slots of a hash table. The table grows without hashing a key again.
 struct RowShard<V> {
     index: HashTable<IndexedValue<V>>,
     heads: Vec<RowHead>,
@@ -116,7 +115,7 @@ struct RowShard<V> {
 struct IndexedValue<V> {
     /// The lower half of the key's hash.
     half: u32,
-    /// The place of the row's head.
+    /// The index of the row's head in `heads`.
     place: u32,
     value: Option<Arc<V>>,
 }
@@ -127,8 +126,8 @@ struct RowHead {
     hash: Option<NonZeroU64>,
 }
 
-/// The expiries of a shard's rows, by the places of their heads. The rows beyond its end have none,
-/// so a map of permanent entries needs no memory for them.
+/// The expiries of a shard's rows, by the indices of their heads. Rows beyond the end of the vector
+/// have none, so a map of permanent entries needs no memory for them.
 #[derive(Default)]
 struct Expiries(Vec<Expiry>);
 
@@ -148,7 +147,7 @@ impl Expiries {
         }
     }
 
-    /// Moves the expiry of the last row into the place of a removed one.
+    /// Moves the expiry of the last row to the index of a removed one.
     fn swap_remove(&mut self, index: usize, last: usize) {
         self.set(index, self.get(last));
         self.0.truncate(last);
@@ -189,16 +188,19 @@ impl<V> Rows<V> {
     pub(super) fn presence(&self, key: &str) -> (bool, Expiry) {
         let (hash, shard) = self.0.place(key);
         let shard = read(shard);
-        shard.find(hash, key).map_or((false, Expiry::NEVER), |row| {
-            (row.value.is_some(), shard.expiries.get(row.place as usize))
-        })
+        let Some(row) = shard.find(hash, key) else {
+            return (false, Expiry::NEVER);
+        };
+
+        (row.value.is_some(), shard.expiries.get(row.place as usize))
     }
 
-    /// Like `MapRow::swap_if_later`, for the row of a key.
+    /// Applies `MapRow::swap_if_later` to the row of a key.
     pub(super) fn swap_if_later(&self, key: &str, row: &mut MapRow<V>, source: RowSource) -> bool {
         let (hash, shard) = self.0.place(key);
         let shard = &mut *write(shard);
         let leaves_row = row.stays(source);
+
         let (head, indexed, expiries) = shard.find_or_add(hash, key);
         let head_index = indexed.place as usize;
         let mut stored = MapRow {
@@ -214,6 +216,7 @@ impl<V> Rows<V> {
         head.hash = stored.hash;
         indexed.value = stored.value;
         expiries.set(head_index, stored.expiry);
+
         if !is_swapped {
             return false;
         }
@@ -229,7 +232,8 @@ impl<V> Rows<V> {
     pub(super) fn all(&self) -> BTreeMap<String, Arc<V>> {
         let mut entries = BTreeMap::new();
         for shard in self.0.all() {
-            // Sorted after the lock: a writer that waits for it holds up the readers.
+            // The rows are sorted after the lock is released, because a writer that waits for the
+            // lock holds up the readers.
             let rows = read(shard).copy();
             entries.extend(rows.into_iter().map(|(key, value)| (key.into(), value)));
         }
@@ -244,7 +248,7 @@ impl<V> Rows<V> {
         shard_number(self.0.place(key).0)
     }
 
-    /// The keys of a shard's rows whose numbers are below a limit.
+    /// The keys of a shard's rows whose sequence numbers are below a limit.
     pub(super) fn keys_in(&self, shard: usize, sequence_limit: u64) -> Vec<SmolStr> {
         let shard = read(&self.0.all()[shard]);
         shard
@@ -268,42 +272,45 @@ impl<V> RowShard<V> {
 
     #[inline]
     fn find(&self, hash: u64, key: &str) -> Option<&IndexedValue<V>> {
-        let has_key = |indexed: &IndexedValue<V>| {
-            // Fetches the value beside the key, so that the two misses of the cache overlap.
+        self.index.find(doubled(hash as u32), |indexed| {
+            // Loading the value together with the key makes the two cache misses overlap.
             std::hint::black_box(indexed.value.as_ref().map(Arc::strong_count));
             self.heads[indexed.place as usize].key.as_str() == key
-        };
-        self.index.find(doubled(hash as u32), has_key)
+        })
     }
 
     fn copy(&self) -> Vec<(SmolStr, Arc<V>)> {
-        let key_at = |head_index: u32| self.heads[head_index as usize].key.clone();
         self.index
             .iter()
-            .filter_map(|indexed| Some((key_at(indexed.place), indexed.value.clone()?)))
+            .filter_map(|indexed| {
+                let head = &self.heads[indexed.place as usize];
+                Some((head.key.clone(), indexed.value.clone()?))
+            })
             .collect()
     }
 
-    /// The parts of a key's row, which is empty if it is new.
+    /// Returns the parts of a key's row. An empty row is added if the key has none.
     fn find_or_add(
         &mut self,
         hash: u64,
         key: &str,
     ) -> (&mut RowHead, &mut IndexedValue<V>, &mut Expiries) {
         let short_hash = hash as u32;
-        let has_key = |indexed: &IndexedValue<V>| {
-            indexed.half == short_hash && self.heads[indexed.place as usize].key.as_str() == key
+        let entry = self.index.entry(
+            doubled(short_hash),
+            |indexed| {
+                let head_index = indexed.place as usize;
+                indexed.half == short_hash && self.heads[head_index].key.as_str() == key
+            },
+            |indexed| doubled(indexed.half),
+        );
+
+        let vacant_row = IndexedValue {
+            half: short_hash,
+            place: self.heads.len() as u32,
+            value: None,
         };
-        let entry = self.index.entry(doubled(short_hash), has_key, |indexed| {
-            doubled(indexed.half)
-        });
-        let indexed = entry
-            .or_insert(IndexedValue {
-                half: short_hash,
-                place: self.heads.len() as u32,
-                value: None,
-            })
-            .into_mut();
+        let indexed = entry.or_insert(vacant_row).into_mut();
         if indexed.place as usize == self.heads.len() {
             self.heads.push(RowHead {
                 key: key.into(),
@@ -311,28 +318,32 @@ impl<V> RowShard<V> {
                 hash: None,
             });
         }
+
         let head = &mut self.heads[indexed.place as usize];
         (head, indexed, &mut self.expiries)
     }
 
-    /// Removes a row, and moves the last head into its place.
+    /// Removes a row, and moves the last head to its index.
     fn remove(&mut self, head_index: usize, hash_key: impl Fn(&str) -> u64) {
-        let hash_of = |head: &RowHead| doubled(hash_key(&head.key) as u32);
         let removed = self.heads.swap_remove(head_index);
         let len = self.heads.len();
         self.expiries.swap_remove(head_index, len);
-        if let Ok(entry) = self.index.find_entry(hash_of(&removed), |indexed| {
-            indexed.place as usize == head_index
-        }) {
+
+        let removed_hash = doubled(hash_key(&removed.key) as u32);
+        let is_removed = |indexed: &IndexedValue<V>| indexed.place as usize == head_index;
+        if let Ok(entry) = self.index.find_entry(removed_hash, is_removed) {
             entry.remove();
         }
-        if let Some(moved) = self.heads.get(head_index)
-            && let Some(indexed) = self
-                .index
-                .find_mut(hash_of(moved), |indexed| indexed.place as usize == len)
-        {
-            indexed.place = head_index as u32;
+
+        // The table still points to the old index of the head that was last.
+        if let Some(moved) = self.heads.get(head_index) {
+            let moved_hash = doubled(hash_key(&moved.key) as u32);
+            let is_moved = |indexed: &IndexedValue<V>| indexed.place as usize == len;
+            if let Some(indexed) = self.index.find_mut(moved_hash, is_moved) {
+                indexed.place = head_index as u32;
+            }
         }
+
         if len < self.heads.capacity() / 8 {
             self.heads.shrink_to(2 * len);
             self.expiries.0.shrink_to(2 * len);
@@ -342,7 +353,7 @@ impl<V> RowShard<V> {
     }
 }
 
-/// A hash table uses both the highest and the lowest bits of a hash.
+/// Repeats a short hash in both halves, because a hash table uses the highest and the lowest bits.
 #[inline]
 fn doubled(short_hash: u32) -> u64 {
     u64::from(short_hash) << 32 | u64::from(short_hash)

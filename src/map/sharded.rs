@@ -4,14 +4,14 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use siphasher::sip::SipHasher13;
 
-/// At 10,000 keys each shard has about 40, so that it seldom grows while somebody reads, and is
+/// At 10,000 keys each shard has about 40, so that it seldom grows during a read, and is
 /// cheap to copy.
 pub(super) const SHARDS: usize = 256;
 
 pub(crate) struct Sharded<T> {
     shards: Vec<T>,
-    /// Has a secret key, since visitors choose names. It hashes a text in one call, which the
-    /// standard library's cannot.
+    /// The hasher has a secret key, since clients choose the names. It hashes a string in one call,
+    /// which the standard library's hasher cannot.
     hasher: SipHasher13,
 }
 
@@ -19,6 +19,7 @@ impl<T: Default> Default for Sharded<T> {
     fn default() -> Self {
         let random = RandomState::new();
         let hasher = SipHasher13::new_with_keys(random.hash_one(0), random.hash_one(1));
+
         Self {
             shards: std::iter::repeat_with(T::default).take(SHARDS).collect(),
             hasher,
@@ -27,7 +28,7 @@ impl<T: Default> Default for Sharded<T> {
 }
 
 impl<T> Sharded<T> {
-    /// A key's hash and its shard.
+    /// Returns a key's hash and its shard.
     #[inline]
     pub(crate) fn place(&self, key: &str) -> (u64, &T) {
         let hash = self.hasher.hash(key.as_bytes());

@@ -21,8 +21,8 @@ use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 ///
 /// While the node is stopped or [handed over](crate::Cluster::take_over), the map keeps its last
 /// entries, none expires, and writes fail. After a restart, it drops the entries that the node
-/// lacks at the end of its sync, or after a minute without a sync. With `enabled = false` the map
-/// is local; its entries are not carried into a cluster that the node joins later.
+/// does not have at the end of its sync, or after a minute without a sync. With `enabled = false`
+/// the map is local; its entries are not carried into a cluster that the node joins later.
 ///
 /// # Examples
 /// ```
@@ -76,7 +76,7 @@ impl<T> Map<T> {
         self.len() == 0
     }
 
-    /// Returns a stream of the present entries, followed by every change, this node's included.
+    /// Returns a stream of the current entries, followed by every change, this node's included.
     ///
     /// The stream never lags: a slow reader gets the newest state of each key, removals included,
     /// and skips the states between. Its memory is bounded, because it queues only keys that exist,
@@ -97,7 +97,7 @@ impl<T> Map<T> {
     }
 
     /// Returns the number of stored entries that do not decode into `T`, as another version of the
-    /// program may write them. They count as absent here, are logged, and still replicate.
+    /// application may write them. They count as absent here, are logged, and still replicate.
     #[must_use]
     pub fn unreadable(&self) -> usize {
         self.entries.unreadable_count()
@@ -126,7 +126,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// - [`Error::WrongKind`] if this node knows the name as per-node and the map is shared, or the
     ///   reverse.
     /// - [`Error::TooManyTypes`] if the map would be the 257th type of records.
-    /// - [`Error::Forbidden`] if roles are enforced, and this node lacks the grant for the write.
+    /// - [`Error::Forbidden`] if roles are enforced, and this node does not have the grant for the
+    ///   write.
     pub fn insert(&self, key: &str, value: &T) -> Result<(), Error> {
         self.insert_with(key, value, WriteOptions::new())
     }
@@ -152,11 +153,11 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
         value: &T,
         options: impl Into<WriteOptions>,
     ) -> Result<(), Error> {
-        self.replica
-            .insert(key, Value::encode_readable(value)?, options.into().base)
+        let value = Value::encode_readable(value)?;
+        self.replica.insert(key, value, options.into().base)
     }
 
-    /// Writes an entry as [`insert`](Self::insert) does, and then waits up to `limit` until every
+    /// Writes an entry as [`insert`](Self::insert) does, and then waits up to `timeout` until every
     /// alive node has the entry in memory. Their maps show it a moment later. Returns which nodes
     /// have confirmed it and which have not. A timeout is not an error.
     ///
@@ -217,7 +218,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// For that, each call writes a tombstone, which costs every node a record without a value. If
     /// the entry had a time to live, the tombstone is dropped ten minutes after the entry would
     /// have expired. The tombstone of a permanent or absent key lasts for `tombstone-ttl-ms`, a day
-    /// by default. So do not call this for every key that a visitor names. A repeated removal keeps
+    /// by default. So do not call this for every key that a client names. A repeated removal keeps
     /// the earlier tombstone's time, or ten minutes if that is longer.
     ///
     /// # Errors
@@ -227,7 +228,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
         self.replica.remove(key)
     }
 
-    /// Removes a key as [`remove`](Self::remove) does, and then waits up to `limit` until every
+    /// Removes a key as [`remove`](Self::remove) does, and then waits up to `timeout` until every
     /// alive node has the removal in memory. Returns which nodes have confirmed it; the others may
     /// still have the entry. A timeout is not an error.
     ///

@@ -35,9 +35,9 @@
 //! `phalanx_probes_failed_total`, `net.dials` is `phalanx_net_dials_total`. `docs/metrics.md` lists
 //! the stable metrics.
 //!
-//! Each series has the label `node_id`, so that several nodes in one process stay apart. Counters
-//! continue when a `Cluster` stops and starts again. Labels that peers choose (zones and state
-//! types) have at most 64 values; further ones are summed under `other`.
+//! Each series has the label `node_id`, so that several nodes in one process can be distinguished.
+//! Counters continue when a `Cluster` stops and starts again. Labels that peers choose (zones and
+//! state types) have at most 64 values; further ones are summed under `other`.
 
 mod report;
 #[cfg(test)]
@@ -83,7 +83,7 @@ const APPLY: &str = "phalanx_apply_duration_seconds";
 const PROVIDER_APPLY: &str = "phalanx_provider_apply_duration_seconds";
 const HANDSHAKE: &str = "phalanx_handshake_duration_seconds";
 
-/// Name, unit and meaning of each histogram.
+/// The name, unit and description of each histogram.
 const HISTOGRAMS: [(&str, Unit, &str); 8] = [
     (
         RTT,
@@ -127,7 +127,7 @@ const HISTOGRAMS: [(&str, Unit, &str); 8] = [
 #[derive(Default)]
 pub(crate) struct Levels {
     pub(crate) sizes: Vec<(StateType, TypeSize)>,
-    /// The entries that each map cannot decode.
+    /// The number of entries that each map cannot decode.
     pub(crate) unreadable: Vec<(StateType, usize)>,
     pub(crate) unspread_bytes: usize,
     pub(crate) queues: Vec<Queue>,
@@ -147,17 +147,22 @@ pub(crate) struct Meter {
     node_id: SharedString,
     round_trip: Histogram,
     latency: Histogram,
-    exchange: [Histogram; 3],
+    exchange_duration: Histogram,
+    exchange_sent: Histogram,
+    exchange_received: Histogram,
 }
 
 impl Meter {
     pub(crate) fn new(node_id: &NodeId) -> Self {
         let node_id = SharedString::from(node_id.to_string());
-        let of = |name: &'static str| histogram!(name, "node_id" => node_id.clone());
+        let register = |name: &'static str| histogram!(name, "node_id" => node_id.clone());
+
         Self {
-            round_trip: of(RTT),
-            latency: of(LATENCY),
-            exchange: [of(EXCHANGE), of(EXCHANGE_SENT), of(EXCHANGE_RECEIVED)],
+            round_trip: register(RTT),
+            latency: register(LATENCY),
+            exchange_duration: register(EXCHANGE),
+            exchange_sent: register(EXCHANGE_SENT),
+            exchange_received: register(EXCHANGE_RECEIVED),
             node_id,
         }
     }
@@ -172,17 +177,16 @@ impl Meter {
                     sent,
                     received,
                 } => {
-                    let [duration, to_peer, from_peer] = &self.exchange;
-                    duration.record(elapsed);
-                    to_peer.record(bytes(sent));
-                    from_peer.record(bytes(received));
+                    self.exchange_duration.record(elapsed);
+                    self.exchange_sent.record(bytes(sent));
+                    self.exchange_received.record(bytes(received));
                 }
             }
         }
     }
 
-    /// Records the time of a merge; `way` says whether a message or an exchange brought the
-    /// records.
+    /// Records the duration of a merge. `path` says whether the records arrived in a message or in
+    /// an exchange.
     pub(crate) fn applied(&self, path: &'static str, elapsed: Duration) {
         histogram!(APPLY, "node_id" => self.node_id.clone(), "way" => path).record(elapsed);
     }

@@ -1,5 +1,5 @@
-//! Exports `Stats` as counters and gauges. Remembers the last values, because the facade takes
-//! increments.
+//! Exports `Stats` as counters and gauges. The last values are remembered, because the facade
+//! expects increments.
 
 use std::{
     collections::BTreeSet,
@@ -8,10 +8,11 @@ use std::{
 
 use metrics::{Label, Unit, counter, gauge, with_recorder};
 
-use super::{HISTOGRAMS, Levels, Queue};
+use super::{HISTOGRAMS, Levels};
 use crate::{NodeStatus, ProviderStats, Stats, util::small_map::SmallMap};
 
-/// Distinct values of a label that peers choose. Recorders keep every series for ever.
+/// The maximum number of distinct values of a label that peers choose. Recorders keep every series
+/// indefinitely.
 const NAMES_MAX: usize = 64;
 const OTHER: &str = "other";
 /// Fields of `ProtoCounters` that are gauges.
@@ -20,6 +21,28 @@ const LEVELS: [&str; 2] = ["health_score", "records_held"];
 type Labels<'a> = &'a [(&'static str, &'a str)];
 type Count = fn(&ProviderStats) -> u64;
 type Series = (String, Vec<(&'static str, String)>);
+
+/// The field, description and accessor of each counter of a provider.
+const PROVIDER_COUNTERS: [(&str, &str, Count); 6] = [
+    ("calls", "Calls to a provider.", |stats| stats.calls),
+    ("applied", "Records a provider applied.", |stats| {
+        stats.applied
+    }),
+    ("conflicts", "Conflicts a provider resolved.", |stats| {
+        stats.conflicts
+    }),
+    (
+        "rejected",
+        "Records a provider rejected, or invalid ones it offered.",
+        |stats| stats.rejected,
+    ),
+    ("panics", "Panics in a provider.", |stats| stats.panics),
+    (
+        "quarantined",
+        "Records quarantined after a provider's panic.",
+        |stats| stats.quarantined,
+    ),
+];
 
 #[derive(Default)]
 pub(crate) struct Reporter {
@@ -32,21 +55,27 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    /// Reports to the current recorder. Repeats the descriptions, since it may have been installed
-    /// late.
+    /// Reports to the current recorder. The descriptions are repeated each time, since the recorder
+    /// may have been installed late.
     pub(crate) fn update(&mut self, stats: &Stats, values: &Levels) {
         self.node_id = stats.membership.node_id.to_string();
+
         self.count_protocol(stats);
         self.count_net(stats);
         self.count_rest(stats);
+        self.report_provider_counters(stats);
+
         self.measure_members(stats);
         self.measure_identity(stats);
+        self.report_revocation_lists(stats);
         self.measure_levels(stats, values);
+
         for (name, unit, description) in HISTOGRAMS {
             with_recorder(|recorder| {
                 recorder.describe_histogram(name.into(), Some(unit), description.into());
             });
         }
+
         self.drop_gone();
     }
 
@@ -66,12 +95,14 @@ impl Reporter {
             describe_counter(&name, description);
             self.count(&name, &[], value);
         });
+
         let refused = "Connections refused by either side.";
         let closed = "Established connections that ended.";
-        for (name, description, causes) in [
+        let counters = [
             ("phalanx_net_refused_total", refused, &stats.net.refused),
             ("phalanx_net_closed_total", closed, &stats.net.closed),
-        ] {
+        ];
+        for (name, description, causes) in counters {
             describe_counter(name, description);
             for (reason, count) in causes {
                 self.count(name, &[("reason", reason)], *count);
@@ -81,7 +112,7 @@ impl Reporter {
 
     fn count_rest(&mut self, stats: &Stats) {
         let identity = &stats.identity;
-        for (name, description, value) in [
+        let counters = [
             (
                 "phalanx_identity_looks_total",
                 "Checks of watched certificate files.",
@@ -107,29 +138,16 @@ impl Reporter {
                 "Panics in message handlers.",
                 stats.handler_panics,
             ),
-        ] {
+        ];
+
+        for (name, description, value) in counters {
             describe_counter(name, description);
             self.count(name, &[], value);
         }
-        let counts: [(&str, &str, Count); 6] = [
-            ("calls", "Calls to a provider.", |of| of.calls),
-            ("applied", "Records a provider applied.", |of| of.applied),
-            ("conflicts", "Conflicts a provider resolved.", |of| {
-                of.conflicts
-            }),
-            (
-                "rejected",
-                "Records a provider rejected, or invalid ones it offered.",
-                |of| of.rejected,
-            ),
-            ("panics", "Panics in a provider.", |of| of.panics),
-            (
-                "quarantined",
-                "Records quarantined after a provider's panic.",
-                |of| of.quarantined,
-            ),
-        ];
-        for (field, description, count) in counts {
+    }
+
+    fn report_provider_counters(&mut self, stats: &Stats) {
+        for (field, description, count) in PROVIDER_COUNTERS {
             let name = counter_name("phalanx_provider", field);
             describe_counter(&name, description);
             for (state_type, provider) in &stats.providers {
@@ -149,39 +167,37 @@ impl Reporter {
             Unit::Count,
             "1 while no node of the zone answers.",
         );
+
+        // Several zones can share the label `other`, so the values are summed first.
         let mut members = SmallMap::<_, usize>::new();
-        let mut is_unreachable = SmallMap::<_, bool>::new();
+        let mut unreachable_zones = SmallMap::<_, bool>::new();
         for (zone, zone_stats) in &stats.membership.zones {
             let zone = self.zones.bounded(zone);
-            for (status, count) in [
+            let counts = [
                 (NodeStatus::Alive, zone_stats.alive_count),
                 (NodeStatus::Suspect, zone_stats.suspected_count),
                 (NodeStatus::Dead, zone_stats.dead_count),
                 (NodeStatus::Left, zone_stats.left_count),
-            ] {
+            ];
+            for (status, count) in counts {
                 *members.entry((zone, status.as_str())).or_default() += count;
             }
-            *is_unreachable.entry(zone).or_default() |= zone_stats.unreachable;
+            *unreachable_zones.entry(zone).or_default() |= zone_stats.unreachable;
         }
+
         for ((zone, status), count) in members {
-            self.measure(
-                "phalanx_members",
-                &[("zone", zone), ("status", status)],
-                count,
-            );
+            let labels = [("zone", zone), ("status", status)];
+            self.measure("phalanx_members", &labels, count);
         }
-        for (zone, is_unreachable) in is_unreachable {
-            self.measure(
-                "phalanx_zone_unreachable",
-                &[("zone", zone)],
-                usize::from(is_unreachable),
-            );
+        for (zone, is_unreachable) in unreachable_zones {
+            let value = usize::from(is_unreachable);
+            self.measure("phalanx_zone_unreachable", &[("zone", zone)], value);
         }
     }
 
     fn measure_identity(&mut self, stats: &Stats) {
         let identity = &stats.identity;
-        for (name, description, time) in [
+        let timestamps = [
             (
                 "phalanx_certificate_expiry_timestamp_seconds",
                 "Expiry of the node's certificate.",
@@ -202,14 +218,19 @@ impl Reporter {
                 "Time of the last identity reload, or 0.",
                 identity.last_renewal,
             ),
-        ] {
+        ];
+
+        for (name, description, time) in timestamps {
             describe_gauge(name, Unit::Seconds, description);
             self.measure(name, &[], time.map_or(0, unix_seconds));
         }
-        let lists = &identity.revocation_lists;
+    }
+
+    fn report_revocation_lists(&mut self, stats: &Stats) {
+        let lists = &stats.identity.revocation_lists;
         let stale = lists.iter().filter(|list| list.stale).count();
         let entries = lists.iter().map(|list| list.entries).sum();
-        for (name, description, value) in [
+        let gauges = [
             (
                 "phalanx_revocation_lists",
                 "Revocation lists in force.",
@@ -225,7 +246,9 @@ impl Reporter {
                 "Certificates on the revocation lists.",
                 entries,
             ),
-        ] {
+        ];
+
+        for (name, description, value) in gauges {
             describe_gauge(name, Unit::Count, description);
             self.measure(name, &[], value);
         }
@@ -235,7 +258,7 @@ impl Reporter {
         let score = usize::try_from(stats.gossip.counters.health_score).unwrap_or(usize::MAX);
         let running = usize::from(stats.gossip.running);
         let isolated = usize::from(values.is_isolated);
-        for (name, unit, description, value) in [
+        let gauges = [
             (
                 "phalanx_running",
                 Unit::Count,
@@ -266,10 +289,13 @@ impl Reporter {
                 "Local writes not yet sent; the limit is 16 MiB.",
                 values.unspread_bytes,
             ),
-        ] {
+        ];
+
+        for (name, unit, description, value) in gauges {
             describe_gauge(name, unit, description);
             self.measure(name, &[], value);
         }
+
         self.measure_store(values);
         self.measure_queues(stats, values);
     }
@@ -291,24 +317,31 @@ impl Reporter {
             Unit::Count,
             "Records that a map of this node cannot decode.",
         );
-        let mut sums = SmallMap::<_, usize>::new();
-        for (of, size) in values.sizes.iter().filter(|(_, size)| size.bytes > 0) {
-            let of = self.types.bounded(of.as_str());
-            *sums.entry(("phalanx_records", of)).or_default() += size.records;
-            *sums.entry(("phalanx_tombstones", of)).or_default() += size.tombstones;
-            *sums.entry(("phalanx_stored_bytes", of)).or_default() += size.bytes;
-            sums.entry(("phalanx_unreadable_entries", of)).or_default();
+
+        let mut totals = SmallMap::<_, usize>::new();
+        for (state_type, size) in &values.sizes {
+            if size.bytes == 0 {
+                continue;
+            }
+
+            let label = self.types.bounded(state_type.as_str());
+            *totals.entry(("phalanx_records", label)).or_default() += size.records;
+            *totals.entry(("phalanx_tombstones", label)).or_default() += size.tombstones;
+            *totals.entry(("phalanx_stored_bytes", label)).or_default() += size.bytes;
+
+            // A type without unreadable entries still gets that gauge.
+            let series = ("phalanx_unreadable_entries", label);
+            totals.entry(series).or_default();
         }
-        for (of, count) in &values.unreadable {
-            *sums
-                .entry((
-                    "phalanx_unreadable_entries",
-                    self.types.bounded(of.as_str()),
-                ))
-                .or_default() += count;
+
+        for (state_type, count) in &values.unreadable {
+            let label = self.types.bounded(state_type.as_str());
+            let series = ("phalanx_unreadable_entries", label);
+            *totals.entry(series).or_default() += count;
         }
-        for ((name, of), sum) in sums {
-            self.measure(name, &[("type", of)], sum);
+
+        for ((name, label), total) in totals {
+            self.measure(name, &[("type", label)], total);
         }
     }
 
@@ -318,26 +351,21 @@ impl Reporter {
         let peak_help = "Peak queue length in the last one to two minutes.";
         describe_gauge("phalanx_queue_length", Unit::Count, length_help);
         describe_gauge("phalanx_queue_length_max", Unit::Count, peak_help);
-        for Queue {
-            name,
-            length,
-            longest,
-        } in &values.queues
-        {
-            self.measure("phalanx_queue_length", &[("queue", name)], *length);
-            self.measure("phalanx_queue_length_max", &[("queue", name)], *longest);
+
+        for queue in &values.queues {
+            let labels = [("queue", queue.name)];
+            self.measure("phalanx_queue_length", &labels, queue.length);
+            self.measure("phalanx_queue_length_max", &labels, queue.longest);
         }
+
         describe_gauge(
             "phalanx_provider_pending",
             Unit::Count,
             "Records waiting for a provider.",
         );
         for (state_type, provider) in &stats.providers {
-            self.measure(
-                "phalanx_provider_pending",
-                &[("type", state_type)],
-                provider.pending,
-            );
+            let labels = [("type", state_type.as_str())];
+            self.measure("phalanx_provider_pending", &labels, provider.pending);
         }
     }
 
@@ -346,6 +374,7 @@ impl Reporter {
         // The node's counters restart at zero with each run.
         let increase = value.checked_sub(*last).unwrap_or(value);
         *last = value;
+
         counter!(name.to_owned(), self.labels(labels)).increment(increase);
     }
 
@@ -358,7 +387,7 @@ impl Reporter {
         gauge!(name.to_owned(), self.labels(labels)).set(value as f64);
     }
 
-    /// Sets the gauges that this update has not measured to zero, and forgets them.
+    /// Zeroes and forgets the gauges that this update has not set.
     fn drop_gone(&mut self) {
         for ((name, labels), was_set) in std::mem::take(&mut self.gauges) {
             if was_set {
@@ -388,6 +417,7 @@ impl Reporter {
 struct Names(BTreeSet<String>);
 
 impl Names {
+    /// Returns `name`, or `OTHER` if it is new and the limit has been reached.
     fn bounded<'a>(&mut self, name: &'a str) -> &'a str {
         if !self.0.contains(name) {
             if self.0.len() >= NAMES_MAX {
@@ -400,13 +430,11 @@ impl Names {
 }
 
 fn series(name: &str, labels: Labels<'_>) -> Series {
-    (
-        name.to_owned(),
-        labels
-            .iter()
-            .map(|(key, value)| (*key, (*value).to_owned()))
-            .collect(),
-    )
+    let labels = labels
+        .iter()
+        .map(|(key, value)| (*key, (*value).to_owned()))
+        .collect();
+    (name.to_owned(), labels)
 }
 
 /// Names a counter by the Prometheus convention: the unit comes last, before `total`.
@@ -423,12 +451,10 @@ fn describe_counter(name: &str, description: &'static str) {
     } else {
         Unit::Count
     };
+
     with_recorder(|recorder| {
-        recorder.describe_counter(
-            name.to_owned().into(),
-            Some(unit),
-            description.trim().into(),
-        );
+        let name = name.to_owned().into();
+        recorder.describe_counter(name, Some(unit), description.trim().into());
     });
 }
 

@@ -27,6 +27,7 @@ fn numbered() -> (Stats, Levels) {
         last += 1;
         last
     };
+
     let zone = ZoneStats {
         alive_count: next() as usize,
         suspected_count: next() as usize,
@@ -41,6 +42,7 @@ fn numbered() -> (Stats, Levels) {
         revocation_lists: vec![ListStats::new("01".into(), next() as usize, None)],
         ..IdentityStats::default()
     };
+
     let stats = Stats {
         status: Status::Running,
         membership: MembershipStats {
@@ -76,16 +78,15 @@ fn numbered() -> (Stats, Levels) {
         subscriber_panics: next().into(),
         handler_panics: next().into(),
     };
+
     let record_count = usize::try_from(stats.gossip.counters.records_held).unwrap();
+    let size = TypeSize {
+        records: record_count,
+        tombstones: next() as usize,
+        bytes: next() as usize,
+    };
     let gauges = Levels {
-        sizes: vec![(
-            StateType::HEALTH,
-            TypeSize {
-                records: record_count,
-                tombstones: next() as usize,
-                bytes: next() as usize,
-            },
-        )],
+        sizes: vec![(StateType::HEALTH, size)],
         unreadable: vec![(StateType::HEALTH, next() as usize)],
         unspread_bytes: next() as usize,
         queues: vec![Queue {
@@ -96,6 +97,7 @@ fn numbered() -> (Stats, Levels) {
         connections: next() as usize,
         is_isolated: true,
     };
+
     (stats, gauges)
 }
 
@@ -103,16 +105,18 @@ fn numbered() -> (Stats, Levels) {
 fn numbers(value: &Value, path: &str, numbers_by_path: &mut BTreeMap<String, u64>) {
     match value {
         Value::Number(number) => {
-            drop(numbers_by_path.insert(path.to_owned(), number.as_u64().unwrap()))
+            numbers_by_path.insert(path.to_owned(), number.as_u64().unwrap());
         }
         Value::Object(fields) => {
             for (name, value) in fields.iter().filter(|(name, _)| *name != "config") {
                 numbers(value, &format!("{path}.{name}"), numbers_by_path);
             }
         }
-        Value::Array(items) => items
-            .iter()
-            .for_each(|item| numbers(item, path, numbers_by_path)),
+        Value::Array(items) => {
+            for item in items {
+                numbers(item, path, numbers_by_path);
+            }
+        }
         _ => {}
     }
 }
@@ -123,123 +127,121 @@ fn numbers(value: &Value, path: &str, numbers_by_path: &mut BTreeMap<String, u64
     reason = "whole numbers, and small ones"
 )]
 fn reported(snapshotter: &Snapshotter) -> BTreeMap<String, u64> {
-    let values =
-        snapshotter
-            .snapshot()
-            .into_vec()
-            .into_iter()
-            .map(|(key, _, description, value)| {
-                assert!(description.is_some(), "{key:?} is not described");
-                let labels: Vec<_> = key
-                    .key()
-                    .labels()
-                    .map(|label| format!("{}={}", label.key(), label.value()))
-                    .collect();
-                let value = match value {
-                    DebugValue::Counter(count) => count,
-                    DebugValue::Gauge(level) => level.into_inner() as u64,
-                    DebugValue::Histogram(_) => 0,
-                };
-                (
-                    format!("{}{{{}}}", key.key().name(), labels.join(",")),
-                    value,
-                )
-            });
-    values.collect()
+    let mut values = BTreeMap::new();
+    for (key, _, description, value) in snapshotter.snapshot().into_vec() {
+        assert!(description.is_some(), "{key:?} is not described");
+
+        let labels: Vec<_> = key
+            .key()
+            .labels()
+            .map(|label| format!("{}={}", label.key(), label.value()))
+            .collect();
+        let series = format!("{}{{{}}}", key.key().name(), labels.join(","));
+
+        let value = match value {
+            DebugValue::Counter(count) => count,
+            DebugValue::Gauge(level) => level.into_inner() as u64,
+            DebugValue::Histogram(_) => 0,
+        };
+        values.insert(series, value);
+    }
+    values
 }
 
 #[test]
 fn every_number_of_stats_is_reported() {
-    let (recorder, mut reporter) = (DebuggingRecorder::new(), Reporter::default());
+    let recorder = DebuggingRecorder::new();
+    let mut reporter = Reporter::default();
     let (stats, gauges) = numbered();
+
     metrics::with_local_recorder(&recorder, || reporter.update(&stats, &gauges));
-    let reported: BTreeSet<_> = reported(&recorder.snapshotter()).into_values().collect();
+    let actual: BTreeSet<_> = reported(&recorder.snapshotter()).into_values().collect();
+
     let mut expected = BTreeMap::new();
     numbers(&serde_json::to_value(&stats).unwrap(), "", &mut expected);
     expected.retain(|path, _| !path.ends_with("provider_count"));
     assert!(expected.len() > 100, "{expected:?}");
+
     let missing: Vec<_> = expected
         .iter()
-        .filter(|(_, number)| !reported.contains(*number))
+        .filter(|(_, number)| !actual.contains(*number))
         .collect();
     assert!(missing.is_empty(), "{missing:?}");
+
     let queue = &gauges.queues[0];
     let (_, size) = gauges.sizes[0];
-    let of_store = [size.tombstones, size.bytes, gauges.unreadable[0].1];
-    for level in [
+    let (_, unreadable) = gauges.unreadable[0];
+    let expected_gauges = [
         gauges.unspread_bytes,
         queue.length,
         queue.longest,
         gauges.connections,
-    ]
-    .into_iter()
-    .chain(of_store)
-    {
-        assert!(reported.contains(&(level as u64)));
+        size.tombstones,
+        size.bytes,
+        unreadable,
+    ];
+    for value in expected_gauges {
+        assert!(actual.contains(&(value as u64)));
     }
 }
 
 #[test]
 fn counters_report_increments_across_a_restart() {
-    let (recorder, mut reporter) = (DebuggingRecorder::new(), Reporter::default());
+    let recorder = DebuggingRecorder::new();
+    let mut reporter = Reporter::default();
     let (mut stats, gauges) = numbered();
-    let mut counted = |probes| {
+
+    // The counter falls to zero when the node is stopped.
+    for (probes, increase) in [(5, 5), (7, 2), (7, 0), (0, 0), (3, 3)] {
         stats.gossip.counters.probes = probes;
         metrics::with_local_recorder(&recorder, || reporter.update(&stats, &gauges));
-        reported(&recorder.snapshotter())["phalanx_probes_total{node_id=a}"] // a snapshot resets it
-    };
-    assert_eq!(counted(5), 5);
-    assert_eq!(counted(7), 2);
-    assert_eq!(counted(7), 0);
-    assert_eq!(counted(0), 0); // it was stopped
-    assert_eq!(counted(3), 3);
+
+        // Taking a snapshot resets the recorder's counters.
+        let values = reported(&recorder.snapshotter());
+        assert_eq!(values["phalanx_probes_total{node_id=a}"], increase);
+    }
 }
 
 #[test]
 fn stale_gauges_fall_to_zero_and_label_values_are_bounded() {
-    let (recorder, mut reporter) = (
-        PrometheusBuilder::new().build_recorder(),
-        Reporter::default(),
-    );
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let mut reporter = Reporter::default();
     let (mut stats, gauges) = numbered();
     let zone = stats.membership.zones["fra"];
+
     for round in 0..100 {
-        stats.membership.zones =
-            BTreeMap::from([(format!("z{round}"), zone), (format!("y{round}"), zone)]);
+        let zones = [(format!("z{round}"), zone), (format!("y{round}"), zone)];
+        stats.membership.zones = BTreeMap::from(zones);
         metrics::with_local_recorder(&recorder, || reporter.update(&stats, &gauges));
     }
+
     let page = recorder.handle().render();
-    let alive = page
+    let counts: Vec<u64> = page
         .lines()
-        .filter(|line| line.starts_with("phalanx_members{") && line.contains("alive"));
-    let counts: Vec<u64> = alive
+        .filter(|line| line.starts_with("phalanx_members{") && line.contains("alive"))
         .map(|line| line.rsplit(' ').next().unwrap().parse().unwrap())
         .collect();
-    assert_eq!(counts.len(), 65); // 64 and the rest
+    assert_eq!(counts.len(), 65); // 64 zones, and `other`
     assert_eq!(counts.into_iter().sum::<u64>(), 2 * zone.alive_count as u64);
 }
 
 /// A recorder that collects the metrics' descriptions by name.
 #[derive(Default)]
-struct Lister(Mutex<BTreeMap<String, Listed>>);
+struct Lister(Mutex<BTreeMap<String, MetricDescription>>);
 
-/// Kind, meaning and labels.
-type Listed = (&'static str, String, BTreeSet<String>);
+#[derive(Default)]
+struct MetricDescription {
+    kind: &'static str,
+    help: String,
+    labels: BTreeSet<String>,
+}
 
 impl Lister {
     fn describe(&self, key: &KeyName, kind: &'static str, description: &SharedString) {
-        self.0
-            .lock()
-            .unwrap()
-            .entry(key.as_str().into())
-            .or_default()
-            .1 = description.to_string();
-        self.0
-            .lock()
-            .unwrap()
-            .entry(key.as_str().into())
-            .or_default()
-            .0 = kind;
+        let mut metrics = self.0.lock().unwrap();
+        let metric = metrics.entry(key.as_str().into()).or_default();
+        metric.help = description.to_string();
+        metric.kind = kind;
     }
 
     fn register(&self, key: &Key) {
@@ -247,13 +249,10 @@ impl Lister {
             .labels()
             .map(|label| label.key().to_owned())
             .filter(|label| label != "node_id");
-        self.0
-            .lock()
-            .unwrap()
-            .entry(key.name().into())
-            .or_default()
-            .2
-            .extend(labels);
+
+        let mut metrics = self.0.lock().unwrap();
+        let metric = metrics.entry(key.name().into()).or_default();
+        metric.labels.extend(labels);
     }
 }
 
@@ -315,42 +314,44 @@ fn table() -> String {
     metrics::with_local_recorder(&recorder, || {
         let (stats, gauges) = numbered();
         Reporter::default().update(&stats, &gauges);
+
         let node_id = &stats.membership.node_id;
         let meter = Meter::new(node_id);
         meter.handshake(true, "admitted", Duration::ZERO);
         meter.applied("message", Duration::ZERO);
         applied(node_id, &StateType::HEALTH, Duration::ZERO);
     });
+
     let descriptions = recorder.0.into_inner().unwrap();
     for name in STABLE_COUNTERS {
         assert!(descriptions.contains_key(name), "{name} is promised");
     }
+
     let mut table = String::new();
     for section in ["Gauges", "Histograms", "Counters"] {
         writeln!(table, "\n## {section}\n\n| name | meaning |\n|---|---|").unwrap();
-        for (name, (kind, description, labels)) in &descriptions {
-            assert!(
-                !kind.is_empty() && !description.is_empty(),
-                "{name} is not described"
-            );
-            let is_stable = *kind != "Counters" || STABLE_COUNTERS.contains(&name.as_str());
-            if *kind == section && is_stable {
-                let labels = labels
-                    .iter()
-                    .map(String::as_str)
-                    .collect::<Vec<_>>()
-                    .join(",");
-                let labels = if labels.is_empty() {
-                    labels
-                } else {
-                    format!("{{{labels}}}")
-                };
-                let description = description.trim_end_matches('.').replace('|', "\\|");
-                writeln!(table, "| `{name}{labels}` | {description} |").unwrap();
+        for (name, metric) in &descriptions {
+            let is_described = !metric.kind.is_empty() && !metric.help.is_empty();
+            assert!(is_described, "{name} is not described");
+
+            let is_stable = metric.kind != "Counters" || STABLE_COUNTERS.contains(&name.as_str());
+            if metric.kind == section && is_stable {
+                write_row(&mut table, name, metric);
             }
         }
     }
     table
+}
+
+fn write_row(table: &mut String, name: &str, metric: &MetricDescription) {
+    let label_names: Vec<_> = metric.labels.iter().map(String::as_str).collect();
+    let mut labels = label_names.join(",");
+    if !labels.is_empty() {
+        labels = format!("{{{labels}}}");
+    }
+
+    let help = metric.help.trim_end_matches('.').replace('|', "\\|");
+    writeln!(table, "| `{name}{labels}` | {help} |").unwrap();
 }
 
 #[test]
@@ -362,6 +363,7 @@ fn the_table_of_the_documentation_is_complete() {
         .split_once(marker)
         .expect("the page marks where its tables begin");
     let expected = format!("{head}{marker}{}", table());
+
     if std::env::var_os("METRICS_TABLE").is_some_and(|mode| mode == "write") {
         fs::write(&path, &expected).unwrap();
     } else {

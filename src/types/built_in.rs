@@ -29,7 +29,7 @@ pub(crate) enum Writer {
     Operator,
 }
 
-/// Whether roles sign a type. Any member can forge the records of one that they do not.
+/// Whether a type's records are signed once roles are on. Any member can forge unsigned records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Signature {
     Signed,
@@ -44,7 +44,7 @@ pub(crate) enum Priority {
     Bulk,
 }
 
-/// Whether a type holds users' data, or only what nodes tell each other.
+/// Whether a type contains users' data, or only data that nodes exchange among themselves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Audience {
     Public,
@@ -98,15 +98,15 @@ macro_rules! table {
     };
 }
 
-const OF_BACKENDS: Writer = GrantedFor(&[BuiltIn::Backend]);
-const OF_ANY_ORDER: Writer = GrantedFor(&[BuiltIn::Backend, BuiltIn::Drain, BuiltIn::LimitRule]);
+const FOR_BACKENDS: Writer = GrantedFor(&[BuiltIn::Backend]);
+const FOR_ORDERS: Writer = GrantedFor(&[BuiltIn::Backend, BuiltIn::Drain, BuiltIn::LimitRule]);
 
 table! {
     Backend:        "backend",             Shared,  Granted,      Signed,   Ordinary, Public;
     Drain:          "drain",               Shared,  Granted,      Signed,   Urgent,   Public;
     LimitRule:      "lb-limit-rule",       Shared,  Granted,      Signed,   Ordinary, Public;
-    FloorWaiver:    "lb-below-floor",      Shared,  OF_BACKENDS,  Signed,   Ordinary, Internal;
-    OrderAuthor:    "lb-order",            Shared,  OF_ANY_ORDER, Signed,   Ordinary, Internal;
+    FloorWaiver:    "lb-below-floor",      Shared,  FOR_BACKENDS, Signed,   Ordinary, Internal;
+    OrderAuthor:    "lb-order",            Shared,  FOR_ORDERS,   Signed,   Ordinary, Internal;
     Forget:         "lb-forget",           Shared,  Operator,     Signed,   Ordinary, Internal;
     Health:         "health",              PerNode, Member,       Signed,   Ordinary, Public;
     CircuitBreaker: "circuit-breaker",     PerNode, Member,       Signed,   Urgent,   Public;
@@ -132,7 +132,7 @@ impl BuiltIn {
         self.row().name
     }
 
-    /// Whether the records are only what nodes tell each other.
+    /// Whether the records contain only data that nodes exchange among themselves.
     #[must_use]
     pub const fn is_internal(self) -> bool {
         matches!(self.row().audience, Internal)
@@ -184,14 +184,14 @@ mod tests {
     }
 
     fn in_the_manual(built_in: BuiltIn) -> String {
+        let kind = if built_in.is_per_node() {
+            "per-node"
+        } else {
+            "shared"
+        };
         let cells = [
             format!("`{}`", built_in.name()),
-            if built_in.is_per_node() {
-                "per-node"
-            } else {
-                "shared"
-            }
-            .into(),
+            kind.into(),
             in_words(built_in.writer()),
             yes_or_no(built_in.is_signed()).into(),
             format!("{:?}", built_in.priority()).to_lowercase(),
@@ -203,13 +203,13 @@ mod tests {
     #[test]
     fn the_manual_has_the_same_table() {
         let page = include_str!("../../docs/internals/protocol/state.md");
-        let below_head = page
+        let rows: Vec<_> = page
             .lines()
             .skip_while(|line| !line.starts_with("| type | kind |"))
-            .skip(2);
-        let rows: Vec<_> = below_head
+            .skip(2) // the table's header
             .take_while(|line| line.starts_with('|'))
             .collect();
+
         let expected: Vec<_> = BuiltIn::ALL.iter().copied().map(in_the_manual).collect();
         assert_eq!(rows, expected);
     }
@@ -217,10 +217,8 @@ mod tests {
     #[test]
     fn a_guarded_type_is_shared_and_signed() {
         for built_in in BuiltIn::ALL.iter().filter(|built_in| built_in.is_guarded()) {
-            assert!(
-                built_in.is_signed() && !built_in.is_per_node(),
-                "{built_in:?}"
-            );
+            assert!(built_in.is_signed(), "{built_in:?}");
+            assert!(!built_in.is_per_node(), "{built_in:?}");
         }
     }
 }

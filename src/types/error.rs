@@ -1,4 +1,4 @@
-//! The crate's error types. Each message names the fault, the value, the remedy and the resulting
+//! The crate's error types. Each message names the problem, the value, the remedy and the resulting
 //! state.
 
 mod kind;
@@ -18,8 +18,8 @@ pub(crate) type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 /// An error of any operation in this crate.
 ///
-/// Nothing was changed unless a variant says otherwise. Messages are for people; programs should
-/// match on [`kind`](Self::kind), or on variants with `..`.
+/// Nothing was changed unless a variant says otherwise. Messages are for people; applications
+/// should match on [`kind`](Self::kind), or on variants with `..`.
 ///
 /// # Examples
 /// ```
@@ -53,16 +53,16 @@ pub enum Error {
         /// The rule that it breaks.
         fault: String,
     },
-    /// The configuration has faults; all of them are listed.
-    #[error("the configuration has {}", listed(faults))]
+    /// The configuration has errors; all of them are listed.
+    #[error("the configuration has {}", format_config_errors(faults))]
     Config {
-        /// Every fault found.
+        /// Every error that was found.
         faults: Vec<ConfigFault>,
     },
     /// A running node cannot change these settings. All of them are listed. Nothing was changed.
     #[error(
         "{}\nnothing was changed; stop the node, update the configuration, start it again",
-        kept(changes)
+        format_refused_changes(changes)
     )]
     NeedsRestart {
         /// The settings, with their current and requested values.
@@ -147,7 +147,7 @@ pub enum Error {
     /// A wait timed out.
     #[error("{what} did not happen within {limit:?}; {remedy}")]
     Timeout {
-        /// The awaited condition.
+        /// The condition that was not met in time.
         what: String,
         /// The time limit.
         limit: Duration,
@@ -204,7 +204,7 @@ pub enum Error {
         /// The defect, and the valid values.
         fault: String,
     },
-    /// The target has no drain in force.
+    /// The target has no active drain.
     #[error(
         "no drain of {target:?} is in force; start one, or check whether it was cancelled or has expired"
     )]
@@ -281,7 +281,7 @@ pub enum Error {
     Overloaded {
         /// The bytes queued.
         waiting: usize,
-        /// The most bytes that may be queued.
+        /// The maximum number of bytes that may be queued.
         limit: usize,
     },
     /// The node runs as many confirmations as it may. The call's write, if it has one, is stored
@@ -319,7 +319,7 @@ pub enum Error {
     TooManyTypes {
         /// The type.
         state_type: String,
-        /// The most types allowed.
+        /// The maximum number of types.
         limit: usize,
     },
     /// The type is switched off here.
@@ -409,7 +409,7 @@ pub enum Error {
     #[error(
         "node {node_id} may not write {state_type}: its certificate {}; {}",
         if *is_expired { "has expired" } else { "lacks the grant" },
-        where_to_order(operators)
+        format_operator_advice(operators)
     )]
     #[non_exhaustive]
     Forbidden {
@@ -422,7 +422,7 @@ pub enum Error {
         /// The live members that have the grant.
         operators: Vec<NodeId>,
     },
-    /// This node does not know which orders a peer holds.
+    /// This node does not know which orders a peer stores.
     #[error(
         "this node has not compared its orders with {node_id}; check that roles are enforced here and that {node_id} is \
          a live peer, and try again in a few seconds"
@@ -458,10 +458,11 @@ pub enum Error {
     },
 }
 
-fn where_to_order(operators: &[NodeId]) -> String {
+fn format_operator_advice(operators: &[NodeId]) -> String {
     if operators.is_empty() {
         return "no operator is alive, so start a node whose certificate has the grant, and give the order there".into();
     }
+
     let names: Vec<_> = operators.iter().map(NodeId::as_str).collect();
     format!("give the order at an operator: {}", names.join(", "))
 }
@@ -479,6 +480,7 @@ impl Error {
         } else {
             path
         };
+
         Self::File {
             action,
             path: path.into(),
@@ -520,7 +522,7 @@ pub enum DirectFault {
         reason: String,
     },
     /// There was no answer in time.
-    #[error("there was no answer within {limit:?}; it {}", arrived(*may_have_arrived))]
+    #[error("there was no answer within {limit:?}; it {}", describe_arrival(*may_have_arrived))]
     TimedOut {
         /// The time limit.
         limit: Duration,
@@ -528,7 +530,7 @@ pub enum DirectFault {
         may_have_arrived: bool,
     },
     /// The connection was lost.
-    #[error("the connection was lost; it {}", arrived(*may_have_arrived))]
+    #[error("the connection was lost; it {}", describe_arrival(*may_have_arrived))]
     Lost {
         /// Whether the message may have been delivered.
         may_have_arrived: bool,
@@ -551,7 +553,7 @@ impl DirectFault {
     }
 }
 
-const fn arrived(may_have_arrived: bool) -> &'static str {
+const fn describe_arrival(may_have_arrived: bool) -> &'static str {
     if may_have_arrived {
         "may have arrived, and be handled"
     } else {
@@ -559,28 +561,29 @@ const fn arrived(may_have_arrived: bool) -> &'static str {
     }
 }
 
-/// Formats a count of faults, then one per line.
-fn listed(errors: &[ConfigFault]) -> String {
-    let count = format!(
-        "{} fault{}:",
-        errors.len(),
-        if errors.len() == 1 { "" } else { "s" }
-    );
-    errors
-        .iter()
-        .fold(count, |text, fault| text + "\n  " + &fault.to_string())
+/// Formats a count of errors, then one per line.
+fn format_config_errors(errors: &[ConfigFault]) -> String {
+    let plural = if errors.len() == 1 { "" } else { "s" };
+    let heading = format!("{} fault{plural}:", errors.len());
+    with_indented_lines(heading, errors)
 }
 
 /// Formats a count of changes that need a restart, then one per line.
-fn kept(changes: &[ConfigChange]) -> String {
+fn format_refused_changes(changes: &[ConfigChange]) -> String {
     let plural = if changes.len() == 1 { "" } else { "s" };
     let heading = format!(
         "{} setting{plural} cannot change while the node runs:",
         changes.len()
     );
-    changes
-        .iter()
-        .fold(heading, |text, change| text + "\n  " + &change.to_string())
+    with_indented_lines(heading, changes)
+}
+
+fn with_indented_lines(mut text: String, items: &[impl Display]) -> String {
+    for item in items {
+        text.push_str("\n  ");
+        text.push_str(&item.to_string());
+    }
+    text
 }
 
 /// An applied or requested change of a setting.
@@ -590,39 +593,10 @@ pub struct ConfigChange {
     /// The key as written in a file (`bind-port`, `tls.key`), or `identity` for the node's
     /// credentials.
     pub key: String,
-    /// The value in force before, as text; secrets are left out.
+    /// The previous value, as text; secrets are left out.
     pub old: String,
-    /// The value that was asked for.
+    /// The requested value.
     pub new: String,
-}
-
-/// Escapes control characters, so that an untrusted value stays on one log line.
-pub(crate) struct OneLine<T>(pub(crate) T);
-
-impl<T: Display> Display for OneLine<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(Escaping(f), "{}", self.0)
-    }
-}
-
-struct Escaping<'a, 'b>(&'a mut fmt::Formatter<'b>);
-
-impl fmt::Write for Escaping<'_, '_> {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        // The last two end a line as well (Unicode Standard Annex 14).
-        let is_break = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
-        for piece in text.split_inclusive(is_break) {
-            match piece
-                .char_indices()
-                .next_back()
-                .filter(|(_, last)| is_break(*last))
-            {
-                Some((at, last)) => write!(self.0, "{}{}", &piece[..at], last.escape_default())?,
-                None => self.0.write_str(piece)?,
-            }
-        }
-        Ok(())
-    }
 }
 
 impl ConfigChange {
@@ -641,7 +615,7 @@ impl std::fmt::Display for ConfigChange {
     }
 }
 
-/// One fault of a configuration.
+/// One error in a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConfigFault {
@@ -662,13 +636,11 @@ impl ConfigFault {
         reason: impl Into<String>,
         remedy: impl Into<String>,
     ) -> Self {
-        let [key, value, fault, remedy] =
-            [key.into(), value.to_string(), reason.into(), remedy.into()].map(shown::whole);
         Self {
-            key,
-            value,
-            fault,
-            remedy,
+            key: shown::whole(key.into()),
+            value: shown::whole(value.to_string()),
+            fault: shown::whole(reason.into()),
+            remedy: shown::whole(remedy.into()),
         }
     }
 }
@@ -681,6 +653,36 @@ impl std::fmt::Display for ConfigFault {
             self.key, self.value, self.fault, self.remedy
         )
     }
+}
+
+/// Escapes control characters, so that an untrusted value stays on one log line.
+pub(crate) struct OneLine<T>(pub(crate) T);
+
+impl<T: Display> Display for OneLine<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(Escaping(f), "{}", self.0)
+    }
+}
+
+struct Escaping<'a, 'b>(&'a mut fmt::Formatter<'b>);
+
+impl fmt::Write for Escaping<'_, '_> {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        for piece in text.split_inclusive(needs_escape) {
+            match piece.char_indices().next_back() {
+                Some((offset, last)) if needs_escape(last) => {
+                    write!(self.0, "{}{}", &piece[..offset], last.escape_default())?;
+                }
+                _ => self.0.write_str(piece)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+fn needs_escape(character: char) -> bool {
+    // The line and paragraph separators end a line as well (Unicode Standard Annex 14).
+    character.is_control() || matches!(character, '\u{2028}' | '\u{2029}')
 }
 
 #[cfg(test)]

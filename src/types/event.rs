@@ -47,8 +47,8 @@ pub enum EventKind {
     /// A peer sent a record without a valid signature of its writer. This is reported at most once
     /// a minute per peer.
     RecordForged,
-    /// This node lost so many members at once that it considers itself isolated, and keeps their
-    /// state.
+    /// This node lost so many members at the same time that it considers itself isolated, and keeps
+    /// their state.
     IsolationSuspected,
     /// The isolation ended: half of the cluster is reachable again, or the missing members were
     /// forgotten.
@@ -66,10 +66,10 @@ pub enum EventKind {
     IdentityExpiring,
     /// A new identity could not be loaded; the old one stays in use.
     IdentityReloadFailed,
-    /// A revocation list is overdue. It still applies, but may lack recent revocations.
+    /// A revocation list is overdue. It still applies, but may be missing recent revocations.
     RevocationListStale,
     /// The state file in [`Config::state_dir`](crate::Config::state_dir) cannot be written, or was
-    /// unreadable and has been set aside. The node runs without it.
+    /// unreadable and has been quarantined. The node runs without it.
     StateFileFault,
     /// This node has started.
     ClusterStarted,
@@ -265,6 +265,7 @@ impl fmt::Display for ClusterEvent {
         if let Some(node_id) = &self.node_id {
             write!(f, " {node_id}")?;
         }
+
         match &self.data {
             EventData::None => Ok(()),
             EventData::Member { cause, info } => write!(f, " at {}: {cause}", info.address),
@@ -278,11 +279,8 @@ impl fmt::Display for ClusterEvent {
             }
             EventData::Started { address } => write!(f, " at {address}"),
             EventData::Switched { state_type, on } => {
-                write!(
-                    f,
-                    ": {state_type} is switched {}",
-                    if *on { "on" } else { "off" }
-                )
+                let position = if *on { "on" } else { "off" };
+                write!(f, ": {state_type} is switched {position}")
             }
             EventData::Synced { peers } => write!(f, " with {peers} peers"),
             EventData::Isolation { alive, before } => {
@@ -304,7 +302,7 @@ mod tests {
 
     #[test]
     fn the_name_of_a_kind_is_the_same_in_text_and_in_serde() {
-        for kind in [
+        let kinds = [
             EventKind::NodeJoin,
             EventKind::IdentityReloadFailed,
             EventKind::RevocationListStale,
@@ -317,11 +315,11 @@ mod tests {
             EventKind::ZoneReachable,
             EventKind::StateFileFault,
             EventKind::Lagged,
-        ] {
-            assert_eq!(
-                serde_json::to_string(&kind).unwrap(),
-                format!("{:?}", kind.as_str())
-            );
+        ];
+
+        for kind in kinds {
+            let json = serde_json::to_string(&kind).unwrap();
+            assert_eq!(json, format!("{:?}", kind.as_str()));
         }
     }
 }

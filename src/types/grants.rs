@@ -43,7 +43,7 @@ pub(crate) struct SignerRights {
     /// The grants that the certificate and every intermediate above it have. Revocation does not
     /// change them.
     pub(crate) grants: Grants,
-    /// In hexadecimal, without leading zeros.
+    /// The serial number in hexadecimal, without leading zeros.
     pub(crate) serial: String,
     /// The end of the certificate's own validity, in milliseconds since 1970.
     pub(crate) end_ms: u64,
@@ -66,19 +66,13 @@ impl Grants {
     /// Returns [`Error::Identity`] unless the name has 1 to 64 bytes, no control character or
     /// comma, and no space at either end.
     pub fn writes(type_name: &str) -> Result<Self, Error> {
-        // Commas separate grants in text, where the type "a, operator" would read as two.
-        let is_valid = (1..=TYPE_LEN_MAX).contains(&type_name.len())
-            && type_name.trim() == type_name
-            && !type_name.contains(|c: char| c.is_control() || c == ',');
-        if !is_valid {
+        if !is_valid_type_name(type_name) {
+            let word = format!("{WRITES}{type_name}");
             let remedy =
                 "use 1 to 64 bytes without control characters, commas, or spaces at either end";
-            return Err(invalid(
-                &format!("{WRITES}{type_name}"),
-                "its type's name is invalid",
-                remedy,
-            ));
+            return Err(invalid(&word, "its type's name is invalid", remedy));
         }
+
         Ok(Self {
             is_operator: false,
             types: [type_name.into()].into(),
@@ -91,6 +85,7 @@ impl Grants {
         if self.is_operator || other.is_operator {
             return Self::operator();
         }
+
         Self {
             is_operator: false,
             types: &self.types | &other.types,
@@ -100,7 +95,11 @@ impl Grants {
     /// Returns whether these grants allow everything that `other` allows.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
-        self.is_operator || !other.is_operator && self.types.is_superset(&other.types)
+        if self.is_operator {
+            return true;
+        }
+
+        !other.is_operator && self.types.is_superset(&other.types)
     }
 
     /// Returns whether the grant `operator` is among them.
@@ -137,6 +136,7 @@ impl Grants {
         if self.is_operator {
             return vec![OPERATOR.into()];
         }
+
         self.types
             .iter()
             .map(|name| format!("{WRITES}{name}"))
@@ -164,10 +164,19 @@ impl Grants {
     }
 }
 
+fn is_valid_type_name(name: &str) -> bool {
+    let has_valid_len = (1..=TYPE_LEN_MAX).contains(&name.len());
+    if !has_valid_len || name.trim() != name {
+        return false;
+    }
+
+    // Commas separate grants in text, where the type "a, operator" would read as two.
+    !name.contains(|c: char| c.is_control() || c == ',')
+}
+
 fn invalid(word: &str, reason: &str, remedy: &str) -> Error {
-    let what = format!("grant {}", shown::quoted(word));
     Error::Identity {
-        what,
+        what: format!("grant {}", shown::quoted(word)),
         fault: reason.into(),
         remedy: remedy.into(),
         source: None,
@@ -184,6 +193,7 @@ impl FromIterator<Self> for Grants {
             }
             types.extend(grants.types);
         }
+
         Self {
             is_operator: false,
             types,
@@ -209,11 +219,12 @@ impl FromStr for Grants {
         if text.trim() == NONE {
             return Ok(Self::default());
         }
-        let all: Result<Vec<_>, _> = text
+
+        let grants = text
             .split(',')
             .map(|word| Self::of_word(word.trim()))
-            .collect();
-        all.map(Self::from_iter)
+            .collect::<Result<Vec<_>, _>>()?;
+        Ok(Self::from_iter(grants))
     }
 }
 
@@ -243,53 +254,52 @@ mod tests {
 
     #[test]
     fn grants_combine_like_the_sets_of_types_that_they_allow() {
-        let all = ALL.map(|text| text.parse::<Grants>().unwrap());
-        let allowed = |grants: &Grants| -> BTreeSet<_> {
-            ["a", "b", "c"]
-                .into_iter()
-                .filter(|name| grants.may_write(name))
-                .collect()
-        };
-        assert_eq!(
-            all.each_ref().map(|grants| allowed(grants).len()),
-            [0, 1, 1, 2, 3]
-        );
-        for (one, other) in all
-            .iter()
-            .flat_map(|one| all.iter().map(move |other| (one, other)))
-        {
-            assert_eq!(allowed(&one.union(other)), &allowed(one) | &allowed(other));
-            assert_eq!(
-                allowed(&one.intersection(other)),
-                &allowed(one) & &allowed(other)
-            );
-            assert_eq!(one.covers(other), allowed(one).is_superset(&allowed(other)));
-            assert_eq!(
-                Grants::from_iter([one.clone(), other.clone()]),
-                one.union(other)
-            );
+        let samples = ALL.map(|text| text.parse::<Grants>().unwrap());
+        let type_counts = samples.each_ref().map(|grants| allowed_types(grants).len());
+        assert_eq!(type_counts, [0, 1, 1, 2, 3]);
+
+        for first in &samples {
+            for second in &samples {
+                let first_types = allowed_types(first);
+                let second_types = allowed_types(second);
+
+                let union = first.union(second);
+                assert_eq!(allowed_types(&union), &first_types | &second_types);
+                assert_eq!(Grants::from_iter([first.clone(), second.clone()]), union);
+
+                let intersection = first.intersection(second);
+                assert_eq!(allowed_types(&intersection), &first_types & &second_types);
+
+                assert_eq!(first.covers(second), first_types.is_superset(&second_types));
+            }
         }
+    }
+
+    fn allowed_types(grants: &Grants) -> BTreeSet<&'static str> {
+        ["a", "b", "c"]
+            .into_iter()
+            .filter(|name| grants.may_write(name))
+            .collect()
     }
 
     #[test]
     fn grants_survive_text_and_serialisation_which_skips_unknown_words() {
         for text in ALL {
-            let bytes = rmp_serde::to_vec(&text.parse::<Grants>().unwrap()).unwrap();
-            assert_eq!(
-                rmp_serde::from_slice::<Grants>(&bytes).unwrap().to_string(),
-                text
-            );
+            let grants: Grants = text.parse().unwrap();
+            let bytes = rmp_serde::to_vec(&grants).unwrap();
+            let decoded: Grants = rmp_serde::from_slice(&bytes).unwrap();
+            assert_eq!(decoded.to_string(), text);
         }
-        let later = rmp_serde::to_vec(&["reads:a", "writes:b"]).unwrap();
-        assert_eq!(
-            rmp_serde::from_slice::<Grants>(&later).unwrap().to_string(),
-            "writes:b"
-        );
+
+        // A later version may send a word that this one does not know.
+        let bytes = rmp_serde::to_vec(&["reads:a", "writes:b"]).unwrap();
+        let decoded: Grants = rmp_serde::from_slice(&bytes).unwrap();
+        assert_eq!(decoded.to_string(), "writes:b");
     }
 
     #[test]
     fn malformed_grants_are_refused() {
-        for text in [
+        let malformed = [
             "",
             "Operator",
             "operator, admin",
@@ -297,9 +307,12 @@ mod tests {
             "writes:",
             "writes: a",
             "writes:a\nb",
-        ] {
+        ];
+        for text in malformed {
             assert!(text.parse::<Grants>().is_err(), "{text:?}");
         }
-        assert!(Grants::writes("a, operator").is_err() && Grants::writes(&"a".repeat(65)).is_err());
+
+        assert!(Grants::writes("a, operator").is_err());
+        assert!(Grants::writes(&"a".repeat(65)).is_err());
     }
 }

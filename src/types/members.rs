@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use crate::{NodeId, NodeStatus};
 
-/// The key of the hash that names owners. Nodes of all releases must agree on it.
+/// The key of the hash that chooses owners. Nodes of all releases must agree on it.
 const OWNER_KEY: &[u8; 16] = b"phalanx owner v1";
 
 /// The members in the order of their ids. Consecutive lists share the members that have not
@@ -21,7 +21,7 @@ pub(crate) struct MemberSnapshot {
     pub(crate) jobs: JobShare,
 }
 
-/// The jobs that a node takes for its own.
+/// The jobs that a node considers its own.
 #[derive(Clone, Default, PartialEq)]
 pub(crate) enum JobShare {
     /// The node does not run, or may not know all members yet.
@@ -49,7 +49,7 @@ pub struct LiveMember {
     pub zone: Option<String>,
     /// Its metadata.
     pub tags: BTreeMap<String, String>,
-    /// It is suspect because its whole zone does not answer, which can last for a day.
+    /// Whether it is suspect because its whole zone does not answer, which can last for a day.
     pub(crate) is_in_lost_zone: bool,
     /// The `owner_hash` of its id.
     pub(crate) hash: u64,
@@ -123,25 +123,25 @@ impl Membership {
     /// suspicion moves no key. A node that joins takes an even share from the others, and only the
     /// keys of a departed node move.
     ///
-    /// **Ownership is not a lock.** During a join, a death or a partition, two nodes can each take
-    /// themselves for the owner.
+    /// **Ownership is not a lock.** During a join, a death or a partition, two nodes can each
+    /// consider themselves the owner.
     #[must_use]
     pub fn owner(&self, key: impl AsRef<[u8]>) -> Option<&NodeId> {
         self.owner_where(key, |_| true)
     }
 
     /// Returns the [`owner`](Self::owner) of a key among the eligible members. Use it if some
-    /// members, such as an operator's agent, do not run your program.
+    /// members, such as an operator's agent, do not run your application.
     #[must_use]
     pub fn owner_where(
         &self,
         key: impl AsRef<[u8]>,
         mut is_eligible: impl FnMut(&LiveMember) -> bool,
     ) -> Option<&NodeId> {
-        let key = owner_hash(key.as_ref());
-        let eligible = self.iter().filter(|member| is_eligible(member));
-        eligible
-            .max_by_key(|member| mix(member.hash.wrapping_add(key)))
+        let key_hash = owner_hash(key.as_ref());
+        self.iter()
+            .filter(|member| is_eligible(member))
+            .max_by_key(|member| mix(member.hash.wrapping_add(key_hash)))
             .map(|member| &member.node_id)
     }
 
@@ -149,7 +149,7 @@ impl Membership {
     /// [`owner`](Self::owner) and is [synced](crate::Cluster::is_synced).
     ///
     /// The members of a zone that does not answer stay suspect, and keep their keys. Their jobs go
-    /// to the other members, so both sides of a cut then do them.
+    /// to the other members, so both sides of a partition then do them.
     ///
     /// A starting node sees only itself, so it takes no job yet. Nor does a node that has stopped
     /// or was handed over. With `enabled = false`, every job is this node's. Like `owner`, this is
@@ -184,12 +184,14 @@ impl Membership {
         Some(Self::new(latest))
     }
 
-    /// The latest snapshot, unless this is it.
+    /// Returns the latest snapshot, or `None` if this one is still current.
     pub(crate) fn newer(&self) -> Option<Self> {
-        self.latest
-            .has_changed()
-            .unwrap_or(true)
-            .then(|| Self::new(self.latest.clone()))
+        let has_changed = self.latest.has_changed().unwrap_or(true);
+        if !has_changed {
+            return None;
+        }
+
+        Some(Self::new(self.latest.clone()))
     }
 
     pub(crate) fn alive(&self) -> impl Iterator<Item = &LiveMember> {
@@ -232,26 +234,26 @@ mod tests {
     use super::*;
 
     fn members(count: usize) -> Membership {
-        let members = (1..=count).map(|number| {
-            let node_id = NodeId::new(format!("lb-{number}")).unwrap();
-            Arc::new(LiveMember {
-                hash: owner_hash(node_id.as_str().as_bytes()),
-                node_id,
-                address: ([10, 0, 0, 1], 7946).into(),
-                epoch: 1,
-                status: NodeStatus::Alive,
-                zone: None,
-                tags: BTreeMap::new(),
-                is_in_lost_zone: false,
-            })
-        });
-        Membership::new(
-            watch::channel(MemberSnapshot {
-                members: members.collect(),
-                jobs: JobShare::Nothing,
-            })
-            .1,
-        )
+        let snapshot = MemberSnapshot {
+            members: (1..=count).map(member).collect(),
+            jobs: JobShare::Nothing,
+        };
+        let (_, receiver) = watch::channel(snapshot);
+        Membership::new(receiver)
+    }
+
+    fn member(number: usize) -> Arc<LiveMember> {
+        let node_id = NodeId::new(format!("lb-{number}")).unwrap();
+        Arc::new(LiveMember {
+            hash: owner_hash(node_id.as_str().as_bytes()),
+            node_id,
+            address: ([10, 0, 0, 1], 7946).into(),
+            epoch: 1,
+            status: NodeStatus::Alive,
+            zone: None,
+            tags: BTreeMap::new(),
+            is_in_lost_zone: false,
+        })
     }
 
     fn owners(members: &Membership, keys: usize) -> Vec<String> {
@@ -274,12 +276,11 @@ mod tests {
     fn a_join_moves_an_even_share_of_the_keys_and_only_to_the_newcomer() {
         let before = owners(&members(8), 18_000);
         let after = owners(&members(9), 18_000);
-        assert!(
-            before
-                .iter()
-                .zip(&after)
-                .all(|(old, new)| old == new || new == "lb-9")
-        );
+
+        for (old, new) in before.iter().zip(&after) {
+            assert!(old == new || new == "lb-9");
+        }
+
         for member in &members(9) {
             let share = after
                 .iter()
@@ -293,11 +294,10 @@ mod tests {
     fn a_member_that_is_not_eligible_owns_nothing_and_moves_nothing() {
         let all = members(4);
         let others = members(3);
+
         for key in 0..=u8::MAX {
-            assert_eq!(
-                all.owner_where([key], |member| member.node_id.as_str() != "lb-4"),
-                others.owner([key])
-            );
+            let owner = all.owner_where([key], |member| member.node_id.as_str() != "lb-4");
+            assert_eq!(owner, others.owner([key]));
         }
     }
 }

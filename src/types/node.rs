@@ -65,7 +65,7 @@ impl NodeId {
         Self::of_checked(uuid::Uuid::new_v4().to_string().into())
     }
 
-    /// Returns the name as text.
+    /// Returns the name as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
@@ -75,6 +75,7 @@ impl NodeId {
         let mut prefix = [0; HEAD_LEN];
         let len = text.len().min(HEAD_LEN);
         prefix[..len].copy_from_slice(&text.as_bytes()[..len]);
+
         Self {
             head: u64::from_be_bytes(prefix),
             text,
@@ -82,6 +83,7 @@ impl NodeId {
     }
 }
 
+/// Describes the first rule that `id` breaks, if any.
 fn fault_in(id: &str) -> Option<String> {
     if id.is_empty() {
         return Some("it is empty".into());
@@ -89,20 +91,23 @@ fn fault_in(id: &str) -> Option<String> {
     if id == "." || id == ".." {
         return Some("it is a relative path".into());
     }
-    if let Some(wrong) = id
-        .chars()
-        .find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')))
-    {
-        return Some(format!("{wrong:?} is not allowed"));
+
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    if let Some(invalid) = id.chars().find(|c| !is_allowed(*c)) {
+        return Some(format!("{invalid:?} is not allowed"));
     }
-    (id.len() > NODE_ID_LEN_MAX).then(|| format!("it has {} characters", id.len()))
+
+    if id.len() > NODE_ID_LEN_MAX {
+        return Some(format!("it has {} characters", id.len()));
+    }
+    None
 }
 
 /// Orders ids as strings.
 impl Ord for NodeId {
     fn cmp(&self, other: &Self) -> Ordering {
         self.head.cmp(&other.head).then_with(|| {
-            // No id contains a NUL, so short ids with equal heads are equal.
+            // No id contains a NUL, so short ids with equal prefixes are equal.
             let are_short = self.text.len().max(other.text.len()) <= HEAD_LEN;
             if are_short {
                 Ordering::Equal
@@ -174,7 +179,8 @@ impl Serialize for NodeId {
 
 impl<'de> Deserialize<'de> for NodeId {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Self::new(String::deserialize(deserializer)?).map_err(de::Error::custom)
+        let id = String::deserialize(deserializer)?;
+        Self::new(id).map_err(de::Error::custom)
     }
 }
 
@@ -249,7 +255,7 @@ pub enum ClusterView {
     /// count.
     #[default]
     Connected,
-    /// This node lost most members at once at the given time, and considers itself isolated. It
+    /// This node lost most members together at the given time, and considers itself isolated. It
     /// keeps their state, and its view may differ from that of the majority.
     Isolated(SystemTime),
 }
@@ -278,7 +284,7 @@ pub struct NodeInfo {
     #[serde(default)]
     pub last_probe: Option<LastProbe>,
     /// The member through which this node reaches it, if there is no direct path. Records and their
-    /// confirmations take that way; [direct messages](crate::Cluster::request) do not.
+    /// confirmations take that path; [direct messages](crate::Cluster::request) do not.
     #[serde(default)]
     pub reached_through: Option<NodeId>,
     /// The zone that it claims.
@@ -287,8 +293,8 @@ pub struct NodeInfo {
     pub tags: BTreeMap<String, String>,
     /// The smoothed round-trip time to it, once measured.
     pub rtt: Option<Duration>,
-    /// The expiry of the certificate chain that signs its claims, if known. A renewal is visible at
-    /// once.
+    /// The expiry of the certificate chain that signs its claims, if known. A renewal is visible
+    /// immediately.
     #[serde(default)]
     pub certificate_end: Option<SystemTime>,
     /// The time by which its certificate should be renewed.
@@ -387,43 +393,41 @@ mod tests {
         for good in ["a", "lb-1.fra", "A_b-9", "...", &"x".repeat(128)] {
             assert_eq!(NodeId::new(good).unwrap().as_str(), good);
         }
-        for (bad, expected) in [
+
+        let cases = [
             ("", "empty"),
             (".", "relative path"),
             ("..", "relative path"),
             ("a b", "' '"),
             ("ä", "'ä'"),
             ("a/b", "'/'"),
-        ] {
+        ];
+        for (bad, expected) in cases {
             let error = NodeId::new(bad).unwrap_err().to_string();
             assert!(error.contains(expected), "{bad:?}: {error}");
         }
-        assert!(
-            NodeId::new("x".repeat(129))
-                .unwrap_err()
-                .to_string()
-                .contains("129 characters")
-        );
-        assert!(
-            NodeId::new("x".repeat(1 << 20))
-                .unwrap_err()
-                .to_string()
-                .len()
-                < 400
-        );
+
+        let error = NodeId::new("x".repeat(129)).unwrap_err().to_string();
+        assert!(error.contains("129 characters"));
+
+        // The message truncates the id.
+        let error = NodeId::new("x".repeat(1 << 20)).unwrap_err().to_string();
+        assert!(error.len() < 400);
     }
 
     #[test]
     fn names_are_ordered_and_hashed_as_their_texts() {
         let name = "[AB.]{1,10}";
         proptest!(|(a in name, b in name)| {
-            let (Ok(one), Ok(other)) = (NodeId::new(a.as_str()), NodeId::new(b.as_str())) else {
+            let (Ok(id_a), Ok(id_b)) = (NodeId::new(a.as_str()), NodeId::new(b.as_str())) else {
                 return Ok(());
             };
-            prop_assert_eq!(one.cmp(&other), a.cmp(&b));
-            prop_assert_eq!(one == other, a == b);
-            let known = std::collections::HashSet::from([one]);
-            prop_assert!(known.contains(a.as_str()));
+
+            prop_assert_eq!(id_a.cmp(&id_b), a.cmp(&b));
+            prop_assert_eq!(id_a == id_b, a == b);
+
+            let ids = std::collections::HashSet::from([id_a]);
+            prop_assert!(ids.contains(a.as_str()));
         });
     }
 
@@ -431,14 +435,16 @@ mod tests {
     fn days_are_counted_down_to_the_last_and_beyond() {
         let end = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000 * 86_400);
         let day = Duration::from_secs(86_400);
-        for (now, days) in [
+
+        let cases = [
             (end - 30 * day, 30),
             (end - day, 1),
             (end - day / 2, 0),
             (end, 0),
             (end + day / 2, -1),
             (end + 3 * day / 2, -2),
-        ] {
+        ];
+        for (now, days) in cases {
             assert_eq!(days_left(end, now), days);
         }
     }
@@ -446,9 +452,8 @@ mod tests {
     #[test]
     fn serde_checks_what_new_checks() {
         assert!(serde_json::from_str::<NodeId>("\"..\"").is_err());
-        assert_eq!(
-            serde_json::from_str::<NodeId>("\"a\"").unwrap(),
-            NodeId::new("a").unwrap()
-        );
+
+        let id: NodeId = serde_json::from_str("\"a\"").unwrap();
+        assert_eq!(id, NodeId::new("a").unwrap());
     }
 }

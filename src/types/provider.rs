@@ -1,4 +1,4 @@
-//! The traits through which a program supplies shared state and seeds.
+//! The traits through which an application supplies shared state and seeds.
 
 use std::collections::HashMap;
 
@@ -19,7 +19,8 @@ pub struct Applied {
     pub rejected: usize,
 }
 
-/// A program's own source of seeds, such as an instance registry, a key-value store or a cloud API.
+/// An application's own source of seeds, such as an instance registry, a key-value store or a cloud
+/// API.
 ///
 /// # Examples
 /// ```
@@ -109,7 +110,7 @@ pub trait StateProvider: Send + Sync + 'static {
 
     /// Returns this node's records of the type, each with this node as its source.
     ///
-    /// It is called at registration, at each start, and before a push-pull when
+    /// This method is called at registration, at each start, and before a push-pull when
     /// [`state_digest`](Self::state_digest) has changed, so that changes spread even without a
     /// broadcast. Records that do not fit into the send queue are accepted as it drains.
     ///
@@ -129,13 +130,11 @@ pub trait StateProvider: Send + Sync + 'static {
         self.sync_state()
             .into_iter()
             .map(|record| {
-                (
-                    StateKey {
-                        state_type: record.state_type,
-                        key: record.key,
-                    },
-                    record.version,
-                )
+                let key = StateKey {
+                    state_type: record.state_type,
+                    key: record.key,
+                };
+                (key, record.version)
             })
             .collect()
     }
@@ -150,7 +149,7 @@ pub trait StateProvider: Send + Sync + 'static {
     /// removed. A node that finds no peer delivers no such removal, since the provider may have the
     /// last copy.
     ///
-    /// The program's own writes are delivered in only three cases:
+    /// The application's own writes are delivered in only three cases:
     ///
     /// - At registration, a write is newer than its version in
     ///   [`state_digest`](Self::state_digest).
@@ -165,7 +164,7 @@ pub trait StateProvider: Send + Sync + 'static {
     /// [`ProviderStats::quarantined`](crate::ProviderStats), and named in an event.
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied;
 
-    /// Tells the provider that a node was declared dead. The default does nothing.
+    /// Notifies the provider that a node was declared dead. The default does nothing.
     fn on_node_failure(&self, node: &NodeId) {
         let _ = node;
     }

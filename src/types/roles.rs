@@ -1,4 +1,4 @@
-//! The setting `roles`, and a node's account of who may give orders.
+//! The setting `roles`, and a node's view of who may give orders.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,7 +48,7 @@ impl fmt::Display for Roles {
     }
 }
 
-/// The settings `roles` and `guard-types` of an issuer's node, which a new host takes.
+/// The settings `roles` and `guard-types` of an issuer's node, which a new host adopts.
 #[cfg(feature = "authority")]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FleetRoles {
@@ -72,7 +72,7 @@ pub struct RolesStatus {
     /// The latest 1,024 orders that this node has written again in its own name since its start,
     /// for review.
     pub adopted: Vec<ReviewedOrder>,
-    /// Up to 1,024 orders that peers hold and this node refuses. Only a node with the grant lists
+    /// Up to 1,024 orders that peers store and this node refuses. Only a node with the grant lists
     /// them.
     pub disputed: Vec<ReviewedOrder>,
 }
@@ -96,7 +96,7 @@ pub struct MemberRole {
     pub orphans: u64,
 }
 
-/// An order or deletion whose writer lacked the grant, did not sign, or was revoked.
+/// An order or deletion whose writer did not have the grant, did not sign, or was revoked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ReviewedOrder {
@@ -108,46 +108,52 @@ pub struct ReviewedOrder {
     pub writer: NodeId,
     /// Whether the record is a deletion.
     pub deleted: bool,
-    /// The peers that hold it, if this node had refused it.
+    /// The peers that store it, if this node had refused it.
     pub holders: BTreeSet<NodeId>,
 }
 
 impl RolesStatus {
-    /// Finds the obstacles in the members' roles, as the node `me` sees them.
+    /// Fills `obstacles` with the problems in the members' roles, as the node `local_id` sees them.
     pub(crate) fn find_obstacles(&mut self, local_id: &NodeId, is_synced: bool) {
         let local_types = self.members.get(local_id).map(|local| &local.guard_types);
         let has_roles_on = |member: &MemberRole| member.roles > Some(Roles::Off);
+
         let mut blockers = Vec::new();
         if !is_synced {
-            blockers
-                .push("this node is not synced, so it may not know all members and orders".into());
+            let blocker = "this node is not synced, so it may not know all members and orders";
+            blockers.push(blocker.into());
         }
-        if !self
+
+        let has_live_operator = self
             .members
             .values()
-            .any(|member| member.is_live && member.grants.is_operator())
-        {
-            blockers.push(
-                "no operator is alive; start an agent whose certificate has that grant".into(),
-            );
+            .any(|member| member.is_live && member.grants.is_operator());
+        if !has_live_operator {
+            let blocker = "no operator is alive; start an agent whose certificate has that grant";
+            blockers.push(blocker.into());
         }
+
+        let live_without_roles = self.ids_where(|member| member.is_live && !has_roles_on(member));
+        let dead_without_roles = self.ids_where(|member| !member.is_live && !has_roles_on(member));
+        let with_other_types = self
+            .ids_where(|member| has_roles_on(member) && Some(&member.guard_types) != local_types);
+        let with_orphans = self.ids_where(|member| member.is_live && member.orphans > 0);
+
         let by_member = [
             (
-                self.ids_where(|member| member.is_live && !has_roles_on(member)),
+                live_without_roles,
                 "roles are off, or the version is older; upgrade, and restart with roles = \"report\"",
             ),
             (
-                self.ids_where(|member| !member.is_live && !has_roles_on(member)),
+                dead_without_roles,
                 "dead, and may return with roles off; restart with roles = \"report\", or forget the node",
             ),
             (
-                self.ids_where(|member| {
-                    has_roles_on(member) && Some(&member.guard_types) != local_types
-                }),
+                with_other_types,
                 "guard-types differs from this node's; use the same list on all nodes",
             ),
             (
-                self.ids_where(|member| member.is_live && member.orphans > 0),
+                with_orphans,
                 "some orders lack an operator's valid signature; wait until an operator has adopted them",
             ),
         ];
@@ -156,15 +162,18 @@ impl RolesStatus {
                 blockers.push(format!("{ids}: {blocker}"));
             }
         }
+
         self.obstacles = blockers;
     }
 
     /// The ids of the members that meet a condition, separated by commas.
     fn ids_where(&self, condition: impl Fn(&MemberRole) -> bool) -> String {
-        let members = self.members.iter().filter(|(_, member)| condition(member));
-        members
+        let ids: Vec<_> = self
+            .members
+            .iter()
+            .filter(|(_, member)| condition(member))
             .map(|(id, _)| id.as_str())
-            .collect::<Vec<_>>()
-            .join(", ")
+            .collect();
+        ids.join(", ")
     }
 }

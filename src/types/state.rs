@@ -65,8 +65,8 @@ impl StateType {
     /// stops counting.
     pub const COUNTER: Self = BuiltIn::Counter.state_type();
 
-    /// The types whose name alone gives their kind. Programs of earlier releases may use the others
-    /// with either kind.
+    /// The types whose name alone gives their kind. Applications built on earlier releases may use
+    /// the others with either kind.
     pub(crate) const BUILT_IN: [Self; 6] = [
         Self::HEALTH,
         Self::CIRCUIT_BREAKER,
@@ -93,15 +93,16 @@ impl StateType {
     }
 
     fn with_kind(name: String, per_node: bool) -> Self {
-        match Self::BUILT_IN
+        let built_in = Self::BUILT_IN
             .into_iter()
-            .find(|built_in| built_in.as_str() == name)
-        {
-            Some(built_in) => built_in,
-            None => Self {
-                name: Name::Owned(name.into()),
-                per_node,
-            },
+            .find(|built_in| built_in.as_str() == name);
+        if let Some(built_in) = built_in {
+            return built_in;
+        }
+
+        Self {
+            name: Name::Owned(name.into()),
+            per_node,
         }
     }
 
@@ -147,13 +148,13 @@ impl StateType {
 
     /// Whether a dead node's registers are ignored.
     pub(crate) fn stops_counting_at_death(&self) -> bool {
-        [
+        let types = [
             Self::HEALTH,
             Self::CIRCUIT_BREAKER,
             Self::DRAIN_PROGRESS,
             Self::COUNTER,
-        ]
-        .contains(self)
+        ];
+        types.contains(self)
     }
 }
 
@@ -245,12 +246,8 @@ impl fmt::Display for StateType {
 
 impl fmt::Debug for StateType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{:?}{}",
-            self.as_str(),
-            if self.per_node { " (per node)" } else { "" }
-        )
+        let suffix = if self.per_node { " (per node)" } else { "" };
+        write!(f, "{:?}{suffix}", self.as_str())
     }
 }
 
@@ -279,8 +276,8 @@ pub struct StateKey {
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Value(Bytes);
 
-/// Whether `T` is `Value`, or a reference to one. Serde cannot tell, and a `TypeId` would need
-/// `T: 'static`.
+/// Whether `T` is `Value`, or a reference to one. Serde cannot detect that, and a `TypeId` would
+/// need `T: 'static`.
 fn is_value<T: ?Sized>() -> bool {
     type_name::<T>().trim_start_matches('&') == type_name::<Value>()
 }
@@ -297,6 +294,7 @@ impl Value {
         let mut sink = limits::Capped::new(limits::VALUE_LEN_MAX);
         let mut serializer = rmp_serde::Serializer::new(&mut sink).with_struct_map();
         let result = value.serialize(&mut serializer);
+
         Self::of_sink(sink, result)?.unwrapped::<T>()
     }
 
@@ -308,9 +306,12 @@ impl Value {
             .with_struct_map()
             .with_human_readable();
         let result = value.serialize(&mut serializer);
+
         Self::of_sink(sink, result)?.unwrapped::<T>()
     }
 
+    /// Builds the value from a serialiser's output. An exceeded limit is reported in preference to
+    /// the serialiser's error.
     fn of_sink(
         sink: limits::Capped,
         result: Result<(), rmp_serde::encode::Error>,
@@ -324,6 +325,7 @@ impl Value {
         if let Some(error) = sink.too_deep() {
             return Err(error);
         }
+
         result.map_err(|source| Error::Encode {
             source: source.into(),
         })?;
@@ -340,6 +342,7 @@ impl Value {
 
     /// The contents, if the value is a MessagePack `bin`.
     fn byte_string(&self) -> Option<Bytes> {
+        // The markers of `bin 8`, `bin 16` and `bin 32` are followed by the length.
         let header_len = match self.0.first()? {
             0xc4 => 2,
             0xc5 => 3,
@@ -349,7 +352,7 @@ impl Value {
         Some(self.0.slice(header_len..))
     }
 
-    /// Wraps bytes that must be one whole MessagePack value.
+    /// Wraps bytes that must be exactly one MessagePack value.
     ///
     /// # Errors
     /// - [`Error::ValueTooLarge`] if there are more than 256 KiB.
@@ -379,24 +382,27 @@ impl Value {
     /// # Errors
     /// Returns [`Error::Decode`] if the bytes are not a `T`.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        // Releases up to 0.1.1 wrap a `Value` in a byte string, and their programs decode it as a
-        // `Value` again.
-        let is_wrapped = || {
-            self.byte_string()
-                .is_some_and(|inner| limits::check_value(&inner).is_ok())
-        };
-        let decoded = if is_value::<T>() && !is_wrapped() {
+        let decoded = if is_value::<T>() && !self.is_wrapped_value() {
             let wrapped = rmp_serde::to_vec(self).map_err(|source| Error::Encode {
                 source: source.into(),
             })?;
             rmp_serde::from_slice(&wrapped)
         } else {
+            // If both forms fail, the first error is reported.
             rmp_serde::from_slice(&self.0)
-                .or_else(|compact| Self::readable(&self.0).map_err(|_| compact))
+                .or_else(|first_error| Self::readable(&self.0).map_err(|_| first_error))
         };
+
         decoded.map_err(|source| Error::Decode {
             source: source.into(),
         })
+    }
+
+    /// Whether this is a byte string that contains another value. Releases up to 0.1.1 wrap a
+    /// `Value` in a byte string, and their applications decode it as a `Value` again.
+    fn is_wrapped_value(&self) -> bool {
+        self.byte_string()
+            .is_some_and(|inner| limits::check_value(&inner).is_ok())
     }
 
     /// Decodes a type whose compact and human-readable forms are equal, as those of all built-in
@@ -412,6 +418,7 @@ impl Value {
         if is_value::<T>() {
             return Self(Bytes::copy_from_slice(bytes)).decode();
         }
+
         let decoded = Self::readable(bytes)
             .or_else(|first_error| rmp_serde::from_slice(bytes).map_err(|_| first_error));
         decoded.map_err(|source| Error::Decode {
@@ -420,7 +427,8 @@ impl Value {
     }
 
     fn readable<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, rmp_serde::decode::Error> {
-        T::deserialize(&mut rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable())
+        let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
+        T::deserialize(&mut deserializer)
     }
 
     /// Returns the MessagePack bytes.
@@ -560,10 +568,10 @@ impl WriteOptions {
 
     /// Lets the record expire after `ttl`.
     ///
-    /// With zero, the record is sent and expires at once. The watchers and providers of the nodes
-    /// that it reaches see it, but no repair brings it to the other nodes. A node also misses it if
-    /// a push-pull delivers its tombstone first. So if every node must see a record, give it some
-    /// time to live.
+    /// With zero, the record is sent and expires immediately. The watchers and providers of the
+    /// nodes that it reaches see it, but no repair brings it to the other nodes. A node also misses
+    /// it if a push-pull delivers its tombstone first. So if every node must see a record, give it
+    /// some time to live.
     pub fn with_ttl(mut self, ttl: Duration) -> Self {
         self.base.ttl = Some(ttl);
         self
@@ -649,8 +657,8 @@ pub struct Holders {
     /// The nodes that answered that they do not have it yet.
     pub lacking: std::collections::BTreeSet<NodeId>,
     /// The nodes that did not answer or could not be asked, and may have it. A node of an older
-    /// version does not answer while it lacks the record. The set includes this node while it does
-    /// not know its peers yet, since it may have the only copy.
+    /// version does not answer while it is missing the record. The set includes this node while it
+    /// does not know its peers yet, since it may have the only copy.
     pub silent: std::collections::BTreeSet<NodeId>,
     /// The nodes in `confirmed` that this node cannot reach, each with the member that passed its
     /// answer on. Such an answer is only as trustworthy as that member.
@@ -659,17 +667,10 @@ pub struct Holders {
 }
 
 impl From<Holders> for Spread {
-    fn from(
-        Holders {
-            confirmed,
-            lacking,
-            silent,
-            ..
-        }: Holders,
-    ) -> Self {
+    fn from(holders: Holders) -> Self {
         Self {
-            reached: confirmed,
-            missing: lacking.into_iter().chain(silent).collect(),
+            reached: holders.confirmed,
+            missing: holders.lacking.into_iter().chain(holders.silent).collect(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Counts the program's handles of a map, so that an empty map can be closed once it has none.
+//! Counts the application's handles of a map, so that an empty map can be closed once it has none.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 
 use super::Replica;
 
-/// The reference to its replica that a map or a stream of its changes has.
+/// A counted reference to a replica. Each map and each stream of changes has one.
 pub(in crate::map) struct ReplicaHandle(Arc<Replica>);
 
 #[derive(Default)]
 pub(super) struct HandleCount {
     count: AtomicUsize,
-    /// The count has fallen to zero before.
+    /// Whether the count has fallen to zero before.
     was_released: AtomicBool,
 }
 
@@ -49,10 +49,13 @@ impl Drop for ReplicaHandle {
         let handles = &self.0.handles;
         let was_last = handles.count.fetch_sub(1, SeqCst) == 1;
 
-        // The maps' thread closes idle maps. It is woken only the first time, because a program may
-        // open the map for each request.
-        if was_last && !handles.was_released.swap(true, SeqCst) {
-            self.0.link.wake();
+        // The maps' thread closes idle maps. It is woken only the first time, because an
+        // application may open the map for each request.
+        if was_last {
+            let was_released = handles.was_released.swap(true, SeqCst);
+            if !was_released {
+                self.0.link.wake();
+            }
         }
     }
 }

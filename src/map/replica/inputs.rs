@@ -1,6 +1,6 @@
 //! Applies a map's queue, one input after the other.
 //!
-//! Only the maps' thread and the opening of a map do this. It runs the program's decoder, which
+//! Only the maps' thread and the opening of a map do this. It runs the application's decoder, which
 //! must never delay the task that answers pings.
 
 use std::sync::Arc;
@@ -11,37 +11,45 @@ use tokio::sync::mpsc;
 
 use super::Replica;
 use crate::driver::{Driver, MapInput, MapReader, QueuedBatch};
-use crate::map::entries::{RowChange, discard};
+use crate::map::entries::{AnyEntry, RowChange, discard};
 use crate::map::link::Moment;
 use crate::map::rows::{Expiry, MapRow, RowSource};
 use crate::util::sync::{guarded, lock, try_lock};
 use crate::util::{clock, log_backoff::Repeats};
 
-/// How long a restarted node shows the entries of its last run while it waits for the sync. Tables
+/// How long a restarted node shows the entries of its previous run while it waits for the sync. Tables
 /// wait as long.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// The records that a map applies in one turn, whether they came in one batch or in many. Each
-/// other map waits for the decoding of these.
+/// The maximum number of records that a map applies in one pass, whether they came in one batch or
+/// in many. All other maps wait while these are decoded.
 const TURN_LEN: usize = 256;
-/// A record counts once more for each of these bytes, since it takes longer to decode.
+/// A record costs one more unit of the budget for each multiple of this size, since it takes longer
+/// to decode.
 const RECORD_BYTES: usize = 1_024;
 
 #[derive(Default)]
 pub(super) struct QueueProgress {
-    /// The batch that an earlier turn has left unfinished.
+    /// The batch that an earlier pass has left unfinished.
     unfinished: Option<PartialBatch>,
-    /// The number at which the running read of the store has begun.
+    /// The sequence number at which the current read of the store started.
     reading_since: Option<u64>,
-    /// Changes were dropped since then, so another read must follow.
+    /// Whether changes were dropped since then, so that another read must follow.
     has_lagged: bool,
-    /// Until the sync, the number below which rows are of an earlier run, and the time at which
-    /// they go without a sync.
-    earlier_run: Option<(u64, Option<Moment>)>,
-    /// The barriers that wait for the running read.
+    /// Set from a restart until the sync.
+    earlier_run: Option<PreviousRun>,
+    /// The barriers that wait for the current read.
     marks: Vec<mpsc::Sender<()>>,
     /// The barriers that wait for the next read.
     later_marks: Vec<mpsc::Sender<()>>,
     warnings: Repeats,
+}
+
+/// The rows that remain from before the node's restart.
+struct PreviousRun {
+    /// Rows with a lower sequence number belong to the previous run.
+    end_sequence: u64,
+    /// The time at which the rows are dropped even without a sync.
+    deadline: Option<Moment>,
 }
 
 struct PartialBatch {
@@ -52,7 +60,7 @@ struct PartialBatch {
 }
 
 impl PartialBatch {
-    /// The part of a turn that an average record takes. No batch is empty.
+    /// The part of the budget that an average record costs. No batch is empty.
     fn record_weight(&self) -> usize {
         let records = &self.queued.batch.records;
         1 + records.bytes() / records.len() / RECORD_BYTES
@@ -76,34 +84,48 @@ impl Replica {
         if self.is_filled.load(SeqCst) {
             return;
         }
+
         let mut progress = lock(&self.progress);
         while !self.is_filled.load(SeqCst) {
-            self.take_turn(driver, &mut progress); // a read always has its next page in the queue
+            // A read always has its next page in the queue, so this loop makes progress.
+            self.take_turn(driver, &mut progress);
         }
         drop(progress);
+
         self.link.wake();
     }
 
     /// Does a slice of the map's background work. Returns the time at which more is due.
     pub(in crate::map) fn work(&self, driver: &Driver) -> Option<Moment> {
-        let own_work = self.tend_own_entries(driver);
+        let local_deadline = self.tend_own_entries(driver);
         let Some(mut progress) = try_lock(&self.progress) else {
-            return own_work;
+            return local_deadline;
         };
-        if self.take_turn(driver, &mut progress) {
+
+        let has_more = self.take_turn(driver, &mut progress);
+        if has_more {
             return Some(Moment::ZERO);
         }
-        let Some((sequence, Some(end))) = progress.earlier_run else {
-            return own_work;
-        };
-        if self.link.now() < end {
-            return Some(own_work.map_or(end, |due| due.min(end)));
+
+        let sync_deadline = self.check_sync_timeout(driver, &mut progress);
+        local_deadline.into_iter().chain(sync_deadline).min()
+    }
+
+    /// Drops the previous run's entries if the sync is overdue. Returns the deadline if it is still
+    /// ahead.
+    fn check_sync_timeout(&self, driver: &Driver, progress: &mut QueueProgress) -> Option<Moment> {
+        let previous_run = progress.earlier_run.as_mut()?;
+        let deadline = previous_run.deadline?;
+        if self.link.now() < deadline {
+            return Some(deadline);
         }
-        progress.earlier_run = Some((sequence, None));
+
+        // A stopped node keeps its entries.
+        previous_run.deadline = None;
         if driver.run_id().is_some() {
-            self.end_earlier_run(&mut progress);
+            self.end_earlier_run(progress);
         }
-        own_work
+        None
     }
 
     /// Applies up to `TURN_LEN` records and other inputs. Returns whether more may be queued.
@@ -145,34 +167,43 @@ impl Replica {
             }
             MapInput::Lagged => progress.has_lagged = true,
             MapInput::PageEnd(Some(next)) => self.read_page(driver, progress, next),
-            MapInput::PageEnd(None) => {
-                // An unsynced store is no evidence against the entries of the last run.
-                if let Some(since) = progress.reading_since {
-                    match &mut progress.earlier_run {
-                        Some((below, _)) => *below = since.max(*below),
-                        None => self.entries.drop_rows_below(since),
-                    }
-                }
-                self.end_read(progress);
-            }
+            MapInput::PageEnd(None) => self.on_last_page(progress),
             MapInput::NewStore if self.of.is_per_node() => self.entries.drop_rows_below(sequence),
             MapInput::NewStore => {
-                progress.earlier_run = Some((sequence, Some(self.link.now() + PATIENCE)));
+                progress.earlier_run = Some(PreviousRun {
+                    end_sequence: sequence,
+                    deadline: Some(self.link.now() + PATIENCE),
+                });
             }
             MapInput::Synced => self.end_earlier_run(progress),
             MapInput::Members => self.entries.follow_members(),
             MapInput::Mark(barrier) if progress.has_lagged => progress.later_marks.push(barrier),
             MapInput::Mark(barrier) if progress.reading_since.is_some() => {
-                progress.marks.push(barrier)
+                progress.marks.push(barrier);
             }
             MapInput::Mark(_) => {}
         }
+
+        // Dropped changes are recovered by reading the store again.
         if progress.has_lagged && progress.reading_since.is_none() {
             progress.has_lagged = false;
             progress.marks.append(&mut progress.later_marks);
             progress.reading_since = Some(self.queue.resume());
             self.read_page(driver, progress, 0);
         }
+    }
+
+    /// Drops the rows that a complete read of the store has not confirmed, and ends the read.
+    fn on_last_page(&self, progress: &mut QueueProgress) {
+        if let Some(since) = progress.reading_since {
+            match &mut progress.earlier_run {
+                // An unsynced store does not prove that the previous run's entries were removed.
+                Some(run) => run.end_sequence = since.max(run.end_sequence),
+                None => self.entries.drop_rows_below(since),
+            }
+        }
+
+        self.end_read(progress);
     }
 
     fn read_page(&self, driver: &Driver, progress: &mut QueueProgress, start: u32) {
@@ -188,15 +219,16 @@ impl Replica {
         self.is_filled.store(true, SeqCst);
     }
 
-    /// Drops the entries of the last run that this one lacks. During a read of the store, the end
-    /// of that read does it.
+    /// Drops the entries of the previous run that are missing from this one. During a read of the
+    /// store, that is deferred to the end of the read.
     fn end_earlier_run(&self, progress: &mut QueueProgress) {
-        let Some((below, _)) = progress.earlier_run.take() else {
+        let Some(run) = progress.earlier_run.take() else {
             return;
         };
+
         match progress.reading_since {
-            Some(since) => progress.reading_since = Some(since.max(below)),
-            None => self.entries.drop_rows_below(below),
+            Some(since) => progress.reading_since = Some(since.max(run.end_sequence)),
+            None => self.entries.drop_rows_below(run.end_sequence),
         }
     }
 
@@ -208,6 +240,7 @@ impl Replica {
         let changes: Vec<_> = (batch.applied..end)
             .map(|index| self.decode(&batch, index))
             .collect();
+
         let count = changes.len();
         let unreadable_key = changes
             .iter()
@@ -217,7 +250,8 @@ impl Replica {
         let mut replaced = Vec::new();
         let mut local_writes = lock(&self.own);
         for change in changes {
-            replaced.extend(self.entries.apply(change));
+            let old_value = self.entries.apply(change);
+            replaced.extend(old_value);
         }
         if end == len {
             self.queue.note_applied();
@@ -235,25 +269,27 @@ impl Replica {
                 ..batch
             });
         }
+
         count
     }
 
     fn decode<'a>(&self, partial: &'a PartialBatch, index: usize) -> RowChange<'a> {
         let batch = &partial.queued.batch;
         let (key, version, value) = batch.records.borrowed(index);
-        let decode = |value| {
-            guarded("the decoder of a map's values", || {
-                self.entries.decode(value).ok()
-            })?
-        };
 
-        let expiry = partial.queued.expiry(index);
+        let hash = value.map(|value| self.hash_of(version, value));
+        let value = value.and_then(|value| self.decode_value(value));
+        let expiry = match partial.queued.expiry(index) {
+            Some(expires_at) => Expiry::at(self.link.moment_of(expires_at)),
+            None => Expiry::NEVER,
+        };
         let row = MapRow {
             number: partial.number,
-            hash: value.map(|value| self.hash_of(version, value)),
-            value: value.and_then(decode),
-            expiry: expiry.map_or(Expiry::NEVER, |end| Expiry::at(self.link.moment_of(end))),
+            hash,
+            value,
+            expiry,
         };
+
         RowChange {
             key,
             node: batch.records.source(),
@@ -263,9 +299,16 @@ impl Replica {
         }
     }
 
-    /// Logs no error of the decoder, because those quote the value.
+    /// Runs the application's decoder. Returns `None` if it fails or panics.
+    fn decode_value(&self, value: &[u8]) -> Option<AnyEntry> {
+        let decode = || self.entries.decode(value).ok();
+        guarded("the decoder of a map's values", decode).flatten()
+    }
+
+    /// Warns of an unreadable entry. The decoder's error is left out, because it quotes the value.
     fn warn_unreadable(&self, progress: &mut QueueProgress, key: &str) {
-        if progress.warnings.note(clock::monotonic()).is_some() {
+        let repeats = progress.warnings.note(clock::monotonic());
+        if repeats.is_some() {
             tracing::warn!(
                 target: "phalanx::map",
                 map = %self.of,

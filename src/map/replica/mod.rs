@@ -1,7 +1,7 @@
 //! Keeps a map's decoded entries equal to the store. `inputs` applies the map's queue, and `writes`
-//! the program's writes.
+//! the application's writes.
 //!
-//! Lock order: `progress`, `own`, then the core's lock or those of the entries. The program's
+//! Lock order: `progress`, `own`, then the core's lock or those of the entries. The application's
 //! `Serialize`, `Deserialize` and `Drop` run under none of them but `progress`, for which only the
 //! opening of the map waits.
 
@@ -28,13 +28,13 @@ pub(super) struct Replica {
     me: NodeId,
     queue: Arc<MapQueue>,
     entries: Arc<dyn TypedEntries>,
-    /// Secret, so that no peer can make two writes share a hash.
+    /// The hasher's key is secret, so that no peer can make two writes share a hash.
     hasher: RandomState,
     /// The first expiry of a local entry in microseconds, or `NEVER`. Every read loads it.
     next_expiry: AtomicU64,
-    /// The node's status is `Running`.
+    /// Whether the node's status is `Running`.
     is_running: Arc<AtomicBool>,
-    /// The map has read the store once.
+    /// Whether the map has read the store once.
     is_filled: AtomicBool,
     /// This and the fields below are boxed, to keep them off the cache line of `next_expiry`.
     handles: Box<HandleCount>,
@@ -77,15 +77,15 @@ impl Replica {
         &self.entries
     }
 
-    /// Whether the program has a handle, or the entries depend on the map: it renews them, or has
-    /// their only copy.
+    /// Whether the application has a handle, or the entries depend on the map: it renews them, or
+    /// has their only copy.
     pub(super) fn is_in_use(&self) -> bool {
-        self.handles.any()
-            || self.of.is_per_node()
-            || self
-                .link
-                .driver()
-                .is_some_and(|driver| !driver.is_enabled())
+        if self.handles.any() || self.of.is_per_node() {
+            return true;
+        }
+
+        let driver = self.link.driver();
+        driver.is_some_and(|driver| !driver.is_enabled())
     }
 
     /// Whether closing the map would lose nothing.
@@ -93,11 +93,12 @@ impl Replica {
         !self.handles.any() && self.entries.is_empty()
     }
 
-    /// Ends the changes that the map gets.
+    /// Unsubscribes the map from the store's changes.
     pub(super) fn close(&self, driver: &Driver) {
         driver.map_queues().remove(&self.queue);
     }
 
+    /// Returns the hash that identifies a write.
     fn hash_of(&self, version: u64, value: &[u8]) -> NonZeroU64 {
         // The renewal of a per-node record has a new version, and is no change.
         let version = if self.of.is_per_node() { 0 } else { version };
@@ -107,6 +108,8 @@ impl Replica {
 
 /// Refuses a name whose records in the store are all of the other kind.
 pub(super) fn check_kind(core: &Core, state_type: &StateType) -> Result<(), Error> {
-    core.other_kind(state_type)
-        .map_or(Ok(()), |other| Err(other.missed()))
+    match core.other_kind(state_type) {
+        Some(other) => Err(other.missed()),
+        None => Ok(()),
+    }
 }

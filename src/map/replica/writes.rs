@@ -1,7 +1,7 @@
-//! The program's writes to a map, and their deadlines.
+//! The application's writes to a map, and their deadlines.
 //!
-//! A per-node entry is a lease, which its writer renews. So every node drops what a departed node
-//! has left, also one of an earlier release or without the map.
+//! A per-node entry is a lease, which its writer renews. So every node drops a departed node's
+//! entries, even a node that runs an earlier release or has not opened the map.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use smol_str::SmolStr;
 
 use super::{Replica, check_kind};
-use crate::driver::{Driver, SendLane, is_worth_prolonging};
+use crate::driver::{Core, Driver, SendLane, is_worth_prolonging};
 use crate::map::entries::{AnyEntry, RowChange, discard};
 use crate::map::rows::{Expiry, MapRow, RowSource};
 use crate::map::{deadlines::Deadlines, link::Moment, node_entries::LOCAL_EPOCH};
@@ -23,19 +23,21 @@ const LEASE_MIN: Duration = Duration::from_secs(60);
 /// The longest lease. A longer one saves traffic, and keeps the records of more departed nodes.
 const LEASE_MAX: Duration = Duration::from_secs(3_600);
 const RENEWALS_PER_LEASE: u32 = 3;
-/// Leases renewed under one lock of the core.
+/// The maximum number of leases that are renewed under one lock of the core.
 const RENEWED_AT_ONCE: usize = 128;
-/// How long a renewal waits that the core has refused.
+/// The delay before retrying a renewal that the core has refused.
 const RETRY: Duration = Duration::from_secs(1);
+/// The value of `next_expiry` while no local entry expires.
 pub(super) const NEVER: u64 = u64::MAX;
 
 #[derive(Default)]
 pub(super) struct OwnWrites {
-    /// The removals that have overtaken the queue, each with its number.
+    /// The removals that have overtaken the queue, each with its sequence number.
     empty_rows: VecDeque<(u64, SmolStr)>,
-    /// The ends of local entries, each with the number of its row. The store ends all others.
+    /// The expiries of entries that were written without a cluster, each with the sequence number
+    /// of its row. The store expires all other entries.
     expiries: Deadlines<u64>,
-    /// The per-node entries that have no time to live of the program's.
+    /// The per-node entries to which the application has given no time to live.
     renewals: Deadlines<OwnWrite>,
 }
 
@@ -55,36 +57,34 @@ impl Replica {
         limits::check_key(key)?;
         let entry = self.entries.decode(value.as_bytes())?;
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
+
         let mut local_writes = lock(&self.own);
         let mut lease = None;
         let (write, sequence) = if driver.is_enabled() {
-            lease = (self.of.is_per_node() && options.ttl.is_none()).then(|| lease_of(&driver));
-            self.store(
-                &driver,
-                key,
-                value,
-                Options {
-                    ttl: options.ttl.or(lease),
-                    ..options
-                },
-            )?
+            if self.of.is_per_node() && options.ttl.is_none() {
+                lease = Some(lease_of(&driver));
+            }
+            let ttl = options.ttl.or(lease);
+            self.store(&driver, key, value, Options { ttl, ..options })?
         } else {
-            (
-                OwnWrite {
-                    value,
-                    epoch: LOCAL_EPOCH,
-                    version: 0,
-                },
-                self.write_locally(&mut local_writes, key, options.ttl),
-            )
+            let write = OwnWrite {
+                value,
+                epoch: LOCAL_EPOCH,
+                version: 0,
+            };
+            let sequence = self.write_locally(&mut local_writes, key, options.ttl);
+            (write, sequence)
+        };
+
+        let expiry = match options.ttl {
+            Some(ttl) => Expiry::at(self.link.now().saturating_add(ttl)),
+            None => Expiry::NEVER,
         };
         let row = MapRow {
             number: sequence,
             hash: Some(self.hash_of(write.version, write.value.as_bytes())),
             value: Some(entry),
-            expiry: options.ttl.map_or(Expiry::NEVER, |ttl| {
-                Expiry::at(self.link.now().saturating_add(ttl))
-            }),
+            expiry,
         };
         let replaced = self.entries.apply(RowChange {
             key,
@@ -93,16 +93,17 @@ impl Replica {
             source: RowSource::Program,
             row,
         });
+
         local_writes.renewals.clear(key);
         if let Some(lease) = lease {
-            let is_first =
-                local_writes
-                    .renewals
-                    .set(key, self.link.now() + lease / RENEWALS_PER_LEASE, write);
-            if is_first {
+            let renew_at = self.link.now() + lease / RENEWALS_PER_LEASE;
+            let is_earliest = local_writes.renewals.set(key, renew_at, write);
+            if is_earliest {
                 self.link.wake();
             }
         }
+
+        // The replaced value runs the application's `Drop`, so the lock is released first.
         drop(local_writes);
         drop(replaced);
         Ok(())
@@ -111,21 +112,19 @@ impl Replica {
     pub(in crate::map) fn remove(&self, key: &str) -> Result<(), Error> {
         limits::check_key(key)?;
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
+
         let mut local_writes = lock(&self.own);
         let sequence = if driver.is_enabled() {
-            let erased = driver.command(|core, now| {
-                check_kind(core, &self.of)?;
-                let (erased, sequence) = self.queue.without_echo(|| core.erase(&self.of, key, now));
-                erased.map(|()| sequence)
-            });
-            erased.ok_or(Error::NotRunning)??
+            self.erase(&driver, key)?
         } else {
             self.write_locally(&mut local_writes, key, None)
         };
+
         local_writes.renewals.clear(key);
         let replaced = self.clear_row(key, sequence, RowSource::Program);
         local_writes.empty_rows.push_back((sequence, key.into()));
         self.drop_empty_rows(&mut local_writes, 0);
+
         drop(local_writes);
         drop(replaced);
         Ok(())
@@ -141,39 +140,38 @@ impl Replica {
     ) -> Result<(), Error> {
         limits::check_key(key)?;
 
-        let left = expiry
-            .moment()
-            .map(|end| end.saturating_sub(self.link.now()));
-        let is_due = left.is_some_and(|left| is_worth_prolonging(left, ttl));
+        let is_due = expiry.moment().is_some_and(|expires_at| {
+            let remaining = expires_at.saturating_sub(self.link.now());
+            is_worth_prolonging(remaining, ttl)
+        });
         if !is_due && self.is_running.load(Relaxed) {
             return Ok(());
         }
+
         self.prolong(key, ttl)
     }
 
-    /// The write reaches the map through the queue, since the store may have a later value than the
-    /// map.
+    /// Prolongs the stored record. The write reaches the map through the queue, since the store may
+    /// have a later value than the map.
     fn prolong(&self, key: &str, ttl: Duration) -> Result<(), Error> {
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
         if !driver.is_enabled() {
             self.touch_locally(key, ttl);
             return Ok(());
         }
+
         let result = driver.command(|core, now| {
             let Some(write) = core.as_store().prolongation(&self.of, key, ttl, now) else {
                 return Ok(());
             };
             core.as_store().check_backlog(SendLane::State)?;
-            core.write_at(
-                (&self.of, key),
-                write,
-                Options {
-                    ttl: Some(ttl),
-                    urgent: false,
-                },
-                now,
-            )
-            .map(drop)
+
+            let options = Options {
+                ttl: Some(ttl),
+                urgent: false,
+            };
+            core.write_at((&self.of, key), write, options, now)?;
+            Ok(())
         });
         result.ok_or(Error::NotRunning)?
     }
@@ -196,7 +194,7 @@ impl Replica {
         confirmation.holders_of_last_write().await.map(Spread::from)
     }
 
-    /// Writes a record to the store, and returns it with the number of that change.
+    /// Writes a record to the store, and returns it with the sequence number of that change.
     fn store(
         &self,
         driver: &Driver,
@@ -210,14 +208,23 @@ impl Replica {
                 .queue
                 .without_echo(|| core.broadcast(&self.of, key, value, options, now));
             let SyncableState { value, version, .. } = record?;
-            Ok((
-                OwnWrite {
-                    value,
-                    epoch: core.as_store().epoch(),
-                    version,
-                },
-                sequence,
-            ))
+
+            let write = OwnWrite {
+                value,
+                epoch: core.as_store().epoch(),
+                version,
+            };
+            Ok((write, sequence))
+        });
+        result.ok_or(Error::NotRunning)?
+    }
+
+    /// Writes a tombstone to the store, and returns the sequence number of that change.
+    fn erase(&self, driver: &Driver, key: &str) -> Result<u64, Error> {
+        let result = driver.command(|core, now| {
+            check_kind(core, &self.of)?;
+            let (result, sequence) = self.queue.without_echo(|| core.erase(&self.of, key, now));
+            result.map(|()| sequence)
         });
         result.ok_or(Error::NotRunning)?
     }
@@ -232,8 +239,8 @@ impl Replica {
         })
     }
 
-    /// Drops the rows of removals that the queue has passed, given the number of the batch that was
-    /// just applied.
+    /// Drops the rows of removals that the queue has passed, given the sequence number of the batch
+    /// that was just applied.
     pub(super) fn drop_empty_rows(&self, local_writes: &mut OwnWrites, applied_sequence: u64) {
         let queue_position = if self.queue.has_unapplied() {
             applied_sequence
@@ -243,6 +250,7 @@ impl Replica {
         let count = local_writes
             .empty_rows
             .partition_point(|(sequence, _)| *sequence < queue_position);
+
         for (sequence, key) in local_writes.empty_rows.drain(..count) {
             self.clear_row(&key, sequence, RowSource::Queue);
         }
@@ -251,59 +259,66 @@ impl Replica {
     /// Expires local entries, and renews some leases. Returns the time at which more is due.
     pub(super) fn tend_own_entries(&self, driver: &Driver) -> Option<Moment> {
         self.expire_local();
+
         let mut local_writes = lock(&self.own);
         self.renew_leases(driver, &mut local_writes.renewals);
-        local_writes
-            .expiries
-            .next()
-            .into_iter()
-            .chain(local_writes.renewals.next())
-            .min()
+
+        let next_expiry = local_writes.expiries.next();
+        let next_renewal = local_writes.renewals.next();
+        next_expiry.into_iter().chain(next_renewal).min()
     }
 
     fn renew_leases(&self, driver: &Driver, renewals: &mut Deadlines<OwnWrite>) {
-        let moment = self.link.now();
-        let due: Vec<_> = std::iter::from_fn(|| renewals.pop_due(moment))
+        let feed_time = self.link.now();
+        let due_writes: Vec<_> = std::iter::from_fn(|| renewals.pop_due(feed_time))
             .take(RENEWED_AT_ONCE)
             .collect();
-        if due.is_empty() {
+        if due_writes.is_empty() {
             return;
         }
+
         let lease = lease_of(driver);
         let options = Options {
             ttl: Some(lease),
             urgent: false,
         };
+
         driver.command(|core, now| {
-            for (key, mut local_writes) in due {
-                // An expiry keeps the version. Any other write or removal ends the lease, and so
-                // does a restart.
-                let store = core.as_store();
-                let is_of_this_run =
-                    store.register_epoch(&self.of, &key, &self.me) == Some(store.epoch());
-                if !is_of_this_run
-                    || store
-                        .last_write(&self.of, &key)
-                        .is_none_or(|last| last.version != local_writes.version)
-                {
+            for (key, mut write) in due_writes {
+                if !self.is_lease_current(core, &key, &write) {
                     continue;
                 }
-                let mut pause = RETRY;
-                if let Ok(record) =
-                    core.broadcast(&self.of, &key, local_writes.value.clone(), options, now)
-                {
-                    local_writes.version = record.version;
-                    pause = lease / RENEWALS_PER_LEASE;
-                }
-                renewals.set(&key, moment + pause, local_writes);
+
+                let value = write.value.clone();
+                let delay = match core.broadcast(&self.of, &key, value, options, now) {
+                    Ok(record) => {
+                        write.version = record.version;
+                        lease / RENEWALS_PER_LEASE
+                    }
+                    Err(_) => RETRY,
+                };
+                renewals.set(&key, feed_time + delay, write);
             }
         });
+    }
+
+    /// Whether a lease is still to be renewed. An expiry keeps the version. Any other write or
+    /// removal ends the lease, and so does a restart.
+    fn is_lease_current(&self, core: &Core, key: &str, write: &OwnWrite) -> bool {
+        let store = core.as_store();
+        let stored_epoch = store.register_epoch(&self.of, key, &self.me);
+        if stored_epoch != Some(store.epoch()) {
+            return false;
+        }
+
+        let last_write = store.last_write(&self.of, key);
+        last_write.is_some_and(|last| last.version == write.version)
     }
 }
 
 /// Entries without a cluster.
 impl Replica {
-    /// Drops the local entries whose time is over. Reads call this too, since a node that is never
+    /// Drops the local entries that have expired. Reads call this too, since a node that is never
     /// started has no feed.
     #[inline]
     pub(in crate::map) fn expire_local(&self) {
@@ -317,30 +332,33 @@ impl Replica {
     fn expire_due(&self) {
         let now = self.link.now();
         let mut expired = Vec::new();
+
         let mut local_writes = lock(&self.own);
         while let Some((key, sequence)) = local_writes.expiries.pop_due(now) {
-            // The node may have joined a cluster since. A record from there has a higher number,
-            // and stays.
-            expired.extend(self.clear_row(&key, sequence, RowSource::Queue));
+            // The node may have joined a cluster since. A record from there has a higher sequence
+            // number, and is not removed.
+            let old_value = self.clear_row(&key, sequence, RowSource::Queue);
+            expired.extend(old_value);
         }
+
         self.publish_next_expiry(&local_writes);
         drop(local_writes);
         discard(expired);
     }
 
-    /// Sets the expiry of a local write, and returns the number of that write.
+    /// Sets the expiry of a local write, and returns the sequence number of that write.
     fn write_locally(&self, local_writes: &mut OwnWrites, key: &str, ttl: Option<Duration>) -> u64 {
         let sequence = self.queue.next_number();
+
         local_writes.expiries.clear(key);
         if let Some(ttl) = ttl {
-            let is_first =
-                local_writes
-                    .expiries
-                    .set(key, self.link.now().saturating_add(ttl), sequence);
-            if is_first {
+            let expires_at = self.link.now().saturating_add(ttl);
+            let is_earliest = local_writes.expiries.set(key, expires_at, sequence);
+            if is_earliest {
                 self.link.wake();
             }
         }
+
         self.publish_next_expiry(local_writes);
         sequence
     }
@@ -348,24 +366,25 @@ impl Replica {
     fn touch_locally(&self, key: &str, ttl: Duration) {
         let now = self.link.now();
         let mut local_writes = lock(&self.own);
-        let left = local_writes
-            .expiries
-            .get(key)
-            .map_or(Duration::ZERO, |end| end.saturating_sub(now));
-        if !left.is_zero()
-            && is_worth_prolonging(left, ttl)
-            && let Some(sequence) = local_writes.expiries.clear(key)
-        {
-            local_writes
-                .expiries
-                .set(key, now.saturating_add(ttl), sequence);
+        let Some(expires_at) = local_writes.expiries.get(key) else {
+            return;
+        };
+
+        let remaining = expires_at.saturating_sub(now);
+        if remaining.is_zero() || !is_worth_prolonging(remaining, ttl) {
+            return;
+        }
+
+        if let Some(sequence) = local_writes.expiries.clear(key) {
+            let expires_at = now.saturating_add(ttl);
+            local_writes.expiries.set(key, expires_at, sequence);
             self.publish_next_expiry(&local_writes);
         }
     }
 
     fn publish_next_expiry(&self, local_writes: &OwnWrites) {
-        self.next_expiry
-            .store(local_writes.expiries.next().map_or(NEVER, micros), Relaxed);
+        let next_expiry = local_writes.expiries.next().map_or(NEVER, micros);
+        self.next_expiry.store(next_expiry, Relaxed);
     }
 }
 

@@ -60,14 +60,13 @@ async fn a_stream_keeps_its_map_open_and_a_closed_map_opens_with_the_stored_entr
     drop(nodes[0].map::<u32>("routes").unwrap());
     open_many(&nodes[0]).for_each(drop);
 
-    nodes[1]
-        .node_map("online")
-        .unwrap()
-        .insert("alice", &1)
-        .unwrap();
+    let remote_online = nodes[1].node_map("online").unwrap();
+    remote_online.insert("alice", &1).unwrap();
+    drop(remote_online);
     nodes[1].map("routes").unwrap().insert("/", &1).unwrap();
     sleep(Duration::from_secs(1)).await;
 
-    assert_eq!(online.next().now_or_never().flatten().unwrap().0, "alice");
+    let (key, _) = online.next().now_or_never().flatten().unwrap();
+    assert_eq!(key, "alice");
     assert!(nodes[0].map::<u32>("routes").unwrap().contains_key("/"));
 }

@@ -1,4 +1,5 @@
-//! Tests of maps that need the node's inner parts. `tests/api/state` has those of the public calls.
+//! Tests of maps that need the node's internals. The tests of the public API are in
+//! `tests/api/state`.
 
 mod closing;
 mod model;
@@ -26,28 +27,25 @@ fn on_paused_time() -> tokio::runtime::Runtime {
 async fn real_nodes(count: usize) -> Vec<Cluster> {
     let authority = Authority::generate("test").unwrap();
     let mut nodes: Vec<Cluster> = Vec::new();
-    for number in 0..count {
+    for index in 0..count {
+        let seeds = nodes
+            .iter()
+            .map(|seed| seed.local_node().address.to_string())
+            .collect();
+        let node_id = NodeId::new(format!("n{index}")).unwrap();
         let config = Config {
             enabled: true,
             bind_address: [127, 0, 0, 1].into(),
             bind_port: 0,
-            seeds: nodes
-                .iter()
-                .map(|seed| seed.local_node().address.to_string())
-                .collect(),
-            identity: Some(
-                authority
-                    .issue(&NodeId::new(format!("n{number}")).unwrap())
-                    .unwrap(),
-            ),
+            seeds,
+            identity: Some(authority.issue(&node_id).unwrap()),
             ..Config::default()
         };
-        nodes.push(Cluster::new(config).unwrap());
-        nodes[number].start().await.unwrap();
-        nodes[number]
-            .wait_synced(Duration::from_secs(60))
-            .await
-            .unwrap();
+
+        let node = Cluster::new(config).unwrap();
+        node.start().await.unwrap();
+        node.wait_synced(Duration::from_secs(60)).await.unwrap();
+        nodes.push(node);
     }
     nodes
 }
@@ -60,6 +58,7 @@ async fn maps_and_members_are_read_while_the_core_is_locked() {
     let online = node.node_map("online").unwrap();
     routes.insert("/", &1).unwrap();
     online.insert("alice", &()).unwrap();
+
     let (sender, answers) = mpsc::channel();
     std::thread::scope(|scope| {
         let answer = node.driver().read_core(|_| {
@@ -70,9 +69,8 @@ async fn maps_and_members_are_read_while_the_core_is_locked() {
                     node.cluster_size(),
                 ];
                 let has_all = routes.get("/").is_some() && node.is_alive(&node.node_id());
-                sender
-                    .send((sizes, node.alive_nodes().len(), has_all))
-                    .unwrap();
+                let alive_count = node.alive_nodes().len();
+                sender.send((sizes, alive_count, has_all)).unwrap();
             });
             answers.recv_timeout(Duration::from_secs(60))
         });
@@ -83,8 +81,10 @@ async fn maps_and_members_are_read_while_the_core_is_locked() {
 #[tokio::test(start_paused = true)]
 async fn an_entry_with_nothing_to_prolong_is_touched_while_the_core_is_locked() {
     const IDLE: Duration = Duration::from_secs(1_800);
+
     let nodes = TestCluster::start(2).await.unwrap();
     let [sessions, remote] = [0, 1].map(|index| nodes[index].map("sessions").unwrap());
+
     let options = WriteOptions::new().with_ttl(IDLE);
     sessions.insert_with("own", &1, options.clone()).unwrap();
     sessions.insert("permanent", &1).unwrap();
@@ -108,9 +108,11 @@ async fn an_entry_with_nothing_to_prolong_is_touched_while_the_core_is_locked() 
 #[tokio::test(start_paused = true)]
 async fn a_record_that_is_being_decoded_does_not_replace_a_later_write_of_the_program() {
     static DECODING: Barrier = Barrier::new(2);
+
     #[derive(Serialize, Deserialize)]
     #[serde(from = "u32")]
     struct Slow(u32);
+
     impl From<u32> for Slow {
         fn from(number: u32) -> Self {
             if number == 1 {
@@ -120,12 +122,14 @@ async fn a_record_that_is_being_decoded_does_not_replace_a_later_write_of_the_pr
             Self(number)
         }
     }
+
     let nodes = TestCluster::start(1).await.unwrap();
     let driver = nodes[0].driver();
     let maps = OpenMaps::default();
     let (replica, entries) = maps
         .open(driver, "slow".into(), MapEntries::<Slow>::default)
         .unwrap();
+
     for is_removal in [false, true] {
         nodes[0].broadcast("slow", "k", &1).unwrap();
         std::thread::scope(|scope| {
@@ -134,24 +138,19 @@ async fn a_record_that_is_being_decoded_does_not_replace_a_later_write_of_the_pr
             if is_removal {
                 replica.remove("k").unwrap();
             } else {
-                replica
-                    .insert("k", Value::encode(&2).unwrap(), Options::default())
-                    .unwrap();
+                let value = Value::encode(&2).unwrap();
+                replica.insert("k", value, Options::default()).unwrap();
             }
             DECODING.wait();
         });
-        assert_eq!(
-            entries.rows().get("k").map(|slow| slow.0),
-            (!is_removal).then_some(2)
-        );
+
+        let expected = if is_removal { None } else { Some(2) };
+        assert_eq!(entries.rows().get("k").map(|slow| slow.0), expected);
     }
-    assert!(
-        entries
-            .rows()
-            .keys_in(entries.rows().shard_of("k"), u64::MAX)
-            .is_empty(),
-        "the empty row has gone"
-    );
+
+    let shard = entries.rows().shard_of("k");
+    let keys = entries.rows().keys_in(shard, u64::MAX);
+    assert!(keys.is_empty(), "the empty row has gone");
 }
 
 /// A node moves to a later epoch without a restart if its clock was set back, or a peer has forged
@@ -163,18 +162,22 @@ async fn a_node_that_changes_its_epoch_keeps_its_entries() {
         .iter()
         .map(|node| node.node_map("online").unwrap())
         .collect();
+
     for user in 0..3_000 {
         maps[0].insert(&user.to_string(), &()).unwrap();
     }
     nodes
         .until("they are spread", |_| maps[1].len() == 3_000)
         .await;
+
     let epoch = nodes[0].local_node().epoch;
     nodes[0]
         .driver()
         .command(|core, _| core.raise_epoch_for_records(&nodes[1].node_id(), epoch));
     sleep(Duration::from_secs(10)).await;
-    assert!(nodes[1].members().get(&nodes[0].node_id()).unwrap().epoch > epoch);
+
+    let members = nodes[1].members();
+    assert!(members.get(&nodes[0].node_id()).unwrap().epoch > epoch);
     assert_eq!(nodes[1].states(&StateType::per_node("online")).len(), 3_000);
     assert_eq!([maps[0].len(), maps[1].len()], [3_000; 2]);
 }

@@ -17,7 +17,7 @@ const NODES: usize = 3;
 /// More keys than the queue of a `watch` holds.
 const BURST: u32 = 1_300;
 
-/// The number of its writer's run, and a value.
+/// The number of the writer's run, and a value.
 type Session = (u32, u32);
 type Sessions = BTreeMap<NodeId, Arc<Session>>;
 
@@ -71,12 +71,11 @@ impl<V> Folded<V> {
 
     fn read(&mut self, items: usize) {
         for (key, value) in ready(&mut self.changes, items) {
-            match value {
-                Some(value) => _ = self.entries.insert(key, value),
-                None => assert!(
-                    self.entries.remove(&key).is_some(),
-                    "the reader never had {key}"
-                ),
+            if let Some(value) = value {
+                self.entries.insert(key, value);
+            } else {
+                let removed = self.entries.remove(&key);
+                assert!(removed.is_some(), "the reader never had {key}");
             }
         }
     }
@@ -113,13 +112,15 @@ impl Program {
     }
 
     fn insert(&self, node: &Cluster, key: &str, session: Session, ttl: Option<u64>) {
-        let options = ttl.map_or_else(WriteOptions::new, |ttl| {
-            WriteOptions::new().with_ttl(Duration::from_secs(ttl))
-        });
+        let options = match ttl {
+            Some(ttl) => WriteOptions::new().with_ttl(Duration::from_secs(ttl)),
+            None => WriteOptions::new(),
+        };
         self.prices
             .insert_with(key, &session.1, options.clone())
             .unwrap();
         self.online.insert_with(key, &session, options).unwrap();
+
         assert_eq!(self.prices.get(key).as_deref(), Some(&session.1));
         assert_eq!(*self.online.get(key)[&node.node_id()], session);
     }
@@ -127,14 +128,15 @@ impl Program {
     fn remove(&self, node: &Cluster, key: &str) {
         self.prices.remove(key).unwrap();
         self.online.remove(key).unwrap();
-        assert!(
-            !self.prices.contains_key(key) && !self.online.get(key).contains_key(&node.node_id())
-        );
+
+        assert!(!self.prices.contains_key(key));
+        assert!(!self.online.get(key).contains_key(&node.node_id()));
     }
 
     fn read(&mut self, items: usize) {
         self.prices_copy.read(items);
         self.online_copy.read(items);
+
         for change in ready(&mut self.watch, items) {
             match change {
                 StateChange::Put { new, .. } => _ = self.watched.insert(new.key, new.version),
@@ -146,51 +148,55 @@ impl Program {
         }
     }
 
-    /// Names a copy that differs from the node's store. `runs` has the present run of each node.
+    /// Names a copy that differs from the node's store. `runs` has the current run of each node.
     fn difference(&mut self, node: &Cluster, runs: &BTreeMap<NodeId, u32>) -> Option<&'static str> {
         self.read(usize::MAX);
-        let stored = node.states(&"prices".into());
-        let prices = stored
-            .iter()
-            .filter_map(|record| Some((record.key.clone(), record.value.decode().ok()?)));
-        let prices: BTreeMap<_, _> = prices.collect();
-        let unreadable = stored.len() - prices.len();
-        let versions = stored
-            .into_iter()
-            .map(|record| (record.key, record.version));
 
-        let mut online = BTreeMap::<String, Arc<Sessions>>::new();
-        for record in node.states(&StateType::per_node("online")) {
-            let session: Arc<Session> = record.value.decode().unwrap();
-            if node.members().get(&record.source_node).is_some()
-                && session.0 == runs[&record.source_node]
-            {
-                Arc::make_mut(online.entry(record.key).or_default())
-                    .insert(record.source_node, session);
-            }
-        }
-        let copies = [
-            (
-                "the map",
-                self.prices.entries() == prices && self.prices.len() == prices.len(),
-            ),
-            ("the copy of the map", self.prices_copy.entries == prices),
-            (
-                "the unreadable entries",
-                self.prices.unreadable() == unreadable,
-            ),
-            ("the watch", self.watched == versions.collect()),
-            ("the node map", self.online.entries() == online),
-            (
-                "the copy of the node map",
-                self.online_copy.entries == online,
-            ),
-        ];
-        copies
+        let stored = node.states(&"prices".into());
+        let prices: BTreeMap<_, _> = stored
+            .iter()
+            .filter_map(|record| Some((record.key.clone(), record.value.decode().ok()?)))
+            .collect();
+        let unreadable = stored.len() - prices.len();
+        let versions: BTreeMap<_, _> = stored
             .into_iter()
-            .find(|(_, is_equal)| !is_equal)
-            .map(|(name, _)| name)
+            .map(|record| (record.key, record.version))
+            .collect();
+        let online = visible_sessions(node, runs);
+
+        if self.prices.entries() != prices || self.prices.len() != prices.len() {
+            Some("the map")
+        } else if self.prices_copy.entries != prices {
+            Some("the copy of the map")
+        } else if self.prices.unreadable() != unreadable {
+            Some("the unreadable entries")
+        } else if self.watched != versions {
+            Some("the watch")
+        } else if self.online.entries() != online {
+            Some("the node map")
+        } else if self.online_copy.entries != online {
+            Some("the copy of the node map")
+        } else {
+            None
+        }
     }
+}
+
+/// The stored sessions that members have written in their current runs.
+fn visible_sessions(
+    node: &Cluster,
+    runs: &BTreeMap<NodeId, u32>,
+) -> BTreeMap<String, Arc<Sessions>> {
+    let mut online = BTreeMap::<String, Arc<Sessions>>::new();
+    for record in node.states(&StateType::per_node("online")) {
+        let session: Arc<Session> = record.value.decode().unwrap();
+        let is_member = node.members().get(&record.source_node).is_some();
+        if is_member && session.0 == runs[&record.source_node] {
+            let sessions = online.entry(record.key).or_default();
+            Arc::make_mut(sessions).insert(record.source_node, session);
+        }
+    }
+    online
 }
 
 /// Writes keys that other threads and nodes write too, and one key of its own, which it must read
@@ -199,15 +205,16 @@ fn write_at_random(node: &Cluster, seed: u64) {
     let mut app = Program::open(node);
     let mut rng = fastrand::Rng::with_seed(seed);
     let private_key = format!("own-{seed}");
+
     for number in 0..400 {
         let key = rng.u32(number / 8..number / 8 + 4).to_string();
         let ttl = Duration::from_millis(rng.u64(..50));
         match rng.u8(..10) {
             0 => app.prices.insert(&key, &number).unwrap(),
-            1 => app
-                .prices
-                .insert_with(&key, &number, WriteOptions::new().with_ttl(ttl))
-                .unwrap(),
+            1 => {
+                let options = WriteOptions::new().with_ttl(ttl);
+                app.prices.insert_with(&key, &number, options).unwrap();
+            }
             2 => app.prices.remove(&key).unwrap(),
             3 => _ = app.prices.touch(&key, ttl).unwrap(),
             4 => _ = node.broadcast("prices", key, "text").unwrap(),
@@ -229,25 +236,22 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
     let mut nodes = TestCluster::start(NODES).await.unwrap();
     let mut apps: Vec<_> = nodes.iter().map(Program::open).collect();
     let mut runs: BTreeMap<_, _> = nodes.iter().map(|node| (node.node_id(), 0)).collect();
+
     for (step_number, (index, first_key, step)) in (1..).zip(steps) {
         let node = nodes[index].clone();
         if !node.is_running() {
-            assert!(matches!(
-                apps[index].prices.insert("0", &0),
-                Err(Error::NotRunning)
-            ));
+            let result = apps[index].prices.insert("0", &0);
+            assert!(matches!(result, Err(Error::NotRunning)));
+
             runs.insert(node.node_id(), step_number);
             nodes.restart(index).await.unwrap();
         }
+
         match step {
             Step::Insert { keys, ttl } => {
+                let session = (runs[&node.node_id()], step_number);
                 for key in first_key..first_key + keys {
-                    apps[index].insert(
-                        &node,
-                        &key.to_string(),
-                        (runs[&node.node_id()], step_number),
-                        ttl,
-                    );
+                    apps[index].insert(&node, &key.to_string(), session, ttl);
                 }
             }
             Step::Remove { keys } => {
@@ -256,15 +260,13 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
                 }
             }
             Step::Touch { ttl } => {
-                _ = apps[index]
-                    .prices
-                    .touch(&first_key.to_string(), Duration::from_secs(ttl))
-                    .unwrap();
+                let key = first_key.to_string();
+                let ttl = Duration::from_secs(ttl);
+                apps[index].prices.touch(&key, ttl).unwrap();
             }
             Step::WriteUnreadable => {
-                _ = node
-                    .broadcast("prices", first_key.to_string(), "text")
-                    .unwrap();
+                let key = first_key.to_string();
+                node.broadcast("prices", key, "text").unwrap();
             }
             Step::Read { items } => apps[index].read(items),
             Step::Reopen => {
@@ -278,6 +280,7 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
             Step::Wait { millis } => sleep(Duration::from_millis(millis)).await,
         }
     }
+
     nodes.heal();
     for index in 0..NODES {
         if !nodes[index].is_running() {
@@ -285,19 +288,20 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
             nodes.restart(index).await.unwrap();
         }
     }
+
     nodes
         .until("all see all", |nodes| {
             nodes.iter().all(|node| node.cluster_size() == NODES)
         })
         .await;
     sleep(Duration::from_secs(60)).await;
+
     for (app, node) in apps.iter_mut().zip(nodes.iter()) {
         assert_eq!(app.difference(node, &runs), None, "{node:?}");
     }
-    assert!(
-        apps.iter()
-            .all(|app| app.prices.entries() == apps[0].prices.entries())
-    );
+    for app in &apps {
+        assert_eq!(app.prices.entries(), apps[0].prices.entries());
+    }
 }
 
 mod slow {
@@ -320,12 +324,15 @@ mod slow {
         let mut apps: Vec<_> = nodes.iter().map(Program::open).collect();
         let runs = nodes.iter().map(|node| (node.node_id(), 0)).collect();
         let rounds = if crate::dev::cases::all() { 10 } else { 3 };
+
         for round in 0..rounds {
             std::thread::scope(|scope| {
+                // Each node gets two threads.
                 for (seed, node) in (round * 10..).zip(nodes.iter().chain(&nodes)) {
                     scope.spawn(move || write_at_random(node, seed));
                 }
             });
+
             let started_at = crate::util::clock::monotonic();
             for (app, node) in apps.iter_mut().zip(&nodes) {
                 while let Some(copy) = app.difference(node, &runs) {

@@ -1,4 +1,4 @@
-//! The way from the store to a map: its cost, its bounds, and the thread that decodes.
+//! The path from the store to a map: its cost, its bounds, and the thread that decodes.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -8,18 +8,19 @@ use tokio::time::sleep;
 
 use super::{MapEntries, OpenMaps, on_paused_time, real_nodes};
 use crate::testing::TestCluster;
-use crate::{Map, SyncableState, Value, WriteOptions};
+use crate::{Cluster, Map, SyncableState, Value, WriteOptions};
 
-/// So many that a handshake more or less does not count.
+/// The number of keys is so large that one more handshake does not affect the result.
 const KEYS: u32 = 15_000;
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The allocations for writing the keys, and for a newcomer's sync.
+/// Counts the allocations for writing the keys, and for the sync of a restarted node.
 fn allocations(has_map: bool) -> [u64; 2] {
     let runtime = on_paused_time();
     let _entered = runtime.enter();
     let mut nodes = runtime.block_on(TestCluster::start(2)).unwrap();
     runtime.block_on(nodes[1].stop()).unwrap();
+
     let maps: Vec<Map<u32>> = if has_map {
         nodes
             .iter()
@@ -28,6 +29,7 @@ fn allocations(has_map: bool) -> [u64; 2] {
     } else {
         Vec::new()
     };
+
     let writing = allocation_counter::measure(|| {
         for key in 0..KEYS {
             match maps.first() {
@@ -37,10 +39,12 @@ fn allocations(has_map: bool) -> [u64; 2] {
         }
         runtime.block_on(sleep(Duration::from_secs(5)));
     });
+
     let syncing = allocation_counter::measure(|| {
         runtime.block_on(nodes.restart(1)).unwrap();
         runtime.block_on(nodes[1].wait_synced(LIMIT)).unwrap();
     });
+
     assert!(maps.iter().all(|map| map.len() == KEYS as usize));
     [writing.count_total, syncing.count_total]
 }
@@ -61,45 +65,50 @@ async fn a_map_that_falls_far_behind_has_a_bounded_queue_and_reads_the_store_aga
     for key in 0..2_000 {
         pages.insert(&key.to_string(), &String::new()).unwrap();
     }
+
     let memory = allocation_counter::measure(|| {
         for len in 200_000..=200_100 {
             node.broadcast("pages", "0", &"x".repeat(len)).unwrap();
         }
     });
     assert!(memory.bytes_current < 8 << 20, "{memory:?}");
+
     node.remove("pages", "1").unwrap();
     pages.remove("2").unwrap();
     pages.insert("own", &String::new()).unwrap();
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(
-        (pages.len(), pages.get("0").unwrap().len()),
-        (1_999, 200_100)
-    );
-    assert!(!pages.contains_key("1") && !pages.contains_key("2"));
+
+    assert_eq!(pages.len(), 1_999);
+    assert_eq!(pages.get("0").unwrap().len(), 200_100);
+    assert!(!pages.contains_key("1"));
+    assert!(!pages.contains_key("2"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_the_tombstones_of_permanent_and_absent_keys_last_for_a_day() {
     let nodes = TestCluster::start(2).await.unwrap();
     let sessions = nodes[0].map("sessions").unwrap();
-    sessions
-        .insert_with("brief", &1, WriteOptions::new().with_ttl(LIMIT))
-        .unwrap();
+    let options = WriteOptions::new().with_ttl(LIMIT);
+    sessions.insert_with("brief", &1, options).unwrap();
     sessions.insert("permanent", &1).unwrap();
+
     let keys = ["brief", "permanent", "absent"];
     for key in keys.repeat(2) {
         sessions.remove(key).unwrap();
     }
     sleep(LIMIT * 13).await;
+
     for node in nodes.iter() {
-        let has = |key| {
-            node.driver()
-                .read_core(|core| core.as_store().last_write(&"sessions".into(), key))
-                .unwrap()
-                .is_some()
-        };
-        assert_eq!(keys.map(has), [false, true, true]);
+        let has_tombstones = keys.map(|key| has_last_write(node, key));
+        assert_eq!(has_tombstones, [false, true, true]);
     }
+}
+
+fn has_last_write(node: &Cluster, key: &str) -> bool {
+    let last_write = node
+        .driver()
+        .read_core(|core| core.as_store().last_write(&"sessions".into(), key));
+    last_write.unwrap().is_some()
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,18 +122,21 @@ async fn a_turn_has_the_same_records_of_one_batch_as_of_many() {
                 .unwrap()
         });
 
-    let record = |key: u32| {
-        let value = Value::encode(&key).unwrap();
-        SyncableState::new(
+    let mut batch = Vec::new();
+    for number in 0..1_000_u32 {
+        let key = number.to_string();
+        let value = Value::encode(&number).unwrap();
+        let version = node.next_version();
+        batch.push(SyncableState::new(
             "one",
-            key.to_string(),
+            key,
             value,
-            node.next_version(),
+            version,
             node.node_id(),
-        )
-    };
-    node.broadcast_many((0..1_000).map(record).collect::<Vec<_>>())
-        .unwrap();
+        ));
+    }
+    node.broadcast_many(batch).unwrap();
+
     for key in 0..1_000 {
         node.broadcast("many", key.to_string(), &key).unwrap();
     }
@@ -132,10 +144,8 @@ async fn a_turn_has_the_same_records_of_one_batch_as_of_many() {
     for len in [256, 512, 768, 1_000] {
         single_batch.work(node.driver());
         many_batches.work(node.driver());
-        assert_eq!(
-            [single_entries.rows().len(), many_entries.rows().len()],
-            [len; 2]
-        );
+        assert_eq!(single_entries.rows().len(), len);
+        assert_eq!(many_entries.rows().len(), len);
     }
 }
 
@@ -160,9 +170,11 @@ async fn a_turn_has_few_large_records() {
 #[tokio::test]
 async fn the_task_that_answers_pings_decodes_no_value() {
     static THREADS: Mutex<Vec<Option<String>>> = Mutex::new(Vec::new());
+
     #[derive(Serialize, Deserialize)]
     #[serde(from = "u32")]
     struct Probe(u32);
+
     impl From<u32> for Probe {
         fn from(number: u32) -> Self {
             let thread = std::thread::current();
@@ -170,6 +182,7 @@ async fn the_task_that_answers_pings_decodes_no_value() {
             Self(number)
         }
     }
+
     let nodes = real_nodes(2).await;
     let probes = nodes[1].map::<Probe>("probes").unwrap();
 
@@ -183,8 +196,6 @@ async fn the_task_that_answers_pings_decodes_no_value() {
     };
     tokio::time::timeout(LIMIT, steps).await.unwrap();
 
-    assert_eq!(
-        *THREADS.lock().unwrap(),
-        vec![Some("phalanx-map".into()); 20]
-    );
+    let expected = vec![Some("phalanx-map".into()); 20];
+    assert_eq!(*THREADS.lock().unwrap(), expected);
 }

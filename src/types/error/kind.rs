@@ -1,9 +1,9 @@
-//! Groups errors by what a program can do about them.
+//! Groups errors by what an application can do about them.
 
 use super::{DirectFault, Error};
 
-/// The class of an [`Error`]. A program that matches on it also handles the variants that later
-/// versions add.
+/// The class of an [`Error`]. An application that matches on it also handles the variants that
+/// later versions add.
 ///
 /// # Examples
 /// ```
