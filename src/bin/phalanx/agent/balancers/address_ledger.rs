@@ -37,8 +37,8 @@ impl AddressLedger {
     /// Reads the addresses that an earlier run of the agent has saved.
     pub(super) fn restored(saved: &[u8]) -> Self {
         match serde_json::from_slice(saved) {
-            Ok((FORMAT, known)) => Self {
-                known,
+            Ok((FORMAT, addresses)) => Self {
+                known: addresses,
                 ..Self::default()
             },
             _ => Self::default(),
@@ -47,11 +47,11 @@ impl AddressLedger {
 
     /// The addresses at which a backend may have connections when the agent next starts.
     pub(super) fn saved(&self) -> Vec<u8> {
-        let mut all = self.known.clone();
+        let mut addresses = self.known.clone();
         for (upstream, names) in &self.owners {
-            all.extend(names.iter().map(|name| (upstream.remote, name.clone())));
+            addresses.extend(names.iter().map(|name| (upstream.remote, name.clone())));
         }
-        serde_json::to_vec(&(FORMAT, all)).unwrap_or_default()
+        serde_json::to_vec(&(FORMAT, addresses)).unwrap_or_default()
     }
 
     pub(super) fn set_listed(&mut self, listed: Addresses) {
@@ -64,10 +64,10 @@ impl AddressLedger {
     }
 
     pub(super) fn assign(&mut self, open: BTreeSet<UpstreamConnection>) {
-        let mut before = std::mem::take(&mut self.owners);
+        let mut previous_owners = std::mem::take(&mut self.owners);
         self.open.clear();
         for upstream in open {
-            let names = before
+            let names = previous_owners
                 .remove(&upstream)
                 .unwrap_or_else(|| self.names_at(upstream.remote));
             for name in &names {

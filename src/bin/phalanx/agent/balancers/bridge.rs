@@ -234,7 +234,7 @@ impl Bridge {
     /// their scopes.
     pub(super) fn listed_targets(
         &mut self,
-        has: impl Fn(&DesiredBackend) -> bool,
+        balancer_has: impl Fn(&DesiredBackend) -> bool,
     ) -> Vec<Arc<DesiredBackend>> {
         let mut targets: Vec<_> = self
             .targets()
@@ -243,7 +243,7 @@ impl Bridge {
             .collect();
         let servers: Vec<_> = targets
             .iter()
-            .filter(|it| has(it))
+            .filter(|it| balancer_has(it))
             .map(|it| it.server())
             .collect();
         self.follow_scopes(&servers);
@@ -260,11 +260,11 @@ impl Bridge {
 
     /// Decides on the orders for the scopes of the balancer's servers.
     pub(super) fn follow_scopes(&mut self, servers: &[PoolServer]) {
-        let before = self.scopes.obeyed.clone();
+        let previously_excluded = self.scopes.obeyed.clone();
         self.scopes
             .follow(&self.node.fleet, servers, &self.desired.all);
         self.size = servers.len();
-        if self.scopes.obeyed != before {
+        if self.scopes.obeyed != previously_excluded {
             self.send_pools();
         }
     }
@@ -277,9 +277,9 @@ impl Bridge {
         }
     }
 
-    fn tell_fleet(&self, tell: impl FnOnce(&Balancer)) {
+    fn tell_fleet(&self, notify: impl FnOnce(&Balancer)) {
         if let Some(balancer) = &self.balancer {
-            tell(balancer);
+            notify(balancer);
         }
     }
 
@@ -486,17 +486,17 @@ impl Bridge {
 
     /// Reports that a balancer which has answered before does not run. It has no connections, and
     /// starts from its files.
-    pub(super) fn report_stopped(&mut self, why: &str) {
+    pub(super) fn report_stopped(&mut self, reason: &str) {
         self.witness.count(Census::default(), true, clock::now());
         let mut report = BalancerReport::default();
-        report.view.fault = Some(BalancerStatus::new(BalancerCondition::Stopped, why));
+        report.view.fault = Some(BalancerStatus::new(BalancerCondition::Stopped, reason));
         report.view.pools = self.usable_pools.take();
         self.report(report);
     }
 
     /// Reports that nothing can be said of the balancer's backends. Their drains wait.
-    pub(super) fn report_silence(&self, condition: BalancerCondition, why: impl Into<String>) {
-        self.tell_fleet(|balancer| balancer.report_silence(BalancerStatus::new(condition, why)));
+    pub(super) fn report_silence(&self, condition: BalancerCondition, reason: impl Into<String>) {
+        self.tell_fleet(|balancer| balancer.report_silence(BalancerStatus::new(condition, reason)));
     }
 
     /// Reports that the agent does not know the desired state.
@@ -515,21 +515,21 @@ impl Bridge {
     }
 
     /// Logs the driver's present fault or its end, unless that was logged last.
-    pub(super) fn log(&mut self, fault: Option<String>) {
-        if fault == self.logged {
+    pub(super) fn log(&mut self, error: Option<String>) {
+        if error == self.logged {
             return;
         }
         let balancer = self.name.as_str();
-        if let Some(fault) = &fault {
+        if let Some(error) = &error {
             tracing::warn!(
                 balancer,
                 advice = "`phalanx doctor` tries the balancer and its files; while the balancer runs, drains wait until the fault has ended",
-                "{fault}"
+                "{error}"
             );
         } else {
             tracing::info!(balancer, "the balancer's fault has ended");
         }
-        self.logged = fault;
+        self.logged = error;
     }
 
     /// Lets the next [`Self::refresh`] read every change, even while the list has not come to rest.
@@ -546,12 +546,12 @@ impl Bridge {
 
     /// Waits for a change in the fleet, a query, or the end of the pause. Returns `false` when the
     /// agent stops.
-    pub(super) async fn wait(&mut self, pause: Duration) -> bool {
+    pub(super) async fn wait(&mut self, timer: Duration) -> bool {
         self.allow_boot();
         if self.is_last_look {
             self.leaving = None;
         }
-        let mut pause = std::pin::pin!(tokio::time::sleep(pause));
+        let mut timer = std::pin::pin!(tokio::time::sleep(timer));
         loop {
             tokio::select! {
                 biased;
@@ -566,7 +566,7 @@ impl Bridge {
                     break;
                 }
                 () = self.inbox.due(self.size) => break,
-                () = &mut pause => return true,
+                () = &mut timer => return true,
                 Ok(()) = self.node.resolved.changed() => self.inbox.note_lookup(),
             }
         }

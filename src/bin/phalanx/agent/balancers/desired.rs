@@ -61,8 +61,11 @@ impl DesiredState {
             names.extend(self.all.keys().cloned());
             names.extend(self.held.keys().cloned());
         }
-        let pause = VOLATILE + times(VOLATILE_EACH, self.volatile.len());
-        if self.volatile_read_at.is_none_or(|at| at.elapsed() >= pause) {
+        let interval = VOLATILE + times(VOLATILE_EACH, self.volatile.len());
+        if self
+            .volatile_read_at
+            .is_none_or(|read_at| read_at.elapsed() >= interval)
+        {
             names.extend(self.volatile.iter().cloned());
             self.volatile_read_at = Some(clock::now());
         }
@@ -100,30 +103,30 @@ impl DesiredState {
 
     /// Keeps the reason for which this node holds the backend's order.
     fn follow_hold(&mut self, view: &BackendView) {
-        let before = self.held.remove(&view.name);
-        if let Some(held) = &view.held
-            && held.cause != HoldCause::Health
+        let previous_reason = self.held.remove(&view.name);
+        if let Some(hold) = &view.held
+            && hold.cause != HoldCause::Health
         {
-            self.held.insert(view.name.clone(), held.why.clone());
+            self.held.insert(view.name.clone(), hold.why.clone());
         }
-        self.has_changed |= self.held.get(&view.name) != before.as_ref();
+        self.has_changed |= self.held.get(&view.name) != previous_reason.as_ref();
     }
 
     /// Follows the backend's `--then-close`, and notes in `desired` which of its times are over.
     fn follow_closing(&mut self, view: &BackendView, desired: &mut DesiredBackend) {
-        let known = self.closing.remove(&view.name);
+        let previous = self.closing.remove(&view.name);
         let orders = view.drain.iter().flat_map(|drain| &drain.orders);
-        let Some(after) = orders.filter_map(|order| order.drain.close_after).min() else {
+        let Some(delay) = orders.filter_map(|order| order.drain.close_after).min() else {
             return;
         };
-        let since = match known {
-            Some((known_after, since)) if known_after == after => since,
+        let since = match previous {
+            Some((previous_delay, since)) if previous_delay == delay => since,
             _ => clock::now(),
         };
-        self.closing.insert(view.name.clone(), (after, since));
-        let left = after.saturating_sub(since.elapsed());
-        desired.is_sealed = desired.is_ordered() && left <= SEALS_BEFORE;
-        desired.is_closing = desired.is_ordered() && left.is_zero();
+        self.closing.insert(view.name.clone(), (delay, since));
+        let remaining = delay.saturating_sub(since.elapsed());
+        desired.is_sealed = desired.is_ordered() && remaining <= SEALS_BEFORE;
+        desired.is_closing = desired.is_ordered() && remaining.is_zero();
     }
 }
 
@@ -153,20 +156,20 @@ mod tests {
         let mut view = BackendView::default();
         view.drain = Some(drain);
         let mut state = DesiredState::default();
-        let mut seconds = String::new();
+        let mut timeline = String::new();
         for _ in 0..9 {
             let mut desired = DesiredBackend {
                 state: BackendState::Draining,
                 ..DesiredBackend::default()
             };
             state.follow_closing(&view, &mut desired);
-            seconds.push(match (desired.is_sealed, desired.is_closing) {
+            timeline.push(match (desired.is_sealed, desired.is_closing) {
                 (_, true) => 'c',
                 (true, _) => 's',
                 _ => '.',
             });
             tokio::time::advance(Duration::from_secs(1)).await;
         }
-        assert_eq!(seconds, "..ssssscc");
+        assert_eq!(timeline, "..ssssscc");
     }
 }

@@ -59,20 +59,21 @@ impl GeneratedFile {
     pub(super) fn read(&self) -> io::Result<Option<Vec<u8>>> {
         match files::read(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            found => found.map(Some),
+            result => result.map(Some),
         }
     }
 
     /// Whether the file was written, replaced or removed since the last call, by anyone.
     pub(super) fn take_touch(&mut self) -> bool {
-        let before = self.stamp;
+        let previous = self.stamp;
         self.stamp = FileStamp::of(&self.path);
-        self.stamp != before
+        self.stamp != previous
     }
 
     /// Whether [`Self::settle`] would write `contents` over `found`.
-    pub(super) fn is_stale(&self, found: Option<&[u8]>, contents: &[u8]) -> bool {
-        found.is_none_or(|found| found != contents && self.written.as_deref() != Some(contents))
+    pub(super) fn is_stale(&self, on_disk: Option<&[u8]>, contents: &[u8]) -> bool {
+        on_disk
+            .is_none_or(|on_disk| on_disk != contents && self.written.as_deref() != Some(contents))
     }
 
     /// Writes `contents`, unless the file has them already or was edited by hand since it had them.
@@ -126,7 +127,7 @@ impl GeneratedFile {
     pub(super) fn neutral(&self) -> Option<Vec<u8>> {
         let neutral = self.neutral.as_ref()?;
         let is_unedited =
-            self.written.is_none() || self.read().is_ok_and(|found| found == self.written);
+            self.written.is_none() || self.read().is_ok_and(|on_disk| on_disk == self.written);
         is_unedited.then(|| neutral.clone())
     }
 
@@ -140,11 +141,14 @@ impl GeneratedFile {
     /// Restores the file after a failed check, and the knowledge of who wrote it.
     pub(super) fn put_back(
         &mut self,
-        FileSnapshot { found, written }: FileSnapshot,
+        FileSnapshot {
+            found: on_disk,
+            written,
+        }: FileSnapshot,
     ) -> io::Result<()> {
         self.forget();
-        match found {
-            Some(found) => _ = replace(&self.path, &found)?,
+        match on_disk {
+            Some(on_disk) => _ = replace(&self.path, &on_disk)?,
             None => files::remove(&self.path)?,
         }
         written.map_or(Ok(()), |written| self.remember(written))
@@ -162,9 +166,10 @@ impl GeneratedFile {
         if let Ok(earlier) = files::read(&beside(&self.path, "old"))
             && earlier != contents
         {
-            let mut numbered = (1..=BACKUPS_MAX).map(|number| format!("old-{number}"));
-            if let Some(free) = numbered.find(|suffix| !beside(&self.path, suffix).exists()) {
-                self.copy(&earlier, &free)?;
+            let mut suffixes = (1..=BACKUPS_MAX).map(|number| format!("old-{number}"));
+            if let Some(free_suffix) = suffixes.find(|suffix| !beside(&self.path, suffix).exists())
+            {
+                self.copy(&earlier, &free_suffix)?;
             }
         }
         self.copy(contents, "old")

@@ -102,13 +102,13 @@ fn opinion(findings: &[(&str, &Finding)]) -> Option<Health> {
     Some(health)
 }
 
-fn report(fleet: &Fleet, name: &str, opinion: Option<Health>) {
+fn report(fleet: &Fleet, name: &str, merged: Option<Health>) {
     let table = fleet.health();
     let reported = table.reported(name);
     if reported.as_ref().map(ReportOrigin::of) == Some(ReportOrigin::Agent) {
         return;
     }
-    if let Some(new) = opinion {
+    if let Some(new) = merged {
         // A repeated report is written only if it must answer another node's. HAProxy's wording
         // alone is no news.
         let report = reported

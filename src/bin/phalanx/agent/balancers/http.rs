@@ -81,12 +81,12 @@ mod tests {
 
     use super::*;
 
-    async fn body(answer: &[u8]) -> io::Result<Vec<u8>> {
+    async fn body(response: &[u8]) -> io::Result<Vec<u8>> {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = server.local_addr().unwrap().to_string();
         let serve = async {
             let (mut stream, _) = server.accept().await.unwrap();
-            stream.write_all(answer).await.unwrap();
+            stream.write_all(response).await.unwrap();
             _ = stream.shutdown().await;
             stream
         };
@@ -95,12 +95,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_is_taken_whole_or_not_at_all() {
-        let answer =
+        let response =
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2;x\r\nde\r\n0\r\n\r\n";
-        assert_eq!(body(answer).await.unwrap(), b"abcde");
-        for end in 0..answer.len() - 4 {
+        assert_eq!(body(response).await.unwrap(), b"abcde");
+        for end in 0..response.len() - 4 {
             assert_eq!(
-                body(&answer[..end]).await.unwrap_err().kind(),
+                body(&response[..end]).await.unwrap_err().kind(),
                 io::ErrorKind::InvalidData,
                 "{end}"
             );

@@ -47,12 +47,12 @@ struct Unread {
 impl Unread {
     /// The time at which the changes are due, if the list must be at `rest` for that long. `None`
     /// without a change.
-    fn due_at(&self, rest: Duration) -> Option<Instant> {
+    fn due_at(&self, debounce: Duration) -> Option<Instant> {
         let (first, last) = self.span?;
         if self.has_order {
             return Some(first);
         }
-        Some((last + rest).min(first + DELAY_MAX))
+        Some((last + debounce).min(first + DELAY_MAX))
     }
 }
 
@@ -91,13 +91,13 @@ impl ChangeInbox {
 
     /// Waits until changes are due at a balancer with this many backends.
     pub(super) async fn due(&self, backends: usize) {
-        let rest = REST + times(REST_EACH, backends);
+        let debounce = REST + times(REST_EACH, backends);
         loop {
-            let due = lock(&self.unread).due_at(rest);
-            match due {
-                Some(due) if due <= clock::now() => return,
-                Some(due) => tokio::select! {
-                    () = sleep_until(due) => {}
+            let due_at = lock(&self.unread).due_at(debounce);
+            match due_at {
+                Some(due_at) if due_at <= clock::now() => return,
+                Some(due_at) => tokio::select! {
+                    () = sleep_until(due_at) => {}
                     () = self.sooner.notified() => {}
                 },
                 None => self.sooner.notified().await,
@@ -121,8 +121,8 @@ fn order_of(view: Option<&BackendView>) -> (bool, Option<&String>) {
     (is_order(view.state), order_id(view))
 }
 
-pub(super) fn times(each: Duration, count: usize) -> Duration {
-    each.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX))
+pub(super) fn times(duration: Duration, count: usize) -> Duration {
+    duration.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
 #[cfg(test)]

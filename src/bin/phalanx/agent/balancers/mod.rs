@@ -79,15 +79,15 @@ impl BalancerSettings {
 
     /// Tries what the agent will do with each balancer, and changes nothing.
     pub(super) async fn examine(&self) -> Examination {
-        let mut found = Examination::default();
+        let mut diagnosis = Examination::default();
         for settings in &self.haproxy {
-            found.add(&settings.name, &haproxy::examine(settings).await);
+            diagnosis.add(&settings.name, &haproxy::examine(settings).await);
         }
         for settings in &self.envoy {
-            found.add(&settings.name, &envoy::examine(settings).await);
+            diagnosis.add(&settings.name, &envoy::examine(settings).await);
         }
         for settings in &self.template {
-            found.add(&settings.name, &settings.examine().await);
+            diagnosis.add(&settings.name, &settings.examine().await);
         }
         let state_files = self
             .haproxy
@@ -97,14 +97,14 @@ impl BalancerSettings {
         let mut seen = BTreeSet::new();
         for path in state_files.chain(targets) {
             if !seen.insert(path) {
-                let shared = format!(
+                let warning = format!(
                     "{}: two tables write this file; give each its own",
                     path.display()
                 );
-                found.warnings.push(shared);
+                diagnosis.warnings.push(warning);
             }
         }
-        found
+        diagnosis
     }
 
     /// A file that the agent writes for one of the balancers.
@@ -143,10 +143,10 @@ pub(super) struct Examination {
 
 impl Examination {
     /// Adds the result of one balancer, with its name before each text.
-    fn add(&mut self, name: &str, found: &Self) {
+    fn add(&mut self, name: &str, other: &Self) {
         let with_name = |text: &String| format!("{name}: {text}");
-        self.faults.extend(found.faults.iter().map(with_name));
-        self.warnings.extend(found.warnings.iter().map(with_name));
+        self.faults.extend(other.faults.iter().map(with_name));
+        self.warnings.extend(other.warnings.iter().map(with_name));
     }
 }
 
@@ -267,8 +267,8 @@ impl Balancers {
     /// Drives the balancers until the agent stops. They then keep their orders, and lose the
     /// fleet's verdicts.
     pub(super) async fn run(self) {
-        let mut all: JoinSet<()> = self.drivers.into_iter().map(DriverThread::run).collect();
-        while all.join_next().await.is_some() {}
+        let mut tasks: JoinSet<()> = self.drivers.into_iter().map(DriverThread::run).collect();
+        while tasks.join_next().await.is_some() {}
         for subscription in self.following {
             subscription.unsubscribe();
         }

@@ -44,31 +44,31 @@ pub(super) struct HostProcess {
 /// execute itself. Only its child has its command line then. So the processes are listed again
 /// until no new one has appeared.
 pub(super) fn in_any_listing(
-    is_wanted: impl Fn(&str) -> bool,
-    mut shows: impl FnMut(&[HostProcess]) -> bool,
+    matches_name: impl Fn(&str) -> bool,
+    mut predicate: impl FnMut(&[HostProcess]) -> bool,
 ) -> bool {
-    let mut read = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for _ in 0..=FORKS_MAX {
-        let listed = HostProcess::named(&is_wanted);
-        if shows(&listed) {
+        let listed = HostProcess::named(&matches_name);
+        if predicate(&listed) {
             return true;
         }
-        if listed.iter().all(|process| read.contains(process)) {
+        if listed.iter().all(|process| seen.contains(process)) {
             break;
         }
-        read.extend(listed);
+        seen.extend(listed);
     }
     false
 }
 
 /// A field of a process that has not ended.
-fn field<T: std::str::FromStr>(id: u32, at: usize) -> Option<T> {
+fn field<T: std::str::FromStr>(id: u32, index: usize) -> Option<T> {
     let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
     let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
     if fields[STATE] == "Z" {
         return None;
     }
-    fields.get(at)?.parse().ok()
+    fields.get(index)?.parse().ok()
 }
 
 fn name_of(id: u32) -> String {
@@ -87,10 +87,10 @@ impl HostProcess {
     }
 
     /// All processes with a name that `is_wanted`. Linux keeps 15 bytes of a name.
-    pub(super) fn named(is_wanted: impl Fn(&str) -> bool) -> Vec<Self> {
+    pub(super) fn named(matches_name: impl Fn(&str) -> bool) -> Vec<Self> {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        ids.filter(|id| is_wanted(&name_of(*id)))
+        ids.filter(|id| matches_name(&name_of(*id)))
             .filter_map(Self::of)
             .collect()
     }

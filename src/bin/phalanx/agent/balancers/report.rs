@@ -29,10 +29,10 @@ pub(super) struct BalancerReport {
 impl BalancerReport {
     /// Adds one of the places from which a target gets requests.
     pub(super) fn count(&mut self, target: &str, open: u64, gate: &Gate) {
-        let facts = self.facts.entry(target.into()).or_default();
-        facts.open += open;
-        if *gate > facts.gate {
-            facts.gate = gate.clone();
+        let evidence = self.facts.entry(target.into()).or_default();
+        evidence.open += open;
+        if *gate > evidence.gate {
+            evidence.gate = gate.clone();
         }
     }
 
@@ -48,7 +48,7 @@ impl BalancerReport {
     /// Notes why a listed backend is missing from what the balancer has loaded, unless an order
     /// says so.
     pub(super) fn add_left_out(&mut self, target: &DesiredBackend, pool: &str) {
-        let (cause, why) = match target.state {
+        let (cause, reason) = match target.state {
             BackendState::Ready => (UnusedCause::Pending, "it is not loaded yet"),
             BackendState::Broken => (UnusedCause::Failing, "its circuit is open"),
             BackendState::Down if target.awaits_check => {
@@ -57,13 +57,13 @@ impl BalancerReport {
             BackendState::Down => (UnusedCause::Failing, "its checks fail"),
             _ => return,
         };
-        self.add_unused(&target.name, Unused::new(pool, cause, why));
+        self.add_unused(&target.name, Unused::new(pool, cause, reason));
     }
 
     /// Takes `why` as the balancer's fault, unless the report has one already.
-    pub(super) fn add_fault(&mut self, condition: BalancerCondition, why: Option<String>) {
+    pub(super) fn add_fault(&mut self, condition: BalancerCondition, reason: Option<String>) {
         if self.view.fault.is_none() {
-            self.view.fault = why.map(|why| BalancerStatus::new(condition, why));
+            self.view.fault = reason.map(|reason| BalancerStatus::new(condition, reason));
         }
     }
 }
@@ -79,8 +79,8 @@ pub(super) fn tally<K: Ord>(keys: impl Iterator<Item = K>) -> BTreeMap<K, u64> {
 
 /// Appends a text to a backend's notes.
 pub(super) fn note(notes: &mut BTreeMap<String, String>, backend: &str, text: &str) {
-    if let Some(all) = notes.get_mut(backend) {
-        all.extend(["; ", text]);
+    if let Some(existing) = notes.get_mut(backend) {
+        existing.extend(["; ", text]);
     } else {
         notes.insert(backend.into(), text.into());
     }

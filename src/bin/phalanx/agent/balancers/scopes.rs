@@ -21,12 +21,12 @@ fn is_scope_with_order(target: &DesiredBackend) -> bool {
 /// Whether the server's pool would cross its floor without the server and those that are
 /// `taken_out` already.
 fn crosses_floor(fleet: &Fleet, taken_out: &[&PoolServer], server: &PoolServer) -> bool {
-    let mut all: Vec<_> = taken_out
+    let mut servers: Vec<_> = taken_out
         .iter()
-        .map(|out| (out.name.clone(), Some(out.pool.clone())))
+        .map(|other| (other.name.clone(), Some(other.pool.clone())))
         .collect();
-    all.push((server.name.clone(), Some(server.pool.clone())));
-    let margins = fleet.margins_of(&all, &[]);
+    servers.push((server.name.clone(), Some(server.pool.clone())));
+    let margins = fleet.margins_of(&servers, &[]);
     margins
         .iter()
         .any(|margin| margin.pool == server.pool && margin.crosses_floor)
@@ -98,9 +98,9 @@ impl Scopes {
     }
 
     /// The scopes of a server that have an order.
-    pub(super) fn of(&self, place: &InPool) -> impl Iterator<Item = &str> {
+    pub(super) fn of(&self, key: &InPool) -> impl Iterator<Item = &str> {
         self.orders
-            .get(place)
+            .get(key)
             .into_iter()
             .flatten()
             .map(|order| order.name.as_str())
@@ -109,20 +109,20 @@ impl Scopes {
     /// The server's backend as the orders on its scopes leave it; `None` if there are none.
     pub(super) fn applied(
         &self,
-        place: &InPool,
+        key: &InPool,
         backend: Option<&DesiredBackend>,
     ) -> Option<DesiredBackend> {
-        let orders = self.orders.get(place)?;
+        let orders = self.orders.get(key)?;
         let mut backend = backend
             .cloned()
-            .unwrap_or_else(|| DesiredBackend::named(&place.1));
+            .unwrap_or_else(|| DesiredBackend::named(&key.1));
         for order in orders {
             // An entry with an address is a backend of its own that is named like a scope, and
             // keeps its weight to itself.
             if order.address.is_none() && order.weight.is_some_and(|weight| weight > 0) {
                 backend.scope_weight = order.weight;
             }
-            if order.is_ordered() && self.obeyed.contains(place) {
+            if order.is_ordered() && self.obeyed.contains(key) {
                 if !backend.is_ordered() || order.state == BackendState::Disabled {
                     backend.state = order.state;
                     backend.why.clone_from(&order.why);

@@ -20,11 +20,11 @@ pub(super) fn connections_of(
     processes: &[HostProcess],
 ) -> io::Result<BTreeSet<UpstreamConnection>> {
     let mut open = tables(processes)?;
-    let mut own = BTreeSet::new();
+    let mut socket_inodes = BTreeSet::new();
     for process in processes {
-        own.extend(inodes(*process)?);
+        socket_inodes.extend(inodes(*process)?);
     }
-    open.retain(|upstream| own.contains(&upstream.id));
+    open.retain(|upstream| socket_inodes.contains(&upstream.id));
     Ok(open)
 }
 
@@ -33,14 +33,14 @@ pub(super) fn connections_of(
 pub(super) fn connections_beside(
     processes: &[HostProcess],
 ) -> io::Result<BTreeSet<UpstreamConnection>> {
-    let own = HostProcess::of(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
+    let agent_process = HostProcess::of(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
     let mut open = if processes.is_empty() {
-        tables(&[own])?
+        tables(&[agent_process])?
     } else {
         tables(processes)?
     };
-    let agent = inodes(own)?;
-    open.retain(|upstream| !agent.contains(&upstream.id));
+    let agent_inodes = inodes(agent_process)?;
+    open.retain(|upstream| !agent_inodes.contains(&upstream.id));
     Ok(open)
 }
 
@@ -131,20 +131,20 @@ fn inodes(process: HostProcess) -> io::Result<BTreeSet<u64>> {
 /// The numbers of a process's open files, each with the kernel's name for it. Only root and its
 /// user can read them.
 pub(super) fn descriptors(process: HostProcess) -> io::Result<Vec<(OsString, String)>> {
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     let files = match fs::read_dir(process.path("fd")) {
         // It has just ended.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(all),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(entries),
         files => files?,
     };
     for file in files.flatten() {
         match fs::read_link(file.path()) {
-            Ok(link) => all.push((file.file_name(), link.to_string_lossy().into())),
+            Ok(link) => entries.push((file.file_name(), link.to_string_lossy().into())),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
             Err(_) => {} // it has just been closed
         }
     }
-    Ok(all)
+    Ok(entries)
 }
 
 /// Parses hexadecimal 32-bit words in native byte order, followed by the port.

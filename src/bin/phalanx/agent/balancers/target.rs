@@ -100,7 +100,7 @@ impl DesiredBackend {
     pub(super) fn new(
         view: &BackendView,
         address: Option<SocketAddr>,
-        me: &NodeId,
+        local_id: &NodeId,
         checks: &[CheckSettings],
     ) -> Self {
         let entry = &view.entry;
@@ -136,7 +136,7 @@ impl DesiredBackend {
             down_in: view.down_in.clone(),
             state: view.state,
             why: view.why.clone(),
-            verdict: Verdict::new(view, me, checks),
+            verdict: Verdict::new(view, local_id, checks),
         }
     }
 
@@ -157,7 +157,7 @@ impl DesiredBackend {
 
     /// Whether the backend's entry applies in a pool: it names that one, or none.
     pub(super) fn applies_in(&self, pool: &str) -> bool {
-        self.pool.is_none() || self.pools().any(|own| own == pool)
+        self.pool.is_none() || self.pools().any(|own_pool| own_pool == pool)
     }
 
     /// The backend once for each of its pools, with that one as `pool` and the state that it has
@@ -177,16 +177,16 @@ impl DesiredBackend {
             .filter(|other| *other != pool)
             .map(Into::into)
             .collect();
-        let mut own = Self {
+        let mut backend = Self {
             pool: Some(pool.into()),
             other_pools,
             ..self.clone()
         };
-        if self.is_ready() && self.down_in.iter().any(|down| down == pool) {
-            own.state = BackendState::Down;
-            own.why = "it fails, and only another pool needs it".into();
+        if self.is_ready() && self.down_in.iter().any(|down_pool| down_pool == pool) {
+            backend.state = BackendState::Down;
+            backend.why = "it fails, and only another pool needs it".into();
         }
-        own
+        backend
     }
 
     /// The backend as a server of its listed pool.

@@ -20,13 +20,13 @@ pub(super) struct DriverThread {
 impl DriverThread {
     /// Returns once `new` has made the driver.
     pub(super) async fn prepare<D: Send, F: Future<Output = ()> + Send>(
-        new: impl Future<Output = D> + Send + 'static,
+        create: impl Future<Output = D> + Send + 'static,
         run: impl FnOnce(D) -> F + Send + 'static,
     ) -> Self {
         let (start, mut started) = watch::channel(());
         let (preparing, prepared) = oneshot::channel::<()>();
-        let life = Box::pin(async move {
-            let driver = new.await;
+        let task = Box::pin(async move {
+            let driver = create.await;
             drop(preparing);
             if started.changed().await.is_ok() {
                 tokio::select! {
@@ -37,11 +37,11 @@ impl DriverThread {
         });
         let thread = match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => spawn_blocking(move || {
-                runtime.block_on(life);
+                runtime.block_on(task);
                 runtime.shutdown_background(); // a DNS lookup can block a thread for a long time
             }),
             // Without spare file descriptors it shares the agent's workers.
-            Err(_) => tokio::spawn(boxed(life)),
+            Err(_) => tokio::spawn(boxed(task)),
         };
         let _ = prepared.await;
         Self { start, thread }

@@ -90,27 +90,27 @@ pub(super) enum Testimony {
     },
 }
 
-pub(super) fn decide(facts: DrainFacts) -> Testimony {
-    let caveat = match facts.gate {
-        Gate::Unknown(because) => return Testimony::Unknown { because },
-        Gate::Open(why) => return Testimony::Open { why },
+pub(super) fn decide(evidence: DrainFacts) -> Testimony {
+    let caveat = match evidence.gate {
+        Gate::Unknown(reason) => return Testimony::Unknown { because: reason },
+        Gate::Open(reason) => return Testimony::Open { why: reason },
         Gate::Unproven(caveat) => Some(caveat),
         Gate::Closed => None,
     };
-    let Some((worker, quiet)) = facts.old_worker else {
-        return if facts.open > 0 {
+    let Some((worker, idle_time)) = evidence.old_worker else {
+        return if evidence.open > 0 {
             Testimony::Open { why: None }
         } else {
             Testimony::Drained { caveat }
         };
     };
-    let text = untold(worker);
-    if facts.open > 0 {
-        Testimony::Open { why: Some(text) }
-    } else if quiet < QUIET {
-        Testimony::Unknown { because: text }
+    let message = untold(worker);
+    if evidence.open > 0 {
+        Testimony::Open { why: Some(message) }
+    } else if idle_time < QUIET {
+        Testimony::Unknown { because: message }
     } else {
-        Testimony::DrainedButFor(text)
+        Testimony::DrainedButFor(message)
     }
 }
 
@@ -141,21 +141,23 @@ struct DrainWorkers {
 impl Witness {
     /// Takes a census. `is_loaded` if the serving processes have none but the ledger's listed
     /// addresses.
-    pub(super) fn count(&mut self, mut census: Census, is_loaded: bool, now: Instant) {
-        let has_gap = self.counted_at.is_some_and(|before| now - before > GAP_MAX);
+    pub(super) fn count(&mut self, mut snapshot: Census, is_loaded: bool, now: Instant) {
+        let has_gap = self
+            .counted_at
+            .is_some_and(|previous| now - previous > GAP_MAX);
         self.counted_at = Some(now);
-        if has_gap || census.fault.is_some() {
+        if has_gap || snapshot.fault.is_some() {
             for workers in self.drains.values_mut() {
                 workers.quiet_since.clear();
             }
         }
-        if census.fault.is_none() {
-            self.ledger.assign(std::mem::take(&mut census.open));
-            if is_loaded && census.old.is_empty() {
+        if snapshot.fault.is_none() {
+            self.ledger.assign(std::mem::take(&mut snapshot.open));
+            if is_loaded && snapshot.old.is_empty() {
                 self.ledger.forget_former();
             }
         }
-        self.census = census;
+        self.census = snapshot;
     }
 
     pub(super) fn has_old_workers(&self) -> bool {
@@ -168,13 +170,13 @@ impl Witness {
     }
 
     /// Forgets the drains that have ended. Their processes may use the backend again.
-    pub(super) fn keep_drains(&mut self, stands: impl Fn(&str) -> bool) {
-        self.drains.retain(|target, _| stands(target));
+    pub(super) fn keep_drains(&mut self, is_active: impl Fn(&str) -> bool) {
+        self.drains.retain(|target, _| is_active(target));
     }
 
     /// Completes the facts that a driver has read from the serving process with those of the last
     /// census.
-    pub(super) fn complete(&mut self, target: &str, facts: &mut DrainFacts) {
+    pub(super) fn complete(&mut self, target: &str, evidence: &mut DrainFacts) {
         let Some(now) = self.counted_at else { return };
         let Census {
             current,
@@ -183,7 +185,7 @@ impl Witness {
             ..
         } = &self.census;
         let workers = self.drains.entry(target.into()).or_default();
-        let is_closed = facts.gate.is_closed();
+        let is_closed = evidence.gate.is_closed();
         // A census with a fault may lack a process that has the order.
         workers
             .told
@@ -201,9 +203,9 @@ impl Witness {
                 .insert(*id, before.remove(id).unwrap_or(now));
         }
         let latest = workers.quiet_since.iter().max_by_key(|(_, since)| **since);
-        facts.old_worker = latest.map(|(id, since)| (*id, now - *since));
+        evidence.old_worker = latest.map(|(id, since)| (*id, now - *since));
         if let Some(fault) = fault {
-            facts.gate = facts.gate.clone().max(Gate::Unknown(fault.clone()));
+            evidence.gate = evidence.gate.clone().max(Gate::Unknown(fault.clone()));
         }
     }
 }

@@ -30,7 +30,7 @@ impl ServerChange {
     /// Returns the command for a server, and changes its row as the command will.
     pub(super) fn apply_to(self, row: &mut Row) -> SetServer {
         match self {
-            Self::State(order) => row.set_order(order),
+            Self::State(state) => row.set_order(state),
             Self::Weight(weight) => row.weight = weight,
             Self::Address(address) => row.set_address(address),
             Self::AgentCheck(is_on) => row.set_agent_check(is_on),
@@ -55,17 +55,17 @@ impl fmt::Display for SetServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (pool, server) = &self.place;
         match self.change {
-            ServerChange::State(order) => {
-                write!(f, "set server {pool}/{server} state {}", order.word())
+            ServerChange::State(state) => {
+                write!(f, "set server {pool}/{server} state {}", state.word())
             }
             ServerChange::Unchecked => write!(f, "set server {pool}/{server} health stopping"),
             ServerChange::Weight(weight) => write!(f, "set server {pool}/{server} weight {weight}"),
-            ServerChange::Address(at) => {
+            ServerChange::Address(address) => {
                 write!(
                     f,
                     "set server {pool}/{server} addr {} port {}",
-                    at.ip(),
-                    at.port()
+                    address.ip(),
+                    address.port()
                 )
             }
             ServerChange::AgentCheck(true) => write!(f, "enable agent {pool}/{server}"),

@@ -52,7 +52,7 @@ impl ServerLine {
     pub(super) fn has_host_of(&self, row: &Row) -> bool {
         match row.host_name() {
             Some(name) => name == self.host,
-            None => self.ip() == row.address().map(|at| at.ip()),
+            None => self.ip() == row.address().map(|address| address.ip()),
         }
     }
 
@@ -148,13 +148,13 @@ impl ConfigFiles {
     }
 
     /// The server's line, as the next start of HAProxy will read it.
-    pub(super) fn line(&self, place: &ServerId) -> Option<&ServerLine> {
-        self.servers.get(place)?.as_ref()
+    pub(super) fn line(&self, server_id: &ServerId) -> Option<&ServerLine> {
+        self.servers.get(server_id)?.as_ref()
     }
 
     /// Whether the files have the server's section, but no line for it.
-    pub(super) fn lacks(&self, place: &ServerId) -> bool {
-        self.sections.contains_key(&*place.0) && !self.servers.contains_key(place)
+    pub(super) fn lacks(&self, server_id: &ServerId) -> bool {
+        self.sections.contains_key(&*server_id.0) && !self.servers.contains_key(server_id)
     }
 
     /// Whether a process of this age has read the files as they are now.
@@ -227,13 +227,13 @@ impl ConfigFiles {
                 _ => continue,
             };
             for name in names {
-                let place: ServerId = (pool.into(), name.into());
-                let line = if self.servers.contains_key(&place) {
+                let server_id: ServerId = (pool.into(), name.into());
+                let line = if self.servers.contains_key(&server_id) {
                     None
                 } else {
                     ServerLine::read(address)
                 };
-                self.servers.insert(place, line);
+                self.servers.insert(server_id, line);
             }
         }
     }
@@ -253,7 +253,7 @@ fn files_at(path: &Path) -> Vec<PathBuf> {
         return vec![path.into()];
     };
     let mut files: Vec<_> = dir.flatten().map(|entry| entry.path()).collect();
-    files.retain(|file| file.extension().is_some_and(|it| it == "cfg"));
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "cfg"));
     files.cold_sort();
     files
 }
@@ -412,13 +412,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("haproxy.cfg");
         fs::write(&file, "backend web\n server a 10.0.0.1:80\n").unwrap();
-        let place: ServerId = ("web".into(), "a".into());
+        let server_id: ServerId = ("web".into(), "a".into());
         let mut config = ConfigFiles::default();
         config.locate(Some(file.as_path()), None);
-        assert!(config.line(&place).is_some());
+        assert!(config.line(&server_id).is_some());
         config.locate(Some(dir.path().join("missing.cfg").as_path()), None);
         assert!(config.sections.is_empty());
-        assert_eq!(config.line(&place), None);
+        assert_eq!(config.line(&server_id), None);
     }
 
     #[test]

@@ -46,12 +46,12 @@ impl HaProxy {
         );
         self.count_current(&mut report);
         self.add_unused(&mut report);
-        if let Some(why) = self.refusal() {
+        if let Some(reason) = self.refusal() {
             for text in report.view.differs.values_mut() {
-                text.clone_from(&why);
+                text.clone_from(&reason);
             }
             report.view.is_silent = true;
-            report.view.fault = Some(BalancerStatus::new(BalancerCondition::Refusing, why));
+            report.view.fault = Some(BalancerStatus::new(BalancerCondition::Refusing, reason));
         }
         report.view.servers = self.reconciler.pool_servers(&self.last, &self.settings);
         self.bridge.report(report);
@@ -180,21 +180,21 @@ impl HaProxy {
     async fn count_old_workers(&mut self) {
         // The ledger has addresses only from a reload until its old workers have exited.
         let is_needed = self.bridge.has_drains() || !self.bridge.witness.ledger.known.is_empty();
-        let census = if is_needed {
+        let snapshot = if is_needed {
             self.processes.census(&self.last).await
         } else {
             Census::default()
         };
-        if !census.open.is_empty() && !self.bridge.is_observing() {
-            self.close_in(&census.old).await;
+        if !snapshot.open.is_empty() && !self.bridge.is_observing() {
+            self.close_in(&snapshot.old).await;
         }
-        let listed = if census.old.is_empty() {
+        let listed = if snapshot.old.is_empty() {
             Addresses::new()
         } else {
             self.addresses()
         };
         self.bridge.witness.ledger.set_listed(listed);
-        self.bridge.witness.count(census, true, clock::now());
+        self.bridge.witness.count(snapshot, true, clock::now());
     }
 
     /// Ends the old workers' connections to the backends that are past `--then-close`. A reload may

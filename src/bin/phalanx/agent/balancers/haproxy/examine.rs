@@ -18,7 +18,7 @@ const FORGETS: &str = "so a reload or restart forgets drains until the agent has
 /// Finds each thing that the agent could not do, or that does not hold.
 pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> Examination {
     let socket = settings.socket.display();
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     let mut warnings = Vec::new();
     let report = runtime_state(&settings.socket, &[]).await;
     match &report {
@@ -38,8 +38,8 @@ pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> 
             master.display()
         ));
     }
-    if let Some(fault) = settings.state_file.as_deref().and_then(unwritable) {
-        warnings.push(format!("{fault}, or a restarted HAProxy forgets drains"));
+    if let Some(blocker) = settings.state_file.as_deref().and_then(unwritable) {
+        warnings.push(format!("{blocker}, or a restarted HAProxy forgets drains"));
     }
     if let Some(path) = &settings.config
         && let Err(error) = std::fs::File::open(path)
@@ -55,7 +55,7 @@ pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> 
         warnings.extend(report.refusal());
         let worker = HaProxyProcesses::default().replace(id, settings).await;
         match worker {
-            None if settings.master.is_none() => faults.push(UNSEEN.into()),
+            None if settings.master.is_none() => errors.push(UNSEEN.into()),
             None => warnings
                 .push("its processes are hidden from the agent, so drains wait while it is stopped".into()),
             Some(worker) if settings.master.is_none() && connections_of(&[worker]).is_err() => warnings.push(
@@ -89,7 +89,10 @@ pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> 
         config.locate(settings.config.as_deref(), worker);
         warnings.extend(unmet(settings, &report, &config));
     }
-    Examination { faults, warnings }
+    Examination {
+        faults: errors,
+        warnings,
+    }
 }
 
 /// The manual's demands on the configuration that it does not meet, each with what is lost.
@@ -99,30 +102,30 @@ fn unmet(settings: &HaProxySettings, report: &RuntimeState, config: &ConfigFiles
         .pools
         .iter()
         .filter(|pool| !sections.contains_key(pool.as_str()));
-    let mut unmet: Vec<_> = missing
+    let mut warnings: Vec<_> = missing
         .map(|pool| format!("HAProxy has no section {pool:?} with servers; correct `pools`"))
         .collect();
     if config.sections.is_empty() {
-        unmet.push(
+        warnings.push(
             "its configuration cannot be read, so the agent must guess at sticky sections and `zero-warning`, \
              and cannot tell whether it loads the state file; set `config`"
                 .into(),
         );
-        return unmet;
+        return warnings;
     }
     match (&settings.state_file, &config.state_file) {
-        (None, _) => unmet.push(format!("`state-file` is not set, {FORGETS}")),
-        (Some(ours), _) if config.forbids_warnings && !ours.exists() => {
-            unmet.push(format!(
+        (None, _) => warnings.push(format!("`state-file` is not set, {FORGETS}")),
+        (Some(agent_file), _) if config.forbids_warnings && !agent_file.exists() => {
+            warnings.push(format!(
                 "{} is missing, so under `zero-warning` HAProxy 2.6 would not start",
-                ours.display()
+                agent_file.display()
             ));
         }
-        (Some(ours), Some(its)) if is_same_file(ours, its) => {}
-        (Some(ours), _) => {
-            unmet.push(format!(
+        (Some(agent_file), Some(haproxy_file)) if is_same_file(agent_file, haproxy_file) => {}
+        (Some(agent_file), _) => {
+            warnings.push(format!(
                 "its `server-state-file` is not {}, {FORGETS}",
-                ours.display()
+                agent_file.display()
             ));
         }
     }
@@ -158,14 +161,14 @@ fn unmet(settings: &HaProxySettings, report: &RuntimeState, config: &ConfigFiles
             ),
         ];
         let found = demands.into_iter().filter(|(is_unmet, _)| *is_unmet);
-        unmet.extend(found.map(|(_, text)| format!("section {pool} {text}")));
+        warnings.extend(found.map(|(_, text)| format!("section {pool} {text}")));
     }
-    unmet
+    warnings
 }
 
 /// HAProxy's working directory at its start is not known, so a relative path of it is compared by
 /// its name.
-fn is_same_file(ours: &Path, its: &Path) -> bool {
+fn is_same_file(agent_file: &Path, haproxy_file: &Path) -> bool {
     let dir = |path: &Path| {
         std::path::absolute(path)
             .ok()?
@@ -173,5 +176,6 @@ fn is_same_file(ours: &Path, its: &Path) -> bool {
             .canonicalize()
             .ok()
     };
-    ours.file_name() == its.file_name() && (its.is_relative() || dir(ours) == dir(its))
+    agent_file.file_name() == haproxy_file.file_name()
+        && (haproxy_file.is_relative() || dir(agent_file) == dir(haproxy_file))
 }

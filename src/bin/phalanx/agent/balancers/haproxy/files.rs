@@ -130,10 +130,10 @@ impl StateFiles {
     pub(super) fn save(
         &mut self,
         report: &RuntimeState,
-        notes: &BTreeMap<&ServerId, &Notes>,
+        applied: &BTreeMap<&ServerId, &Notes>,
         config: &ConfigFiles,
     ) -> Result<(), String> {
-        let rows = state_rows(report, notes, config);
+        let rows = state_rows(report, applied, config);
         let mut state = STATE_HEAD.to_owned();
         for (place, row) in rows {
             let _ = writeln!(state, "{row}");
@@ -141,7 +141,7 @@ impl StateFiles {
         }
         let notes_saved = write_if_changed(
             &self.notes,
-            &notes_file(&report.rows, notes),
+            &notes_file(&report.rows, applied),
             &mut self.notes_hash,
         );
         if let Some(path) = &self.state {
@@ -152,14 +152,14 @@ impl StateFiles {
 }
 
 /// Replaces a file, unless it exists and `written` is the hash of `text`.
-fn write_if_changed(path: &Path, text: &str, written: &mut Option<u64>) -> Result<(), String> {
+fn write_if_changed(path: &Path, text: &str, written_hash: &mut Option<u64>) -> Result<(), String> {
     let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(text);
-    if *written == Some(hash) && path.exists() {
+    if *written_hash == Some(hash) && path.exists() {
         return Ok(());
     }
     replace(path, text.as_bytes())
         .map_err(|error| format!("{UNSAVED} ({}: {error})", path.display()))?;
-    *written = Some(hash);
+    *written_hash = Some(hash);
     Ok(())
 }
 
@@ -172,12 +172,12 @@ fn read(text: &str) -> (Vec<Row>, BTreeMap<ServerId, Notes>) {
     (rows.filter_map(Row::read).collect(), notes.collect())
 }
 
-fn notes_file(rows: &[Row], notes: &BTreeMap<&ServerId, &Notes>) -> String {
+fn notes_file(rows: &[Row], applied: &BTreeMap<&ServerId, &Notes>) -> String {
     let mut text = NOTES_HEAD.to_owned();
     for row in rows {
         let _ = writeln!(text, "{}", row.lasting());
     }
-    for entry in notes {
+    for entry in applied {
         let _ = writeln!(
             text,
             "{NOTES}{}",
@@ -190,7 +190,7 @@ fn notes_file(rows: &[Row], notes: &BTreeMap<&ServerId, &Notes>) -> String {
 /// The rows of the servers that must not start as they are configured.
 fn state_rows(
     report: &RuntimeState,
-    notes: &BTreeMap<&ServerId, &Notes>,
+    applied: &BTreeMap<&ServerId, &Notes>,
     config: &ConfigFiles,
 ) -> BTreeMap<ServerId, String> {
     let open = report.traffic.iter().filter(|(_, traffic)| traffic.is_open);
@@ -198,7 +198,7 @@ fn state_rows(
     let none = Notes::default();
     let mut rows = BTreeMap::new();
     for row in &report.rows {
-        let notes = notes.get(&row.id).copied().unwrap_or(&none);
+        let notes = applied.get(&row.id).copied().unwrap_or(&none);
         let state = match row.order() {
             _ if notes.is_held => AdminState::Maint,
             state if notes.is_verdict && notes.order == Some(state) => AdminState::Ready,
@@ -239,7 +239,7 @@ fn is_unedited(row: &Row, config: &ConfigFiles) -> bool {
     let Some(line) = config.line(&row.id) else {
         return false;
     };
-    line.has_host_of(row) && Some(line.port) == row.address().map(|at| at.port())
+    line.has_host_of(row) && Some(line.port) == row.address().map(|address| address.port())
 }
 
 #[cfg(test)]
@@ -254,12 +254,12 @@ mod tests {
     const CONFIG: &str = "listen web\nserver web-1 127.0.0.1:18051\n\
         server web-2 127.0.0.1:18052\nserver web-3 localhost:18051";
 
-    fn rows(report: &RuntimeState, notes: &[(&str, Notes)], config: &str) -> Vec<String> {
-        let notes: BTreeMap<_, _> = notes
+    fn rows(report: &RuntimeState, applied: &[(&str, Notes)], config: &str) -> Vec<String> {
+        let applied: BTreeMap<_, _> = applied
             .iter()
-            .map(|(server, notes)| (place(server), notes.clone()))
+            .map(|(server, state)| (place(server), state.clone()))
             .collect();
-        let rows = state_rows(report, &notes.iter().collect(), &ConfigFiles::of(config));
+        let rows = state_rows(report, &applied.iter().collect(), &ConfigFiles::of(config));
         rows.into_iter()
             .filter(|(server, _)| *server != place("slot1"))
             .map(|(_, row)| row)
@@ -292,17 +292,17 @@ mod tests {
         let mut report = RuntimeState::read(CHECKED_3_4);
         report.traffic.clear();
         report.rows[2].set_order(AdminState::Drain);
-        let mut notes = Notes {
+        let mut applied = Notes {
             order: Some(AdminState::Drain),
             ..Notes::default()
         };
         let edited = CONFIG.replace("localhost:18051", "localhost:443");
         assert_eq!(
-            rows(&report, &[("web-3", notes.clone())], &edited),
+            rows(&report, &[("web-3", applied.clone())], &edited),
             ["2 web 3 web-3 - 2 8 1 1 0 1 0 0 0 0 0 0 - 443 -"]
         );
-        notes.is_verdict = true;
-        assert_eq!(rows(&report, &[("web-3", notes)], CONFIG), [""; 0]);
+        applied.is_verdict = true;
+        assert_eq!(rows(&report, &[("web-3", applied)], CONFIG), [""; 0]);
     }
 
     #[test]

@@ -69,12 +69,12 @@ impl SectionServer<'_> {
         let is_at_address = match (target.address, verdict.address) {
             // The agent gives the listed address to the servers of the listed pool.
             (Some(_), _) => true,
-            (None, Some(checked)) if Some(checked) == address => true,
+            (None, Some(checked_address)) if Some(checked_address) == address => true,
             // A check of the agent may use a port of its own.
-            (None, Some(checked)) => {
+            (None, Some(checked_address)) => {
                 verdict.pool.is_none()
                     && self.is_unique
-                    && Some(checked.ip()) == address.map(|at| at.ip())
+                    && Some(checked_address.ip()) == address.map(|at| at.ip())
             }
             (None, None) => self.is_unique || target.pool.is_some(),
         };

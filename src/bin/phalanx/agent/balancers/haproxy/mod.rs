@@ -161,8 +161,8 @@ impl HaProxy {
         self.lift_verdicts().await;
         if self.is_settled {
             self.last.traffic.clear(); // nobody would take a failure out of the state file again
-            let saved = self.save();
-            self.bridge.log(saved.err());
+            let save_result = self.save();
+            self.bridge.log(save_result.err());
         }
     }
 
@@ -273,15 +273,15 @@ impl HaProxy {
     }
 
     async fn on_new_process(&mut self, process: u32, uptime: Duration) {
-        let replaced = self.addresses();
-        self.bridge.witness.ledger.set_listed(replaced);
+        let previous_addresses = self.addresses();
+        self.bridge.witness.ledger.set_listed(previous_addresses);
         let worker = self.processes.replace(process, &self.settings).await;
         self.is_settled = false;
         self.is_stopped = false;
         self.files.on_new_process();
         self.config.locate(self.settings.config.as_deref(), worker);
-        let is_loaded = self.config.are_older_than(uptime);
-        self.sticky.sections = if is_loaded {
+        let is_config_loaded = self.config.are_older_than(uptime);
+        self.sticky.sections = if is_config_loaded {
             self.config.sections.clone()
         } else {
             BTreeMap::new()
@@ -403,14 +403,14 @@ impl HaProxy {
         if !self.config.are_older_than(self.last.uptime) {
             return Vec::new(); // an edit must not take effect before its reload
         }
-        let pinned = std::mem::take(&mut self.files.pinned);
+        let pinned_servers = std::mem::take(&mut self.files.pinned);
         let mut commands = Vec::new();
         for row in &mut self.last.rows {
             let Some(line) = self.config.line(&row.id) else {
                 continue;
             };
             let is_pinned =
-                pinned.contains(&row.id) && !self.reconciler.is_slot(row, &self.settings);
+                pinned_servers.contains(&row.id) && !self.reconciler.is_slot(row, &self.settings);
             commands.extend(self.reconciler.on_start(row, line, is_pinned));
         }
         commands
@@ -428,24 +428,24 @@ impl HaProxy {
                 _ => lines.push(text),
             }
         }
-        let mut first = None;
+        let mut first_error = None;
         for line in lines {
-            let Ok(answer) = ask(&self.settings.socket, &line).await else {
+            let Ok(reply) = ask(&self.settings.socket, &line).await else {
                 self.is_settled = false; // everything is reconciled once HAProxy answers
                 continue;
             };
-            for error in answer.lines() {
+            for error in reply.lines() {
                 if !error.is_empty() && !CONFIRMATIONS.iter().any(|text| error.contains(text)) {
                     tracing::warn!(
                         %socket,
                         advice = "change HAProxy's configuration, or the backend's entry",
                         "HAProxy says: {error}"
                     );
-                    first.get_or_insert_with(|| error.to_owned());
+                    first_error.get_or_insert_with(|| error.to_owned());
                 }
             }
         }
-        first
+        first_error
     }
 
     /// Updates the files, so that a restarted HAProxy obeys from its first request.
@@ -467,7 +467,7 @@ impl HaProxy {
         self.is_settled = false;
         self.settle();
         let is_planned = std::mem::take(&mut self.is_settled);
-        let saved = if is_planned { self.save() } else { Ok(()) };
+        let save_result = if is_planned { self.save() } else { Ok(()) };
         // The search for a process that is starting is repeated only for a drain.
         if !self.is_stopped || self.bridge.is_last_look || self.bridge.awaited_after().is_some() {
             self.is_stopped = self.processes.are_gone();
@@ -481,12 +481,12 @@ impl HaProxy {
             return;
         }
         // Unless its state file is current, the next HAProxy may lack a drain.
-        match saved {
+        match save_result {
             Ok(()) if is_planned => self.bridge.report_stopped(STOPPED),
             Ok(()) => self.bridge.report_unsteered(),
-            Err(fault) => self
+            Err(error) => self
                 .bridge
-                .report_silence(BalancerCondition::Outdated, fault),
+                .report_silence(BalancerCondition::Outdated, error),
         }
         self.bridge.log(Some(STOPPED.into()));
     }
@@ -504,14 +504,14 @@ impl HaProxy {
         lacks_sockets && self.last.rows.is_empty() && processes().is_empty()
     }
 
-    fn on_unreachable(&mut self, fault: impl Display) {
-        let why = format!(
-            "HAProxy does not answer at {}: {fault}",
+    fn on_unreachable(&mut self, error: impl Display) {
+        let reason = format!(
+            "HAProxy does not answer at {}: {error}",
             self.settings.socket.display()
         );
         self.bridge
-            .report_silence(BalancerCondition::Unreachable, &why);
-        self.bridge.log(Some(why));
+            .report_silence(BalancerCondition::Unreachable, &reason);
+        self.bridge.log(Some(reason));
         self.planned_for = None;
     }
 }

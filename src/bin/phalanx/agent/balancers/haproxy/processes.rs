@@ -61,19 +61,20 @@ struct WorkerAnswer {
 
 impl WorkerAnswer {
     fn is_outdated(&self) -> bool {
-        self.ask_again_at.is_some_and(|at| at <= clock::now())
+        self.ask_again_at
+            .is_some_and(|next_query_at| next_query_at <= clock::now())
     }
 }
 
 /// Whether a command line names a configuration, as that of HAProxy does under any name.
-fn is_haproxy(words: &[String]) -> bool {
-    words.iter().any(|word| word == "-f" || word == "--")
+fn is_haproxy(arguments: &[String]) -> bool {
+    arguments.iter().any(|word| word == "-f" || word == "--")
 }
 
 /// Whether the process that has opened a socket is HAProxy, and no relay. A master executes itself
 /// again just as its new worker begins to answer, and has no command line meanwhile.
-fn is_own_listener(words: &[String]) -> bool {
-    words.is_empty() || is_haproxy(words)
+fn is_own_listener(arguments: &[String]) -> bool {
+    arguments.is_empty() || is_haproxy(arguments)
 }
 
 /// The ids of the workers that a process was started to replace.
@@ -100,12 +101,13 @@ impl HaProxyProcesses {
     /// Takes note of a new worker, and returns it if it is visible.
     pub(super) async fn replace(
         &mut self,
-        new: u32,
+        worker_id: u32,
         settings: &HaProxySettings,
     ) -> Option<HostProcess> {
         self.master.clone_from(&settings.master);
         // In a container HAProxy has other ids, but the kernel tells who has opened its sockets.
-        let mut found = Vec::from_iter(HostProcess::of(new).filter(|it| is_haproxy(&it.words())));
+        let mut found =
+            Vec::from_iter(HostProcess::of(worker_id).filter(|it| is_haproxy(&it.words())));
         for socket in self.master.iter().chain([&settings.socket]) {
             let opener = listener(socket).await.and_then(HostProcess::of);
             found.extend(opener.filter(|it| is_own_listener(&it.words())));
@@ -114,9 +116,9 @@ impl HaProxyProcesses {
         self.search(
             found,
             &HostProcess::named(|other| name.as_deref() == Some(other)),
-            new,
+            worker_id,
         );
-        let worker = self.visible.get(&new).copied();
+        let worker = self.visible.get(&worker_id).copied();
         self.program = worker.map(|worker| (worker.name(), paths_of(worker)));
         worker
     }
@@ -189,14 +191,14 @@ impl HaProxyProcesses {
 
     /// Looks at the processes beside the worker whose `state` has just been read.
     pub(super) async fn census(&mut self, state: &RuntimeState) -> Census {
-        let mut census = Census::default();
-        census.fault = self.count(state, &mut census).await.err();
-        census
+        let mut snapshot = Census::default();
+        snapshot.fault = self.count(state, &mut snapshot).await.err();
+        snapshot
     }
 
-    async fn count(&mut self, state: &RuntimeState, census: &mut Census) -> Result<(), String> {
+    async fn count(&mut self, state: &RuntimeState, snapshot: &mut Census) -> Result<(), String> {
         let current = state.process.unwrap_or_default();
-        census.current.insert(current);
+        snapshot.current.insert(current);
         let was_visible = self.visible.contains_key(&current);
         // The new worker may have read the state file before it had the order.
         let mut is_reloading = self.search_for_successor(state);
@@ -225,23 +227,23 @@ impl HaProxyProcesses {
                     .filter(|id| *id != current && !old.contains_key(id)),
             );
         } else if !self.visible.contains_key(&current) {
-            census.unseen = Some(UNSEEN.into());
+            snapshot.unseen = Some(UNSEEN.into());
         }
         if is_reloading {
             return Err("a reload is under way".into());
         }
-        census.old = old.keys().chain(&hidden).copied().collect();
-        self.answers.retain(|id, _| census.old.contains(id));
+        snapshot.old = old.keys().chain(&hidden).copied().collect();
+        self.answers.retain(|id, _| snapshot.old.contains(id));
         if hidden.is_empty()
             && let Ok(open) = connections_of(&old.into_values().collect::<Vec<_>>())
         {
-            census.open = open;
+            snapshot.open = open;
             return Ok(());
         }
-        for id in &census.old {
+        for id in &snapshot.old {
             for (_, remote, open) in self.busy_servers(*id).await? {
-                let first = census.open.len() as u64;
-                census
+                let first = snapshot.open.len() as u64;
+                snapshot
                     .open
                     .extend((first..first + open).map(|id| UpstreamConnection { remote, id }));
             }
@@ -339,8 +341,8 @@ impl HaProxyProcesses {
 
 /// Reads the statistics of a worker's frontends and servers. A master that is reloading answers
 /// with nothing.
-fn busy_in(answer: &str) -> Option<BusyServers> {
-    let all = RuntimeState::read(answer).traffic;
+fn busy_in(reply: &str) -> Option<BusyServers> {
+    let all = RuntimeState::read(reply).traffic;
     if all.is_empty() {
         return None;
     }
@@ -357,19 +359,19 @@ pub(super) async fn listed_workers(master: &Path) -> Option<[BTreeSet<u32>; 2]> 
 }
 
 /// Parses the output of `show proc`; `None` if it is not that of a master.
-fn workers_in(processes: &str) -> Option<[BTreeSet<u32>; 2]> {
-    if !processes.contains("# workers") {
+fn workers_in(output: &str) -> Option<[BTreeSet<u32>; 2]> {
+    if !output.contains("# workers") {
         return None;
     }
     Some([
-        ids_under(processes, "# workers"),
-        ids_under(processes, "# old workers"),
+        ids_under(output, "# workers"),
+        ids_under(output, "# old workers"),
     ])
 }
 
 /// The process ids between a title of `show proc` and the next.
-fn ids_under(processes: &str, title: &str) -> BTreeSet<u32> {
-    let lines = processes
+fn ids_under(output: &str, title: &str) -> BTreeSet<u32> {
+    let lines = output
         .lines()
         .skip_while(|line| !line.starts_with(title))
         .skip(1);

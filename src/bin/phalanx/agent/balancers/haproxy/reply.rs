@@ -28,9 +28,9 @@ type Columns = ([Option<usize>; 7], [Option<usize>; 4]);
 
 impl RuntimeState {
     /// Reads the whole answer to a query.
-    pub(super) fn read(answer: &str) -> Self {
+    pub(super) fn read(reply: &str) -> Self {
         let mut reader = ReplyReader::default();
-        reader.read(answer);
+        reader.read(reply);
         reader.finish()
     }
 }
@@ -47,12 +47,12 @@ pub(super) struct ReplyReader<'a> {
 }
 
 impl<'a> ReplyReader<'a> {
-    pub(super) fn after(known: &'a [Row]) -> Self {
+    pub(super) fn after(previous_rows: &'a [Row]) -> Self {
         let mut reader = Self {
-            known,
+            known: previous_rows,
             ..Self::default()
         };
-        reader.state.rows.reserve_exact(known.len());
+        reader.state.rows.reserve_exact(previous_rows.len());
         reader
     }
 
@@ -130,16 +130,19 @@ impl<'a> ReplyReader<'a> {
 }
 
 /// Makes an id, from the texts of a row where they are equal.
-fn shared_id(like: Option<&Row>, pool: &str, name: &str) -> ServerId {
-    let Some(like) = like else {
+fn shared_id(template: Option<&Row>, pool: &str, name: &str) -> ServerId {
+    let Some(template) = template else {
         return (pool.into(), name.into());
     };
-    (shared_text(&like.id.0, pool), shared_text(&like.id.1, name))
+    (
+        shared_text(&template.id.0, pool),
+        shared_text(&template.id.1, name),
+    )
 }
 
-fn shared_text(known: &Arc<str>, text: &str) -> Arc<str> {
-    if **known == *text {
-        Arc::clone(known)
+fn shared_text(existing: &Arc<str>, text: &str) -> Arc<str> {
+    if **existing == *text {
+        Arc::clone(existing)
     } else {
         text.into()
     }
@@ -192,19 +195,19 @@ fn read_csv_line<'a>(text: &'a str, line: &mut Vec<&'a str>) -> Option<&'a str> 
     let mut start = 0;
     let mut is_quoted = false;
     line.clear();
-    for (at, byte) in text.bytes().enumerate() {
+    for (offset, byte) in text.bytes().enumerate() {
         match byte {
             b'"' => is_quoted = !is_quoted,
-            b'\n' if !is_quoted && line.is_empty() => start = at + 1,
+            b'\n' if !is_quoted && line.is_empty() => start = offset + 1,
             b',' | b'\n' if !is_quoted => {
-                let value = &text[start..at];
+                let value = &text[start..offset];
                 line.push(
                     value
                         .strip_prefix('"')
                         .and_then(|value| value.strip_suffix('"'))
                         .unwrap_or(value),
                 );
-                start = at + 1;
+                start = offset + 1;
                 if byte == b'\n' {
                     return Some(&text[start..]);
                 }
@@ -221,12 +224,12 @@ mod tests {
 
     #[test]
     fn a_reply_reads_the_same_wherever_it_is_split() {
-        let whole = RuntimeState::read(ANSWER);
-        for (first, second) in (0..ANSWER.len()).map(|at| ANSWER.split_at(at)) {
-            let mut reader = ReplyReader::after(&whole.rows[1..]);
+        let expected = RuntimeState::read(ANSWER);
+        for (first, second) in (0..ANSWER.len()).map(|offset| ANSWER.split_at(offset)) {
+            let mut reader = ReplyReader::after(&expected.rows[1..]);
             let rest = reader.read(first).to_owned() + second;
             reader.read(&rest);
-            assert_eq!(reader.finish(), whole, "{first}");
+            assert_eq!(reader.finish(), expected, "{first}");
         }
     }
 }

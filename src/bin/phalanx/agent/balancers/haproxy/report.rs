@@ -82,7 +82,7 @@ impl Row {
         for field in &mut fields {
             *field = words.next()?;
         }
-        let number = |at: usize| fields[at].parse::<u32>().unwrap_or_default();
+        let number = |index: usize| fields[index].parse::<u32>().unwrap_or_default();
         let text = |at: usize| (fields[at] != "-").then(|| fields[at].into());
         Some(Self {
             id: (fields[1].into(), fields[3].into()),
@@ -154,9 +154,9 @@ impl Row {
 
     /// Whether the server is one of a DNS template, whose servers DNS fills in another order at
     /// each balancer. `hosts` counts the servers by section and host name.
-    pub(super) fn is_dynamic(&self, hosts: &BTreeMap<(&str, Option<&str>), u64>) -> bool {
+    pub(super) fn is_dynamic(&self, host_counts: &BTreeMap<(&str, Option<&str>), u64>) -> bool {
         self.srv_record.is_some()
-            || (self.host_name().is_some() && hosts[&(self.pool(), self.host_name())] > 1)
+            || (self.host_name().is_some() && host_counts[&(self.pool(), self.host_name())] > 1)
     }
 
     /// Whether checks are enabled, even if maintenance has paused them.
@@ -244,14 +244,14 @@ impl Row {
         row.unchecked_line(is_down, 0, if is_paused { CONFIGURED } else { 0 })
     }
 
-    pub(super) fn set_order(&mut self, order: AdminState) {
-        let kept = self.admin & !(admin::FORCED_MAINT | admin::FORCED_DRAIN);
-        let forced = match order {
+    pub(super) fn set_order(&mut self, state: AdminState) {
+        let other_bits = self.admin & !(admin::FORCED_MAINT | admin::FORCED_DRAIN);
+        let forced = match state {
             AdminState::Ready => 0,
             AdminState::Drain => admin::FORCED_DRAIN,
             AdminState::Maint => admin::FORCED_MAINT,
         };
-        self.admin = kept | forced;
+        self.admin = other_bits | forced;
     }
 
     pub(super) fn set_address(&mut self, address: SocketAddr) {
@@ -420,9 +420,9 @@ web,slot2,0,0,0,MAINT,,,,,,
             (report.process, report.rows.len(), report.traffic.len()),
             (Some(29139), 4, 4)
         );
-        let orders: Vec<_> = report.rows.iter().map(Row::order).collect();
+        let states: Vec<_> = report.rows.iter().map(Row::order).collect();
         assert_eq!(
-            orders,
+            states,
             [
                 AdminState::Drain,
                 AdminState::Ready,
@@ -497,11 +497,11 @@ web,slot2,0,0,0,MAINT,,,,,,
 
     #[test]
     fn a_check_does_not_change_the_lasting_part_of_a_row() {
-        let lasting = |answer: &str| RuntimeState::read(answer).rows[0].lasting();
+        let stable_line = |reply: &str| RuntimeState::read(reply).rows[0].lasting();
         assert_eq!(
-            lasting(ANSWER),
-            lasting(&ANSWER.replace("2 8 7 1 9 15 3 4 6", "0 8 7 1 19 8 2 3 7"))
+            stable_line(ANSWER),
+            stable_line(&ANSWER.replace("2 8 7 1 9 15 3 4 6", "0 8 7 1 19 8 2 3 7"))
         );
-        assert!(Row::read(&lasting(ANSWER)).unwrap().has_checks());
+        assert!(Row::read(&stable_line(ANSWER)).unwrap().has_checks());
     }
 }

@@ -52,11 +52,11 @@ impl HaProxySettings {
 
     pub(super) fn sticky_timeout(&self) -> Duration {
         self.sticky_timeout
-            .map_or(STICKY_TIMEOUT, |given| given.span)
+            .map_or(STICKY_TIMEOUT, |timeout| timeout.span)
     }
 
     pub(super) fn has_pool(&self, pool: &str) -> bool {
-        self.pools.is_empty() || self.pools.iter().any(|named| named == pool)
+        self.pools.is_empty() || self.pools.iter().any(|managed| managed == pool)
     }
 
     pub(super) fn is_slot_name(&self, server: &str) -> bool {

@@ -27,7 +27,7 @@ impl SlotTables {
         }
         self.sections = records
             .iter()
-            .filter_map(|it| Some((it.key.clone(), it.value.decode().ok()?)))
+            .filter_map(|record| Some((record.key.clone(), record.value.decode().ok()?)))
             .collect();
         self.records = records;
         true

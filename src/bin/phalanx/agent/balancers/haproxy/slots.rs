@@ -46,25 +46,25 @@ impl<'a> Slot<'a> {
     fn new(
         row: &'a Row,
         traffic: &'a Traffic,
-        notes: Option<&Notes>,
+        applied: Option<&Notes>,
         by_address: &BTreeMap<Option<SocketAddr>, &String>,
     ) -> Self {
         let is_closed = row.order() == AdminState::Maint;
-        let given = match notes {
-            Some(notes) => notes.address,
+        let applied_address = match applied {
+            Some(applied) => applied.address,
             None if is_closed => None,
             None => row.address(),
         };
-        let tenant = notes
-            .and_then(|notes| notes.tenant.as_ref())
-            .or(by_address.get(&given).copied());
+        let tenant = applied
+            .and_then(|applied| applied.tenant.as_ref())
+            .or(by_address.get(&applied_address).copied());
         // Until the slot is closed, a request may have begun since the report was read.
-        let is_over = given.is_none() && is_closed && traffic.open == 0;
+        let is_released = applied_address.is_none() && is_closed && traffic.open == 0;
         Self {
             row,
             traffic,
-            tenant: if is_over { None } else { tenant.cloned() },
-            given,
+            tenant: if is_released { None } else { tenant.cloned() },
+            given: applied_address,
         }
     }
 
@@ -95,30 +95,31 @@ impl<'a> Slot<'a> {
 }
 
 impl SpareServers {
-    pub(super) fn has(&self, place: &ServerId) -> bool {
-        self.tenants.contains_key(place)
+    pub(super) fn has(&self, server_id: &ServerId) -> bool {
+        self.tenants.contains_key(server_id)
     }
 
     /// The name of the backend at a server; `None` for a free slot.
-    pub(super) fn backend_at<'a>(&'a self, place: &'a ServerId) -> Option<&'a str> {
+    pub(super) fn backend_at<'a>(&'a self, server_id: &'a ServerId) -> Option<&'a str> {
         self.tenants
-            .get(place)
-            .map_or(Some(&place.1), Option::as_deref)
+            .get(server_id)
+            .map_or(Some(&server_id.1), Option::as_deref)
     }
 
     /// The address that a server is to have, if its backend is `listed` at that one.
     pub(super) fn address_for(
         &self,
-        place: &ServerId,
+        server_id: &ServerId,
         listed: Option<SocketAddr>,
     ) -> Option<SocketAddr> {
-        self.left.get(place).copied().unwrap_or(listed)
+        self.left.get(server_id).copied().unwrap_or(listed)
     }
 
     /// Whether a server is a slot. The name is not enough: a working server may be called `slot1`.
-    pub(super) fn is_spare(row: &Row, notes: Option<&Notes>, settings: &HaProxySettings) -> bool {
-        let is_ours = notes.is_some_and(|notes| notes.order.is_some() && notes.address.is_some());
-        let is_off = row.is_disabled() && (row.order() == AdminState::Maint || is_ours);
+    pub(super) fn is_spare(row: &Row, applied: Option<&Notes>, settings: &HaProxySettings) -> bool {
+        let is_managed =
+            applied.is_some_and(|applied| applied.order.is_some() && applied.address.is_some());
+        let is_off = row.is_disabled() && (row.order() == AdminState::Maint || is_managed);
         settings.is_slot_name(row.name()) && (row.is_dummy() || is_off)
     }
 
@@ -129,20 +130,24 @@ impl SpareServers {
         report: &'a RuntimeState,
         targets: &DesiredBackends,
         settings: &HaProxySettings,
-        notes: impl Fn(&ServerId) -> Option<&'a Notes>,
+        applied: impl Fn(&ServerId) -> Option<&'a Notes>,
     ) -> BTreeMap<String, String> {
-        let is_slot = |row: &&Row| Self::is_spare(row, notes(&row.id), settings);
+        let is_slot = |row: &&Row| Self::is_spare(row, applied(&row.id), settings);
         let mut sections = report.sections(settings);
         sections.retain(|_, rows| rows.iter().any(is_slot));
         // A backend without a pool is placed only if the choice is unambiguous.
-        let only = if sections.len() == 1 {
+        let only_pool = if sections.len() == 1 {
             sections.keys().next().copied()
         } else {
             None
         };
         let mut listed: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for target in targets.values().filter(|target| target.address.is_some()) {
-            let implied = if target.pool.is_none() { only } else { None };
+            let implied = if target.pool.is_none() {
+                only_pool
+            } else {
+                None
+            };
             for pool in target.pools().chain(implied) {
                 listed.entry(pool).or_default().push(target.as_ref());
             }
@@ -159,7 +164,7 @@ impl SpareServers {
                 wanted.iter().map(|it| (it.address, &it.name)).collect();
             let mut slots: Vec<_> = slots
                 .into_iter()
-                .map(|row| Slot::new(row, report.traffic_of(row), notes(&row.id), &by_address))
+                .map(|row| Slot::new(row, report.traffic_of(row), applied(&row.id), &by_address))
                 .collect();
             let usable = slots.iter().filter(|slot| slot.is_usable()).count();
             // An entry that only the floor keeps gives way to a replacement.
@@ -240,36 +245,44 @@ impl SpareServers {
     fn place(
         &mut self,
         mut slots: Vec<Slot<'_>>,
-        wanted: &[&DesiredBackend],
-        homes: &BTreeMap<String, usize>,
+        desired: &[&DesiredBackend],
+        assigned_slots: &BTreeMap<String, usize>,
     ) -> Vec<String> {
-        let mut held = BTreeMap::<_, Vec<_>>::new();
-        for (at, slot) in slots.iter().enumerate() {
-            held.entry(slot.tenant.clone()).or_default().push(at);
+        let mut slots_by_tenant = BTreeMap::<_, Vec<_>>::new();
+        for (index, slot) in slots.iter().enumerate() {
+            slots_by_tenant
+                .entry(slot.tenant.clone())
+                .or_default()
+                .push(index);
             self.left.insert(slot.row.place(), None);
         }
-        let mut choice = SlotChoice::new(&slots, homes);
+        let mut choice = SlotChoice::new(&slots, assigned_slots);
         let mut unplaced = Vec::new();
-        for target in wanted {
-            let mut own = held.remove(&Some(target.name.clone())).unwrap_or_default();
+        for target in desired {
+            let mut occupied = slots_by_tenant
+                .remove(&Some(target.name.clone()))
+                .unwrap_or_default();
             // Slots that still serve come first, and among them those with the right address.
-            own.cold_sort_by_key(|at| (slots[*at].given.is_none(), !slots[*at].fits(target)));
+            occupied.cold_sort_by_key(|index| {
+                (slots[*index].given.is_none(), !slots[*index].fits(target))
+            });
             // A move would end a state that was set by hand, and gains nothing for a backend that
             // is out.
-            if let Some(&current) = own.first()
+            if let Some(&current) = occupied.first()
                 && slots[current].is_taken_out()
             {
                 self.left.remove(&slots[current].row.id);
                 continue;
             }
-            let Some(best) = choice.take_best(&slots, target, &own) else {
+            let Some(best) = choice.take_best(&slots, target, &occupied) else {
                 unplaced.push(target.name.clone());
                 continue;
             };
             if slots[best].awaits_check() {
                 // The old slots serve the backend meanwhile.
-                for at in own {
-                    self.left.insert(slots[at].row.place(), slots[at].given);
+                for index in occupied {
+                    self.left
+                        .insert(slots[index].row.place(), slots[index].given);
                 }
             }
             self.left.remove(&slots[best].row.id);
@@ -295,13 +308,13 @@ struct SlotChoice<'a> {
 }
 
 impl<'a> SlotChoice<'a> {
-    fn new(slots: &[Slot<'_>], homes: &'a BTreeMap<String, usize>) -> Self {
-        let reserved: BTreeSet<_> = homes.values().copied().collect();
+    fn new(slots: &[Slot<'_>], assigned_slots: &'a BTreeMap<String, usize>) -> Self {
+        let reserved: BTreeSet<_> = assigned_slots.values().copied().collect();
         let spare = (0..slots.len())
-            .filter(|at| slots[*at].is_free() && !reserved.contains(at))
+            .filter(|index| slots[*index].is_free() && !reserved.contains(index))
             .collect();
         Self {
-            homes,
+            homes: assigned_slots,
             reserved,
             spare,
         }
@@ -312,31 +325,31 @@ impl<'a> SlotChoice<'a> {
         &mut self,
         slots: &[Slot<'_>],
         target: &DesiredBackend,
-        own: &[usize],
+        occupied: &[usize],
     ) -> Option<usize> {
-        if let Some(&home) = self.homes.get(&target.name)
-            && (slots[home].is_free() || slots[home].fits(target))
+        if let Some(&assigned) = self.homes.get(&target.name)
+            && (slots[assigned].is_free() || slots[assigned].fits(target))
         {
-            return Some(home);
+            return Some(assigned);
         }
         // Until its home is free, the backend stays where it is in no other's way.
-        for &at in own {
-            if slots[at].fits(target) && !self.reserved.contains(&at) {
-                return Some(at);
+        for &index in occupied {
+            if slots[index].fits(target) && !self.reserved.contains(&index) {
+                return Some(index);
             }
         }
         if let Some(spare) = self.spare.pop() {
             return Some(spare);
         }
         // The section is full, so the backend keeps its slot, even if that must change its address.
-        own.first().copied()
+        occupied.first().copied()
     }
 }
 
 /// Lets the backends of a full section change places, at a moment when none of them has a
 /// connection or fails.
-fn release_for_exchange(slots: &mut [Slot<'_>], homes: &BTreeMap<String, usize>) {
-    let home = |at: usize| Some((at, *homes.get(slots[at].tenant.as_ref()?)?));
+fn release_for_exchange(slots: &mut [Slot<'_>], assigned_slots: &BTreeMap<String, usize>) {
+    let home = |at: usize| Some((at, *assigned_slots.get(slots[at].tenant.as_ref()?)?));
     let moves: BTreeMap<_, _> = (0..slots.len())
         .filter_map(home)
         .filter(|(at, home)| at != home)

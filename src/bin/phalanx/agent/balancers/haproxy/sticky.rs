@@ -51,7 +51,7 @@ impl StickyClients {
         &mut self,
         report: &RuntimeState,
         timeout: Duration,
-        is_ours: impl Fn(&ServerId) -> bool,
+        is_ordered_to_maint: impl Fn(&ServerId) -> bool,
     ) -> BTreeSet<ServerId> {
         let before = std::mem::take(&mut self.quiet);
         let mut sealed = BTreeSet::new();
@@ -65,7 +65,7 @@ impl StickyClients {
                 continue;
             }
             if row.order() == AdminState::Maint {
-                if is_ours(&place) {
+                if is_ordered_to_maint(&place) {
                     sealed.insert(place);
                 }
                 continue;

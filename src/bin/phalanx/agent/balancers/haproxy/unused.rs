@@ -64,27 +64,31 @@ impl HaProxy {
 
 /// The reason that lies in HAProxy's own state. `is_served` if a server of the section that is no
 /// backup takes requests.
-fn own_reason(row: &Row, traffic: &Traffic, is_served: bool) -> Option<(UnusedCause, String)> {
-    let aside = |why: &str| Some((UnusedCause::SetAside, why.into()));
+fn own_reason(
+    row: &Row,
+    traffic: &Traffic,
+    has_active_primary: bool,
+) -> Option<(UnusedCause, String)> {
+    let excluded = |reason: &str| Some((UnusedCause::SetAside, reason.into()));
     match row.order() {
-        _ if row.is_unresolved() => aside("DNS has no address for it"),
-        AdminState::Maint if row.is_disabled() => aside("its line says `disabled`"),
-        AdminState::Maint => aside("it is in maintenance by hand"),
-        AdminState::Drain => aside("it is drained by hand"),
-        AdminState::Ready if row.weight == 0 => aside("its weight is 0"),
+        _ if row.is_unresolved() => excluded("DNS has no address for it"),
+        AdminState::Maint if row.is_disabled() => excluded("its line says `disabled`"),
+        AdminState::Maint => excluded("it is in maintenance by hand"),
+        AdminState::Drain => excluded("it is drained by hand"),
+        AdminState::Ready if row.weight == 0 => excluded("its weight is 0"),
         AdminState::Ready if traffic.is_down => {
             Some((UnusedCause::Failing, "its checks fail".into()))
         }
         AdminState::Ready if !traffic.is_open => match &traffic.tracks {
             Some((pool, name)) => {
-                aside(&format!("it tracks {pool}/{name}, which takes no requests"))
+                excluded(&format!("it tracks {pool}/{name}, which takes no requests"))
             }
             None if row.has_checks() && traffic.checked.is_none() => {
                 Some((UnusedCause::Failing, "it has not passed a check yet".into()))
             }
-            None => aside("its `agent-check` or `disable-on-404` keeps it out"),
+            None => excluded("its `agent-check` or `disable-on-404` keeps it out"),
         },
-        AdminState::Ready if traffic.is_backup && is_served => {
+        AdminState::Ready if traffic.is_backup && has_active_primary => {
             Some((UnusedCause::Backup, "it is a backup".into()))
         }
         AdminState::Ready => None,

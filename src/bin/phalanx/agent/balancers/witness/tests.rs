@@ -52,7 +52,7 @@ impl Model {
 
     fn look(&mut self, target: &str, gate: Gate) -> Testimony {
         self.now += SECOND;
-        let census = Census {
+        let snapshot = Census {
             current: [self.current].into(),
             old: self.old.iter().copied().collect(),
             open: self
@@ -66,20 +66,20 @@ impl Model {
             fault: self.fault.clone(),
             unseen: None,
         };
-        self.witness.count(census, true, self.now);
-        let mut facts = DrainFacts {
+        self.witness.count(snapshot, true, self.now);
+        let mut evidence = DrainFacts {
             gate,
             open: self.witness.ledger.open(target),
             old_worker: None,
         };
-        self.witness.complete(target, &mut facts);
-        decide(facts)
+        self.witness.complete(target, &mut evidence);
+        decide(evidence)
     }
 
     /// The answer on web-1 behind a closed gate, by its first word.
     fn answer(&mut self) -> String {
-        let testimony = format!("{:?}", self.look("web-1", Gate::Closed));
-        testimony.split([' ', '(']).next().unwrap().into()
+        let status = format!("{:?}", self.look("web-1", Gate::Closed));
+        status.split([' ', '(']).next().unwrap().into()
     }
 
     /// Counts the looks for which the answer stays unknown, up to 100.
@@ -99,20 +99,21 @@ fn a_backend_is_drained_only_if_all_three_facts_hold() {
     for (gate, open) in gates.iter().flat_map(|gate| [(gate, 0), (gate, 1)]) {
         for old_worker in [None, Some((7, Duration::ZERO)), Some((7, QUIET))] {
             let is_idle = gate.is_closed() && open == 0;
-            let testimony = decide(DrainFacts {
+            let status = decide(DrainFacts {
                 gate: gate.clone(),
                 open,
                 old_worker,
             });
             assert_eq!(
-                matches!(testimony, Testimony::Drained { .. }),
+                matches!(status, Testimony::Drained { .. }),
                 is_idle && old_worker.is_none()
             );
-            let is_passed = matches!(&testimony, Testimony::DrainedButFor(text) if text.contains("old worker 7"));
+            let is_excepted =
+                matches!(&status, Testimony::DrainedButFor(text) if text.contains("old worker 7"));
             assert_eq!(
-                is_passed,
+                is_excepted,
                 is_idle && old_worker == Some((7, QUIET)),
-                "{testimony:?}"
+                "{status:?}"
             );
         }
     }
@@ -163,17 +164,17 @@ fn a_worker_that_had_the_order_before_it_was_replaced_holds_no_drain_until_that_
 
 #[test]
 fn a_worker_that_was_never_read_back_or_was_opened_again_is_not_told() {
-    let mut unseen = Model::new();
-    unseen.answer();
-    unseen.reload();
-    unseen.reload();
-    assert_eq!(unseen.answer(), "Unknown");
+    let mut never_read = Model::new();
+    never_read.answer();
+    never_read.reload();
+    never_read.reload();
+    assert_eq!(never_read.answer(), "Unknown");
 
-    let mut opened = Model::new();
-    opened.answer();
-    opened.look("web-1", Gate::Open(None));
-    opened.reload();
-    assert_eq!(opened.answer(), "Unknown");
+    let mut reopened = Model::new();
+    reopened.answer();
+    reopened.look("web-1", Gate::Open(None));
+    reopened.reload();
+    assert_eq!(reopened.answer(), "Unknown");
 }
 
 #[test]
@@ -194,7 +195,7 @@ fn a_connection_stays_its_backends_when_another_gets_the_address() {
     balancer.open = vec![(1, 2)];
     assert_eq!(balancer.answer(), "Drained");
     let open = ["web-2", "api/web-2", "10.0.0.1:1", "10.0.0.1:2"]
-        .map(|it| balancer.witness.ledger.open(it));
+        .map(|target| balancer.witness.ledger.open(target));
     assert_eq!(open, [1, 1, 1, 0]);
 }
 

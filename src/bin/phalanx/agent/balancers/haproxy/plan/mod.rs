@@ -86,24 +86,25 @@ impl Reconciler {
     }
 
     /// The state that an order has given a server.
-    pub(super) fn ordered(&self, place: &ServerId) -> Option<AdminState> {
-        let gave = &self.servers.get(place)?.gave;
-        gave.order
-            .filter(|order| *order != AdminState::Ready && !gave.is_verdict)
+    pub(super) fn ordered(&self, server_id: &ServerId) -> Option<AdminState> {
+        let applied = &self.servers.get(server_id)?.gave;
+        applied
+            .order
+            .filter(|order| *order != AdminState::Ready && !applied.is_verdict)
     }
 
     /// Whether the fleet's checks have taken a server out.
-    pub(super) fn has_verdict(&self, place: &ServerId) -> bool {
+    pub(super) fn has_verdict(&self, server_id: &ServerId) -> bool {
         self.servers
-            .get(place)
+            .get(server_id)
             .is_some_and(|server| server.gave.is_verdict)
     }
 
     /// The state that an order asks of a server, and whether its connections are to be ended.
-    pub(super) fn wanted(&self, place: &ServerId) -> Option<(AdminState, bool)> {
+    pub(super) fn wanted(&self, server_id: &ServerId) -> Option<(AdminState, bool)> {
         let wish = self
             .servers
-            .get(place)?
+            .get(server_id)?
             .wish
             .as_ref()
             .filter(|wish| !wish.is_verdict)?;
@@ -119,7 +120,7 @@ impl Reconciler {
         report: &RuntimeState,
         settings: &HaProxySettings,
     ) -> Vec<PoolServer> {
-        let hosts = tally(report.rows.iter().map(|row| (row.pool(), row.host_name())));
+        let host_counts = tally(report.rows.iter().map(|row| (row.pool(), row.host_name())));
         let mut servers = Vec::with_capacity(report.rows.len());
         for row in report
             .rows
@@ -139,7 +140,7 @@ impl Reconciler {
             };
             server.weight = Some(row.weight);
             if !self.slots.has(&row.id) {
-                server.is_dynamic = row.is_dynamic(&hosts);
+                server.is_dynamic = row.is_dynamic(&host_counts);
                 server.host = if server.is_dynamic {
                     None
                 } else {
@@ -178,14 +179,14 @@ impl Reconciler {
         line: &ServerLine,
         is_pinned: bool,
     ) -> Option<SetServer> {
-        let has = row.address()?;
-        let gave = &mut self.servers.entry(row.place()).or_default().gave;
-        if gave.address.is_some() {
-            gave.configured = Some(line.address(gave.configured.unwrap_or(has)));
+        let current = row.address()?;
+        let applied = &mut self.servers.entry(row.place()).or_default().gave;
+        if applied.address.is_some() {
+            applied.configured = Some(line.address(applied.configured.unwrap_or(current)));
             return None;
         }
-        let address = SocketAddr::new(has.ip(), line.port);
-        if !is_pinned || has == address || !line.has_host_of(row) {
+        let address = SocketAddr::new(current.ip(), line.port);
+        if !is_pinned || current == address || !line.has_host_of(row) {
             return None;
         }
         Some(ServerChange::Address(address).apply_to(row))
@@ -404,19 +405,19 @@ fn weight_in(pool: &str, target: &DesiredBackend) -> Option<u32> {
 fn apply_health(
     services: &[SectionServer<'_>],
     excluded: &[bool],
-    wishes: &mut BTreeMap<ServerId, DesiredServer>,
+    desired_servers: &mut BTreeMap<ServerId, DesiredServer>,
 ) {
     for (SectionServer { row, traffic, .. }, is_excluded) in services.iter().zip(excluded) {
-        if *is_excluded && let Some(wish) = wishes.get_mut(&row.id) {
+        if *is_excluded && let Some(desired) = desired_servers.get_mut(&row.id) {
             // `maint` also keeps sticky clients away, but stops HAProxy's checks. Forcing the
             // server's `health` down would be undone by those checks, and read back as their result
             // until then.
-            wish.order = Some(if traffic.is_judged(row) {
+            desired.order = Some(if traffic.is_judged(row) {
                 AdminState::Drain
             } else {
                 AdminState::Maint
             });
-            wish.is_verdict = true;
+            desired.is_verdict = true;
         }
     }
 }
@@ -426,7 +427,7 @@ fn apply_health(
 fn spare_connections(
     report: &RuntimeState,
     rows: &[&Row],
-    wishes: &mut BTreeMap<ServerId, DesiredServer>,
+    desired_servers: &mut BTreeMap<ServerId, DesiredServer>,
 ) {
     for row in rows {
         let may_have_connections = match row.order() {
@@ -434,19 +435,21 @@ fn spare_connections(
             AdminState::Drain => report.traffic_of(row).is_busy(),
             AdminState::Maint => false,
         };
-        let Some(wish) = wishes.get_mut(&row.id) else {
+        let Some(desired) = desired_servers.get_mut(&row.id) else {
             continue;
         };
-        if may_have_connections && wish.order == Some(AdminState::Maint) && !wish.is_closing {
-            wish.order = Some(AdminState::Drain);
+        if may_have_connections && desired.order == Some(AdminState::Maint) && !desired.is_closing {
+            desired.order = Some(AdminState::Drain);
         }
     }
 }
 
 /// The server state that an order asks for; `None` if there is no order.
-const fn order_for(state: BackendState, is_sealed: bool) -> Option<AdminState> {
+const fn order_for(state: BackendState, is_sticky_cut_off: bool) -> Option<AdminState> {
     match state {
-        BackendState::Draining | BackendState::Drained if !is_sealed => Some(AdminState::Drain),
+        BackendState::Draining | BackendState::Drained if !is_sticky_cut_off => {
+            Some(AdminState::Drain)
+        }
         BackendState::Draining | BackendState::Drained | BackendState::Disabled => {
             Some(AdminState::Maint)
         }

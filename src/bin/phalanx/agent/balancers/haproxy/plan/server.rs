@@ -74,43 +74,43 @@ enum Step<T> {
 /// Decides on one property: `has` is its value, `gave` the last value phalanx set, `own` the
 /// configured value.
 fn step<T: Copy + PartialEq + fmt::Debug>(
-    has: T,
-    wants: Option<T>,
-    own: T,
-    gave: &mut Option<T>,
-    is_news: bool,
+    current: T,
+    desired: Option<T>,
+    configured: T,
+    applied: &mut Option<T>,
+    has_changed: bool,
 ) -> Step<T> {
-    let Some(wants) = wants else {
-        let is_ours = *gave == Some(has);
-        *gave = None;
-        return if is_ours && own != has {
-            Step::Give(own)
+    let Some(desired) = desired else {
+        let is_set_by_agent = *applied == Some(current);
+        *applied = None;
+        return if is_set_by_agent && configured != current {
+            Step::Give(configured)
         } else {
             Step::Keep
         };
     };
-    if wants == has {
-        *gave = Some(wants);
+    if desired == current {
+        *applied = Some(desired);
         return Step::Keep;
     }
-    if !is_news {
+    if !has_changed {
         return Step::Differ;
     }
-    if gave.is_some_and(|gave| gave != has) {
+    if applied.is_some_and(|applied| applied != current) {
         tracing::info!(
-            ?has,
-            ?wants,
+            has = ?current,
+            wants = ?desired,
             "replacing a value in HAProxy that phalanx did not set"
         );
     }
-    *gave = Some(wants);
-    Step::Give(wants)
+    *applied = Some(desired);
+    Step::Give(desired)
 }
 
 impl ManagedServer {
-    pub(super) fn new(gave: Notes) -> Self {
+    pub(super) fn new(applied: Notes) -> Self {
         Self {
-            gave,
+            gave: applied,
             ..Self::default()
         }
     }
@@ -121,41 +121,41 @@ impl ManagedServer {
         &mut self,
         row: &mut Row,
         total: u64,
-        wish: &DesiredServer,
+        desired: &DesiredServer,
         is_new: bool,
-        out: &mut Vec<SetServer>,
+        commands: &mut Vec<SetServer>,
     ) -> Vec<String> {
         let is_added_again = total < self.total;
-        let has_new_wish = self.wish.as_ref() != Some(wish);
-        let is_news = has_new_wish || is_new || is_added_again;
+        let has_new_desired = self.wish.as_ref() != Some(desired);
+        let has_changed = has_new_desired || is_new || is_added_again;
         self.total = total;
-        self.wish = Some(wish.clone());
+        self.wish = Some(desired.clone());
 
         // Both questions are about the server as it was found, before any command.
-        let owner = self.owner(row, wish, is_new);
+        let owner = self.owner(row, desired, is_new);
         let is_restored = is_new && self.was_in_service();
 
         let mut differences = Vec::new();
         // The address before the state, so that no request goes to the old one.
-        differences.extend(self.settle_address(row, wish, is_news, out));
+        differences.extend(self.settle_address(row, desired, has_changed, commands));
         // A check that was under way may still undo the order. That is no operator's wish, so the
         // order is repeated.
-        let is_repeated = self.settle_agent_check(row, wish, out);
-        differences.extend(self.settle_weight(row, wish, is_news, out));
+        let is_repeated = self.settle_agent_check(row, desired, commands);
+        differences.extend(self.settle_weight(row, desired, has_changed, commands));
         match owner {
             StateOwner::Line => {}
             StateOwner::StrictOperator => {
                 self.yield_to_operator();
                 differences.push(by_hand(row.order()).into());
             }
-            StateOwner::LaxOperator if !is_news && !is_repeated => {
+            StateOwner::LaxOperator if !has_changed && !is_repeated => {
                 differences.push(by_hand(row.order()).into());
             }
             StateOwner::LaxOperator | StateOwner::Agent => {
-                self.give_state(row, wish.order, is_restored, out);
+                self.give_state(row, desired.order, is_restored, commands);
             }
         }
-        self.note_for_next_start(row, wish);
+        self.note_for_next_start(row, desired);
         differences
     }
 
@@ -170,41 +170,49 @@ impl ManagedServer {
     fn settle_address(
         &mut self,
         row: &mut Row,
-        wish: &DesiredServer,
-        is_news: bool,
-        out: &mut Vec<SetServer>,
+        desired: &DesiredServer,
+        has_changed: bool,
+        commands: &mut Vec<SetServer>,
     ) -> Option<String> {
-        let has = row.address()?;
-        let gave = &mut self.gave;
+        let current = row.address()?;
+        let applied = &mut self.gave;
         // After a restart, a server without a host name has its configured IP address and the saved
         // port.
-        if wish.address.is_none()
-            && gave.is_held
-            && gave.address.is_some_and(|gave| gave.port() == has.port())
+        if desired.address.is_none()
+            && applied.is_held
+            && applied
+                .address
+                .is_some_and(|gave| gave.port() == current.port())
         {
-            gave.address = Some(has);
+            applied.address = Some(current);
         }
         // A free slot is in maintenance, wherever it points.
-        let own = if wish.is_slot {
-            has
+        let configured = if desired.is_slot {
+            current
         } else {
-            gave.configured.unwrap_or(has)
+            applied.configured.unwrap_or(current)
         };
-        let difference = match step(has, wish.address, own, &mut gave.address, is_news) {
+        let difference = match step(
+            current,
+            desired.address,
+            configured,
+            &mut applied.address,
+            has_changed,
+        ) {
             Step::Keep => None,
             Step::Give(address) => {
-                out.push(ServerChange::Address(address).apply_to(row));
-                gave.configured.get_or_insert(has);
+                commands.push(ServerChange::Address(address).apply_to(row));
+                applied.configured.get_or_insert(current);
                 None
             }
-            Step::Differ => Some(format!("is at {has}")),
+            Step::Differ => Some(format!("is at {current}")),
         };
-        if wish.is_slot && gave.address.is_some() && row.host_name().is_some() {
+        if desired.is_slot && applied.address.is_some() && row.host_name().is_some() {
             // A slot needs its row, wherever it pointed before.
-            gave.configured = Some((Ipv4Addr::UNSPECIFIED, 0).into());
+            applied.configured = Some((Ipv4Addr::UNSPECIFIED, 0).into());
         }
-        if gave.address.is_none() && !wish.is_slot {
-            gave.configured = None;
+        if applied.address.is_none() && !desired.is_slot {
+            applied.configured = None;
         }
         difference
     }
@@ -214,16 +222,18 @@ impl ManagedServer {
     fn settle_agent_check(
         &mut self,
         row: &mut Row,
-        wish: &DesiredServer,
-        out: &mut Vec<SetServer>,
+        desired: &DesiredServer,
+        commands: &mut Vec<SetServer>,
     ) -> bool {
         let is_paused = row.has_agent_check()
-            && !wish.is_verdict
-            && wish.order.is_some_and(|order| order != AdminState::Ready);
+            && !desired.is_verdict
+            && desired
+                .order
+                .is_some_and(|order| order != AdminState::Ready);
         let is_on = row.is_agent_check_on();
         let was_paused = self.gave.pauses_agent_check;
         if (is_paused && is_on) || (!is_paused && was_paused && !is_on && row.has_agent_check()) {
-            out.push(ServerChange::AgentCheck(!is_paused).apply_to(row));
+            commands.push(ServerChange::AgentCheck(!is_paused).apply_to(row));
         }
         self.gave.pauses_agent_check = is_paused && (is_on || was_paused);
         is_paused
@@ -233,20 +243,20 @@ impl ManagedServer {
     fn settle_weight(
         &mut self,
         row: &mut Row,
-        wish: &DesiredServer,
-        is_news: bool,
-        out: &mut Vec<SetServer>,
+        desired: &DesiredServer,
+        has_changed: bool,
+        commands: &mut Vec<SetServer>,
     ) -> Option<String> {
         match step(
             row.weight,
-            wish.weight,
+            desired.weight,
             row.initial_weight,
             &mut self.gave.weight,
-            is_news,
+            has_changed,
         ) {
             Step::Keep => None,
             Step::Give(weight) => {
-                out.push(ServerChange::Weight(weight).apply_to(row));
+                commands.push(ServerChange::Weight(weight).apply_to(row));
                 None
             }
             Step::Differ => Some(format!("has the weight {}", row.weight)),
@@ -264,48 +274,50 @@ impl ManagedServer {
 
     /// Notes whether the server's state is for reasons of health, and whether the state file must
     /// hold it in maintenance.
-    fn note_for_next_start(&mut self, row: &Row, wish: &DesiredServer) {
-        self.gave.is_verdict = wish.is_verdict && self.gave.order == wish.order;
+    fn note_for_next_start(&mut self, row: &Row, desired: &DesiredServer) {
+        self.gave.is_verdict = desired.is_verdict && self.gave.order == desired.order;
         let starts_in_maintenance = row.order() == AdminState::Maint && !self.gave.is_verdict;
         self.gave.is_held = self.would_start_at_wrong_address(row) && !starts_in_maintenance;
     }
 
     /// HAProxy restores the IP address only of a server that has a host name.
     fn would_start_at_wrong_address(&self, row: &Row) -> bool {
-        let Some(given) = self.gave.address else {
+        let Some(applied_address) = self.gave.address else {
             return false;
         };
         let Some(configured) = self.gave.configured else {
             return self.gave.is_held;
         };
-        given.ip() != configured.ip() && row.host_name().is_none()
+        applied_address.ip() != configured.ip() && row.host_name().is_none()
     }
 
-    fn owner(&self, row: &Row, wish: &DesiredServer, is_new: bool) -> StateOwner {
-        let has = row.order();
-        let gave = &self.gave;
-        let wants = wish.order.unwrap_or_default();
-        let is_maint = has == AdminState::Maint;
-        if is_maint && row.is_disabled() && !wish.is_slot && gave.order.is_none() {
+    fn owner(&self, row: &Row, desired: &DesiredServer, is_new: bool) -> StateOwner {
+        let current = row.order();
+        let applied = &self.gave;
+        let desired_state = desired.order.unwrap_or_default();
+        let is_maint = current == AdminState::Maint;
+        if is_maint && row.is_disabled() && !desired.is_slot && applied.order.is_none() {
             return StateOwner::Line;
         }
-        if gave.order.unwrap_or_default() == has {
+        if applied.order.unwrap_or_default() == current {
             return StateOwner::Agent;
         }
         // After a start, the state may be from the state file, or from a command whose note was
         // lost.
         let is_back = self
             .replaced
-            .is_some_and(|(state, at)| state == has && at.elapsed() < RELOAD_MAX);
+            .is_some_and(|(state, at)| state == current && at.elapsed() < RELOAD_MAX);
         if is_new
-            && (is_back || has == wants || (is_maint && (gave.is_held || gave.avoids_warning)))
+            && (is_back
+                || current == desired_state
+                || (is_maint && (applied.is_held || applied.avoids_warning)))
         {
             return StateOwner::Agent;
         }
         // The state of a slot's previous backend, or of none, does not bind the next.
-        let is_placed =
-            !wish.is_slot || (gave.address == wish.address && row.address() == wish.address);
-        if is_placed && has != AdminState::Ready && has >= wants {
+        let is_placed = !desired.is_slot
+            || (applied.address == desired.address && row.address() == desired.address);
+        if is_placed && current != AdminState::Ready && current >= desired_state {
             StateOwner::StrictOperator
         } else {
             StateOwner::LaxOperator
@@ -317,22 +329,22 @@ impl ManagedServer {
         row: &mut Row,
         order: Option<AdminState>,
         is_restored: bool,
-        out: &mut Vec<SetServer>,
+        commands: &mut Vec<SetServer>,
     ) {
         self.gave.order = order;
-        let wants = order.unwrap_or_default();
-        if row.order() == wants {
+        let desired_state = order.unwrap_or_default();
+        if row.order() == desired_state {
             return;
         }
         self.replaced = Some((row.order(), clock::now()));
         // HAProxy takes a server that leaves maintenance for healthy, even a replica in a section
         // of primaries.
         if row.order() == AdminState::Maint && row.has_checks() && !is_restored {
-            out.push(ServerChange::State(AdminState::Drain).apply_to(row));
-            out.push(ServerChange::Unchecked.apply_to(row));
+            commands.push(ServerChange::State(AdminState::Drain).apply_to(row));
+            commands.push(ServerChange::Unchecked.apply_to(row));
         }
-        if row.order() != wants {
-            out.push(ServerChange::State(wants).apply_to(row));
+        if row.order() != desired_state {
+            commands.push(ServerChange::State(desired_state).apply_to(row));
         }
     }
 }

@@ -88,9 +88,9 @@ impl Model {
         self.report.traffic.entry(place(server)).or_default()
     }
 
-    fn set(&mut self, server: &str, order: AdminState) {
+    fn set(&mut self, server: &str, state: AdminState) {
         let row = self.report.rows.iter_mut().find(|row| row.name() == server);
-        row.unwrap().set_order(order);
+        row.unwrap().set_order(state);
     }
 }
 
@@ -147,17 +147,17 @@ fn a_sealed_server_goes_to_maintenance_and_keeps_its_connections() {
     let mut haproxy = Model::new();
     haproxy.settle(&[]);
     haproxy.traffic("web-2").open = 1;
-    let sealed = DesiredBackend {
+    let cut_off = DesiredBackend {
         is_sealed: true,
         ..target("web-2", BackendState::Draining)
     };
     assert_eq!(
-        haproxy.settle(std::slice::from_ref(&sealed)),
+        haproxy.settle(std::slice::from_ref(&cut_off)),
         commands(&["web-2 state maint"])
     );
     let (sent, _) = haproxy.settle(&[DesiredBackend {
         is_closing: true,
-        ..sealed
+        ..cut_off
     }]);
     assert_eq!(sent, ["shutdown sessions server web/web-2"]);
 }
@@ -167,21 +167,21 @@ fn what_an_operator_sets_by_hand_is_shown_and_stays() {
     let mut haproxy = Model::new();
     haproxy.settle(&[]);
     haproxy.set("web-1", AdminState::Maint);
-    let shown = |text: &str| (Vec::new(), vec![format!("web-1: web/web-1 {text}")]);
-    assert_eq!(haproxy.settle(&[]), shown("is in maintenance by hand"));
+    let difference = |text: &str| (Vec::new(), vec![format!("web-1: web/web-1 {text}")]);
+    assert_eq!(haproxy.settle(&[]), difference("is in maintenance by hand"));
     haproxy.is_new = true; // HAProxy restarts, and keeps it
     let draining = [target("web-1", BackendState::Draining)];
     assert_eq!(
         haproxy.settle(&draining),
-        shown("is in maintenance by hand"),
+        difference("is in maintenance by hand"),
         "it is stricter"
     );
-    assert_eq!(haproxy.settle(&[]), shown("is in maintenance by hand"));
+    assert_eq!(haproxy.settle(&[]), difference("is in maintenance by hand"));
 
     haproxy.set("web-1", AdminState::Ready);
     assert_eq!(haproxy.settle(&draining), commands(&["web-1 state drain"]));
     haproxy.set("web-1", AdminState::Ready);
-    assert_eq!(haproxy.settle(&draining), shown("takes requests"));
+    assert_eq!(haproxy.settle(&draining), difference("takes requests"));
     assert_eq!(haproxy.settle(&[]), NOTHING);
     assert_eq!(
         haproxy.settle(&draining),
@@ -246,11 +246,11 @@ fn a_restarted_agent_reverts_only_its_own_orders() {
     let mut haproxy = Model::new();
     haproxy.set("web-1", AdminState::Drain);
     haproxy.set("web-2", AdminState::Drain);
-    let notes = Notes {
+    let applied = Notes {
         order: Some(AdminState::Drain),
         ..Notes::default()
     };
-    haproxy.reconciler = Reconciler::new([(place("web-1"), notes)].into());
+    haproxy.reconciler = Reconciler::new([(place("web-1"), applied)].into());
     let (commands, differences) = haproxy.settle(&[]);
     assert_eq!(commands[0], "set server web/web-1 state ready");
     assert_eq!(differences, ["web-2: web/web-2 is drained by hand"]);
@@ -273,8 +273,8 @@ fn weights_and_addresses_of_the_shared_list_are_given() {
     let mut listed = target("web-1", BackendState::Ready);
     listed.weight = Some(50);
     listed.address = "10.0.0.1:80".parse().ok();
-    let text = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 weight 50"]);
-    assert_eq!(haproxy.settle(std::slice::from_ref(&listed)), text);
+    let expected = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 weight 50"]);
+    assert_eq!(haproxy.settle(std::slice::from_ref(&listed)), expected);
     listed.weight = None;
     assert_eq!(
         haproxy.settle(std::slice::from_ref(&listed)),
@@ -293,7 +293,7 @@ fn weights_and_addresses_of_the_shared_list_are_given() {
 fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
     let mut haproxy = Model::new();
     haproxy.settle(&[]);
-    let stays = DesiredBackend {
+    let unmoved = DesiredBackend {
         address: haproxy.report.rows[1].address(),
         ..target("web-2", BackendState::Ready)
     };
@@ -301,26 +301,26 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
         address: "10.0.0.1:80".parse().ok(),
         ..target("web-1", BackendState::Ready)
     };
-    let targets = [moved, stays];
+    let targets = [moved, unmoved];
     haproxy.settle(&targets);
-    let notes: BTreeMap<_, _> = haproxy
+    let applied: BTreeMap<_, _> = haproxy
         .reconciler
         .notes()
-        .map(|(place, it)| (place.clone(), it.clone()))
+        .map(|(id, state)| (id.clone(), state.clone()))
         .collect();
-    assert!(notes[&place("web-1")].is_held && !notes[&place("web-2")].is_held);
+    assert!(applied[&place("web-1")].is_held && !applied[&place("web-2")].is_held);
 
     // HAProxy starts with that, and then the agent as well.
     for reconciler in [
         std::mem::take(&mut haproxy.reconciler),
-        Reconciler::new(notes),
+        Reconciler::new(applied),
     ] {
         haproxy.reconciler = reconciler;
         haproxy.report.rows[0].set_address("127.0.0.1:42001".parse().unwrap());
         haproxy.set("web-1", AdminState::Maint);
         haproxy.is_new = true;
-        let text = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 state ready"]);
-        assert_eq!(haproxy.settle(&targets), text);
+        let expected = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 state ready"]);
+        assert_eq!(haproxy.settle(&targets), expected);
     }
 }
 

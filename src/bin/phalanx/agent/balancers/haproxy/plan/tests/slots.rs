@@ -6,16 +6,16 @@ use super::*;
 
 /// An HAProxy with only this many slots, which have checks.
 fn with_slots(count: usize) -> Model {
-    let mut answer = "# be_id \n".to_owned();
+    let mut reply = "# be_id \n".to_owned();
     for number in 1..=count {
         writeln!(
-            answer,
+            reply,
             "3 web {number} slot{number} 127.0.0.1 0 5 1 1 0 1 0 0 14 0 0 0 unused.invalid 80 -"
         )
         .unwrap();
     }
     Model {
-        report: RuntimeState::read(&answer),
+        report: RuntimeState::read(&reply),
         ..Model::new()
     }
 }
@@ -95,12 +95,12 @@ fn a_backend_that_is_in_a_slot_when_the_agent_starts_stays_there() {
 fn a_later_balancer_gives_each_backend_the_slot_that_it_has_at_the_first() {
     let mut first = with_slots(4);
     first.step(&listed(&[("c", 3), ("d", 4)]));
-    let all = listed(&[("a", 1), ("b", 2), ("d", 4)]);
-    let slots = first.step(&all);
+    let backends = listed(&[("a", 1), ("b", 2), ("d", 4)]);
+    let slots = first.step(&backends);
     assert_eq!(slots, [0, 4, 1, 2]);
     let mut second = with_slots(4);
     second.table().clone_from(first.table());
-    assert_eq!(second.step(&all), slots);
+    assert_eq!(second.step(&backends), slots);
 }
 
 #[test]
@@ -116,12 +116,12 @@ fn a_backend_gets_to_a_new_address_through_another_slot_and_serves_all_the_way()
 
 #[test]
 fn after_a_lost_write_of_the_table_the_backends_change_places_and_none_is_ever_out() {
-    let all = listed(&[("a", 1), ("b", 2), ("c", 3)]);
+    let backends = listed(&[("a", 1), ("b", 2), ("c", 3)]);
     for spare in 0..3 {
         let mut haproxy = with_slots(3 + spare);
-        haproxy.step(&all);
+        haproxy.step(&backends);
         haproxy.table()[..3].rotate_left(1);
-        let steps = [(); 9].map(|()| haproxy.step(&all));
+        let steps = [(); 9].map(|()| haproxy.step(&backends));
         assert!(
             steps
                 .iter()
@@ -135,9 +135,9 @@ fn after_a_lost_write_of_the_table_the_backends_change_places_and_none_is_ever_o
 #[test]
 fn a_slot_in_maintenance_by_hand_keeps_its_backend() {
     let mut haproxy = with_slots(2);
-    let one = listed(&[("a", 1)]);
-    haproxy.step(&one);
+    let backends = listed(&[("a", 1)]);
+    haproxy.step(&backends);
     haproxy.set("slot1", AdminState::Maint);
     haproxy.table().reverse();
-    assert_eq!(haproxy.step(&one), [0, 0]);
+    assert_eq!(haproxy.step(&backends), [0, 0]);
 }
